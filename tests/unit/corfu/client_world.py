@@ -1,6 +1,7 @@
-"""A scripted cluster behind `Endpoint`, on virtual time: chains of units, one leader, no faults.
+"""A scripted cluster behind `Endpoint`, in virtual time: chains of units and one leader.
 
-A test puts its faults into `script`: it sees every request first and may answer, drop or delay.
+It has no faults of its own. A test injects them with `script`, which sees every request first and
+may answer, drop or delay it.
 """
 
 from __future__ import annotations
@@ -99,13 +100,13 @@ CHAINS = ((UnitId(1), UnitId(2)), (UnitId(3), UnitId(4)))
 
 
 class Drop:
-    """What a script returns for a request that nobody answers."""
+    """Returned by a script to drop a request."""
 
 
 DROP = Drop()
 LINK = LinkSettings(datagram_bytes_max=65_000)
 NATIVE: ContextVar[ModuleType | None] = ContextVar("native", default=None)
-"""The compiled module, if clients are to append through it."""
+"""The native module, if clients should append through the fast path."""
 
 Script = Callable[[Address, Message], Awaitable[Message | Drop | None]]
 
@@ -138,7 +139,7 @@ def make_layout(
 
 @dataclass
 class FakeCluster:
-    """Endpoint of one client. `head` is what heads hold, `held` what the whole chain holds."""
+    """Endpoint of one client. `head` has the heads' values, `held` those of whole chains."""
 
     layout: Layout = field(default_factory=make_layout)
     layouts_told: dict[Address, Layout] = field(default_factory=dict)
@@ -160,9 +161,9 @@ class FakeCluster:
     carried: set[asyncio.Task[None]] = field(default_factory=set)
     greeted: tuple[Address, ...] = ()
     offers: bool = True
-    """Units take entries that are spread; else they do not know the messages."""
+    """Whether units support fan-out writes."""
     carries: bool = False
-    """The leader sends entries on."""
+    """Whether the leader relays entries."""
 
     # Endpoint.
 
@@ -198,7 +199,7 @@ class FakeCluster:
         return reply
 
     async def reply(self, to: Address, message: Message) -> Message | Drop:
-        """Return what comes back from a request that is sent once."""
+        """Return the replies to a request that is sent once."""
         self.asked.append((to, message))
         self.times.append(self.now())
         await asyncio.sleep(TRIP_S)
@@ -207,7 +208,7 @@ class FakeCluster:
     async def ask_parts(
         self, to: Address, message: Message, budget_s: float, gap_s: float, take: Take
     ) -> bool:
-        """Hand on the answer in parts of `part_bytes`, but for those that `lose` names."""
+        """Deliver the reply in parts of `part_bytes`, except those that `lose` selects."""
         reply = await self.ask(to, message, budget_s)
         ended = False
         for part in self.parts(message, reply):
@@ -242,7 +243,7 @@ class FakeCluster:
         return found
 
     def delivered(self, message: RelayAppend, offset: Offset) -> list[Message]:
-        """Store an entry that the leader sends on, once; return what its units tell the client."""
+        """Store a relayed entry, once, and return the units' replies to the client."""
         fields = (message.request, message.epoch, offset)
         if offset not in self.head:
             self.write(FanOutWrite(*fields, message.entry_id, Offset(offset + 1), message.entry))
@@ -251,7 +252,7 @@ class FakeCluster:
         chain = self.layout.chain_of(offset)
         return [Stored(*fields, message.entry_id, unit.id) for unit in chain]
 
-    # The compiled path, whose messages leave and arrive as bytes.
+    # The fast path, whose messages are sent and received as bytes.
 
     def attach(self, handler: FastPathHandler, on_processed: Callable[[], None]) -> None:
         self.attached = (handler, on_processed)
@@ -278,7 +279,7 @@ class FakeCluster:
         try:
             reply = await self.reply(to, message)
         except OtherClusterError:
-            # Nobody tells the compiled path: it hands over what is not answered.
+            # The fast path gets no reply, and hands the entry over when it times out.
             return
         if isinstance(reply, Drop):
             return
@@ -452,7 +453,7 @@ class FakeCluster:
         self.store(entry)
         self.tail = max(self.tail, entry.offset + 1)
 
-    # Looking at what was asked.
+    # Inspecting the requests.
 
     def requests(self, kind: type[T]) -> list[T]:
         return [message for _, message in self.asked if isinstance(message, kind)]
@@ -483,7 +484,7 @@ def filled_cluster(count: int) -> FakeCluster:
 
 
 def records_written(cluster: FakeCluster) -> list[tuple[bytes, ...]]:
-    """The entries that stand in the log, in its order."""
+    """The entries in the log, in order."""
     entries = [cluster.held[offset] for offset in sorted(cluster.held)]
     bodies = [CODEC.decode(e.entry) for e in entries if e.state is State.DATA]
     return [tuple(body.records) for body in bodies if isinstance(body, EntryBody)]
@@ -499,7 +500,7 @@ def run(
 ) -> T:
     """Run a test against an opened client, in virtual time.
 
-    It spreads no entries, if the test does not say from which path on.
+    Fan-out writes are off unless the test sets `spread_path_s`.
     """
     cluster = cluster or FakeCluster()
     compiled = None

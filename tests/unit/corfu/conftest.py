@@ -1,4 +1,4 @@
-"""Tests that run twice: in Python, and with the compiled path."""
+"""Fixtures that run a test twice: in Python and with the fast path."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from tests.unit.corfu.journal_folder import Folder
 
 @pytest.fixture(params=["python", "compiled"])
 def either(request: pytest.FixtureRequest) -> ModuleType | None:
-    """None, and then the compiled module."""
+    """None, and then the native module."""
     if request.param == "python":
         return None
     module = native()
@@ -25,14 +25,14 @@ def either(request: pytest.FixtureRequest) -> ModuleType | None:
 
 @pytest.fixture
 def tails(either: ModuleType | None, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Let each `Folder` make journals with the one or the other."""
+    """Make each `Folder` create its journals with and without the native module."""
     if either is not None:
         monkeypatch.setattr(Folder, "native", either)
 
 
 @pytest.fixture
 def each_way(either: ModuleType | None) -> Iterator[None]:
-    """Let clients append in Python, or through the compiled path."""
+    """Make clients append in Python or through the fast path."""
     before = NATIVE.set(either)
     yield
     NATIVE.reset(before)

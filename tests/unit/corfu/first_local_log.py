@@ -1,4 +1,4 @@
-"""Writes the folder of an embedded log as version 1 of its format has it."""
+"""Writes the folder of an embedded log in format version 1."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def write_identity(disk: Disk, cluster: bytes, incarnation: bytes, *, formatted:
 
 @dataclass(slots=True)
 class FirstLocalLog:
-    """A log that a process of the first release has open."""
+    """An embedded log as the first release writes it."""
 
     disk: Disk
     trim_mark: int = 0

@@ -1,4 +1,4 @@
-"""A journal on a fake disk for the tests: writes, and collects what a recovery brings back."""
+"""A journal on a fake disk, with helpers to write records and collect recovered ones."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def data_record(offset: int, size: int = 100) -> JournalRecord:
 
 @dataclass(slots=True)
 class Back:
-    """What a recovery brought back: records by offset, in order, and how often the opening."""
+    """Records replayed by a recovery, by offset and in order, and the opening records."""
 
     recovered: Recovered
     records: dict[int, JournalRecord]
@@ -112,7 +112,7 @@ class Folder:
         return Back(recovered, records, places, openings, asked)
 
     def copy_and_recover(self) -> Back:
-        """Recover a copy of the folder, so that the journal at hand can go on."""
+        """Recover a copy of the folder, so that the current journal stays usable."""
         return Folder(self.disk.copy(), self.identity, self.settings).recover()
 
     def as_incarnation(

@@ -76,7 +76,7 @@ def test_append_queued_while_entry_in_flight_goes_into_next_entry() -> None:
 
 @pytest.mark.rule("complete-before-token")
 def test_append_called_after_token_request_left_is_never_in_its_entry() -> None:
-    """The token reply is late and others append meanwhile: what is called now comes after."""
+    """The token reply is late and others append meanwhile. A new call must come after."""
 
     async def test(cluster: FakeCluster, log: LogClient) -> None:
         async def slow_first_grant(to: Address, message: Message) -> Message | Drop | None:
@@ -108,7 +108,7 @@ def test_append_full_entries_share_token_request() -> None:
 
 @pytest.mark.rule("grant-up-to-asked")
 def test_append_entries_that_got_no_token_ask_again_for_the_rest() -> None:
-    """The leader passes over what a chain would get that takes no appends."""
+    """The leader skips the offsets of a chain that accepts no appends."""
 
     async def test(cluster: FakeCluster, log: LogClient) -> None:
         async def grant_one(to: Address, message: Message) -> Message | Drop | None:
@@ -185,7 +185,7 @@ def test_append_unanswered_write_is_settled_as_junk_before_next_token() -> None:
         cluster.script = lost
         assert await log.append(b"x") == Position(Offset(1), 0)
         kinds = [m for _, m in cluster.asked if isinstance(m, GetToken | Write | Fill)]
-        # The same Write sent again is one request.
+        # A retransmitted Write counts as one request.
         requests_in_order = dict.fromkeys((type(m), m.request) for m in kinds)
         assert [kind for kind, _ in requests_in_order] == [GetToken, Write, Fill, GetToken, Write]
         ids = {m.entry_id for m in cluster.requests(Write)}
@@ -210,7 +210,7 @@ def test_append_silent_write_looks_for_a_new_layout_long_before_its_budget_ends(
         began, known = cluster.now(), len(cluster.requests(GetLayout))
         assert await log.append(b"x") == Position(Offset(1), 0)
         assert cluster.now() - began < 0.5
-        # Each question more would be a trip more, which may be a long one.
+        # Each further request would cost another, possibly long, round trip.
         assert len(cluster.requests(GetLayout)) == known + 1
         # In the new epoch nothing is written with the old token: its offset is settled.
         old = [m for m in cluster.requests(Write) if m.offset == 0]
@@ -222,7 +222,7 @@ def test_append_silent_write_looks_for_a_new_layout_long_before_its_budget_ends(
 
 @pytest.mark.parametrize("active_s", [0.6, 1.1])
 def test_append_that_a_dead_unit_holds_up_hears_soon_of_a_new_layout(active_s: float) -> None:
-    """While the Write is repeated, or its offset is to be filled; a replica has died as well."""
+    """During the Write's retries or the fill of its offset, with a dead replica as well."""
 
     async def test(cluster: FakeCluster, log: LogClient) -> None:
         began = cluster.now()
@@ -264,7 +264,7 @@ def test_answer_to_a_write_counts_that_comes_while_the_layout_is_asked_for() -> 
     "reason", [Reason.NO_SPACE, Reason.REBUILDING, Reason.DAMAGED, Reason.CONFLICT, Reason.BUSY]
 )
 def test_append_refusal_settles_nothing(reason: Reason) -> None:
-    """A copy of the Write is stored although a unit refuses: only the fill tells the truth."""
+    """A copy of the Write is stored although a unit refuses. Only the fill reveals that."""
 
     async def test(cluster: FakeCluster, log: LogClient) -> None:
         async def refuse(to: Address, message: Message) -> Message | Drop | None:
@@ -377,7 +377,7 @@ def test_append_wrong_epoch_takes_new_layout_and_settles_there() -> None:
         assert await log.append(b"x") == Position(Offset(100), 0)
         (fill,) = cluster.requests(Fill)
         assert (fill.epoch, fill.offset) == (2, 0)
-        # One sent again is the same request.
+        # A retransmission is the same request.
         assert [
             epoch for _, epoch in {(m.request, m.epoch): 0 for m in cluster.requests(Write)}
         ] == [1, 2]
@@ -394,7 +394,7 @@ def test_append_stale_layout_of_lagging_replica_is_ignored() -> None:
         cluster.tail = 100
         assert (await log.append(b"x")).offset == 100
         before = len(cluster.asked)
-        # Now all but nobody know epoch 3: the client does not go back to epoch 1.
+        # The client now knows epoch 3 and does not go back to epoch 1.
         cluster.layouts_told = {address: make_layout(1, 0) for address in REPLICAS}
         assert (await log.append(b"y")).offset == 101
         epochs = [m.epoch for _, m in cluster.asked[before:] if isinstance(m, GetToken | Write)]
@@ -422,7 +422,7 @@ def test_append_unit_behind_own_layout_is_asked_again_with_same_request() -> Non
 
 @pytest.mark.rule("token-in-its-epoch")
 def test_append_token_of_left_epoch_is_filled_and_never_used() -> None:
-    """While the token request is under way a newer layout becomes known."""
+    """A newer layout becomes known while the token request is in flight."""
 
     async def test(cluster: FakeCluster, log: LogClient) -> None:
         async def late(to: Address, message: Message) -> Message | Drop | None:
@@ -576,7 +576,7 @@ def test_append_older_layout_told_anyway_is_not_taken() -> None:
 
 
 def test_write_that_takes_as_long_as_all_do_is_not_sent_again() -> None:
-    """Units with more to do than they can are not given the same entry twice."""
+    """Overloaded units are not sent the same entry twice."""
 
     async def test(cluster: FakeCluster, log: LogClient) -> None:
         async def busy(to: Address, message: Message) -> Message | Drop | None:

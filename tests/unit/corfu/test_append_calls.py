@@ -1,4 +1,4 @@
-"""How calls of append end: timeouts, cancelling, order, closing, large calls."""
+"""Outcomes of append calls: timeouts, cancellation, order, closing and large calls."""
 
 from __future__ import annotations
 
@@ -117,7 +117,7 @@ def test_append_withdrawn_after_a_lost_try_leaves_under_another_id() -> None:
         with pytest.raises(NotAppendedError):
             await short
         await long
-        # What is sent again is the same request.
+        # A retransmission is the same request.
         first, second = {message.request: message for message in cluster.requests(Write)}.values()
         assert first.entry_id != second.entry_id
         assert records_written(cluster) == [(b"long",)]
@@ -246,7 +246,7 @@ def test_append_ordered_fails_those_queued_behind_a_failure() -> None:
 
 @pytest.mark.parametrize("ordered", [False, True])
 def test_append_whose_time_ends_in_the_turn_it_was_to_leave_holds_nobody_up(ordered: bool) -> None:
-    """Its entry's task is ended before its first step: what it would undo has to be undone."""
+    """The entry's task is cancelled before its first step, so its cleanup never runs."""
 
     async def test(cluster: FakeCluster, log: LogClient) -> None:
         first = asyncio.create_task(log.append(b"first"))
@@ -254,7 +254,7 @@ def test_append_whose_time_ends_in_the_turn_it_was_to_leave_holds_nobody_up(orde
         first.cancel()
         with pytest.raises(NotAppendedError):
             await log.append(b"short", timeout=0.0625)
-        # A token for the one before may have been asked for already.
+        # The previous entry's token may already have been requested.
         assert (await log.append(b"next", timeout=5)).offset <= 1
         assert records_written(cluster) == [(b"next",)]
         before = asyncio.get_running_loop().time()
@@ -309,7 +309,7 @@ def test_append_after_fork_is_refused() -> None:
                     await call(b"x")
                 except UsageError as error:
                     refused += "fork" in str(error)
-            # No pytest in here: the child ends at once, and says by its status what it saw.
+            # No pytest here: the child exits at once and reports through its exit status.
             os._exit(0 if refused == 2 else 1)
         assert _status(child) == 0
         await log.append(b"y")
@@ -345,7 +345,7 @@ def test_append_stuck_entry_holds_others_up_no_longer_than_gather() -> None:
 
 
 def test_entry_that_its_caller_gave_up_leaves_when_its_time_is_over() -> None:
-    """Else it would wait for a token for ever, and nothing could take its place in flight."""
+    """Otherwise it would wait for a token forever and keep its place in flight."""
 
     async def test(cluster: FakeCluster, log: LogClient) -> None:
         async def silent(to: Address, message: Message) -> Message | Drop | None:
@@ -401,7 +401,7 @@ def test_log_that_breaks_ends_what_is_under_way_as_unknown() -> None:
 
 
 def test_append_queued_when_the_leader_goes_silent_is_not_forgotten() -> None:
-    """Somebody else finds out that it does not answer, and who leads now."""
+    """Another request discovers that the leader is silent, and who leads now."""
 
     async def test(cluster: FakeCluster, log: LogClient) -> None:
         await log.append(b"0")

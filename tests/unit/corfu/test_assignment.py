@@ -1,4 +1,4 @@
-"""A member's share by itself: answers, readers and hands in an order that the test chooses."""
+"""`Assignment` in isolation, with replies, readers and workers in a scripted order."""
 
 import random
 from contextlib import nullcontext
@@ -16,7 +16,7 @@ def at(offset, index=0):
 
 
 class Bench:
-    """A share over a log that has one record at each offset, of the slots given."""
+    """An assignment over a log with one record at each offset, in the given slots."""
 
     def __init__(self, slots, data=b"", *, reports_changes=False):
         self.now = 0.0

@@ -1,4 +1,4 @@
-"""The seal by itself, on both twins: its bytes, roles, passes, sessions and bounds."""
+"""The datagram cipher, in Python and Rust: bytes, roles, cookies, sessions and limits."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ QUESTION, ANSWER = frame(), frame(KIND_OF[TailIs])
 
 
 class Ends:
-    """Makes sealers of one twin."""
+    """Creates ciphers of one implementation."""
 
     def __init__(self, datagram_cipher):
         self.cipher, self.entropy = datagram_cipher, random.Random(1).randbytes
@@ -48,7 +48,7 @@ class Ends:
         return made
 
     def pair(self, key=KEY):
-        """Return a server, and a program that has its pass."""
+        """Return a server, and a client that has its cookie."""
         server, client = self.server(), self.cipher(ROLE_BY_KIND, ANSWER_BY_KIND, self.entropy)
         client.set_client_key(key.name, key.secret)
         client.set_route(SERVER, key.name, server.cookie_for(CLIENT, 0), 0)
@@ -76,7 +76,7 @@ def golden(name):
 
 
 def examples(ends):
-    """Return what the golden datagrams hold, and how they are sealed."""
+    """Return the contents of the golden datagrams and their encryption parameters."""
     ends.entropy = lambda count: {6: b"pepper", 8: b"session1", 32: bytes(32)}[count]
     server, client = ends.pair()
     note = CONTROL_BODY.pack(ControlType.HELLO, b"greeting", client.cookie_for(SERVER, 0))
@@ -97,7 +97,7 @@ def test_golden_datagrams_are_what_leaves_and_open_as_the_formats_say(ends):
 
 
 def documented_roles():
-    """Return the role of each number in the tables of messages. What follows `->` answers."""
+    """Return each message kind's role from the documented tables. Replies follow `->`."""
     text = (ROOT / "docs" / "protocol.md").read_text().split("## Messages\n")[1].split("\n## ")[0]
     found = {number: Role.SERVER for number, kind in KINDS.items() if kind in REPLIES}
     for role, cell in re.findall(r"\| (reader|writer|admin|server) \| (\d[^|]*)", text):

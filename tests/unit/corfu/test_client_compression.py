@@ -1,4 +1,4 @@
-"""Clients that compress, and clients that meet what others compressed."""
+"""Clients that compress entries, and clients that read compressed entries."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ def test_append_compressed_is_read_by_whoever_did_not_ask_for_it(way: str) -> No
     records = clicks(300)
 
     async def write(cluster: FakeCluster, log: LogClient) -> FakeCluster:
-        # 20 calls in one turn: packed by their plain size, whatever they shrink to.
+        # 20 calls in one loop iteration are batched by their uncompressed size.
         parts = [records[i : i + 15] for i in range(0, 300, 15)]
         positions = await asyncio.gather(*(log.append_many(part) for part in parts))
         assert positions[-1][-1] == Position(Offset(3), 74)
@@ -108,7 +108,7 @@ def test_append_withdrawn_call_leaves_the_rest_compressed_under_another_id(order
         with pytest.raises(NotAppendedError):
             await short
         if ordered:
-            # What was called after it must not be appended before it.
+            # Later calls must not be appended before it.
             with pytest.raises(NotAppendedError):
                 await long
             assert records_written(cluster) == []
@@ -133,7 +133,7 @@ def test_append_largest_record_is_as_large_as_without_compression() -> None:
     run(test, compression=WAYS["lz4"])
 
 
-# Reading what cannot be read here.
+# Reading entries that this client cannot decompress.
 
 
 async def _collect(records: AsyncIterator[Record], seen: list[bytes]) -> None:
@@ -156,7 +156,7 @@ def test_read_of_a_missing_dictionary_names_it_and_where() -> None:
             assert said.value.offset == 3
             assert said.value.dictionary_id == dictionary_id(dictionary())
             assert f"{said.value.dictionary_id:016x}" in str(said.value)
-        # It is there, and sound: nothing is filled, repaired or asked for again.
+        # The entry is intact, so nothing is filled, repaired or requested again.
         assert await log.fill(3) is State.DATA
         assert len(cluster.requests(Read)) == 1
 
@@ -207,7 +207,7 @@ def test_read_without_the_library_names_the_extra(
     run(test, cluster)
 
 
-# What compressed entries may cost a reader.
+# Memory that compressed entries may cost a reader.
 
 
 def test_scan_of_small_entries_that_expand_much_holds_few_at_a_time() -> None:
@@ -241,7 +241,7 @@ def test_cache_counts_what_entries_expand_to() -> None:
         asked = len(cluster.requests(Read))
         await log.read(7)
         assert len(cluster.requests(Read)) == asked
-        # Three of them fill the cache: the first is not there any more, small as it came.
+        # Three of them fill the cache, so the first is evicted despite its compressed size.
         await log.read(0)
         assert len(cluster.requests(Read)) > asked
 
@@ -290,7 +290,7 @@ async def test_local_log_compresses_and_reads_on_without(tmp_path: Path) -> None
             used[name] = log.stats.cache_bytes
         raw = b"".join(path.read_bytes() for path in sorted(folder.glob("journal-*")))
         assert (records[100] in raw) is (name == "plain")
-    # Whatever it takes on disk, in memory it is the same.
+    # Its size in memory does not depend on its size on disk.
     assert len(set(used.values())) == 1
 
 

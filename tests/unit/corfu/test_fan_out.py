@@ -1,4 +1,4 @@
-"""Small entries go to all units of a chain at once: when, and what the answers of those mean."""
+"""Fan-out writes: when they are used, and how the units' replies are interpreted."""
 
 from __future__ import annotations
 
@@ -42,13 +42,13 @@ from tests.unit.corfu.client_world import (
 pytestmark = pytest.mark.usefixtures("each_way")
 
 FAR = {"spread_path_s": TRIP_S / 2}
-"""Each unit counts as far away."""
+"""Settings under which every unit counts as distant."""
 
 KINDS = (Write, FanOutWrite, Offer)
 
 
 async def ready(cluster: FakeCluster, log: LogClient) -> None:
-    """Append to both chains, and let their units say which ways they take."""
+    """Append to both chains, so that their units are probed for features."""
     for _ in range(2):
         await log.append(b"first")
         await asyncio.sleep(1)
@@ -56,7 +56,7 @@ async def ready(cluster: FakeCluster, log: LogClient) -> None:
 
 
 def sent(cluster: FakeCluster) -> list[tuple[str, int]]:
-    """Return which messages with an entry have left, and to which unit."""
+    """Return the messages that were sent with an entry, and their destinations."""
     base = address_of(0).port
     asked = [(type(m).__name__, to.port - base) for to, m in cluster.asked if isinstance(m, KINDS)]
     return sorted(asked, key=lambda each: each[1])
@@ -89,7 +89,7 @@ def test_entry_keeps_the_chain_where_spreading_it_does_not_pay(case: str) -> Non
         record = bytes(20_000 if case == "large" else 5)
         calls = [log.append(record)]
         if case == "several":
-            # The second one comes while the first is on its way.
+            # The second append starts while the first is in flight.
             calls.append(_later(log, record))
         await asyncio.gather(*calls)
         alone = ["FanOutWrite", "Offer"] if case == "several" else []
@@ -137,14 +137,14 @@ def test_units_are_asked_for_their_ways_once_an_epoch_and_again_only_if_far_away
             await log.append(b"a")
             await asyncio.sleep(0.1)
         near = log.settings.spread_path_s > TRIP_S
-        # The leader, too, is asked, and takes nothing.
+        # The leader is probed too, and supports nothing.
         assert len(cluster.requests(GetFeatures)) == 4 * (1 if near else _PROBES_MAX) + 1
         cluster.asked.clear()
         cluster.layout = make_layout(epoch=2, first_offset=cluster.tail)
         for _ in range(4):
             await log.append(b"b")
             await asyncio.sleep(0.1)
-        # The leader, too, is asked, and takes nothing.
+        # The leader is probed too, and supports nothing.
         assert len(cluster.requests(GetFeatures)) == 4 * (1 if near else _PROBES_MAX) + 1
 
     for path_s in (2 * TRIP_S, TRIP_S / 2):

@@ -1,4 +1,4 @@
-"""Making a data folder: what another process has made there stays, whatever fails here."""
+"""Formatting a data folder never removes files that another process has created."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Whole endpoints with keys and without, in virtual time: greetings, roles and refusals."""
+"""Endpoints with and without keys, in virtual time: handshakes, roles and refusals."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ HOP_S = 0.001
 
 
 class Unit:
-    """Passes Writes to the tail unit, which answers them; a Read gets as much as it allows."""
+    """Forwards Writes to the tail unit, which replies. Answers a Read at its maximum size."""
 
     journal = deadline = None
 
@@ -87,7 +87,7 @@ class Socket:
 
 
 class Net:
-    """Endpoints; all that they `sent`, that their cores `got`, and their log `lines`."""
+    """A network of endpoints. Records what they `sent`, their cores `got`, and log `lines`."""
 
     def __init__(self, module):
         self.module, self.loop, self.rng = module, VirtualLoop(), random.Random(1)

@@ -1,4 +1,4 @@
-"""The planner: places, operations, files, spares."""
+"""The journal planner: locations, operations, files and spares."""
 
 from __future__ import annotations
 

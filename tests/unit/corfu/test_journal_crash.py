@@ -188,7 +188,7 @@ def test_journal_crash_at_each_operation_keeps_what_was_committed(mode: str, see
         if mode == "power":
             fault()
         recover_through_crashes(owner, fault, owner.rng.randrange(3))
-        # What came back is as durable as what was committed: it survives the next power cut.
+        # Recovered records are as durable as committed ones: they survive the next power cut.
         owner.disk.power_cut(owner.rng)
         owner.recover()
         crash_in += 1
@@ -251,7 +251,7 @@ def test_create_crash_at_each_operation_can_be_done_again(seed: int) -> None:
             try:
                 owner.start()
             except JournalError:
-                # It was complete, although the caller never heard.
+                # It completed, although the caller was never notified.
                 owner.recover()
         owner.disk.crash_in = None
         run_until_crash(owner, 3, None)

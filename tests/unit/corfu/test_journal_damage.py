@@ -1,4 +1,4 @@
-"""Damage, doubt and restarts: what a recovery says of files that are not as they were written."""
+"""What recovery reports for damaged journal files, across restarts."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from tests.unit.corfu.journal_folder import DATA, IDENTITY, Back, Folder, data_r
 pytestmark = pytest.mark.usefixtures("tails")
 
 STEP = sized(13, 8, 1)
-"""Each so manieth byte is flipped."""
+"""Distance between the bytes that are flipped."""
 
 
 def fill(folder: Folder, journal: Journal, files: int, offset: int = 0) -> int:
@@ -49,7 +49,7 @@ def unnamed(back: Back) -> bool:
 
 
 def check_flips(source: FakeDisk, count: int, names: list[str]) -> tuple[int, int]:
-    """Flip bytes of the files in turn; returns how often something was noticed, and not."""
+    """Flip the files' bytes in turn. Return the numbers of detected and undetected flips."""
     noticed = quiet = 0
     for name in names:
         for position in range(0, source.size(name), STEP):
@@ -399,7 +399,7 @@ def test_flip_in_the_newest_file_never_makes_a_freed_file_missing() -> None:
     journal = folder.create()
     count = fill(folder, journal, 3)
     journal.release(journal.live[1])
-    # Only the state at the start of the next file says that it is free.
+    # Only the state record at the start of the next file shows that it is free.
     full = journal.serial
     while journal.serial == full:
         folder.spare(journal)
@@ -419,7 +419,7 @@ def test_recycled_file_that_never_got_its_header_is_ignored() -> None:
     folder = Folder()
     journal = folder.create()
     count = fill(folder, journal, 1)
-    # What it begins with is of a serial, and an incarnation, that nobody knows any more.
+    # Its old header has a serial and an incarnation that are no longer known.
     other = JournalIdentity(IDENTITY.cluster, 1, 7, Incarnation(bytes(16)))
     stale = Folder(FakeDisk(), other)
     sector = stale.disk.read(journal_name(stale.create().serial), 0, 4096)
@@ -458,7 +458,7 @@ def test_release_that_is_in_the_page_cache_only_frees_nothing_before_it_is_writt
 
 @pytest.mark.parametrize("length", [0, 208, 512, 1024, 2048, 4095])
 def test_newest_file_cut_short_is_refused_and_nothing_changed(length: int) -> None:
-    """No crash does that: a file has its length before it gets its name. So it was all there."""
+    """No crash truncates a file, which has its full length before it is named."""
     folder = Folder()
     journal = folder.create()
     end = fill(folder, journal, 2)

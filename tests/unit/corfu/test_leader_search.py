@@ -1,4 +1,4 @@
-"""How soon a client finds the next leader, when the one that it knows is gone."""
+"""How quickly a client finds the next leader after its leader has failed."""
 
 import pytest
 
@@ -11,12 +11,12 @@ OLD, NEW, OTHER = REPLICAS
 
 
 def search_s(elected_s: float, leader: Address, *, hint: Address | None) -> float:
-    """Return how long an append takes whose leader, OLD, falls silent as it begins.
+    """Return the duration of an append whose leader, OLD, stops replying as it starts.
 
     Args:
-        elected_s: When somebody leads again.
-        leader: Who leads then.
-        hint: Whom the others take for the leader until then.
+        elected_s: Time at which there is a leader again.
+        leader: That leader.
+        hint: The leader that the other replicas name until then.
     """
 
     async def test(cluster: FakeCluster, log: LogClient) -> float:
@@ -46,7 +46,7 @@ def search_s(elected_s: float, leader: Address, *, hint: Address | None) -> floa
 def test_new_leader_is_found_soon_though_others_still_name_the_silent_one(
     elected_s: float, leader: Address, hint: Address | None
 ) -> None:
-    # 0.4 s go by before the old one counts as silent; from then on waits only double.
+    # The old leader times out after 0.4 s. From then on the waits only double.
     assert search_s(elected_s, leader, hint=hint) <= 1.5 * max(elected_s, 0.4)
 
 
@@ -56,5 +56,5 @@ def test_leader_that_was_silent_for_a_while_is_asked_again() -> None:
 
 
 def test_replica_that_was_silent_holds_nobody_up_again_for_long() -> None:
-    # It is asked again when its time is over, and nobody leads yet.
+    # It is tried again once it is no longer avoided, while there is still no leader.
     assert search_s(0.95, NEW, hint=None) <= 1.6

@@ -1,4 +1,4 @@
-"""The embedded log as users hold it, in a real folder."""
+"""The public API of the embedded log, in a real folder."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ from tests.unit.corfu.fake_disk import FakeDisk
 
 
 class StallingWorker:
-    """A worker whose commits end only when the test says so."""
+    """A disk worker whose commits complete only when the test releases them."""
 
     def __init__(self, disk: FakeDisk) -> None:
         self.disk = disk

@@ -138,7 +138,7 @@ def check(
     for offset in map(Offset, range(store.next)):
         found = get(disk, store, offset)
         if found is not None:
-            # What was read once, though never acknowledged, stays.
+            # An entry that was read once must stay, even if it was never acknowledged.
             assert shown.setdefault(offset, found) == found, seed
         else:
             assert offset not in shown, seed
@@ -222,7 +222,7 @@ def test_store_settings_may_change_between_openings() -> None:
 
 
 def test_store_whose_restart_takes_the_last_spare_opens_all_the_same() -> None:
-    """What is written again may leave no room for the small state, and no spare is left."""
+    """Recovery's rewrite may leave no room for the state record and no spare."""
     for size in range(5000, 5600, 8):
         disk = FakeDisk()
         store = open_(disk)
@@ -245,15 +245,15 @@ def test_store_with_a_lost_offset_whose_small_state_rots_never_gives_it_again() 
     lost = store.append(b"x" * 1500)
     (write, _sync) = store.journal.cut()
     assert isinstance(write, WriteAt)
-    # A power cut takes the last sectors of an entry that nobody was told of. It is called lost.
+    # A power cut tears an entry that was never acknowledged. It is reported as lost.
     disk.write(write.name, write.position, write.data[:512])
     store = open_(disk)
     assert store.next == lost + 1
-    # Then what was written last rots: the small state, the only record that tells of it.
+    # Then the last write is damaged: the state record, the only evidence of that offset.
     newest = max(name for name in disk.names() if name.startswith("journal-"))
     content = disk.read(newest, 0, disk.size(newest))
     for position, byte in enumerate(content):
-        # What was never written is looked at here and there only.
+        # Bytes that were never written are only sampled.
         if byte or position % 64 == 0:
             twin = disk.twin()
             twin.flip(newest, position, 4)
@@ -268,7 +268,7 @@ INCARNATION = b"incarnation-0001"
 def first_version(
     count: int, trim_mark: int = 0, settings: JournalSettings = SETTINGS
 ) -> tuple[FakeDisk, dict[int, bytes]]:
-    """A folder that the first release wrote, and was killed in; what stands in it by offset."""
+    """Return a folder of the first release after a kill, and its entries by offset."""
     disk = FakeDisk()
     log = FirstLocalLog.fresh(disk, INCARNATION, settings)
     entries: dict[int, bytes] = {}
@@ -346,7 +346,7 @@ def test_first_version_with_a_torn_end_gives_no_offset_again() -> None:
     for position in range(at, at + 64):
         disk.flip(newest, position, 0xFF)
     store = open_(disk)
-    # Nobody can say which offset that was, so it may be any that was reserved.
+    # The offset is unknown, so it may be any reserved one.
     assert store.next >= 256
     assert held(disk, store) == {o: entries.get(o) for o in range(store.next)} | {
         len(entries) - 1: None
@@ -366,12 +366,12 @@ def test_first_version_with_longer_files_than_a_unit_knows_is_copied(
         twin.crash_in = None
         for _ in range(2):
             found = held(twin, open_(twin))
-            # A torn end may have held more than copies, for all that anybody knows.
+            # A torn end may have held more than copies.
             assert found == dict.fromkeys(found) | entries
 
 
 class FullDisk(FakeDisk):
-    """A disk that takes nothing new; what is there may be written."""
+    """A full disk: existing bytes can be overwritten, but nothing can be allocated."""
 
     def write(self, name: str, position: int, data: bytes) -> None:
         if name not in self.names() or position + len(data) > self.size(name):

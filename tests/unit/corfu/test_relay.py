@@ -1,4 +1,4 @@
-"""A small entry goes to the leader with the question for its offset, and on from there."""
+"""Relayed appends: a small entry goes to the leader with its token request."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ def carrying() -> FakeCluster:
 
 
 async def ready(cluster: FakeCluster, log: LogClient) -> None:
-    """Append to both chains, and let everybody say which ways he takes."""
+    """Append to both chains, so that all servers are probed for features."""
     for _ in range(2):
         await log.append(b"first")
         await asyncio.sleep(1)
@@ -91,7 +91,7 @@ def test_near_units_that_were_busy_when_first_asked_get_the_chain_back(carried):
         assert ("RelayAppend" if carried else "FanOutWrite") in asked(cluster)
         cluster.script = usual
         await asyncio.sleep(5)
-        # Without a pause, so that one is under way when the client changes its mind.
+        # Without a pause, so that an entry is in flight when the client stops relaying.
         records = [b"%d" % number for number in range(20)]
         for record in records:
             await log.append(record)
@@ -150,7 +150,7 @@ def test_entry_that_was_carried_is_sent_again_by_its_client_at_the_same_offset(
         await ready(cluster, log)
         cluster.lose = lambda part: isinstance(part, lost)
         assert await log.append(b"a") == Position(Offset(2), 0)
-        # Who has heard of all units needs no word of the leader.
+        # Replies from all units make the leader's reply unnecessary.
         assert asked(cluster) == ["RelayAppend"] + ["FanOutWrite", "Offer"] * (lost is Stored)
         assert records_written(cluster)[2:] == [(b"a",)]
 
@@ -245,7 +245,7 @@ def test_losses_in_a_row_add_nothing_to_the_patience_with_units() -> None:
         await ready(cluster, log)
         took = []
         for number in range(12):
-            # One unit's answer is lost each time: the other one's is heard.
+            # One unit's reply is lost each time, and the other's arrives.
             units = [unit.id for unit in cluster.layout.chain_of(Offset(cluster.tail))]
             cluster.lose = lambda part, lost=units[0]: (
                 isinstance(part, Stored) and part.unit == lost
@@ -263,7 +263,7 @@ def test_compiled_path_has_entries_carried_by_itself(
 ) -> None:
     async def test(cluster: FakeCluster, log: LogClient) -> None:
         await ready(cluster, log)
-        # Nobody here goes on with them.
+        # The Python path does not take them over.
         monkeypatch.setattr(RelayWriter, "carry", None)
         for _ in range(5):
             assert await log.submit(b"a") == Position(Offset(cluster.tail - 1), 0)

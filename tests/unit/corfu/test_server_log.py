@@ -1,4 +1,4 @@
-"""A server's log, whatever becomes of who reads it."""
+"""A server's log with a slow, missing or full destination."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ WALL_S = 1767323045.678
 
 
 class Stream:
-    """Takes what it is given while `room` lasts; waits for nothing unless `held`."""
+    """Accepts writes while `room` lasts, and blocks only if `held`."""
 
     def __init__(self, room: int = 1 << 30) -> None:
         self.room = room

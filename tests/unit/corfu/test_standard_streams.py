@@ -1,4 +1,4 @@
-"""Writing all of something, or saying that it was not written."""
+"""Writes to standard streams either complete or raise an error."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Another cluster at an address of this one: who asks there hears it at once."""
+"""A client learns immediately when another cluster is at one of its cluster's addresses."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Reading while no leader can be: the end is what replicas have heard of the units."""
+"""Reading without a leader, up to the tail that replicas estimate from the units."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ def status(cluster: FakeCluster, message: GetStatus, local_tails: tuple[int, ...
 
 
 def one_replica_left(cluster: FakeCluster, *local_tails: int) -> Script:
-    """Return what lets one replica answer, which leads nobody."""
+    """Return a script under which one replica replies, and it is not the leader."""
 
     async def script(to: Address, message: Message) -> Message | Drop | None:
         if to in REPLICAS[1:]:
@@ -69,7 +69,7 @@ def test_cheap_tail_without_a_leader_is_behind_the_last_entry_that_units_hold() 
         began = cluster.now()
         assert await log.tail(linearizable=False) == 20
         assert cluster.now() - began < 3
-        # One that never was reserved was not granted, whatever a unit says.
+        # An offset that was never reserved was not granted, whatever a unit reports.
         cluster.script = one_replica_left(cluster, 2**40)
         assert await log.tail(linearizable=False) == 100
         with pytest.raises(UnavailableError, match="confirmed"):
@@ -118,7 +118,7 @@ def test_seek_of_a_time_that_units_hold_needs_no_leader() -> None:
     async def test(cluster: FakeCluster, log: LogClient) -> None:
         cluster.script = one_replica_left(cluster, 20)
         assert await log.seek(0, timeout=5) == 0
-        # Whether a later entry is not older, nobody can say.
+        # It is unknown whether a later entry has an older timestamp.
         with pytest.raises(UnavailableError, match="confirmed"):
             await log.seek(10**9, timeout=5)
 

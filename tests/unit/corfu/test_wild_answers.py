@@ -1,4 +1,4 @@
-"""Answers with numbers that no leader gives."""
+"""Replies with absurd numbers that no correct leader sends."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from tests.unit.corfu.client_world import Drop, FakeCluster, run
 @pytest.mark.rule("grant-up-to-asked")
 @pytest.mark.parametrize("count", [0, 2, 2**63])
 def test_append_grant_of_another_count_than_asked_is_not_used(count: int) -> None:
-    """Every token of it that no entry needs would be filled: one after the other, for ever."""
+    """Otherwise the client would fill every unused token, one after the other, forever."""
     lies = 0
 
     async def lie_once(to: Address, message: Message) -> Message | Drop | None:
@@ -34,7 +34,7 @@ def test_append_grant_of_another_count_than_asked_is_not_used(count: int) -> Non
 
 
 def test_read_at_a_hole_when_writers_are_said_to_take_centuries_asks_for_what_fits() -> None:
-    """The time that a unit is asked to wait travels in 32 bits of milliseconds."""
+    """The wait requested from a unit is encoded as 32 bits of milliseconds."""
 
     async def lie(to: Address, message: Message) -> Message | Drop | None:
         if isinstance(message, GetTail):
@@ -45,7 +45,7 @@ def test_read_at_a_hole_when_writers_are_said_to_take_centuries_asks_for_what_fi
     async def read(cluster: FakeCluster, client: LogClient) -> State:
         cluster.script = lie
         await client.tail()
-        # It waits for them a while; its own time is enough to fill the hole at last.
+        # The reader waits for a while, and still has time to fill the hole.
         with pytest.raises(UnavailableError):
             await client.read(2, timeout=9)
         with pytest.raises(JunkError):
