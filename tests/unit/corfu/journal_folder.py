@@ -33,7 +33,7 @@ def data_record(offset: int, size: int = 100) -> JournalRecord:
 
 
 @dataclass(slots=True)
-class Back:
+class RecoveryResult:
     """Records replayed by a recovery, by offset and in order, and the opening records."""
 
     recovered: Recovered
@@ -79,7 +79,7 @@ class Folder:
             execute_all(self.disk, operations)
             journal.spare_ready()
 
-    def recover(self, skip: Callable[[int], bool] = lambda serial: False) -> Back:
+    def recover(self, skip: Callable[[int], bool] = lambda serial: False) -> RecoveryResult:
         records: dict[int, JournalRecord] = {}
         places: dict[int, Location] = {}
         openings = 0
@@ -109,9 +109,9 @@ class Folder:
             skip=asked_skip,
             native=self.native,
         )
-        return Back(recovered, records, places, openings, asked)
+        return RecoveryResult(recovered, records, places, openings, asked)
 
-    def copy_and_recover(self) -> Back:
+    def copy_and_recover(self) -> RecoveryResult:
         """Recover a copy of the folder, so that the current journal stays usable."""
         return Folder(self.disk.copy(), self.identity, self.settings).recover()
 

@@ -75,7 +75,7 @@ def test_append_queued_while_entry_in_flight_goes_into_next_entry() -> None:
 
 
 @pytest.mark.rule("complete-before-token")
-def test_append_called_after_token_request_left_is_never_in_its_entry() -> None:
+def test_append_called_after_token_request_was_sent_is_never_in_its_entry() -> None:
     """The token reply is late and others append meanwhile. A new call must come after."""
 
     async def test(cluster: FakeCluster, log: LogClient) -> None:
@@ -196,7 +196,7 @@ def test_append_unanswered_write_is_settled_as_junk_before_next_token() -> None:
     run(test)
 
 
-def test_append_silent_write_looks_for_a_new_layout_long_before_its_budget_ends() -> None:
+def test_unanswered_write_refreshes_the_layout_long_before_its_budget_ends() -> None:
     """A unit has died: the epoch without it is active before the Write is given up."""
 
     async def test(cluster: FakeCluster, log: LogClient) -> None:
@@ -221,7 +221,7 @@ def test_append_silent_write_looks_for_a_new_layout_long_before_its_budget_ends(
 
 
 @pytest.mark.parametrize("active_s", [0.6, 1.1])
-def test_append_that_a_dead_unit_holds_up_hears_soon_of_a_new_layout(active_s: float) -> None:
+def test_append_blocked_by_a_dead_unit_soon_learns_the_new_layout(active_s: float) -> None:
     """During the Write's retries or the fill of its offset, with a dead replica as well."""
 
     async def test(cluster: FakeCluster, log: LogClient) -> None:
@@ -241,7 +241,7 @@ def test_append_that_a_dead_unit_holds_up_hears_soon_of_a_new_layout(active_s: f
     run(test)
 
 
-def test_answer_to_a_write_counts_that_comes_while_the_layout_is_asked_for() -> None:
+def test_write_reply_that_arrives_during_a_layout_refresh_is_used() -> None:
     async def test(cluster: FakeCluster, log: LogClient) -> None:
         async def slow(to: Address, message: Message) -> Message | Drop | None:
             if isinstance(message, GetLayout):
@@ -280,7 +280,7 @@ def test_append_refusal_settles_nothing(reason: Reason) -> None:
     run(test)
 
 
-def test_append_refused_for_a_full_disk_until_its_time_is_over_says_so() -> None:
+def test_append_that_times_out_on_a_full_disk_reports_the_cause() -> None:
     async def test(cluster: FakeCluster, log: LogClient) -> None:
         async def refuse(to: Address, message: Message) -> Message | Drop | None:
             if isinstance(message, Write):
@@ -421,7 +421,7 @@ def test_append_unit_behind_own_layout_is_asked_again_with_same_request() -> Non
 
 
 @pytest.mark.rule("token-in-its-epoch")
-def test_append_token_of_left_epoch_is_filled_and_never_used() -> None:
+def test_append_token_of_old_epoch_is_filled_and_never_used() -> None:
     """A newer layout becomes known while the token request is in flight."""
 
     async def test(cluster: FakeCluster, log: LogClient) -> None:
@@ -489,7 +489,7 @@ def test_append_reports_lost_tokens_and_write_times() -> None:
     run(test)
 
 
-def test_leader_is_told_every_few_seconds_how_long_writes_take() -> None:
+def test_write_latency_is_reported_to_the_leader_every_few_seconds() -> None:
     async def test(cluster: FakeCluster, log: LogClient) -> None:
         for _ in range(120):
             await log.append(b"x")
@@ -501,7 +501,7 @@ def test_leader_is_told_every_few_seconds_how_long_writes_take() -> None:
     run(test)
 
 
-def test_append_filled_of_another_epoch_is_not_believed() -> None:
+def test_append_ignores_filled_of_another_epoch() -> None:
     async def test(cluster: FakeCluster, log: LogClient) -> None:
         fills = itertools.count()
 
@@ -557,7 +557,7 @@ def test_append_follows_the_leader_and_passes_silent_replicas() -> None:
     run(test)
 
 
-def test_append_older_layout_told_anyway_is_not_taken() -> None:
+def test_append_ignores_an_older_layout() -> None:
     async def test(cluster: FakeCluster, log: LogClient) -> None:
         async def tell_old(to: Address, message: Message) -> Message | Drop | None:
             if isinstance(message, GetLayout):
@@ -575,7 +575,7 @@ def test_append_older_layout_told_anyway_is_not_taken() -> None:
     run(test, FakeCluster(layout=make_layout(3, 100), tail=100))
 
 
-def test_write_that_takes_as_long_as_all_do_is_not_sent_again() -> None:
+def test_write_with_typical_latency_is_not_resent() -> None:
     """Overloaded units are not sent the same entry twice."""
 
     async def test(cluster: FakeCluster, log: LogClient) -> None:
@@ -602,7 +602,7 @@ def test_write_that_takes_as_long_as_all_do_is_not_sent_again() -> None:
     run(test)
 
 
-def test_first_silent_write_is_looked_after_soon_where_writes_are_quick() -> None:
+def test_first_unanswered_write_is_handled_soon_when_writes_are_fast() -> None:
     async def test(cluster: FakeCluster, log: LogClient) -> None:
         for _ in range(40):
             await log.append(b"a")

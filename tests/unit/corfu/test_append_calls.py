@@ -100,7 +100,7 @@ def test_append_short_timeout_is_withdrawn_before_first_write_and_others_go_on()
     run(test)
 
 
-def test_append_withdrawn_after_a_lost_try_leaves_under_another_id() -> None:
+def test_append_withdrawn_after_a_lost_attempt_is_resent_under_another_id() -> None:
     """One id must never have two digests, so the rest of the entry is another entry."""
 
     async def test(cluster: FakeCluster, log: LogClient) -> None:
@@ -154,7 +154,7 @@ def test_append_cancelled_after_its_entry_is_complete_goes_on() -> None:
     run(test)
 
 
-def test_append_all_withdrawn_after_token_left_fills_the_token() -> None:
+def test_append_all_withdrawn_after_token_request_fills_the_token() -> None:
     async def test(cluster: FakeCluster, log: LogClient) -> None:
         async def slow(to: Address, message: Message) -> Message | Drop | None:
             if isinstance(message, GetToken):
@@ -209,7 +209,7 @@ def test_append_many_larger_fails_with_positions_reached() -> None:
     run(test)
 
 
-def test_append_ordered_keeps_one_entry_without_verdict() -> None:
+def test_append_ordered_keeps_one_entry_in_flight() -> None:
     async def test(cluster: FakeCluster, log: LogClient) -> None:
         async def lose_first(to: Address, message: Message) -> Message | Drop | None:
             return DROP if isinstance(message, Write) and message.offset == 0 else None
@@ -245,7 +245,7 @@ def test_append_ordered_fails_those_queued_behind_a_failure() -> None:
 
 
 @pytest.mark.parametrize("ordered", [False, True])
-def test_append_whose_time_ends_in_the_turn_it_was_to_leave_holds_nobody_up(ordered: bool) -> None:
+def test_append_that_expires_just_before_sending_blocks_no_other(ordered: bool) -> None:
     """The entry's task is cancelled before its first step, so its cleanup never runs."""
 
     async def test(cluster: FakeCluster, log: LogClient) -> None:
@@ -344,7 +344,7 @@ def test_append_stuck_entry_holds_others_up_no_longer_than_gather() -> None:
     run(test)
 
 
-def test_entry_that_its_caller_gave_up_leaves_when_its_time_is_over() -> None:
+def test_cancelled_entry_is_removed_at_its_deadline() -> None:
     """Otherwise it would wait for a token forever and keep its place in flight."""
 
     async def test(cluster: FakeCluster, log: LogClient) -> None:
@@ -368,7 +368,7 @@ def test_entry_that_its_caller_gave_up_leaves_when_its_time_is_over() -> None:
         run(test, **settings)
 
 
-def test_log_that_breaks_ends_what_is_under_way_as_unknown() -> None:
+def test_failed_log_ends_appends_in_flight_as_unknown() -> None:
     async def test(cluster: FakeCluster, log: LogClient) -> None:
         async def silent(to: Address, message: Message) -> Message | Drop | None:
             return DROP if isinstance(message, Write) else None

@@ -88,7 +88,7 @@ def examples(ends):
     }
 
 
-def test_golden_datagrams_are_what_leaves_and_open_as_the_formats_say(ends):
+def test_golden_datagrams_encrypt_and_decrypt_as_documented(ends):
     for name, (plain, datagram) in examples(ends).items():
         assert datagram == golden(name)
         info = b"corfu session\0" + datagram[2:3] + datagram[14:22]
@@ -109,7 +109,7 @@ def documented_roles():
 
 
 @pytest.mark.rule("role-by-number")
-def test_every_number_passes_under_the_documented_roles_and_no_other(ends):
+def test_every_message_kind_is_accepted_only_for_the_documented_roles(ends):
     roles = documented_roles()
     assert roles == {number: ROLES[kind] for number, kind in KINDS.items()}
     roles |= {240: Role.READER, 241: Role.READER}
@@ -139,7 +139,7 @@ def test_request_under_another_name_is_dropped_alone(ends):
 
 
 @pytest.mark.rule("own-name-only")
-def test_each_side_opens_only_its_direction_and_a_program_nothing_plain(ends):
+def test_each_side_decrypts_only_its_direction_and_a_client_refuses_plaintext(ends):
     server, client = ends.pair()
     answer = sealed(server, ANSWER, CLIENT)
     assert client.decrypt(answer, SERVER, 0) == [ANSWER]
@@ -149,7 +149,7 @@ def test_each_side_opens_only_its_direction_and_a_program_nothing_plain(ends):
     assert ends.pair(ROOT_KEY.key(Role.WRITER, 8))[1].decrypt(answer, SERVER, 0) == []
 
 
-def test_frames_for_several_keys_leave_apart(ends):
+def test_frames_for_several_keys_are_sent_separately(ends):
     other = ROOT_KEY.key(Role.READER, 1).name
     plain = frame(KIND_OF[TailIs], b"nobody's ")
     mixed = ANSWER + ANSWER + plain + frame(KIND_OF[TailIs], other)
@@ -158,7 +158,7 @@ def test_frames_for_several_keys_leave_apart(ends):
 
 
 @pytest.mark.rule("tag-first")
-def test_changed_or_cut_datagram_is_counted_and_nothing_else(ends):
+def test_modified_or_truncated_datagram_is_only_counted(ends):
     server, client = ends.pair()
     datagram = sealed(client)
     for at in range(len(datagram)):
@@ -169,14 +169,14 @@ def test_changed_or_cut_datagram_is_counted_and_nothing_else(ends):
     assert server.decrypt(datagram, CLIENT, 0) == [QUESTION]
 
 
-def test_datagrams_that_the_kernel_joined_are_opened_one_by_one(ends):
+def test_coalesced_datagrams_are_decrypted_one_by_one(ends):
     server, client = ends.pair()
     first, second = sealed(client), sealed(client)
     assert server.decrypt(first + first + second + b"rest", CLIENT, 0) == [QUESTION] * 2
 
 
 @pytest.mark.rule("counts-once")
-def test_datagram_counts_at_one_process_from_one_address_once(ends):
+def test_datagram_is_accepted_once_by_one_process_from_one_address(ends):
     server, client = ends.pair()
     for _ in range(2):
         datagram = sealed(client)
@@ -189,7 +189,7 @@ def test_datagram_counts_at_one_process_from_one_address_once(ends):
 
 @pytest.mark.rule("counts-once")
 @pytest.mark.parametrize("times", [(0, 60, 119, 120), (119, 120), (0, 120), (0, 3600)])
-def test_pass_counts_for_two_minutes_also_if_the_server_stood_still(ends, times):
+def test_cookie_is_valid_for_two_minutes_even_if_the_server_was_paused(ends, times):
     server, client = ends.pair()
     for now in times:
         assert bool(server.decrypt(sealed(client), CLIENT, now)) == (now < 120)
@@ -207,7 +207,7 @@ def test_window_takes_each_counter_once_in_any_order(ends):
 
 
 @pytest.mark.rule("nonce-once")
-def test_salt_is_drawn_for_each_leaving_and_a_spent_session_ends(ends):
+def test_salt_is_drawn_for_each_send_and_an_exhausted_session_ends(ends):
     server, client = ends.pair()
     datagrams = [sealed(client), sealed(client)]
     client.end_session(SERVER)
@@ -219,7 +219,7 @@ def test_salt_is_drawn_for_each_leaving_and_a_spent_session_ends(ends):
 
 
 @pytest.mark.rule("tag-first")
-def test_flood_without_a_pass_is_hardly_tried_and_keeps_nobody_out_who_has_one(ends):
+def test_flood_without_cookies_is_rate_limited_and_blocks_no_cookie_holder(ends):
     server, client = ends.pair()
     junk = sealed(client)[:-16] + bytes(16)
     for _ in range(1500):
@@ -228,7 +228,7 @@ def test_flood_without_a_pass_is_hardly_tried_and_keeps_nobody_out_who_has_one(e
     assert server.decrypt(sealed(client), CLIENT, 0) == [QUESTION]
 
 
-def test_full_table_of_sessions_makes_room_and_lets_no_copy_in(ends):
+def test_full_session_table_makes_room_without_allowing_replays(ends):
     server, client = ends.pair()
     first = sealed(client)
 

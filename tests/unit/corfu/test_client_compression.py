@@ -176,7 +176,7 @@ def test_scan_and_follow_yield_what_comes_before_a_missing_dictionary(follows: b
     run(test, _with_a_foreign_dictionary())
 
 
-def test_seek_looks_at_the_times_of_entries_that_it_cannot_read() -> None:
+def test_seek_uses_the_timestamps_of_entries_that_it_cannot_decompress() -> None:
     codec = EntryCodec(WAYS["dictionary"])
     cluster = FakeCluster()
     for offset in range(100):
@@ -252,7 +252,7 @@ def test_cache_counts_what_entries_expand_to() -> None:
 
 
 @pytest.mark.parametrize("module", [corfu, corfu.sync])
-def test_connect_with_what_cannot_be_says_so_at_once(
+def test_connect_rejects_invalid_compression_immediately(
     module: object, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     connect = corfu.connect if module is corfu else corfu.sync.connect

@@ -47,14 +47,12 @@ def test_log_names_a_new_epoch_a_silent_replica_and_a_slow_append(
     assert [r.levelname for r in caplog.records if "an append took" in r.message] == ["WARNING"]
 
 
-def test_client_says_nothing_where_no_logging_is_set_up() -> None:
+def test_client_is_silent_unless_logging_is_configured() -> None:
     handlers = logging.getLogger("corfu.client").handlers
     assert any(isinstance(each, logging.NullHandler) for each in handlers)
 
 
-def test_opened_log_says_which_client_it_is(
-    tmp_path: Path, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_opened_log_logs_its_client_id(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.INFO, "corfu.client")
     with corfu.sync.local(tmp_path) as log:
         who = f"client {log.client_id} on host {socket.gethostname()}, process {os.getpid()}"

@@ -62,7 +62,7 @@ def sent(cluster: FakeCluster) -> list[tuple[str, int]]:
     return sorted(asked, key=lambda each: each[1])
 
 
-def test_entry_of_a_program_that_waits_for_each_goes_to_all_units_at_once() -> None:
+def test_sequential_appends_are_fanned_out() -> None:
     async def test(cluster: FakeCluster, log: LogClient) -> None:
         await ready(cluster, log)
         assert await log.append(b"a") == Position(Offset(2), 0)
@@ -77,7 +77,7 @@ def test_entry_of_a_program_that_waits_for_each_goes_to_all_units_at_once() -> N
 
 
 @pytest.mark.parametrize("case", ["near", "off", "unknown", "one silent", "large", "several"])
-def test_entry_keeps_the_chain_where_spreading_it_does_not_pay(case: str) -> None:
+def test_entry_uses_the_chain_when_fan_out_does_not_pay(case: str) -> None:
     async def one_unit_is_older(to: Address, message: Message) -> Drop | None:
         return DROP if isinstance(message, GetFeatures) and to == address_of(2) else None
 
@@ -117,7 +117,7 @@ def test_distance_is_judged_right_by_a_clock_as_coarse_as_the_threshold(ticks, s
     run(test, spread_path_s=tick_s)
 
 
-def test_nothing_is_far_away_on_loopback_unless_the_program_says_so():
+def test_fan_out_is_off_on_loopback_unless_configured():
     def path_s(cluster, settings=None):
         return connect(cluster, settings=settings)._settings.spread_path_s
 
@@ -131,7 +131,7 @@ async def _later(log: LogClient, record: bytes) -> Position:
     return await log.append(record)
 
 
-def test_units_are_asked_for_their_ways_once_an_epoch_and_again_only_if_far_away() -> None:
+def test_units_are_probed_once_per_epoch_and_again_only_if_distant() -> None:
     async def test(cluster: FakeCluster, log: LogClient) -> None:
         for _ in range(6):
             await log.append(b"a")
@@ -224,7 +224,7 @@ def replace_kind(offer: Offer) -> Write:
     return Write(*head, offer.entry_id, offer.window_end, offer.entry)
 
 
-def test_entry_appended_before_its_chain_was_gone_is_told_so() -> None:
+def test_entry_appended_before_its_chain_was_lost_is_reported_as_appended() -> None:
     async def test(cluster: FakeCluster, log: LogClient) -> None:
         async def answered_late(to: Address, message: Message) -> Message | None:
             if isinstance(message, Write):
@@ -244,7 +244,7 @@ def test_entry_appended_before_its_chain_was_gone_is_told_so() -> None:
     run(test, **FAR)
 
 
-def test_ways_that_a_later_version_adds_are_ignored() -> None:
+def test_unknown_features_are_ignored() -> None:
     async def test(cluster: FakeCluster, log: LogClient) -> None:
         async def knows_more(to: Address, message: Message) -> Message | None:
             if isinstance(message, GetFeatures) and to not in REPLICAS:

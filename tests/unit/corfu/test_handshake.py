@@ -156,7 +156,7 @@ def test_messages_of_any_size_arrive_unread_and_nothing_is_repeated(net, policy,
         assert (CLUSTER not in data) == (data[:2] == MAGIC) == (policy.required or CLIENT in ends)
 
 
-def test_passes_are_renewed_before_anything_waits_for_them(net):
+def test_cookies_are_renewed_before_anything_waits_for_them(net):
     *_, client = net.chain()
     assert net.append(client) == pytest.approx(7 * HOP_S)
     for _ in range(30):
@@ -164,7 +164,7 @@ def test_passes_are_renewed_before_anything_waits_for_them(net):
         assert net.append(client) == pytest.approx(3 * HOP_S)
 
 
-def test_idle_program_keeps_its_pass_and_its_proof(net):
+def test_idle_client_keeps_its_cookie_and_its_address_validation(net):
     *_, client = net.chain()
     client.greet([TAIL])
     net.wait(610)
@@ -173,7 +173,7 @@ def test_idle_program_keeps_its_pass_and_its_proof(net):
 
 
 @pytest.mark.parametrize("which", [0, 1])
-def test_restarted_server_is_greeted_again(net, which):
+def test_handshake_is_repeated_with_a_restarted_server(net, which):
     *servers, client = net.chain()
     net.append(client)
     servers[which].stop()
@@ -181,7 +181,7 @@ def test_restarted_server_is_greeted_again(net, which):
     assert net.append(client) < 0.05
 
 
-def test_copies_of_all_traffic_do_nothing_anywhere_and_are_not_amplified(net):
+def test_replayed_traffic_has_no_effect_and_is_not_amplified(net):
     *_, client = net.chain()
     net.append(client, bytes(3000))
     net.ask(client, Read, 1, 0, 1, 3000, 0)
@@ -212,7 +212,7 @@ def test_counter_seen_twice_ends_the_session_once_a_second(net):
     assert len(sessions) == 2
 
 
-def test_pass_is_believed_only_from_the_server_greeted_and_for_that_greeting(net):
+def test_cookie_is_accepted_only_for_the_matching_server_and_hello(net):
     head, client = net.open(HEAD, REQUIRED), net.open(CLIENT, WRITER)
     head.send(TAIL, GetServer(head.new_request()))
     net.wait(0.01)
@@ -245,9 +245,7 @@ def test_pass_is_believed_only_from_the_server_greeted_and_for_that_greeting(net
         (TAIL, CLIENT, True, True),
     ],
 )
-def test_greeting_may_be_translated_at_one_end_but_not_diverted(
-    net, greeted, seen_as, known, counts
-):
+def test_hello_may_be_translated_at_one_end_but_not_diverted(net, greeted, seen_as, known, counts):
     head, tail = net.open(HEAD, REQUIRED), net.open(TAIL, REQUIRED)
     for each in (head, tail):
         each.guard.set_address(each.address if known else Address("::", 7000))
@@ -275,7 +273,7 @@ def test_forged_refusals_are_not_amplified_by_an_open_server(net):
         assert 0 < sum(len(data) for data, *_ in net.sent) <= 3 * len(refusal)
 
 
-def test_what_waits_for_a_pass_is_bounded(net):
+def test_datagrams_held_for_a_cookie_are_bounded(net):
     net.settings = LinkSettings(datagram_bytes_max=65_000)
     head = net.open(HEAD, REQUIRED)
     net.open(TAIL, REQUIRED)
@@ -305,7 +303,7 @@ def test_servers_find_the_cluster_key_that_both_have(net):
     assert net.append(client) < 0.5
 
 
-def test_open_server_serves_both_and_tells_whom_it_heard(net):
+def test_open_server_serves_clients_with_and_without_keys_and_lists_them(net):
     head, _, client = net.chain(OPEN, OPEN)
     net.append(client)
     net.append(net.open(OTHER, None))
@@ -324,7 +322,7 @@ def test_open_server_serves_both_and_tells_whom_it_heard(net):
     ],
 )
 @pytest.mark.rule("refused-hears-why")
-def test_who_is_refused_hears_why_at_once(net, policy, key, text, certain):
+def test_refused_client_learns_the_reason_immediately(net, policy, key, text, certain):
     net.open(HEAD, policy)
     with pytest.raises(DeniedError, match=text) as caught:
         net.ask(net.open(CLIENT, key), GetServer)
@@ -363,7 +361,7 @@ def test_revoked_key_is_out_at_once_and_gets_no_late_answer(net):
     assert isinstance(net.ask(net.open(OTHER, READER), GetServer), ServerIs)
 
 
-def test_server_that_came_back_without_the_key_is_found_out(net):
+def test_server_restarted_without_the_key_is_detected(net):
     head, _, client = net.chain()
     net.append(client)
     head.stop()
@@ -390,7 +388,7 @@ def test_refused_server_goes_on_asking_and_logs_one_line(net, policy, text):
     assert line.endswith(text)
 
 
-def test_plain_refusals_are_short_and_few(net):
+def test_plaintext_refusals_are_short_and_few(net):
     client = net.open(CLIENT, None)
     client.send(HEAD, GetServer(client.new_request()))
     net.wait(0.1)
@@ -412,7 +410,7 @@ def test_plain_refusals_are_short_and_few(net):
         (WRITER, (Scrub, 1, bytes(16), True), "starting a scrub takes an admin's key"),
     ],
 )
-def test_role_that_lacks_is_named_by_the_program_and_by_the_server(net, key, message, text):
+def test_missing_role_is_named_by_the_client_and_by_the_server(net, key, message, text):
     head, _, client = net.chain(key=key)
     with pytest.raises(AccessError, match=text):
         net.ask(client, *message)
@@ -432,7 +430,7 @@ def test_fill_of_a_reader_counts_as_only_if_written(net, key, taken):
 
 
 @pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")
-def test_forked_child_seals_nothing(net):
+def test_forked_child_encrypts_nothing(net):
     *_, client = net.chain()
     net.append(client)
     datagram_cipher = client.guard.cipher

@@ -55,6 +55,6 @@ def test_leader_that_was_silent_for_a_while_is_asked_again() -> None:
     assert search_s(3.0, OLD, hint=OLD) <= 4.5
 
 
-def test_replica_that_was_silent_holds_nobody_up_again_for_long() -> None:
+def test_replica_that_timed_out_gets_a_shorter_timeout() -> None:
     # It is tried again once it is no longer avoided, while there is still no leader.
     assert search_s(0.95, NEW, hint=None) <= 1.6

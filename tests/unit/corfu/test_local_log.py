@@ -157,7 +157,7 @@ async def test_local_append_timeout_is_certain_only_while_queued() -> None:
     await log.close()
 
 
-async def test_local_failed_disk_ends_everything_honestly() -> None:
+async def test_local_failed_disk_fails_all_calls_with_the_right_error() -> None:
     log, worker = fake_log(FakeDisk())
     worker.stalled = []
     written = asyncio.create_task(log.append(b"written"))
@@ -342,7 +342,7 @@ async def test_power_cut_after_any_disk_operation_leaves_no_record_without_its_s
                 assert [each.position async for each in own] == [position]
 
 
-async def test_damaged_names_are_told_and_streams_made_again_find_their_records() -> None:
+async def test_damaged_names_are_reported_and_recreated_streams_find_their_records() -> None:
     disk = FakeDisk()
     async with fake_log(disk)[0] as log:
         await log.append_many([log.stream(name).record(name.encode()) for name in "ab"])

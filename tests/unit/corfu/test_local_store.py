@@ -237,7 +237,7 @@ def test_store_whose_restart_takes_the_last_spare_opens_all_the_same() -> None:
         assert again.next == 2
 
 
-def test_store_with_a_lost_offset_whose_small_state_rots_never_gives_it_again() -> None:
+def test_store_never_reuses_a_lost_offset_after_its_state_record_is_damaged() -> None:
     disk = FakeDisk()
     store = open_(disk)
     put(disk, store, b"kept")
@@ -390,7 +390,7 @@ def test_first_version_on_a_full_disk_opens_so_that_it_can_be_trimmed() -> None:
     assert open_(disk).trim_mark == 50
 
 
-def test_first_version_that_was_never_formatted_whole_is_formatted_anew() -> None:
+def test_first_version_with_interrupted_formatting_is_formatted_again() -> None:
     disk = FakeDisk()
     write_identity(disk, INCARNATION[:8], INCARNATION, formatted=False)
     store = open_(disk)

@@ -64,7 +64,7 @@ def asked(cluster: FakeCluster) -> list[str]:
     return [type(message).__name__ for _, message in cluster.asked if isinstance(message, kinds)]
 
 
-def test_entry_goes_to_the_leader_with_the_question_for_its_offset() -> None:
+def test_entry_is_sent_to_the_leader_with_its_token_request() -> None:
     async def test(cluster: FakeCluster, log: LogClient) -> None:
         await ready(cluster, log)
         began = cluster.now()
@@ -102,7 +102,7 @@ def test_near_units_that_were_busy_when_first_asked_get_the_chain_back(carried):
 
 
 @pytest.mark.parametrize("case", ["near", "older leader", "large", "several"])
-def test_entry_is_not_carried_where_that_does_not_pay(case: str) -> None:
+def test_entry_is_not_relayed_when_that_does_not_pay(case: str) -> None:
     async def test(cluster: FakeCluster, log: LogClient) -> None:
         cluster.carries = case != "older leader"
         await ready(cluster, log)
@@ -143,7 +143,7 @@ def test_entry_that_the_leader_only_grants_is_sent_by_its_client() -> None:
 
 
 @pytest.mark.parametrize("lost", [Relayed, Stored])
-def test_entry_that_was_carried_is_sent_again_by_its_client_at_the_same_offset(
+def test_relayed_entry_is_resent_by_its_client_at_the_same_offset(
     lost: type[Message],
 ) -> None:
     async def test(cluster: FakeCluster, log: LogClient) -> None:
@@ -157,7 +157,7 @@ def test_entry_that_was_carried_is_sent_again_by_its_client_at_the_same_offset(
     run(test, carrying(), **FAR)
 
 
-def test_client_that_units_cannot_answer_has_nothing_carried_any_more() -> None:
+def test_client_that_units_cannot_reach_stops_relaying() -> None:
     async def test(cluster: FakeCluster, log: LogClient) -> None:
         await ready(cluster, log)
         cluster.lose = lambda part: isinstance(part, Stored)
@@ -174,7 +174,7 @@ def test_client_that_units_cannot_answer_has_nothing_carried_any_more() -> None:
 
 
 @pytest.mark.rule("carried-is-offered", "refusal-is-not-enough")
-def test_carried_entry_whose_head_holds_junk_is_settled_by_a_fill() -> None:
+def test_relayed_entry_whose_head_holds_junk_is_settled_by_a_fill() -> None:
     async def test(cluster: FakeCluster, log: LogClient) -> None:
         await ready(cluster, log)
         cluster.put(junk_at(2))
@@ -188,7 +188,7 @@ def test_carried_entry_whose_head_holds_junk_is_settled_by_a_fill() -> None:
 
 @pytest.mark.rule("ungranted-is-unsettled")
 @pytest.mark.parametrize("stands", ["there", "nowhere", "trimmed", "trimmed, as one head knows"])
-def test_entry_of_a_leader_that_died_is_looked_for_once_its_epoch_is_over(stands: str) -> None:
+def test_entry_of_a_dead_leader_is_searched_for_in_the_next_epoch(stands: str) -> None:
     async def test(cluster: FakeCluster, log: LogClient) -> None:
         await ready(cluster, log)
 
@@ -224,7 +224,7 @@ def test_entry_of_a_leader_that_died_is_looked_for_once_its_epoch_is_over(stands
 
 
 @pytest.mark.rule("ungranted-is-unsettled")
-def test_entry_that_nobody_can_tell_of_has_an_unknown_fate() -> None:
+def test_entry_without_any_reply_has_an_unknown_outcome() -> None:
     async def test(cluster: FakeCluster, log: LogClient) -> None:
         await ready(cluster, log)
 
@@ -240,7 +240,7 @@ def test_entry_that_nobody_can_tell_of_has_an_unknown_fate() -> None:
     run(test, carrying(), **FAR)
 
 
-def test_losses_in_a_row_add_nothing_to_the_patience_with_units() -> None:
+def test_consecutive_losses_do_not_lengthen_the_wait_for_units() -> None:
     async def test(cluster: FakeCluster, log: LogClient) -> None:
         await ready(cluster, log)
         took = []
@@ -258,7 +258,7 @@ def test_losses_in_a_row_add_nothing_to_the_patience_with_units() -> None:
     run(test, carrying(), **FAR)
 
 
-def test_compiled_path_has_entries_carried_by_itself(
+def test_fast_path_relays_entries_by_itself(
     either: ModuleType | None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def test(cluster: FakeCluster, log: LogClient) -> None:

@@ -47,7 +47,7 @@ def test_each_line_of_a_text_has_its_time() -> None:
     assert stream.taken.decode().splitlines() == [f"{NOW} one", f"{NOW} two", "ready: as it is"]
 
 
-def test_error_is_told_with_where_it_came_from_and_the_time_on_each_line() -> None:
+def test_exception_is_logged_with_traceback_and_a_time_on_each_line() -> None:
     stream = Stream()
     with _log(stream) as log:
         log.log_exception(ValueError("what\nelse"))
@@ -55,7 +55,7 @@ def test_error_is_told_with_where_it_came_from_and_the_time_on_each_line() -> No
     assert lines == [f"{NOW} ValueError: what", f"{NOW} else"]
 
 
-def test_slow_reader_holds_nobody_up_and_learns_how_much_it_missed() -> None:
+def test_slow_reader_blocks_nothing_and_learns_how_many_lines_were_dropped() -> None:
     stream = Stream()
     stream.held.clear()
     log = _log(stream)
@@ -71,7 +71,7 @@ def test_slow_reader_holds_nobody_up_and_learns_how_much_it_missed() -> None:
     assert lines[2:] == [f"{NOW} {number}" for number in range(LINES_MAX)]
 
 
-def test_full_disk_loses_lines_says_so_and_cuts_none_that_follows() -> None:
+def test_full_disk_loses_lines_reports_them_and_keeps_later_ones_intact() -> None:
     stream = Stream(room=30)
     log = _log(stream)
     log.write_line("it does not fit whole")

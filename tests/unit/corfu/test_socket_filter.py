@@ -19,15 +19,18 @@ from corfu.types import Address
 REQUIRED = KeyPolicy(tuple(KEYS), required=True)
 
 
-def sealed(key, size=200):
+def encrypted(key, size=200):
     head = cipher.HEAD.pack(
         cipher.MAGIC, cipher.TO_SERVER, size, key.key(Role.READER).name, 0, b"", 0
     )
     return head.ljust(size)
 
 
-REQUEST, GREETING = sealed(KEYS[0]), sealed(KEYS[0], CIPHER_OVERHEAD_BYTES + cipher.CONTROL_BYTES)
-LONG_PLAIN = cipher.PLAINTEXT_MAGIC.ljust(cipher.PLAINTEXT_BYTES_MAX + 1)
+REQUEST, HELLO = (
+    encrypted(KEYS[0]),
+    encrypted(KEYS[0], CIPHER_OVERHEAD_BYTES + cipher.CONTROL_BYTES),
+)
+LONG_PLAINTEXT = cipher.PLAINTEXT_MAGIC.ljust(cipher.PLAINTEXT_BYTES_MAX + 1)
 
 
 class Refusing(socket.socket):
@@ -73,27 +76,27 @@ def server(request):
         yield Filtered(*pair)
 
 
-def test_only_known_cluster_keys_and_short_plain_datagrams_pass(server):
-    for good in (*map(sealed, KEYS), sealed(KEYS[0], 60_000), LONG_PLAIN[:-1]):
+def test_only_known_cluster_keys_and_short_plaintext_datagrams_pass(server):
+    for good in (*map(encrypted, KEYS), encrypted(KEYS[0], 60_000), LONG_PLAINTEXT[:-1]):
         assert server.passed(good, 1) == 1
-    for junk in (b"", cipher.MAGIC, b"xx" + REQUEST[2:], sealed(FOREIGN), LONG_PLAIN):
+    for junk in (b"", cipher.MAGIC, b"xx" + REQUEST[2:], encrypted(FOREIGN), LONG_PLAINTEXT):
         assert server.passed(junk, 1) == 0
 
 
-def test_open_server_takes_all_plain_datagrams_also_in_a_flood(server):
+def test_open_server_accepts_all_plaintext_even_in_a_flood(server):
     server.second()
     server.filter.set_policy(KeyPolicy(tuple(KEYS)))
     server.second()
-    assert (server.passed(LONG_PLAIN), server.passed(sealed(FOREIGN))) == (100, 0)
+    assert (server.passed(LONG_PLAINTEXT), server.passed(encrypted(FOREIGN))) == (100, 0)
 
 
-def test_flood_favours_an_address_from_when_it_gets_a_pass(server):
+def test_flood_favours_an_address_once_it_has_a_cookie(server):
     host, port = server.sender
     server.filter.on_cookie_issued(Address(host, port ^ 1), 0.0)
     server.filter.on_cookie_issued(Address("fd00::1" if ":" in host else "10.0.0.1", port), 0.0)
     server.second()
     assert server.passed(REQUEST) < 20
-    assert server.passed(GREETING) == 100
+    assert server.passed(HELLO) == 100
     server.filter.on_cookie_issued(server.sender, server.now)
     assert server.passed(REQUEST) == 100
 
@@ -107,24 +110,24 @@ def test_strong_flood_is_noticed_at_once_and_a_short_burst_is_none(server):
     assert server.passed(REQUEST) < 20
 
 
-def test_flood_that_goes_on_rations_greetings_until_it_ends(server):
+def test_lasting_flood_limits_handshakes_until_it_ends(server):
     server.second()
     server.second()
-    assert 0 < server.passed(GREETING, 1000) < 100
+    assert 0 < server.passed(HELLO, 1000) < 100
     server.second(0)
-    assert server.passed(GREETING) == server.passed(REQUEST) == 100
+    assert server.passed(HELLO) == server.passed(REQUEST) == 100
 
 
-def test_flood_shuts_out_nobody_if_too_many_have_a_pass(server):
+def test_flood_shuts_out_nobody_if_too_many_have_a_cookie(server):
     server.second()
     for port in range(1, FAVOURED_MAX + 2):
         server.filter.on_cookie_issued(Address(server.sender.host, port), 0.0)
     assert server.passed(REQUEST) == 100
 
 
-def test_filter_that_the_kernel_refuses_leaves_no_old_one_and_is_told_once(server):
+def test_filter_that_the_kernel_refuses_leaves_no_old_one_and_is_logged_once(server):
     server.own.refuses = True
     for _ in range(2):
         server.filter.set_policy(KeyPolicy(tuple(KEYS)))
-    assert server.passed(LONG_PLAIN) == 100
+    assert server.passed(LONG_PLAINTEXT) == 100
     assert len(server.said) == 1

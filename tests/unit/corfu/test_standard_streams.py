@@ -49,7 +49,7 @@ def test_reader_who_has_gone_is_a_broken_pipe() -> None:
     os.close(writing)
 
 
-def test_pipe_that_does_not_wait_gets_all_and_gives_all() -> None:
+def test_non_blocking_pipe_is_written_and_read_completely() -> None:
     reading, writing = os.pipe()
     os.set_blocking(reading, False)
     os.set_blocking(writing, False)

@@ -18,7 +18,7 @@ from tests.unit.corfu.link_world import CLUSTER, A, B, C, World
 OTHER = ClusterId(b"strange!")
 
 
-def test_server_refuses_what_another_cluster_asks_and_both_know_who_it_was() -> None:
+def test_server_refuses_another_cluster_and_both_sides_learn_the_ids() -> None:
     world = World(1)
     a, b = world.host(A, cluster=OTHER), world.host(B)
     ask = GetTail(a.link.new_request(), linearizable=True)
@@ -56,7 +56,7 @@ def taken_over(*replicas: Address) -> FakeCluster:
     return cluster
 
 
-def test_client_of_a_cluster_that_was_replaced_is_told_so_at_once() -> None:
+def test_client_of_a_replaced_cluster_fails_immediately() -> None:
     async def test(cluster: FakeCluster, log: LogClient) -> None:
         async def follow() -> None:
             async for _ in log.follow():

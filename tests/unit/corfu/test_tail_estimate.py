@@ -63,7 +63,7 @@ def one_replica_left(cluster: FakeCluster, *local_tails: int) -> Script:
     return script
 
 
-def test_cheap_tail_without_a_leader_is_behind_the_last_entry_that_units_hold() -> None:
+def test_tail_estimate_without_a_leader_follows_the_last_stored_entry() -> None:
     async def test(cluster: FakeCluster, log: LogClient) -> None:
         cluster.script = one_replica_left(cluster, 3, 20, 7)
         began = cluster.now()
@@ -125,7 +125,7 @@ def test_seek_of_a_time_that_units_hold_needs_no_leader() -> None:
     run(test, filled_cluster(20))
 
 
-def test_tail_that_no_replica_can_tell_is_unavailable() -> None:
+def test_tail_is_unavailable_if_no_replica_replies() -> None:
     async def test(cluster: FakeCluster, log: LogClient) -> None:
         async def nobody(to: Address, message: Message) -> Message | Drop | None:
             return DROP

@@ -33,7 +33,7 @@ def test_append_grant_of_another_count_than_asked_is_not_used(count: int) -> Non
     assert cluster.requests(Fill) == []
 
 
-def test_read_at_a_hole_when_writers_are_said_to_take_centuries_asks_for_what_fits() -> None:
+def test_wait_at_a_hole_is_capped_despite_an_absurd_latency_report() -> None:
     """The wait requested from a unit is encoded as 32 bits of milliseconds."""
 
     async def lie(to: Address, message: Message) -> Message | Drop | None:
