@@ -28,7 +28,7 @@ compared so far."""
 @click.option("--histories", type=click.IntRange(1), default=2_000, show_default=True, metavar="N")
 @click.option("--seed", type=click.IntRange(0), default=1, show_default=True, metavar="N")
 def main(histories: int, seed: int) -> None:
-    """Compare verdicts on small random histories, a third of them sound, the others mutated."""
+    """Compare results on small random histories: one third valid, the others mutated."""
     total = Comparison()
     began = time.process_time()
     try:

@@ -1,4 +1,4 @@
-"""The fast checker and the second opinion on the same random histories."""
+"""Runs the history checker and the reference checker on the same random histories."""
 
 from __future__ import annotations
 
@@ -17,19 +17,19 @@ SHARES = OperationWeights(append=4, read=3, scan=0.6, follow=0.6, tail=1.5, fill
 OPERATIONS_MAX = 12
 
 BEYOND = frozenset({"call-order", "many-order", "batch"})
-"""Rules that the other's model does not have."""
+"""Rules that the reference checker's model does not cover."""
 
 
 @dataclass(slots=True)
 class Comparison:
-    """How often the two agreed.
+    """Counts of how often the two checkers agreed.
 
     Attributes:
-        sound: Histories that both call sound.
-        unsound: Histories that both call unsound.
-        given_up: Histories that the other did not search to the end.
-        rules: How often each rule was broken.
-        differing: Histories on which they differ.
+        sound: Histories that both accept.
+        unsound: Histories that both reject.
+        given_up: Histories on which the reference checker ran out of time.
+        rules: Number of violations of each rule.
+        differing: Histories on which they disagree.
     """
 
     sound: int = 0
@@ -39,7 +39,7 @@ class Comparison:
     differing: list[tuple[list[Operation], FinalLog]] = field(default_factory=list)
 
     def add(self, history: list[Operation], final: FinalLog) -> None:
-        """Have both judge one history."""
+        """Run both checkers on one history."""
         rules = {violation.rule for violation in check(history, final)} - BEYOND
         try:
             legal = is_linearizable(history, final)
@@ -56,7 +56,7 @@ class Comparison:
 
 
 def compare(rng: random.Random, count: int, *, mutating: bool) -> Comparison:
-    """Make `count` histories, or change one thing in each, and have both judge them."""
+    """Generate `count` histories, optionally mutate each, and run both checkers on them."""
     comparison = Comparison()
     for _ in range(count):
         history: list[Operation] = []

@@ -1,4 +1,4 @@
-"""Small changes to sound histories: most of them break a promise, some do not."""
+"""Small mutations of valid histories. Most of them violate a rule, and some do not."""
 
 from __future__ import annotations
 

@@ -1,17 +1,17 @@
-"""The fast checker against an independent one: detangle's search for a linearization.
+"""Independent reference checker, based on detangle's search for a linearization.
 
-That one knows nothing of this log but the model below: a tail, what each offset holds, and two
-trim marks. It tries orders of the operations (Wing and Gong, with Lowe's memory of what was tried)
-until one explains every answer. Both must say the same of each history, sound or mutated.
+It knows only the model below: a tail, the value of each offset, and two trim marks. It tries orders
+of the operations (Wing and Gong, with Lowe's memoization) until one explains every result. Both
+checkers must agree on each history, valid or mutated.
 
-A trim is no single moment: what lies below its mark may be called trimmed from its call on, and
-must be once it has returned. So it is two operations of the model, which may take effect apart. A
-scan is one look at each offset between its bounds. What an append without answer wrote is
-taken from whoever saw it.
+A trim is not atomic: offsets below its mark may be reported as trimmed from its invocation on, and
+must be once it has returned. It is therefore two operations in the model, which may take effect at
+different times. A scan is one read of each offset between its bounds. The position of an unanswered
+append is taken from whichever operation saw its records.
 
-Rules that go beyond one order of all operations are not in the model: that an ordered client's
-calls, and one call's records, keep their order; that no cache of one's own shows what one has
-trimmed; losses. `test_check_neighbours` has those.
+The model omits the rules that go beyond linearizability: the order of an ordered client's calls and
+of one call's records, a client's cache after its own trim, and losses. `test_check_neighbours`
+covers those.
 """
 
 from __future__ import annotations
@@ -38,29 +38,29 @@ from corfu.tools.lab.history.operations import (
 
 JUNK = ("junk",)
 Held = tuple[tuple[int, tuple[str, ...]], ...]
-"""What offsets hold, ascending: records' keys, or JUNK."""
+"""Values of the offsets in ascending order: record keys, or JUNK."""
 
 STEPS_MAX = 300_000
-"""A search that takes longer is given up."""
+"""Limit after which a search is abandoned."""
 
 ALL = 1 << 30
 """More records than any entry has."""
 
 UNSEEN = "?"
-"""Stands for a record of a trimmed entry that nobody saw."""
+"""Placeholder for a record of a trimmed entry that no operation saw."""
 
 
 @dataclass(frozen=True)
 class State:
-    """The log as the model has it."""
+    """State of the model log."""
 
     tail: int = 0
     held: Held = ()
     may: int = 0
-    """Below it an offset may read as trimmed."""
+    """Offsets below this may be read as trimmed."""
 
     must: int = 0
-    """Below it nothing is shown any more."""
+    """Offsets below this must be read as trimmed."""
 
     def at(self, offset: int) -> tuple[str, ...]:
         return dict(self.held).get(offset, ())
@@ -75,7 +75,7 @@ Step = tuple[bool, State]
 
 @dataclass(frozen=True)
 class Look:
-    """A look at the records of an offset with indices in `[low, high)`."""
+    """A read of the records of an offset with indices in `[low, high)`."""
 
     offset: int
     low: int = 0
@@ -84,7 +84,7 @@ class Look:
 
 
 class LogModel(lin.Model):
-    """The sequential log. An operation's `arg` is what was asked, `output` what was answered."""
+    """The sequential log. An operation's `arg` is its request, and `output` its result."""
 
     name = "log"
 
@@ -102,11 +102,11 @@ class LogModel(lin.Model):
         return tail >= state.tail, replace(state, tail=max(state.tail, tail))
 
     def unconfirmed_tail(self, state: State, _: object, tail: int) -> Step:
-        """It shows only that the tail has come so far."""
+        """Model an operation that proves only a lower bound on the tail."""
         return True, replace(state, tail=max(state.tail, tail))
 
     def answer(self, state: State, look: Look, seen: Seen) -> Step:
-        """What a read or fill says of one offset."""
+        """Model the result of a read or fill of one offset."""
         offset, held = look.offset, state.at(look.offset)
         match seen:
             case Mark.UNWRITTEN:
@@ -130,7 +130,7 @@ class LogModel(lin.Model):
         return self.answer(state, look, seen)
 
     def scanned(self, state: State, look: Look, given: tuple[str, ...]) -> Step:
-        """What a scan gave of one offset; () for junk, and for what was trimmed."""
+        """Model a scan's result for one offset, which is () for junk and trimmed offsets."""
         held = state.at(look.offset)
         if given and not look.cached and look.offset < state.must:
             return False, state
@@ -142,7 +142,7 @@ class LogModel(lin.Model):
         return held[look.low : look.high] == given, state
 
     def trim_begins(self, state: State, mark: int, reached: int | None) -> Step:
-        """It gets as far as it was asked to, or to the tail."""
+        """Model a trim, which reaches the requested mark or the tail."""
         far = reached is None or reached >= min(mark, state.tail)
         return far, replace(state, may=max(state.may, mark))
 
@@ -161,12 +161,12 @@ class LogModel(lin.Model):
 
 
 class _Recording:
-    """A history as the other checker takes it."""
+    """A history converted for detangle."""
 
     def __init__(self, history: list[Operation], final: FinalLog) -> None:
         self.operations: list[lin.Operation] = []
         self.sound = True
-        """False: what was found needs no search."""
+        """False if a contradiction was found without a search."""
 
         self._history = history
         self._final = final
@@ -192,7 +192,7 @@ class _Recording:
         return sorted(times)
 
     def _sightings(self) -> Iterator[tuple[str, Place]]:
-        """Yield where records are; the final log comes last, and is believed."""
+        """Yield the observed record positions. The final log comes last and takes precedence."""
         for each in self._history:
             match each:
                 case Append(records=records, places=places):
@@ -213,7 +213,7 @@ class _Recording:
             yield from ((record, (offset, i)) for i, record in enumerate(records))
 
     def _add(self, f: str, arg: object, output: object, call: int, ret: int | None) -> None:
-        """Add an operation of the model; with no `ret` it may take effect late, or never."""
+        """Add a model operation. Without `ret` it may take effect late, or never."""
         status = lin.INFO if ret is None else lin.OK
         number = len(self.operations)
         self.operations.append(
@@ -238,7 +238,7 @@ class _Recording:
             case Tail(offset=tail, confirmed=confirmed):
                 self._add("tail" if confirmed else "unconfirmed_tail", None, tail, call, ret)
             case Trim(mark=mark, reached=None):
-                # Without an answer it may have been asked for all the same.
+                # A request without a reply may still have taken effect.
                 self._add("trim_begins", mark, None, call, None)
             case Trim(mark=mark, reached=reached):
                 self._add("trim_begins", mark, reached, call, ret)
@@ -246,7 +246,7 @@ class _Recording:
 
     def _take_append(self, each: Append, call: int, ret: int | None) -> None:
         if each.outcome is Outcome.NOT_APPENDED:
-            # Nothing happens in the model; whoever sees a record of it contradicts it.
+            # It has no effect in the model, so any sighting of its records is a contradiction.
             self.sound = self.sound and not any(record in self._seen for record in each.records)
             return
         offsets: set[int] = set()
@@ -261,7 +261,7 @@ class _Recording:
             self._calls.setdefault(offset, []).append((call, answered))
 
     def _add_entry(self, offset: int, calls: list[tuple[int, int | None]]) -> None:
-        """Calls that share an entry take effect at one moment, which lies within each of them."""
+        """Add calls that share an entry. They take effect at one instant within all of them."""
         begun = max(call for call, _ in calls)
         ended = min((ret for _, ret in calls if ret is not None), default=None)
         if ended is not None and ended < begun:
@@ -274,7 +274,7 @@ class _Recording:
         inside = all(each.start <= place < each.end for place in places)
         self.sound = self.sound and places == sorted(set(places)) and inside
         if each.end <= each.start:
-            return  # it came nowhere
+            return  # an empty scan
         for offset in range(each.start[0], each.end[0] + (1 if each.end[1] else 0)):
             given = tuple(record for place, record in each.items if place[0] == offset)
             low = each.start[1] if offset == each.start[0] else 0
@@ -283,14 +283,14 @@ class _Recording:
 
 
 class GivenUpError(Exception):
-    """The search would take too long: no verdict."""
+    """The search would take too long, so there is no result."""
 
 
 def is_linearizable(history: list[Operation], final: FinalLog) -> bool:
-    """Tell whether some order of all operations explains every answer.
+    """Return True if some order of all operations explains every result.
 
     Raises:
-        GivenUpError: It was not found in time, nor that there is none.
+        GivenUpError: The search did not finish in time.
     """
     recording = _Recording(history, final)
     if not recording.sound:

@@ -1,4 +1,4 @@
-"""`corfu nemesis`: a short run that is sound, runs that are not, and one that is interrupted."""
+"""`corfu nemesis`: a short successful run, failing runs, and an interrupted run."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ SMALL = ("--sequencers", "3", "--chains", "2", "--replicas", "2", "--spares", "1
 def _nemesis(folder: Path, *arguments: str) -> subprocess.Popen[bytes]:
     """Start `corfu nemesis`; temporary folders lie in `folder`."""
     return subprocess.Popen(
-        # Nobody has to wait until a layout is 10 s old before chains are merged.
+        # Avoid waiting 10 s after a layout change before segments are merged.
         command("nemesis", *SMALL, "--set", "change_gap_s=1", *arguments),
         stdin=subprocess.DEVNULL,
         stdout=subprocess.PIPE,

@@ -1,4 +1,4 @@
-"""`corfu simulate` as a terminal sees it."""
+"""`corfu simulate` run from a terminal."""
 
 from __future__ import annotations
 
@@ -17,12 +17,12 @@ pytestmark = pytest.mark.processes
 
 
 def _imports(pid: int) -> bool:
-    """Tell whether the command is being imported: one of its libraries is there."""
+    """Return True once the command has loaded one of its libraries."""
     return "msgspec" in Path(f"/proc/{pid}/maps").read_text()
 
 
 def _starts_workers(pid: int) -> bool:
-    """Tell whether there are two: the third child is the tracker that a pool brings along."""
+    """Return True once two workers exist. The third child is the pool's resource tracker."""
     return len(Path(f"/proc/{pid}/task/{pid}/children").read_text().split()) >= 3
 
 
@@ -31,7 +31,7 @@ def _starts_workers(pid: int) -> bool:
 def test_ctrl_c_ends_with_what_there_is_and_no_word_of_its_processes(
     has_begun: Callable[[int], bool], after_s: float
 ) -> None:
-    """A terminal sends it to all of them, also to those that are still being started."""
+    """A terminal sends SIGINT to all processes, including those that are still starting."""
     simulate = subprocess.Popen(
         command("simulate", "--seeds", "100000", "--jobs", "2"),
         stdout=subprocess.PIPE,
@@ -46,7 +46,7 @@ def test_ctrl_c_ends_with_what_there_is_and_no_word_of_its_processes(
     time.sleep(after_s)
     os.killpg(simulate.pid, signal.SIGINT)
     out, err = simulate.communicate(timeout=DEADLINE_S)
-    # The interpreter dies of the signal itself if it came amid code made from text, as in imports.
+    # The interpreter dies of the signal if it arrives during exec'd code, as in imports.
     assert simulate.returncode in (130, -signal.SIGINT), (out, err)
     assert b"Traceback" not in err
     assert b"Error" not in err

@@ -41,7 +41,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Dev]:
 
 
 def _records(cluster: Dev) -> list[bytes]:
-    """Return the log's records that are not of a verification."""
+    """Return the log's records that were not written by `corfu verify`."""
     read = corfu("read", cluster=cluster.cluster)
     assert read.returncode == 0, read.stderr.decode()
     return [line for line in read.stdout.splitlines() if b"others-" in line]
@@ -63,7 +63,7 @@ def test_verify_beside_others_is_sound_and_its_history_is_checked_again(
         stdout=subprocess.PIPE, stderr=subprocess.PIPE, env=environment(cluster.cluster),
     )  # fmt: skip
     assert others.stdin is not None
-    # The same bytes again and again: only this run's own records must be there once.
+    # Append duplicates: only the run's own records must be unique.
     while verifying.poll() is None:
         others.stdin.write(b"others-same\n")
         others.stdin.flush()
@@ -89,7 +89,7 @@ def test_verify_beside_others_is_sound_and_its_history_is_checked_again(
 
 
 def _judge_with_one_answer_altered(kept: Path, prefix: str) -> None:
-    """Have one read of a record give another one, in what was recorded."""
+    """Change the result of one recorded read, and expect `corfu check` to report it."""
     lines = kept.read_text().splitlines()
     reads = [
         (number, fields)
@@ -152,7 +152,7 @@ def test_verify_whose_client_dies_is_no_sound_run(cluster: Dev) -> None:
 
 
 def _clients_of(verifying: subprocess.Popen[bytes]) -> list[int]:
-    """Wait until the clients of a verification record; return their process ids."""
+    """Wait until the client processes are recording, and return their process ids."""
     give_up = time.monotonic() + DEADLINE_S
     while True:
         assert verifying.poll() is None

@@ -1,4 +1,4 @@
-"""A simulated cluster with Kafka gateways, for a test to act in."""
+"""Test harness: a simulated cluster with Kafka gateways."""
 
 import asyncio
 import functools
@@ -38,7 +38,7 @@ class Scene(World):
             self.check()
 
     async def settled(self):
-        """Wait until the gateways that run, and only they, lead all slots, and it stays so."""
+        """Wait until slot leadership is stable and shared by exactly the running gateways."""
         before = None
         for _ in range(60):
             await asyncio.sleep(0.7)
@@ -60,7 +60,7 @@ class Scene(World):
         return await self.client()[0].open(timeout=20)
 
     async def ask(self, request, version=None):
-        """Ask the first gateway that runs, on a connection of its own."""
+        """Send a request to the first running gateway, on a new connection."""
         line = self.awake()[0].connect()
         try:
             return await line.ask(request, version)
@@ -68,7 +68,7 @@ class Scene(World):
             line.close()
 
     async def create(self, name, partitions=1, configs=None):
-        """Make a topic; return its id."""
+        """Create a topic and return its id."""
         given = [m.CreateTopicsRequest.Config(*each) for each in (configs or {}).items()]
         topic = m.CreateTopicsRequest.Topic(name, partitions, -1, configs=given)
         (made,) = (await self.ask(m.CreateTopicsRequest([topic]))).topics
@@ -81,7 +81,7 @@ class Scene(World):
         return self._named(next(each.host for each in told.brokers if each.node_id == node))
 
     async def coordinator(self, name):
-        """Return the host that answers for a group or a transactional id."""
+        """Return the coordinator of a group or a transactional id."""
         told = await self.ask(m.FindCoordinatorRequest(coordinator_keys=[name]))
         return self._named(told.coordinators[0].host)
 

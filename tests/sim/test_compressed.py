@@ -1,4 +1,4 @@
-"""Whole clusters under faults whose clients compress: the same promises, by the same rules."""
+"""Simulations with faults in which clients compress their entries."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Streams get their ids, and keep them, in whole clusters whose replicas fail and lag."""
+"""Stream ids are assigned once and survive replica failures and lag."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ OPTIONS = Options(replicas=3, chains=1, units_per_chain=1, spares=0, snapshot_sl
 
 
 class Scene(World):
-    """A world that a test acts in."""
+    """Simulated cluster with helpers for directory tests."""
 
     def __init__(self, seed=1, **options):
         super().__init__(seed, replace(OPTIONS, **options))
@@ -64,7 +64,7 @@ class Scene(World):
         return next(host for host in self.replicas if host.running and host is not self.leader)
 
     def agreed(self):
-        """Return the directory, which all replicas must have alike."""
+        """Return the directory, checking that it is equal on all replicas."""
         found = [host.process.core.directory for host in self.replicas]
         assert len({(each.digest, each.pack()) for each in found}) == 1
         return found[0]

@@ -1,4 +1,4 @@
-"""Readers with a filter see what those without see, and little else is sent to them."""
+"""Filtered readers see the same records as unfiltered ones, with little extra traffic."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ def run(steps, seed=7, **options):
 async def following(log, wanted):
     seen = Seen()
     seen.task = asyncio.create_task(seen.read(log, wanted))
-    # It ends when the log is closed; tests see an earlier end by what is missing.
+    # It ends when the log is closed. Tests detect an earlier end by the missing records.
     seen.task.add_done_callback(lambda task: task.cancelled() or task.exception())
     await asyncio.sleep(0.15)
     return seen
@@ -269,7 +269,7 @@ def test_readers_with_and_without_filter_agree_under_faults(seed, monkeypatch):
         for task in writing:
             assert task.cancel()
         tail = await writer.tail(timeout=120)
-        # The followers first: nobody fills their holes for them.
+        # Check the followers first, so that no other reader fills their holes.
         async with asyncio.timeout(120):
             while any(each.reached < tail for each in followers):
                 assert [each.task.result() for each in followers if each.task.done()] == []

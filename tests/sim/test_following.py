@@ -1,4 +1,4 @@
-"""Who follows the log hears of a record after one trip, and asks seldom."""
+"""A follower receives each record in one network trip and sends few requests."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ PAUSE_S = 0.005
 
 
 class Following:
-    """A producer, a follower, the Reads that it asks with, and what it has heard, and when."""
+    """A producer and a follower, with the follower's Read requests and received records."""
 
     def __init__(self, world):
         self.world = world
@@ -45,7 +45,7 @@ class Following:
         await self.producer.run(asyncio.ensure_future, self.log.append(data))
 
     def lose_next(self, text):
-        """Lose the next datagram to the follower that has this text; returns a list of it."""
+        """Drop the next datagram to the follower that contains this text, and list it."""
         schedule, lost = self.world.network.inject, []
 
         def without(source, target, data):

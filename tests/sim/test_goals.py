@@ -1,6 +1,6 @@
-"""An operator drains, replaces, adds, abandons amid faults: all comes true, nothing else is lost.
+"""Operator goals under faults: every goal is reached, and only abandoned data is lost.
 
-More seeds of each kind: `with_goals(draw_without_streams(seed), seed, kinds)`.
+To run more seeds of a kind, use `with_goals(draw_without_streams(seed), seed, kinds)`.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ SEEDS_MAX = 20
 @pytest.mark.parametrize("kind", GOALS[:: sized(4, 4, 1)])
 def test_simulate_goals_of_one_kind_come_true_and_break_no_rule(kind: str) -> None:
     reached = seed = 0
-    # Which seeds come to it depends on every time in the cluster.
+    # Which seeds reach this case depends on the timing of the whole cluster.
     while seed < SEEDS or not reached:
         assert seed < SEEDS_MAX
         report = simulate(seed, with_goals(draw_without_streams(seed), seed, (kind,)))
@@ -56,11 +56,11 @@ def test_simulate_goals_of_one_kind_come_true_and_break_no_rule(kind: str) -> No
     ],
 )
 def test_simulate_goals_that_once_failed_break_no_rule(seed: int, kinds: tuple[str, ...]) -> None:
-    """What was found there.
+    """Regression seeds.
 
-    51: a unit whose drain was undone held what others held as well, and was no spare.
-    202, 221: an abandoned unit that was back, formatted, before its goal had ended was foreseen to
-    be given up again, so that the abandon was refused.
+    51: a unit whose drain was undone had data that other units also had, and did not become a
+    spare. 202, 221: an abandoned unit that returned, formatted, before its goal had ended was
+    planned to be abandoned again, so the command was refused.
     """
     report = simulate(seed, with_goals(draw_base(seed), seed, kinds))
     assert report.problem is None
@@ -89,9 +89,9 @@ def test_simulate_replicas_replaced_amid_faults_break_no_rule() -> None:
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize("seed", [143])
 def test_simulate_members_that_once_failed_break_no_rule(seed: int) -> None:
-    """What was found there.
+    """Regression seeds.
 
-    143: a unit that was formatted anew asked only the replicas that it was started with, and of
-    those one follower was left: nobody made it known, so its chain stayed short.
+    143: a reformatted unit contacted only the replicas that it was started with, of which only one
+    follower remained. It was never registered, so its chain stayed short.
     """
     assert simulate(seed, members(draw_base(seed))).problem is None

@@ -1,4 +1,4 @@
-"""Groups under each of their faults; and that the simulator sees what it is meant to."""
+"""Consumer groups under each group fault, and checks that the simulator detects violations."""
 
 from __future__ import annotations
 
@@ -79,7 +79,7 @@ def test_simulate_lease_by_a_clock_that_does_not_count_sleep_is_found_out(monkey
 
 
 def test_leader_that_is_asked_for_round_after_round_still_repeats_a_lost_accept():
-    """Words of members, or calls of tail(), once put that off for ever: nothing was chosen."""
+    """Regression: heartbeats or tail() calls delayed the retry forever, so nothing was chosen."""
 
     async def story(world):
         log = await world.log()

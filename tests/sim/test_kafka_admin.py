@@ -1,4 +1,4 @@
-"""Metadata, topics and configs, asked of whole gateways."""
+"""Metadata, topic and config requests against complete gateways."""
 
 import asyncio
 from collections import Counter

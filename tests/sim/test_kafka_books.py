@@ -1,4 +1,4 @@
-"""The books of gateways, without any desk, on a cluster in virtual time."""
+"""The gateway's broker, without request handlers, on a simulated cluster."""
 
 import asyncio
 import random
@@ -32,7 +32,7 @@ SETTINGS = BrokerSettings(
 
 
 class Process:
-    """Books on a machine of their own."""
+    """A broker on its own simulated machine."""
 
     def __init__(self, world, host, **more):
         self.world = world
@@ -106,7 +106,7 @@ async def agree(*processes):
 
 
 def lose(process, offset):
-    """Let an offset be LOST for a gateway that has yet to read it."""
+    """Make an offset appear LOST to a gateway that has not read it yet."""
     heads = process.log.heads
 
     async def without(*args, **more):
@@ -117,7 +117,7 @@ def lose(process, offset):
 
 
 def simulated(steps):
-    """Make a test of what is done with a log, and a gateway whose topic "t" has 7 records."""
+    """Turn a function into a test with a log and a gateway whose topic "t" has 7 records."""
 
     def test():
         world = World(7, OPTIONS)
@@ -351,7 +351,7 @@ async def test_compacted_topics_and_retention_shut_each_other_out(world, log, a)
     with pytest.raises(UsageError, match="compact"):
         await log.directory.set_retention(600, 0, deadline)
     await delete_topic(a.broker, topic)
-    # What a gateway leaves that dies before its note.
+    # This is what remains if a gateway dies before it writes its command.
     left = Shape(9, KeyHash.CRC32, True, a.broker.state.at)
     await log.directory.shape_streams({"t": left, "never": left}, deadline)
     await asyncio.sleep(3 * SETTINGS.maintenance_s + 1)

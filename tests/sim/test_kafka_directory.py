@@ -1,4 +1,4 @@
-"""What gateways need of the sequencer: its opening to them, shapes, cells, and their seats."""
+"""Sequencer support for gateways: enabling it, topic shapes, cells and gateway membership."""
 
 from __future__ import annotations
 
@@ -211,7 +211,7 @@ def test_cells_only_rise_are_bounded_and_outlive_all_replicas():
 
 
 class Bench:
-    """Seats, of which no two may ever lead or drain one slot."""
+    """Gateway memberships, with a check that no two ever lead or drain the same slot."""
 
     def __init__(self, world):
         self.world, self.tasks, self.highest, self.draining = world, {}, {}, set()

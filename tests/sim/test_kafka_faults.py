@@ -1,4 +1,4 @@
-"""Kafka gateways and their clients under each of their faults, and in drawn clusters."""
+"""Kafka gateways and their clients under each gateway fault, and in random clusters."""
 
 import pytest
 from click.testing import CliRunner

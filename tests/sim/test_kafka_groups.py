@@ -1,4 +1,4 @@
-"""Kafka's groups at whole gateways: both protocols, commits, admin, and changes of coordinator."""
+"""Kafka consumer groups: both protocols, commits, admin requests and coordinator changes."""
 
 import asyncio
 import struct
@@ -22,7 +22,7 @@ Beat = m.ConsumerGroupHeartbeatRequest
 
 
 class Program:
-    """A member of the group g. It finds the coordinator anew for each request."""
+    """A member of the group g. It looks up the coordinator again for each request."""
 
     def __init__(self, scene, instance=None, *, id_="", protocols=("range",), kind="consumer"):
         self.scene, self.instance, self.protocols, self.kind = scene, instance, protocols, kind
@@ -389,7 +389,7 @@ async def test_group_has_lag_and_is_forgotten_once_its_place_is_gone(scene):
         assert [each.lag for each in group_statuses(scene.gateways[0].gateway.broker.state)] == lags
 
 
-# group.protocol=consumer; tests/exhaustive has all orders of events.
+# group.protocol=consumer. tests/exhaustive covers all orders of events.
 
 
 @played(gateways=2)

@@ -47,7 +47,7 @@ async def challenged(host, user, password, mechanism="SCRAM-SHA-256"):
 
 
 async def log_in(host, user, password, mechanism="PLAIN"):
-    """Return the connection; None if it was refused, and closed."""
+    """Return the connection, or None if the login was refused and the connection closed."""
     if mechanism == "PLAIN":
         line = await greeted(host, mechanism)
         answer = await say(line, f"\0{user}\0{password}")
@@ -197,7 +197,7 @@ async def test_only_a_writers_key_gets_verifiers_or_a_seat(world):
 
     async def is_denied(kind, *fields):
         driver = world.asking(reader)
-        driver.guard.check = lambda _: None  # It is the server that must refuse.
+        driver.guard.check = lambda _: None  # The refusal must come from the server.
         with pytest.raises(AccessError, match="takes a writer's key"):
             await driver.ask(world.leader.address, kind(driver.new_request(), *fields), 1)
 

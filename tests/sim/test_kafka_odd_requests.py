@@ -1,4 +1,4 @@
-"""Well-formed requests with odd values, of every kind: each is answered, and none meets a bug."""
+"""Well-formed requests of every kind with unusual values must all be answered without a crash."""
 
 import asyncio
 import random
@@ -21,7 +21,7 @@ MAY_WAIT = (m.FetchRequest, m.JoinGroupRequest, m.SyncGroupRequest)
 
 
 class Odd:
-    """Draws values; what answers said comes up again, so that requests get past the first check."""
+    """Draws field values, reusing those from responses so that requests pass the first checks."""
 
     def __init__(self, seed):
         self.chance = random.Random(seed)

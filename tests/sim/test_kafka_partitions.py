@@ -1,4 +1,4 @@
-"""Produce, Fetch and the requests about offsets, at whole gateways in virtual time."""
+"""Produce, Fetch and offset requests against complete gateways in virtual time."""
 
 import asyncio
 import random
@@ -64,7 +64,7 @@ async def fetch(asker, offset, partition=0, **more):
 
 
 def batches_in(answer):
-    """Open an answer with a client's own code."""
+    """Decode a response with a real client's code."""
     assert answer.error_code == Code.NONE
     found = list(iter(MemoryRecords(b"".join(answer.records)).next_batch, None))
     assert all(each.validate_crc() for each in found)
@@ -113,7 +113,7 @@ def pieces_of(scene):
 
 
 async def restart(scene, meanwhile=None):
-    """Have a gateway with nothing in memory."""
+    """Restart the gateway, so that its caches are empty."""
     scene.gateways[0].stop()
     await asyncio.sleep(1)
     if meanwhile is not None:
@@ -123,7 +123,7 @@ async def restart(scene, meanwhile=None):
 
 
 def lose(scene, *offsets):
-    """Let the gateway's log tell that these entries are lost."""
+    """Make the gateway's log report these entries as lost."""
     log = books_of(scene).log
     entry_at, heads = log.entry_at, log.heads
 

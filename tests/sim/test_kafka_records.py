@@ -1,4 +1,4 @@
-"""Native programs meet the records of Kafka's producers, on a cluster in virtual time."""
+"""Native clients read the records of Kafka producers, on a simulated cluster."""
 
 import base64
 import random
@@ -72,7 +72,7 @@ async def test_every_position_names_one_record_for_read_and_for_both_ends_of_a_s
         assert (await log.read(record.position)).data == record.data
     with pytest.raises(corfu.UnwrittenError):
         await log.read(Position(offset, 11))
-    # Where an earlier version stands that has been handed all three batches.
+    # The cursor that an earlier version stores after it has received all three batches.
     assert await scanned(log, Position(offset, 3)) == records[1:]
 
 

@@ -1,4 +1,4 @@
-"""What `corfu top`, the console and its metrics tell of gateways, topics and groups."""
+"""Gateways, topics and groups as shown by `corfu top`, the console and its metrics."""
 
 import asyncio
 import json

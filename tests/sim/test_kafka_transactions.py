@@ -1,4 +1,4 @@
-"""Transactions at whole gateways: what consumers, native readers and tools get to see."""
+"""Kafka transactions as seen by consumers, native readers and admin tools."""
 
 import asyncio
 

@@ -1,4 +1,4 @@
-"""Whole clusters with keys, under all faults, while an operator changes who may come in."""
+"""Simulations with keys and all faults, while an operator changes the access rules."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def test_simulate_cluster_that_gets_keys_and_changes_them_breaks_no_rule(keys, s
 @pytest.mark.parametrize("seed", range(sized(1, 1, 40)))
 @pytest.mark.parametrize("keys", ["half-way", "on"])
 def test_simulate_requests_from_silent_addresses_bring_them_three_times_at_most(keys, seed):
-    """Half-way, clients have no keys: their copied requests are carried out."""
+    """In half-way mode clients have no keys, so replays of their requests are executed."""
     busy = {"streams": True, "members": 1, "spread_share": 0.5, "clients": 2, "units_per_chain": 3}
     report = simulate(seed, keys_with("from_nowhere", keys=keys, native_share=0.5, **busy))
     assert report.problem is None

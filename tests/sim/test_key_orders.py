@@ -1,4 +1,4 @@
-"""Keys are made, required, revoked and renewed in whole clusters whose servers come and go."""
+"""Creating, requiring, revoking and rotating keys in clusters whose servers fail and restart."""
 
 import asyncio
 import contextlib
@@ -34,7 +34,7 @@ from tests.size import sized
 
 
 class Keyed(Scene):
-    """A cluster with keys "on", or "open": each server has one, and none is required."""
+    """A cluster with keys "on", or "open" (every server has a key, but none is required)."""
 
     def __init__(self, keys="on", seed=1, **options):
         super().__init__(
@@ -106,7 +106,7 @@ class Keyed(Scene):
 
 
 def played(keys="on", **options):
-    """Make a test of a story, which begins once the cluster takes appends."""
+    """Turn a function into a test that starts once the cluster accepts appends."""
 
     def test_of(story):
         async def whole(world):

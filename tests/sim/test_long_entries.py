@@ -1,4 +1,4 @@
-"""Ready-made entries that are longer than a usual burst."""
+"""Prebuilt entries that are longer than a normal burst of datagrams."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Members of a group as programs use them, on a cluster in virtual time."""
+"""The consumer group member API, on a simulated cluster."""
 
 import asyncio
 import functools
@@ -13,7 +13,7 @@ from corfu.tools.lab.sim.world import World
 
 
 def simulated(steps):
-    """Make a test of what is done with an open log that has the stream "s"."""
+    """Turn a function into a test with an open log that has the stream "s"."""
 
     def test():
         world = World(7, Options(chains=2, units_per_chain=1))
@@ -49,7 +49,7 @@ def join(log, **more):
 
 
 async def rest(log, **more):
-    """Return the numbers that one more member gets."""
+    """Return the numbers that a new member receives."""
     async with join(log, **more) as member:
         asyncio.get_running_loop().call_later(0.5, member.stop)
         return [int(record.data) async for record in member]

@@ -1,4 +1,4 @@
-"""Retention deletes what is due, and nothing sooner, whoever leads and whatever stops."""
+"""Retention deletes expired entries and never deletes early, despite failovers and faults."""
 
 from __future__ import annotations
 
@@ -62,7 +62,7 @@ def test_entries_go_when_they_are_due_and_never_before(seed, time_s, size_bytes)
             while not troubling.done() or len(written) < 60:
                 data = bytes(rng.choice((10, 700, 2000)))
                 at, size = world.loop.time(), len(encode_entry((data,), 0))
-                # It may be in the log before that is known here.
+                # The entry may be in the log before the append returns.
                 written.append((1 << 62, at, size))
                 written[-1] = (await log.append(data, timeout=60)).offset, at, size
                 await asyncio.sleep(0.15)

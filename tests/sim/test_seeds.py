@@ -1,7 +1,8 @@
-"""Whole clusters under faults: every seed must keep every promise of the log.
+"""Simulations with faults: every seed must keep all guarantees of the log.
 
-Long runs: `corfu simulate --seeds N --start S`. A seed that once failed stays here by name,
-with what was drawn for it then; as faults draw otherwise now, it need not find its bug again.
+For long runs, use `corfu simulate --seeds N --start S`. Seeds that once failed are kept here with
+the options that they had then. Faults are drawn differently now, so such a seed may no longer
+reproduce its bug.
 """
 
 from __future__ import annotations
@@ -33,26 +34,31 @@ STUCK_ONCE: dict[int, tuple[float, float, float, bool]] = {
     310108: (0.7681648567898869, 0.7, 0.1, False),
     815: (1.0436763358387147, 0.3, 0.1, False),
 }
-"""With what was drawn for them then: how long, six times the gap between faults, `probe_s`, and
-whether a minority stopped. 206090 and 300147: an entry that its caller had given up waited for a
-token for ever, and nothing took its place in flight. 310108: the end of a run overlooked that a
-unit's disk had been wiped. 815: after slow writes a reader would have waited at a hole for longer
-than its own time."""
+"""Regression seeds with their original options.
+
+The options are the duration, six times the gap between faults, `probe_s`, and whether a minority
+stopped. 206090 and 300147: an entry abandoned by its caller waited forever for a token and kept its
+in-flight slot. 310108: the end of a run overlooked that a unit's disk had been wiped. 815: after
+slow writes, a reader would have waited at a hole beyond its own timeout.
+"""
 
 FIRST = sized(0, 8, 0)
 SEEDS = sized(8, 16, 1000)
 BATCH = sized(4, 8, 25)
 EVENTS_A_SEED = 5000
-"""At least so many are run, on average."""
+"""Minimum average number of events per seed."""
 
 FURTHER = 1_000_000
-"""From here on are the seeds of a batch whose own ones had less than its share of the events."""
+"""First of the extra seeds that are run if a batch has too few events."""
 
 SEEDS_TWICE = sized(3, 3, 12)
 
 FAILED_ONCE = (3075, 30223)
-"""3075: a cluster that lost its first units before its first entry never took appends again.
-30223: two holders of one chain's old entries, in no chain together, never found each other."""
+"""Regression seeds.
+
+3075: a cluster that lost its first units before its first entry never accepted appends again.
+30223: two units with the old entries of one chain, but in no common chain, never found each other.
+"""
 
 
 def _loops() -> int:
@@ -61,8 +67,8 @@ def _loops() -> int:
 
 
 def test_cluster_that_has_ended_is_forgotten(caplog) -> None:
-    """Compiled parts hold functions of what holds them: the collector has to see that."""
-    # A warning that pytest keeps would keep its exception, and so the cluster.
+    """Rust objects reference methods of their owners. The collector must see these cycles."""
+    # A warning captured by pytest would keep its exception, and so the cluster, alive.
     caplog.set_level("ERROR", "corfu.client")
     before = _loops()
     for seed in range(3):
@@ -151,7 +157,7 @@ def test_simulate_timer_that_is_not_moved_is_found_out(monkeypatch, name):
 def test_simulate_log_that_stops_with_a_minority_is_found_out(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """Liveness is checked: where no dead unit is left out, its chain stops with it."""
+    """Liveness is checked: if dead units are never removed, their chains stop."""
     monkeypatch.setattr(failure_detector, "droppable", lambda *_, **__: frozenset())
     options = Options(kinds=("late",), fault_gap_s=5.0, seconds=1.0, minority_stops=True)
     problems = [str(simulate(seed, options).problem) for seed in range(3)]
@@ -162,7 +168,7 @@ def test_simulate_log_that_stops_with_a_minority_is_found_out(
 @pytest.mark.more
 @pytest.mark.parametrize("seed", sized([0], [0], [0, 5, 11]))
 def test_simulate_power_cuts_of_all_lose_not_even_what_nobody_was_shown(seed: int) -> None:
-    """An entry that is torn at every unit was never synced by any: its offset is not lost."""
+    """An entry that is torn at every unit was never synced, so its offset is not lost."""
     options = Options(
         replicas=1,
         chains=1,
@@ -182,7 +188,7 @@ def test_simulate_power_cuts_of_all_lose_not_even_what_nobody_was_shown(seed: in
 
 @pytest.mark.more
 def test_simulate_calls_of_one_instant_keep_their_order_while_full_entries_leave() -> None:
-    """Here a recorded call once waited before it was one, and a later one went first."""
+    """Regression: a recorded call waited before it was submitted, and a later one overtook it."""
     options = replace(
         draw_without_streams(5052),
         kinds=("power_cut_all",),
@@ -237,7 +243,7 @@ def test_simulate_disks_that_rot_are_whole_again_in_the_end() -> None:
 
 @pytest.mark.rule("new-process-new-epoch")
 def test_simulate_unit_that_gets_old_folders_back_loses_nothing() -> None:
-    """Seed 10 put a folder back that knew no epoch: the leader waited for that unit for ever."""
+    """Regression: seed 10 restored a folder without an epoch, and the leader waited forever."""
     options = replace(draw_without_streams(10), kinds=("restore",), goals=(), minority_stops=False)
     report = simulate(10, options)
     assert report.problem is None
@@ -248,7 +254,7 @@ def test_simulate_unit_that_gets_old_folders_back_loses_nothing() -> None:
 def test_simulate_scrub_that_reads_nothing_is_found_out(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """The simulator itself is tested: without the scrub no run with rot may pass."""
+    """Test of the simulator itself: without scrubbing, every run with bit rot must fail."""
     monkeypatch.setattr(Scrubbing, "_step", Scrubbing._end)
     options = Options(kinds=("rot",), spares=0, fault_gap_s=0.3, settle_s=20.0)
     report = simulate(2, options)
@@ -260,7 +266,7 @@ def test_simulate_scrub_that_reads_nothing_is_found_out(
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize("first", range(0, SEEDS_TWICE, 3))
 def test_simulate_same_seeds_in_other_processes_give_same_traces(first: int) -> None:
-    """No order may come from hashing, from addresses of objects, or from the machine."""
+    """No ordering may depend on hashing, object addresses or the machine."""
     code = (
         "from corfu.tools.lab.sim.seed import simulate\n"
         f"print(*(simulate(seed).trace_hash for seed in range({first}, {first + 3})))"

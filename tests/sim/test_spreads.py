@@ -1,4 +1,4 @@
-"""Clients send entries to all units of a chain at once, amid faults and beside older ones."""
+"""Fan-out writes under faults, and in clusters with servers that do not support them."""
 
 from __future__ import annotations
 
@@ -21,9 +21,9 @@ BATCH = sized(12, 12, 25)
 def test_simulate_entries_spread_by_clients_break_no_rule(
     first: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Half of the batch has units, too, that do not know of it, and clients that do not.
+    """Half of the seeds also have units and clients without fan-out support.
 
-    A quarter does without the compiled path: what that takes is not counted.
+    A quarter run without the fast path, because the writes that it handles are not counted.
     """
     offered = 0
     take = Writes._take_offered

@@ -1,4 +1,4 @@
-"""The history checker: sound histories pass, every planted kind of bad one is flagged."""
+"""The history checker accepts valid histories and flags every planted kind of invalid one."""
 
 from __future__ import annotations
 
@@ -89,7 +89,7 @@ SOUND: tuple[Operation, ...] = (
 
 @dataclass(frozen=True)
 class Bad:
-    """A sound history with one thing wrong, and the rule that must flag it."""
+    """A valid history with one change, and the rule that must flag it."""
 
     name: str
     rule: str
@@ -246,11 +246,11 @@ def test_check_lost_with_an_abandoned_chain_excuses_its_offsets_from_then_on() -
     final = replace(FINAL, entries=kept, lost=((5, 6), (7, 8)))
     later = Scan(30, 31, "s", (4, 0), (10, 0), tuple((p, r) for p, r in _places(kept)))
     assert check((*SOUND, read(25, 26, 5, Mark.LOST), later), final, options=options) == []
-    # What is lost may be trimmed by the end.
+    # Lost offsets may have been trimmed by the end.
     trimmed = replace(final, entries={9: ("j",)}, junk=frozenset({8}), trimmed_below=8, lost=())
     trim = Trim(40, 41, "s", 8, 8)
     assert check((*SOUND, later, trim), trimmed, options=options) == []
-    # Before the disks went, and of other chains, nothing may lack.
+    # Nothing may be missing before the disks were lost, or from other chains.
     sooner = replace(later, invoked=18, completed=19)
     assert {v.rule for v in check((*SOUND, sooner), final, options=options)} == {"scan"}
     other = replace(final, entries={9: ("j",)}, lost=((4, 6), (7, 8)))
@@ -326,7 +326,7 @@ def test_stamps_of_equal_times_rise() -> None:
 
 
 def test_lost_offset_never_shown_is_allowed_where_said_so() -> None:
-    """A torn write that nobody was told of may be lost; an acknowledged one may not."""
+    """An unacknowledged torn write may be lost, but an acknowledged one may not."""
     unknown = Append(1.0, 2.0, "a", ("r",), (None,), Outcome.UNKNOWN)
     acknowledged = Append(1.0, 2.0, "a", ("r",), ((0, 0),))
     final = FinalLog(entries={}, tail=1, lost=((0, 1),))

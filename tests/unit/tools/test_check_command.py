@@ -1,4 +1,4 @@
-"""`corfu check`: files in, a verdict and a readable account out."""
+"""`corfu check`: reading history files, the exit status and the report."""
 
 from __future__ import annotations
 
@@ -221,7 +221,7 @@ def test_check_made_history_of_thousands_is_sound_and_one_change_is_found(seed: 
 
 
 def test_history_reader_of_old_lines_reads_them() -> None:
-    """Lines from before entries, follows and starts were recorded."""
+    """Read lines written before the fields entries, followed and start existed."""
     reader = HistoryReader()
     for line in encode_history(HISTORY, FINAL):
         fields = json.loads(line)
@@ -256,7 +256,7 @@ def test_nemesis_check_says_what_check_says_and_wants_a_final_log(
 def test_nemesis_check_is_strict_whatever_the_file_allows(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """A nemesis alone appends: a record that nobody appended is no stranger's."""
+    """Only the nemesis appends, so an unrecorded record cannot belong to another client."""
     others = CheckOptions(appends_complete=False)
     final = replace(FINAL, entries={**FINAL.entries, 2: ("of nobody",)}, tail=3)
     path = _write(tmp_path / "h", HISTORY, final, others)

@@ -105,7 +105,7 @@ def _end(operation: Operation) -> float:
 
 
 def _legal(rng: random.Random, count: int) -> tuple[list[Operation], FinalLog]:
-    """Run a random program on the specification itself: each takes effect at its own moment."""
+    """Run a random program on the specification. Each operation takes effect at one instant."""
     tail = 0
     held: dict[int, str] = {}
     history: list[Operation] = []
@@ -194,7 +194,7 @@ def test_check_mutated_histories_are_flagged_exactly_if_not_linearizable(seed: i
         legal = is_linearizable(history, final)
         assert (check(history, final) == []) == legal, (history, final)
         verdicts.append(legal)
-    # Both kinds must be there in numbers, or the comparison says little.
+    # Both results must be frequent, or the comparison proves little.
     assert 20 < sum(verdicts) < 130
 
 

@@ -1,4 +1,4 @@
-"""The checker's rules for streams and groups: each bad history beside the nearest sound one."""
+"""The checker's rules for streams and groups, on pairs of similar valid and invalid histories."""
 
 from __future__ import annotations
 
@@ -55,7 +55,7 @@ def scan(*offsets):
 DONE = [did(2, 0), did(3, 2)]
 HEIR = [did(2, 0), did(3, 2, 2, "b")]
 
-# The rule, what both histories have, what breaks the rule, and what does not.
+# Each case: the rule, the common operations, the violating ones, and the valid ones.
 CASES = [
     ("filter", [], scan(0, 3), scan(0, 2, 3)),
     ("filter", [], scan(0, 2), scan(0, 2, 3)),

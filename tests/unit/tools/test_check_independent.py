@@ -1,4 +1,4 @@
-"""The fast checker and an independent one give the same verdict on every small history."""
+"""The history checker and an independent one agree on every small history."""
 
 from __future__ import annotations
 
@@ -20,6 +20,6 @@ def test_check_and_detangle_call_every_made_history_sound(seed: int) -> None:
 def test_check_and_detangle_agree_on_mutated_histories(seed: int) -> None:
     found = compare(random.Random(f"mutated-{seed}"), 80, mutating=True)
     assert found.differing == []
-    # Both kinds must be there in numbers, and all be judged, or the comparison says little.
+    # Both results must be frequent, and few searches abandoned, or this proves little.
     assert min(found.sound, found.unsound) > 15
     assert found.given_up <= 1

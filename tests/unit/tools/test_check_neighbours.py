@@ -61,7 +61,7 @@ def follow(start: Place, end: Place, *items: tuple[Place, str]) -> Scan:
 
 @dataclass(frozen=True)
 class Pair:
-    """What is added to the sound history; the legal additions come with the log that they leave."""
+    """Additions to the valid history. The legal ones include their resulting final log."""
 
     name: str
     rule: str
@@ -195,7 +195,7 @@ def _rules(added: tuple[Operation, ...], final: FinalLog) -> set[str]:
 def test_check_bad_history_is_flagged_and_its_legal_neighbour_passes(pair: Pair) -> None:
     found = _rules(pair.bad, pair.bad_final)
     assert pair.rule in found
-    # A loss breaks two promises, an entry torn apart may break another: no more than that.
+    # A loss violates two rules and a torn entry may violate another, but no more.
     assert found <= {pair.rule, "lost", "durable"}
     assert _rules(pair.legal, pair.legal_final) == set()
 
@@ -205,7 +205,7 @@ def test_pairs_cover_every_rule() -> None:
 
 
 def test_check_records_of_others_are_allowed_where_said_so() -> None:
-    """A log that others append to: the same bytes twice, and no account of who put them there."""
+    """Other clients may append duplicates, and their appends are not in the history."""
     final = replace(FINAL, trimmed_below=1, start=1)
     seen = (Read(7, 8, "r", 0, ("x", "x")), Read(7, 8, "r", 0, Mark.TRIMMED))
     history = (*SOUND[1:], *seen)
@@ -214,7 +214,7 @@ def test_check_records_of_others_are_allowed_where_said_so() -> None:
     assert check(history, others, options=options) == []
     own = replace(others, entries={**others.entries, 4: ("mine-1",), 5: ("mine-1",)})
     assert {v.rule for v in check(history, own, options=options)} == {"invented", "once"}
-    # What others hold is one value for ever, too.
+    # Other clients' records must never change either.
     changed = Read(9, 10, "r", 4, ("y",))
     found = {v.rule for v in check((*history, changed), others, options=options)}
     assert found == {"one-value", "durable"}

@@ -1,4 +1,4 @@
-"""The log read whole, and compared with what every unit holds."""
+"""The final read of the log, and its comparison with the content of every unit."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""How long appends waited because of a fault."""
+"""Measurement of the append delays caused by a fault."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def test_waits_of_what_begins_later_are_the_longest_alone() -> None:
 
 def test_waits_end_with_the_next_fault() -> None:
     cost = measure_delays([_sample(10.5, 15.0), _sample(12.5, 12.75)], 10.0, 12.0)
-    # It was acknowledged, though the next fault came between: how late, that one tells.
+    # The acknowledgement counts for next_s, although it arrived after the next fault.
     assert cost == AppendDelays(next_s=5.0, resumed_s=1.5, longest_s=1.5)
 
 

@@ -1,4 +1,4 @@
-"""Which faults a seed stands for."""
+"""The fault plan drawn from a seed."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ def test_draw_cycles_of_one_seed_is_always_the_same() -> None:
 
 
 def test_draw_cycles_of_fewer_is_the_beginning_of_more() -> None:
-    """So that a failure can be looked for with fewer cycles."""
+    """This lets a failure be reproduced with fewer cycles."""
     assert draw_cycles(7, 30, tuple(FaultKind))[:10] == draw_cycles(7, 10, tuple(FaultKind))
 
 

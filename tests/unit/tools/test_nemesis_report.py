@@ -1,4 +1,4 @@
-"""What a run's report says, and when it is a failure."""
+"""The content and exit status of a nemesis report."""
 
 from __future__ import annotations
 
@@ -54,7 +54,7 @@ def test_judge_of_a_sound_history_finds_nothing() -> None:
 def test_judge_of_a_lost_record_names_it() -> None:
     lost = FinalLog({0: ("a", "b")}, tail=3, junk=frozenset({1, 2}))
     assert any("c at 1.0 has vanished" in each for each in check_history(HISTORY, lost))
-    # A run's faults never take the last copy of anything, so LOST is no excuse.
+    # The faults never destroy the last copy of an entry, so LOST is a violation.
     told = FinalLog({0: ("a", "b")}, tail=3, junk=frozenset({2}), lost=((1, 2),))
     assert check_history(HISTORY, told) != []
 

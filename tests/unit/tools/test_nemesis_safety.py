@@ -1,4 +1,4 @@
-"""Which processes a fault may hit."""
+"""Selection of the processes that a fault may hit."""
 
 from __future__ import annotations
 
@@ -193,13 +193,13 @@ def test_victim_of_the_whole_cluster_wants_full_redundancy() -> None:
     ids=lambda trouble: next(iter(trouble)),
 )
 def test_units_beside_one_that_does_not_serve_are_left_alone(trouble: dict[str, object]) -> None:
-    """Also if a third one is there: it may be needed to settle what the troubled one holds."""
+    """Even a third unit is spared: it may be needed to resolve the unhealthy unit's doubt."""
     now = _snapshot(_with_unit(2, **trouble))
     assert healthy_units(now) == {1, 3, 4, 5, 6}
     assert not can_fail(frozenset({UnitId(1)}), now)
     assert not can_fail(frozenset({UnitId(3)}), now)
     assert can_fail(frozenset({UnitId(4)}), now)
-    # The troubled one itself may be hit (again): the rest is sound.
+    # The unhealthy unit itself may be hit again, because the others are healthy.
     assert can_fail(frozenset({UnitId(2)}), now)
 
 
@@ -218,7 +218,7 @@ def test_all_units_of_a_chain_never_go_together() -> None:
 
 
 def test_old_entries_keep_their_last_unit() -> None:
-    """Unit 1 alone holds what lies below 50: the others are being given it."""
+    """Only unit 1 has the entries below 50. The others are still being rebuilt."""
     old = _with_chains(
         Segment(Offset(0), Offset(50), ((UnitId(1),), CHAINS[1])),
         Segment(Offset(50), None, CHAINS),

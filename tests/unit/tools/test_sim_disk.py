@@ -27,7 +27,7 @@ def _synced(content: dict[str, bytes]) -> SimDisk:
 
 
 def _after_cuts(disk: SimDisk, name: str, seeds: int = 60) -> list[bytes | None]:
-    """What `name` may hold after a power cut now, over many seeds; `disk` is rebuilt each time."""
+    """Return the contents of `name` after a power cut, over many seeds and fresh disks."""
     found: list[bytes | None] = []
     for seed in range(seeds):
         again = _replayed(disk)
@@ -140,7 +140,7 @@ def test_power_cut_twice_the_second_loses_nothing_more() -> None:
 
 
 def test_sync_fails_once_later_sync_does_not_save_what_was_dirty() -> None:
-    """After a failed fsync the kernel calls the pages clean; only a new write saves them."""
+    """After a failed fsync the kernel marks the pages clean. Only a new write saves them."""
     disk = _synced({"a": OLD * 2})
     disk.write("a", 0, NEW * 2)
     disk.fail_next_sync(errno.EIO)

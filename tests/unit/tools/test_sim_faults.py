@@ -1,4 +1,4 @@
-"""Each kind of fault does to a cluster what its name says."""
+"""Each kind of fault has the effect that its name describes."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def test_every_kind_of_fault_has_its_step() -> None:
 
 
 def _seen(kind: str, tries: int = 3, during_s: float = 0.05) -> tuple[World, list[str]]:
-    """Let a fault happen a few times; return the world and what was seen in its midst."""
+    """Inject a fault a few times, and return the world and the symptoms seen meanwhile."""
     world = World(3, SMALL)
     seen: list[str] = []
 
@@ -132,7 +132,7 @@ def test_fault_left_out_takes_nothing_from_the_others() -> None:
 def test_fault_that_fails_by_a_mistake_of_its_own_fails_the_run(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """Once its error was gathered and forgotten: disks rotted that were to wait for each other."""
+    """Regression: a fault's exception was swallowed, so two disks rotted at the same time."""
 
     def flip(*_: object) -> bool:
         raise LookupError("a mistake")

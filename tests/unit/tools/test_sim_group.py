@@ -131,7 +131,7 @@ def test_group_with_a_frozen_clock_has_no_timer_until_it_goes_on() -> None:
 
 
 def test_group_with_a_skewed_clock_that_sleeps_until_a_time_wakes_once() -> None:
-    """Rounding must not wake it a moment early, at which no virtual time ever goes by."""
+    """Rounding must not wake the task early, or virtual time would never advance."""
     rng = random.Random(5)
     for _ in range(300):
         loop = VirtualLoop(events_max=100)

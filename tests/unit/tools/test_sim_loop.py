@@ -147,7 +147,7 @@ def test_run_nothing_scheduled_raises_stalled_with_names(loop: VirtualLoop) -> N
         await loop.create_future()
 
     async def main() -> None:
-        # Cancelled timers are no reason to go on.
+        # Cancelled timers must not keep the loop running.
         loop.call_later(5, print).cancel()
         await asyncio.gather(
             asyncio.create_task(wait_for_ever(), name="reader"),

@@ -1,4 +1,4 @@
-"""The simulated datagram network: each fault does what it says, and nothing else."""
+"""The simulated datagram network: each fault has its documented effect and no other."""
 
 from __future__ import annotations
 
@@ -173,7 +173,7 @@ def test_pause_piles_up_to_the_buffer_and_resume_delivers_in_order() -> None:
 
 
 def test_resume_arrival_while_emptying_is_delivered_after(peers: _Peers) -> None:
-    """It joins the buffer, so it must not be left lying there."""
+    """The new datagram joins the buffer, and must still be delivered."""
     peers.network.pause(B)
     peers.send(A, B, b"first")
     peers.run_for(1)

@@ -1,4 +1,4 @@
-"""How a failing seed is made small, and how its options are told."""
+"""Shrinking of a failing seed, and the formatting of its options as overrides."""
 
 from __future__ import annotations
 

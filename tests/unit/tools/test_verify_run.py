@@ -1,4 +1,4 @@
-"""What a verification was asked for, and how it ends; the rest needs a cluster."""
+"""Options and exit status of `corfu verify`. The integration tests cover the rest."""
 
 from __future__ import annotations
 

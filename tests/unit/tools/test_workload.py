@@ -1,4 +1,4 @@
-"""How clients under test record what they did."""
+"""Recording of the workload's operations."""
 
 from __future__ import annotations
 
@@ -57,7 +57,7 @@ def test_followed_is_recorded_in_parts_that_lie_side_by_side() -> None:
     assert first.start == (0, 0)
     assert first.end == second.start
     assert second.end == followed.reached == (records[-1].position.offset, 1)
-    # What a later part gives may have been fetched when the first one was.
+    # A later part may contain records that were fetched with the first one.
     assert first.invoked == second.invoked < first.completed < second.completed  # type: ignore[operator]
     assert [key for _, key in (*first.items, *second.items)] == [
         f"c1-{number}" for number in range(len(records))
@@ -73,7 +73,7 @@ def test_followed_with_nothing_claims_nothing() -> None:
 
 
 def test_workload_uses_every_operation_that_a_log_has() -> None:
-    """A generator that leaves out an operation leaves its bugs to the users."""
+    """An operation that the workload omits would go untested."""
     public = {name for name, _ in inspect.getmembers(Log, callable) if not name.startswith("_")}
     used: set[str] = set()
     modules = (workload, recorded_log, record_helpers, final_log, members)
@@ -86,7 +86,7 @@ def test_workload_uses_every_operation_that_a_log_has() -> None:
 
 
 class _Refusing:
-    """A log of which every operation ends as told, or waits for ever."""
+    """Fake log whose operations all raise the given error, or block forever."""
 
     def __init__(self, error: Exception | None) -> None:
         self._error = error
