@@ -28,7 +28,7 @@ _EXTRA = ("kio", "crc32c", "cramjam", "lz4", "re2", "zstandard")
 
 
 def require_extra() -> None:
-    """Refuse at the start if a package is missing that some client would need later."""
+    """Fail at startup if a package of the `kafka` extra is missing, not when a client needs it."""
     for name in _EXTRA:
         if importlib.util.find_spec(name) is None:
             raise CommandError(f"{name} is missing: pip install 'corfu-log[kafka]'", Status.USAGE)
@@ -36,7 +36,7 @@ def require_extra() -> None:
 
 @click.group(epilog="Example: corfu gateway kafka --listen 127.0.0.1:9092")
 def gateway() -> None:
-    """Serve the log to programs that were written for Kafka."""
+    """Serve the log to Kafka clients."""
 
 
 @gateway.command(
@@ -135,7 +135,7 @@ def kafka(
     dictionaries: tuple[bytes, ...],
     cluster: str,
 ) -> None:
-    """Speak Kafka's protocol, until Ctrl-C."""
+    """Run a Kafka gateway until Ctrl-C."""
     parse_addresses(cluster)
     address = parse_address(listen, port_min=0)
     advertised = None if advertise is None else parse_reachable(advertise)
@@ -152,7 +152,7 @@ def kafka(
         anonymous, sasl, is_private=bool(tls_cert) or address.host in LOOPBACK_HOSTS
     )
     require_extra()
-    # Here: `corfu --help` loads this module, and these take long.
+    # Imported late because they are slow to load, and `corfu --help` loads this module.
     from corfu.gateway.kafka.handlers.configs import TopicDefaults
     from corfu.gateway.server import GatewayOptions, ListenError, TlsContext, serve
 
@@ -177,10 +177,10 @@ def kafka(
 def _admission(
     anonymous: str | None, sasl: tuple[str, ...], *, is_private: bool
 ) -> tuple[Role | None, tuple[str, ...]]:
-    """Return the role of clients that do not log in, and the mechanisms for those that do."""
+    """Return the role of anonymous clients, and the SASL mechanisms to offer."""
     role = None if anonymous is None else Role[anonymous.upper()]
     if own_key() is not None:
-        # PLAIN sends the key itself, which also opens the servers.
+        # PLAIN sends the key itself, and the key also grants access to the cluster's servers.
         return role, sasl or tuple(each for each in MECHANISMS if is_private or each != "PLAIN")
     if sasl:
         raise CommandError(

@@ -102,7 +102,7 @@ class _Fetch(Struct, eq=False):
             self.woken.set_result(None)
 
     def fail(self, part: _PartitionFetch, code: Code) -> None:
-        """End the waiting. A part that has records keeps them: its next request meets the error."""
+        """Stop waiting. A partition with records returns them; its next fetch gets the error."""
         self.has_error = True
         if not part.records:
             part.response.error_code = code

@@ -152,7 +152,7 @@ class ProduceHandler:
         before: asyncio.Event | None,
         own: asyncio.Event,
     ) -> ProduceResponse:
-        """First learn what another gateway may have told the client; no later request overtakes."""
+        """Catch up first, since the client may have newer metadata. Later requests wait."""
         try:
             if Code in map(type, self._find(request)):
                 # If the log is unavailable, use the current state; the client will retry.
@@ -297,7 +297,7 @@ class ProduceHandler:
     def _respond_without_append(
         self, key: PartitionKey, waiting: _QueuedBatch, result: int | Code
     ) -> None:
-        """Answer a batch that is not appended: a repeat as the first time, or a refusal."""
+        """Answer a rejected batch with its error, or a duplicate with the original result."""
         if waiting.response.log_append_time_ms != NO_TIME and not isinstance(result, Code):
             partition = self._broker.state.topics[key[0]].partitions[key[1]]
             for *_, offset, newest_ms in partition.producers[waiting.label.producer].batches:

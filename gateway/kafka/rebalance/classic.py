@@ -37,7 +37,7 @@ class JoinAttempt(Struct, frozen=True):
 
     @property
     def needs_member_id(self) -> bool:
-        """Whether it is sent back with its id, so that retries leave no ghosts (KIP-394)."""
+        """Whether the client must rejoin with its id, so retries add no members (KIP-394)."""
         return self.new and self.member.instance is None and self.version >= 4
 
 
@@ -116,7 +116,7 @@ class GroupProtocol(abc.ABC):
 
 
 class ClassicProtocol(GroupProtocol):
-    """A group whose leader assigns. It goes on from any roster, also within a rebalance."""
+    """A group whose leader assigns partitions. It resumes from any roster, even mid-rebalance."""
 
     def __init__(self, roster: Roster, now: float) -> None:
         self._joining: dict[str, JoinCallback] = {}

@@ -363,7 +363,7 @@ class GroupRebalancer:
 
     def __init__(self, roster: Roster, now: float) -> None:
         self.catalog = TopicCatalog()
-        """Must have studied the group's regexes, and the request's, before `join` and `consumer_heartbeat`."""
+        """Refresh it for the group's and the request's regexes before a join or heartbeat."""
         self.protocol = (
             ClassicProtocol(roster, now)
             if roster.classic

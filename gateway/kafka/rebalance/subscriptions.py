@@ -111,7 +111,7 @@ class TopicCatalog:
         return sorted(name for name in names if name in self.topics)
 
     def by_id(self, named: Mapping[str, Sequence[int]]) -> set[TopicPartition]:
-        """Return the partitions that a classic member means, as far as their topics exist."""
+        """Convert a classic member's partitions from topic names to ids; omit unknown topics."""
         return {
             (self.topics[name].id, number)
             for name, numbers in named.items()
