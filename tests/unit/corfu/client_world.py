@@ -142,7 +142,7 @@ class FakeCluster:
     """Endpoint of one client. `head` has the heads' values, `held` those of whole chains."""
 
     layout: Layout = field(default_factory=make_layout)
-    layouts_told: dict[Address, Layout] = field(default_factory=dict)
+    layout_overrides: dict[Address, Layout] = field(default_factory=dict)
     head: dict[Offset, Entry] = field(default_factory=dict)
     held: dict[Offset, Entry] = field(default_factory=dict)
     tail: int = 0
@@ -335,7 +335,7 @@ class FakeCluster:
         epoch = self.layout.epoch
         match message:
             case GetLayout():
-                told = self.layouts_told.get(to, self.layout)
+                told = self.layout_overrides.get(to, self.layout)
                 newer = told if told.epoch > message.newer_than else None
                 mark = Offset(self.trim_mark)
                 return LayoutIs(message.request, told.epoch, newer, REPLICAS[0], mark, mark, ())

@@ -73,11 +73,11 @@ class FakeDisk:
 
     def copy(self) -> FakeDisk:
         """Return a disk with the same content, all of it durable."""
-        twin = FakeDisk(self.capacity)
+        clone = FakeDisk(self.capacity)
         for name, content in self._names.items():
-            twin._names[name] = _Content(bytearray(content.cache), bytearray(content.cache))
-        twin._platter_names = dict(twin._names)
-        return twin
+            clone._names[name] = _Content(bytearray(content.cache), bytearray(content.cache))
+        clone._platter_names = dict(clone._names)
+        return clone
 
     def twin(self) -> FakeDisk:
         """Return a disk in the same state, in both layers."""

@@ -388,14 +388,14 @@ def test_append_wrong_epoch_takes_new_layout_and_settles_there() -> None:
 @pytest.mark.rule("no-epoch-back")
 def test_append_stale_layout_of_lagging_replica_is_ignored() -> None:
     async def test(cluster: FakeCluster, log: LogClient) -> None:
-        cluster.layouts_told = {address: make_layout(1, 0) for address in REPLICAS}
+        cluster.layout_overrides = {address: make_layout(1, 0) for address in REPLICAS}
         cluster.layout = make_layout(3, 100)
-        del cluster.layouts_told[REPLICAS[2]]
+        del cluster.layout_overrides[REPLICAS[2]]
         cluster.tail = 100
         assert (await log.append(b"x")).offset == 100
         before = len(cluster.asked)
         # The client now knows epoch 3 and does not go back to epoch 1.
-        cluster.layouts_told = {address: make_layout(1, 0) for address in REPLICAS}
+        cluster.layout_overrides = {address: make_layout(1, 0) for address in REPLICAS}
         assert (await log.append(b"y")).offset == 101
         epochs = [m.epoch for _, m in cluster.asked[before:] if isinstance(m, GetToken | Write)]
         assert epochs == [3, 3]

@@ -34,12 +34,12 @@ from tests.unit.corfu.compressing import (
     without_libraries,
 )
 
-WAYS = every_compression()
+COMPRESSIONS = every_compression()
 READING = Compression(dictionaries=(dictionary(),))
 
 
 def _packed(way: str, *records: bytes) -> bytes:
-    made = EntryCodec(WAYS[way]).encode(records, 0)
+    made = EntryCodec(COMPRESSIONS[way]).encode(records, 0)
     assert made[1]
     return made
 
@@ -47,7 +47,7 @@ def _packed(way: str, *records: bytes) -> bytes:
 # Appending.
 
 
-@pytest.mark.parametrize("way", WAYS)
+@pytest.mark.parametrize("way", COMPRESSIONS)
 def test_append_compressed_is_read_by_whoever_did_not_ask_for_it(way: str) -> None:
     records = clicks(300)
 
@@ -69,7 +69,7 @@ def test_append_compressed_is_read_by_whoever_did_not_ask_for_it(way: str) -> No
         assert [(await anext(follower)).data for _ in range(300)] == records
         await follower.aclose()
 
-    cluster = run(write, entry_bytes_target=10_000, compression=WAYS[way])
+    cluster = run(write, entry_bytes_target=10_000, compression=COMPRESSIONS[way])
     run(read, cluster, compression=READING)
 
 
@@ -89,7 +89,7 @@ def test_append_again_at_another_offset_sends_the_same_bytes() -> None:
         assert len({(write.entry_id, write.entry) for write in writes}) == 1
         assert writes[0].entry[1]
 
-    run(test, compression=WAYS["zstd"])
+    run(test, compression=COMPRESSIONS["zstd"])
 
 
 @pytest.mark.parametrize("ordered", [False, True])
@@ -120,7 +120,7 @@ def test_append_withdrawn_call_leaves_the_rest_compressed_under_another_id(order
         assert second.entry[1]
         assert records_written(cluster) == [(b"long" * 99,)]
 
-    run(test, compression=WAYS["zstd"], ordered=ordered)
+    run(test, compression=COMPRESSIONS["zstd"], ordered=ordered)
 
 
 def test_append_largest_record_is_as_large_as_without_compression() -> None:
@@ -130,7 +130,7 @@ def test_append_largest_record_is_as_large_as_without_compression() -> None:
             await log.append(bytes(RECORD_BYTES_MAX + 1))
         assert records_written(cluster) == [(bytes(RECORD_BYTES_MAX),)]
 
-    run(test, compression=WAYS["lz4"])
+    run(test, compression=COMPRESSIONS["lz4"])
 
 
 # Reading entries that this client cannot decompress.
@@ -177,7 +177,7 @@ def test_scan_and_follow_yield_what_comes_before_a_missing_dictionary(follows: b
 
 
 def test_seek_uses_the_timestamps_of_entries_that_it_cannot_decompress() -> None:
-    codec = EntryCodec(WAYS["dictionary"])
+    codec = EntryCodec(COMPRESSIONS["dictionary"])
     cluster = FakeCluster()
     for offset in range(100):
         packed = codec.encode(clicks(3), 1_000_000 * offset)

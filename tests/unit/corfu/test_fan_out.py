@@ -67,8 +67,8 @@ def test_sequential_appends_are_fanned_out() -> None:
         await ready(cluster, log)
         assert await log.append(b"a") == Position(Offset(2), 0)
         assert sent(cluster) == [("FanOutWrite", 1), ("Offer", 2)]
-        spread, offer = (m for _, m in cluster.asked if isinstance(m, FanOutWrite | Offer))
-        assert (spread.entry_id, spread.entry) == (offer.entry_id, offer.entry)
+        fanned_out, offer = (m for _, m in cluster.asked if isinstance(m, FanOutWrite | Offer))
+        assert (fanned_out.entry_id, fanned_out.entry) == (offer.entry_id, offer.entry)
         assert await log.append(b"b") == Position(Offset(3), 0)
         assert sent(cluster)[2:] == [("FanOutWrite", 3), ("Offer", 4)]
         assert records_written(cluster)[2:] == [(b"a",), (b"b",)]
@@ -100,7 +100,7 @@ def test_entry_uses_the_chain_when_fan_out_does_not_pay(case: str) -> None:
 
 
 @pytest.mark.parametrize(("ticks", "spread"), [(0.5, False), (1.1, True), (1.4, True), (1.9, True)])
-def test_distance_is_judged_right_by_a_clock_as_coarse_as_the_threshold(ticks, spread):
+def test_distance_is_judged_right_by_a_clock_as_coarse_as_the_threshold(ticks, fanned_out):
     # uvloop's clock counts whole milliseconds, and one millisecond is the default threshold.
     tick_s = TRIP_S / ticks
 
@@ -111,7 +111,7 @@ def test_distance_is_judged_right_by_a_clock_as_coarse_as_the_threshold(ticks, s
         await log.append(b"a")
         await log.append(b"b")
         assert {name for name, _ in sent(cluster)} == (
-            {"FanOutWrite", "Offer"} if spread else {"Write"}
+            {"FanOutWrite", "Offer"} if fanned_out else {"Write"}
         )
 
     run(test, spread_path_s=tick_s)

@@ -218,20 +218,20 @@ def test_recovery_crash_at_each_of_its_operations_yields_the_same_records(seed: 
     crashed = True
     while crashed:
         disk = owner.disk.copy()
-        twin = Owner(disk, random.Random(seed), None, owner.next_offset, owner.appended)
-        twin.committed = set(owner.committed)
-        twin.released = set(owner.released)
+        clone = Owner(disk, random.Random(seed), None, owner.next_offset, owner.appended)
+        clone.committed = set(owner.committed)
+        clone.released = set(owner.released)
         disk.crash_in = crash_in
         try:
-            twin.recover()
+            clone.recover()
             crashed = False
         except Crash:
             disk.crash_in = None
             if crash_in % 2:
-                disk.power_cut(twin.rng)
-            first = set(twin.recover_keys())
-            disk.power_cut(twin.rng)
-            assert set(twin.recover_keys()) == first
+                disk.power_cut(clone.rng)
+            first = set(clone.recover_keys())
+            disk.power_cut(clone.rng)
+            assert set(clone.recover_keys()) == first
         crash_in += 1
 
 

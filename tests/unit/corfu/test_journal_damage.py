@@ -20,7 +20,7 @@ from corfu.journal.planner import Journal
 from corfu.types import ClusterId, Incarnation
 from tests.size import sized
 from tests.unit.corfu.fake_disk import Crash, FakeDisk
-from tests.unit.corfu.journal_folder import DATA, IDENTITY, Back, Folder, data_record
+from tests.unit.corfu.journal_folder import DATA, IDENTITY, Folder, RecoveryResult, data_record
 
 pytestmark = pytest.mark.usefixtures("tails")
 
@@ -37,13 +37,13 @@ def fill(folder: Folder, journal: Journal, files: int, offset: int = 0) -> int:
     return offset
 
 
-def named(back: Back) -> set[int]:
+def named(back: RecoveryResult) -> set[int]:
     headers = [damage.header for damage in back.recovered.damage if damage.header is not None]
     headers += back.recovered.doubt.named
     return {header.offset for header in headers if header.kind == DATA}
 
 
-def unnamed(back: Back) -> bool:
+def unnamed(back: RecoveryResult) -> bool:
     damage = any(damage.header is None for damage in back.recovered.damage)
     return damage or back.recovered.doubt.unknown or bool(back.recovered.missing)
 
@@ -410,9 +410,9 @@ def test_flip_in_the_newest_file_never_makes_a_freed_file_missing() -> None:
     assert journal_name(2) not in folder.disk.names()
     name = journal_name(journal.serial)
     for position in range(512, 1536):
-        twin = Folder(folder.disk.copy())
-        twin.disk.flip(name, position, 1 << position % 8)
-        assert twin.recover().recovered.missing == (), position
+        clone = Folder(folder.disk.copy())
+        clone.disk.flip(name, position, 1 << position % 8)
+        assert clone.recover().recovered.missing == (), position
 
 
 def test_recycled_file_that_never_got_its_header_is_ignored() -> None:
@@ -444,14 +444,14 @@ def test_release_that_is_in_the_page_cache_only_frees_nothing_before_it_is_writt
         folder.disk.sync(journal_name(unused))
     for crash_in in range(20):
         for seed in range(4):
-            twin = Folder(folder.disk.twin())
-            twin.disk.crash_in = crash_in
+            clone = Folder(folder.disk.twin())
+            clone.disk.crash_in = crash_in
             with contextlib.suppress(Crash):
-                twin.recover()
+                clone.recover()
                 break
-            twin.disk.crash_in = None
-            twin.disk.power_cut(random.Random(seed))
-            back = twin.recover()
+            clone.disk.crash_in = None
+            clone.disk.power_cut(random.Random(seed))
+            back = clone.recover()
             assert back.recovered.missing == ()
             assert set(back.records) <= set(range(count))
 
@@ -484,13 +484,13 @@ def test_spare_that_a_kill_left_in_the_page_cache_has_its_length_before_it_has_a
     folder.disk.allocate("spare-8000000000000009", 4096)
     for crash_in in range(12):
         for seed in range(6):
-            twin = Folder(folder.disk.twin())
-            twin.disk.crash_in = crash_in
+            clone = Folder(folder.disk.twin())
+            clone.disk.crash_in = crash_in
             with contextlib.suppress(Crash):
-                twin.recover()
-            twin.disk.crash_in = None
-            twin.disk.power_cut(random.Random(seed))
-            assert set(twin.recover().records) == {0}
+                clone.recover()
+            clone.disk.crash_in = None
+            clone.disk.power_cut(random.Random(seed))
+            assert set(clone.recover().records) == {0}
 
 
 def test_newest_file_of_another_setting_is_not_called_cut_short() -> None:
