@@ -42,9 +42,9 @@ def main(histories: int, seed: int) -> None:
                 _join(total, part)
             click.echo(f"{first + count:,} of {histories:,}", err=True)
     except KeyboardInterrupt:
-        _tell(total, time.process_time() - began)
+        _print_totals(total, time.process_time() - began)
         sys.exit(130)
-    _tell(total, time.process_time() - began)
+    _print_totals(total, time.process_time() - began)
     sys.exit(1 if total.differing else 0)
 
 
@@ -56,7 +56,7 @@ def _join(total: Comparison, part: Comparison) -> None:
     total.differing += part.differing
 
 
-def _tell(total: Comparison, cpu_s: float) -> None:
+def _print_totals(total: Comparison, cpu_s: float) -> None:
     click.echo(
         f"both say sound: {total.sound:,}; both say unsound: {total.unsound:,}; "
         f"they differ: {len(total.differing):,}; not searched to the end: {total.given_up:,} "

@@ -44,8 +44,12 @@ def _mutated_answer(rng: random.Random, each: Operation, final: FinalLog) -> Ope
         case Append(places=((offset, index), *others)):
             return replace(each, places=((max(0, offset + near), index), *others))
         case Append(outcome=outcome):
-            fates = [fate for fate in (Outcome.UNKNOWN, Outcome.NOT_APPENDED) if fate != outcome]
-            return replace(each, outcome=fates[0])
+            other_outcomes = [
+                drawn_outcome
+                for drawn_outcome in (Outcome.UNKNOWN, Outcome.NOT_APPENDED)
+                if drawn_outcome != outcome
+            ]
+            return replace(each, outcome=other_outcomes[0])
         case Read(index=None) | Fill():
             whole: list[Seen] = [Mark.UNWRITTEN, Mark.JUNK, Mark.TRIMMED, *final.entries.values()]
             return replace(each, seen=rng.choice(whole[: 3 if isinstance(each, Fill) else None]))

@@ -74,7 +74,7 @@ Step = tuple[bool, State]
 
 
 @dataclass(frozen=True)
-class Look:
+class OffsetRead:
     """A read of the records of an offset with indices in `[low, high)`."""
 
     offset: int
@@ -105,41 +105,41 @@ class LogModel(lin.Model):
         """Model an operation that proves only a lower bound on the tail."""
         return True, replace(state, tail=max(state.tail, tail))
 
-    def answer(self, state: State, look: Look, seen: Seen) -> Step:
+    def answer(self, state: State, offset_read: OffsetRead, seen: Seen) -> Step:
         """Model the result of a read or fill of one offset."""
-        offset, held = look.offset, state.at(look.offset)
+        offset, held = offset_read.offset, state.at(offset_read.offset)
         match seen:
             case Mark.UNWRITTEN:
                 return offset >= state.tail, state
             case Mark.TRIMMED:
                 return offset < state.may, replace(state, tail=max(state.tail, offset + 1))
             case Mark.JUNK:
-                shown = look.cached or offset >= state.must
+                shown = offset_read.cached or offset >= state.must
                 return shown and held in ((), JUNK), state.put(offset, JUNK)
             case Mark.DATA:
                 return offset >= state.must and held not in ((), JUNK), state
             case tuple(records):
-                shown = look.cached or offset >= state.must
-                return shown and held[look.low : look.high] == records, state
+                shown = offset_read.cached or offset >= state.must
+                return shown and held[offset_read.low : offset_read.high] == records, state
             case _:
                 raise AssertionError(seen)
 
-    def filled(self, state: State, look: Look, seen: Seen) -> Step:
+    def filled(self, state: State, offset_read: OffsetRead, seen: Seen) -> Step:
         if seen is Mark.UNWRITTEN:
             return False, state
-        return self.answer(state, look, seen)
+        return self.answer(state, offset_read, seen)
 
-    def scanned(self, state: State, look: Look, given: tuple[str, ...]) -> Step:
+    def scanned(self, state: State, offset_read: OffsetRead, given: tuple[str, ...]) -> Step:
         """Model a scan's result for one offset, which is () for junk and trimmed offsets."""
-        held = state.at(look.offset)
-        if given and not look.cached and look.offset < state.must:
+        held = state.at(offset_read.offset)
+        if given and not offset_read.cached and offset_read.offset < state.must:
             return False, state
-        if look.offset < state.may:
-            trimmed = replace(state, tail=max(state.tail, look.offset + 1))
+        if offset_read.offset < state.may:
+            trimmed = replace(state, tail=max(state.tail, offset_read.offset + 1))
             return set(given) <= set(held), trimmed
         if held in ((), JUNK):
-            return given == (), state.put(look.offset, JUNK)
-        return held[look.low : look.high] == given, state
+            return given == (), state.put(offset_read.offset, JUNK)
+        return held[offset_read.low : offset_read.high] == given, state
 
     def trim_begins(self, state: State, mark: int, reached: int | None) -> Step:
         """Model a trim, which reaches the requested mark or the tail."""
@@ -230,9 +230,9 @@ class _Recording:
                 pass
             case Read(offset=offset, index=index, seen=seen, cached=cached):
                 low, high = (0, ALL) if index is None else (index, index + 1)
-                self._add("answer", Look(offset, low, high, cached), seen, call, ret)
+                self._add("answer", OffsetRead(offset, low, high, cached), seen, call, ret)
             case Fill(offset=offset, seen=seen):
-                self._add("filled", Look(offset), seen, call, ret)
+                self._add("filled", OffsetRead(offset), seen, call, ret)
             case Scan():
                 self._take_scan(each, call, ret)
             case Tail(offset=tail, confirmed=confirmed):
@@ -279,7 +279,7 @@ class _Recording:
             given = tuple(record for place, record in each.items if place[0] == offset)
             low = each.start[1] if offset == each.start[0] else 0
             high = each.end[1] if offset == each.end[0] else ALL
-            self._add("scanned", Look(offset, low, high, each.cached), given, call, ret)
+            self._add("scanned", OffsetRead(offset, low, high, each.cached), given, call, ret)
 
 
 class GivenUpError(Exception):

@@ -72,7 +72,7 @@ def _wait_for_appends(popen: subprocess.Popen[bytes], folder: Path) -> Path:
         time.sleep(0.05)
 
 
-def test_nemesis_short_run_is_sound_and_its_history_can_be_judged_again(tmp_path: Path) -> None:
+def test_nemesis_short_run_passes_and_its_history_can_be_checked_again(tmp_path: Path) -> None:
     kept = tmp_path / "kept.jsonl"
     kinds = ("--kind", "kill-leader", "--kind", "stop-tail", "--kind", "wipe")
     with _running(
@@ -98,9 +98,9 @@ def test_nemesis_short_run_is_sound_and_its_history_can_be_judged_again(tmp_path
     del entries[gone]
     doctored = replace(final, entries=entries, junk=final.junk | {gone})
     kept.write_text("\n".join(encode_history(history, doctored)))
-    judged = corfu("nemesis", "--check", str(kept))
-    assert judged.returncode == 1
-    assert f"at {gone}.0 has vanished" in judged.stdout.decode()
+    checked = corfu("nemesis", "--check", str(kept))
+    assert checked.returncode == 1
+    assert f"at {gone}.0 has vanished" in checked.stdout.decode()
 
 
 def test_nemesis_kills_and_freezes_members_and_would_see_a_record_skipped(tmp_path):
@@ -118,9 +118,9 @@ def test_nemesis_kills_and_freezes_members_and_would_see_a_record_skipped(tmp_pa
     last = max(each.place for each in history if isinstance(each, Handling))
     doctored = [each for each in history if not isinstance(each, Handling) or each.place != last]
     kept.write_text("\n".join(encode_history(doctored, final)))
-    judged = corfu("nemesis", "--check", str(kept))
-    assert judged.returncode == 1
-    assert "VIOLATION of skipped" in judged.stdout.decode()
+    checked = corfu("nemesis", "--check", str(kept))
+    assert checked.returncode == 1
+    assert "VIOLATION of skipped" in checked.stdout.decode()
 
 
 def test_nemesis_that_sees_a_unit_die_by_itself_fails_and_keeps_all(tmp_path: Path) -> None:

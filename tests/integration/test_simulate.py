@@ -28,7 +28,7 @@ def _starts_workers(pid: int) -> bool:
 
 @pytest.mark.parametrize("has_begun", [_imports, _starts_workers])
 @pytest.mark.parametrize("after_s", [0.0, 0.3])
-def test_ctrl_c_ends_with_what_there_is_and_no_word_of_its_processes(
+def test_ctrl_c_exits_without_errors_from_worker_processes(
     has_begun: Callable[[int], bool], after_s: float
 ) -> None:
     """A terminal sends SIGINT to all processes, including those that are still starting."""

@@ -85,10 +85,10 @@ def test_verify_beside_others_is_sound_and_its_history_is_checked_again(
 
     sound = corfu("check", str(kept))
     assert sound.returncode == 0, sound.stdout.decode()
-    _judge_with_one_answer_altered(kept, found["prefix"])
+    _check_with_one_result_altered(kept, found["prefix"])
 
 
-def _judge_with_one_answer_altered(kept: Path, prefix: str) -> None:
+def _check_with_one_result_altered(kept: Path, prefix: str) -> None:
     """Change the result of one recorded read, and expect `corfu check` to report it."""
     lines = kept.read_text().splitlines()
     reads = [
@@ -105,16 +105,16 @@ def _judge_with_one_answer_altered(kept: Path, prefix: str) -> None:
     altered["seen"] = other["seen"]
     lines[number] = json.dumps(altered)
     kept.write_text("\n".join(lines) + "\n")
-    judged = corfu("check", str(kept))
-    assert judged.returncode == 1
-    told = judged.stdout.decode()
-    assert "VIOLATION of one-value: an offset has one value forever" in told
-    assert f"{kept}:{number + 1})" in told, "the operation is named, and its line"
+    checked = corfu("check", str(kept))
+    assert checked.returncode == 1
+    output = checked.stdout.decode()
+    assert "VIOLATION of one-value: an offset has one value forever" in output
+    assert f"{kept}:{number + 1})" in output, "the operation is named, and its line"
 
 
 def test_verify_that_may_trim_and_fill_does(cluster: Dev) -> None:
-    wishes = ("--trim", "--fill", "--clients", "2", "--processes", "1")
-    ran = corfu("verify", *WORK, *wishes, "-o", "json", cluster=cluster.cluster)
+    flags = ("--trim", "--fill", "--clients", "2", "--processes", "1")
+    ran = corfu("verify", *WORK, *flags, "-o", "json", cluster=cluster.cluster)
     assert ran.returncode == 0, (ran.stdout, ran.stderr)
     kinds = {kind["kind"]: kind for kind in json.loads(ran.stdout)["kinds"]}
     assert kinds["trim"]["answered"] > 0

@@ -12,24 +12,24 @@ from corfu.tools.lab.sim.options import Options
 from corfu.tools.lab.sim.world import World
 
 OPTIONS = Options(replicas=1, chains=1, units_per_chain=1, spares=0)
-STORY_S_MAX = 3600
+TEST_S_MAX = 3600
 
 
-class Scene(World):
+class Scenario(World):
     def __init__(self, gateways=1, *, seed=1, settings=None, defaults=None, **options):
         super().__init__(seed, replace(OPTIONS, **options))
         self.gateways = [
             GatewayHost(self, f"gateway{n + 1}", settings, defaults) for n in range(gateways)
         ]
 
-    def play(self, story):
+    def play(self, test_body):
         async def whole():
             self.start()
             for host in self.gateways:
                 host.start()
             await self.settled()
-            async with asyncio.timeout(STORY_S_MAX):
-                await story(self)
+            async with asyncio.timeout(TEST_S_MAX):
+                await test_body(self)
 
         try:
             self.loop.run(whole())
@@ -76,29 +76,29 @@ class Scene(World):
         return made.topic_id
 
     async def leader(self, topic, partition=0):
-        told = await self.ask(m.MetadataRequest([m.MetadataRequest.Topic(name=topic)], False))
-        node = told.topics[0].partitions[partition].leader_id
-        return self._named(next(each.host for each in told.brokers if each.node_id == node))
+        reply = await self.ask(m.MetadataRequest([m.MetadataRequest.Topic(name=topic)], False))
+        node = reply.topics[0].partitions[partition].leader_id
+        return self._named(next(each.host for each in reply.brokers if each.node_id == node))
 
     async def coordinator(self, name):
         """Return the coordinator of a group or a transactional id."""
-        told = await self.ask(m.FindCoordinatorRequest(coordinator_keys=[name]))
-        return self._named(told.coordinators[0].host)
+        reply = await self.ask(m.FindCoordinatorRequest(coordinator_keys=[name]))
+        return self._named(reply.coordinators[0].host)
 
     def _named(self, name):
         return next(host for host in self.gateways if host.name == name)
 
 
-def played(gateways=1, **options):
-    """Turn `async def test_x(scene, ...)` into a test that runs in a new `Scene`."""
+def scenario_test(gateways=1, **options):
+    """Turn `async def test_x(scenario, ...)` into a test that runs in a new `Scenario`."""
 
-    def decorate(story):
-        @functools.wraps(story)
+    def decorate(test_body):
+        @functools.wraps(test_body)
         def test(**arguments):
-            Scene(gateways, **options).play(functools.partial(story, **arguments))
+            Scenario(gateways, **options).play(functools.partial(test_body, **arguments))
 
         del test.__wrapped__
-        _, *others = inspect.signature(story).parameters.values()
+        _, *others = inspect.signature(test_body).parameters.values()
         test.__signature__ = inspect.Signature(others)
         return test
 

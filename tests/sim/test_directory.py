@@ -28,16 +28,16 @@ from tests.size import sized
 OPTIONS = Options(replicas=3, chains=1, units_per_chain=1, spares=0, snapshot_slots=4)
 
 
-class Scene(World):
+class Scenario(World):
     """Simulated cluster with helpers for directory tests."""
 
     def __init__(self, seed=1, **options):
         super().__init__(seed, replace(OPTIONS, **options))
 
-    def play(self, story):
+    def play(self, test_body):
         async def whole():
             self.start()
-            await story(self)
+            await test_body(self)
 
         try:
             self.loop.run(whole())
@@ -72,7 +72,7 @@ class Scene(World):
 
 @pytest.mark.parametrize("replicas", [1, 3])
 def test_stream_that_many_create_at_once_has_one_id(replicas):
-    async def story(world):
+    async def test_body(world):
         clients = [await world.directory() for _ in range(3)]
         calls = [
             each.stream_ids(["a", "b", "a"], world.within(), create=True) for each in clients * 50
@@ -80,11 +80,11 @@ def test_stream_that_many_create_at_once_has_one_id(replicas):
         assert set(await asyncio.gather(*calls)) == {(1, 2, 1)}
         assert await (await world.directory()).streams(world.within()) == {"a": 1, "b": 2}
 
-    Scene(replicas=replicas).play(story)
+    Scenario(replicas=replicas).play(test_body)
 
 
 def test_unknown_stream_is_an_error_with_the_nearest_name_and_opens_nothing():
-    async def story(world):
+    async def test_body(world):
         writer, reader = await world.directory(), await world.directory()
         with pytest.raises(UnknownStreamError, match="corfu stream create clicks"):
             await reader.stream_ids(["clicks"], world.within(), create=False)
@@ -96,12 +96,12 @@ def test_unknown_stream_is_an_error_with_the_nearest_name_and_opens_nothing():
         with pytest.raises(UnknownStreamError, match="did you mean 'clicks'"):
             await reader.stream_ids(["orders", "CLIKS"], world.within(), create=False)
 
-    Scene().play(story)
+    Scenario().play(test_body)
 
 
 @pytest.mark.rule("all-know-the-directory")
 def test_first_stream_needs_every_replica_and_later_ones_a_majority():
-    async def story(world):
+    async def test_body(world):
         client, away = await world.directory(), world.follower
         away.kill()
         with pytest.raises(UnavailableError, match=f"no answer from replica . at {away.address}"):
@@ -119,7 +119,7 @@ def test_first_stream_needs_every_replica_and_later_ones_a_majority():
         world.leader.kill()
         assert await client.stream_ids(["b"], world.within(), create=True) == (2,)
 
-    Scene().play(story)
+    Scenario().play(test_body)
 
 
 @pytest.mark.rule("state-travels-with-directory")
@@ -127,7 +127,7 @@ def test_first_stream_needs_every_replica_and_later_ones_a_majority():
 def test_full_directory_refuses_more_and_reaches_a_lagging_replica_despite_loss():
     names = [f"{n:0150}" for n in range(STREAMS_MAX)]
 
-    async def story(world):
+    async def test_body(world):
         client, away = await world.directory(), world.follower
         await client.stream_ids(names[:1], world.within(), create=True)
         away.kill()
@@ -141,7 +141,7 @@ def test_full_directory_refuses_more_and_reaches_a_lagging_replica_despite_loss(
         await asyncio.sleep(10)
         assert len(world.agreed().entries(Kind.STREAM)) == STREAMS_MAX
 
-    Scene(replica_journal_bytes=1 << 20, datagram_bytes_max=1200).play(story)
+    Scenario(replica_journal_bytes=1 << 20, datagram_bytes_max=1200).play(test_body)
 
 
 @pytest.mark.rule("state-travels-with-directory")
@@ -149,7 +149,7 @@ def test_full_directory_refuses_more_and_reaches_a_lagging_replica_despite_loss(
 def test_ids_outlast_power_cuts_lagging_and_the_replacement_of_a_replica(seed):
     rng = random.Random(seed)
 
-    async def story(world):
+    async def test_body(world):
         client = await world.directory()
 
         async def create(count):
@@ -180,13 +180,13 @@ def test_ids_outlast_power_cuts_lagging_and_the_replacement_of_a_replica(seed):
         assert list(client.known.values()) == list(range(1, len(client.known) + 1))
 
     sequencer = structs.replace(OPTIONS.sequencer, catchup_bytes_max=300)
-    Scene(seed, sequencer=sequencer).play(story)
+    Scenario(seed, sequencer=sequencer).play(test_body)
 
 
 @pytest.mark.rule("votes-fit-a-promise")
 @pytest.mark.more
 def test_replica_that_has_missed_megabytes_of_commands_can_be_elected():
-    async def story(world):
+    async def test_body(world):
         client, away = await world.directory(), world.follower
         await client.stream_ids(["a"], world.within(), create=True)
         await asyncio.sleep(1)
@@ -199,16 +199,16 @@ def test_replica_that_has_missed_megabytes_of_commands_can_be_elected():
         assert await client.stream_ids(["b"], world.within(), create=True) == (6002,)
         assert world.leader is away
 
-    Scene(replica_journal_bytes=1 << 20, snapshot_slots=1000).play(story)
+    Scenario(replica_journal_bytes=1 << 20, snapshot_slots=1000).play(test_body)
 
 
 def test_a_thousand_requests_to_a_silent_leader_end_as_unavailable():
-    async def story(scene):
-        directory = await scene.directory()
-        await directory.stream_ids(["s"], scene.within(), create=True)
-        scene.leader.pause()
-        asked = (directory.streams(scene.within(2)) for _ in range(1100))
+    async def test_body(scenario):
+        directory = await scenario.directory()
+        await directory.stream_ids(["s"], scenario.within(), create=True)
+        scenario.leader.pause()
+        asked = (directory.streams(scenario.within(2)) for _ in range(1100))
         ends = await asyncio.gather(*asked, return_exceptions=True)
         assert set(map(type, ends)) == {UnavailableError}
 
-    Scene(replicas=1).play(story)
+    Scenario(replicas=1).play(test_body)

@@ -55,7 +55,7 @@ async def following(log, wanted):
     return seen
 
 
-def test_quiet_follower_is_sent_little_hears_at_once_and_moves_on():
+def test_quiet_follower_gets_little_traffic_and_prompt_records():
     async def steps(_world, writer, reader):
         seen = await following(reader, only(1))
         before = reader.endpoint.counters().bytes_in
@@ -136,7 +136,7 @@ def test_what_was_left_out_can_be_read_afterwards():
 
 
 @EITHER_VERSION
-def test_trim_is_told_to_who_is_behind_but_not_to_who_waited(older_share):
+def test_trim_is_reported_to_lagging_readers_but_not_to_waiting_ones(older_share):
     async def steps(_world, writer, reader):
         seen = await following(reader, only(1))
         for _ in range(6):
@@ -240,7 +240,7 @@ def test_readers_go_on_into_a_segment_with_more_chains():
 FILTERS = only(1), only(2, 3, slots=range(512)), only(*range(3, 90)), only(99)
 
 
-async def write_for_ever(log, rng):
+async def write_forever(log, rng):
     while True:
         streams = rng.choice([(), (1,), (2,), (2,), (2,), (3,), (3, 1), range(100, 170)])
         size = rng.choice([1] * 20 + [20_000, 70_000]) if len(streams) == 1 else 1
@@ -259,7 +259,7 @@ def test_readers_with_and_without_filter_agree_under_faults(seed, monkeypatch):
 
     async def steps(world, writer, reader):
         followers = [await following(reader, wanted) for wanted in FILTERS]
-        writing = [asyncio.create_task(write_for_ever(writer, rng)) for _ in range(3)]
+        writing = [asyncio.create_task(write_forever(writer, rng)) for _ in range(3)]
         await asyncio.sleep(0.5)
         nemesis = Nemesis(world)
         nemesis.begin()

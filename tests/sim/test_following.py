@@ -21,7 +21,7 @@ class Following:
         self.follower, driver, self.group = world.client()
         self.address = world.client_addresses[-1]
         self.asked = []
-        self.heard = []
+        self.received = []
         ask = driver.link.ask
 
         def counted(to, message, now, budget_s):
@@ -39,7 +39,7 @@ class Following:
 
     async def _listen(self):
         async for record in self.follower.follow(corfu.EARLIEST):
-            self.heard.append((record.data, self.world.loop.now))
+            self.received.append((record.data, self.world.loop.now))
 
     async def append(self, data):
         await self.producer.run(asyncio.ensure_future, self.log.append(data))
@@ -81,7 +81,7 @@ def test_records_one_after_the_other_need_no_question_for_each():
         for number in range(100):
             await following.append(b"%d" % number)
             await asyncio.sleep(PAUSE_S)
-        assert [data for data, _ in following.heard] == [b"%d" % number for number in range(100)]
+        assert [data for data, _ in following.received] == [b"%d" % number for number in range(100)]
         assert len(following.asked) <= 5
 
     run(steps)
@@ -93,9 +93,9 @@ def test_last_record_whose_datagram_is_lost_comes_soon():
         lost = following.lose_next(b"second")
         await following.append(b"second")
         begun = following.world.loop.now
-        while len(following.heard) < 2:  # noqa: ASYNC110 - virtual time
+        while len(following.received) < 2:  # noqa: ASYNC110 - virtual time
             await asyncio.sleep(PAUSE_S)
         assert lost
-        assert following.heard[1][1] - begun < 0.1
+        assert following.received[1][1] - begun < 0.1
 
     run(steps)

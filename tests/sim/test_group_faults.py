@@ -17,11 +17,11 @@ from corfu.tools.lab.sim.seed import simulate
 from corfu.tools.lab.workload.members import MemberOptions
 from tests.planted.bug import run_of
 from tests.planted.streams import members_with
-from tests.sim.test_directory import Scene
+from tests.sim.test_directory import Scenario
 from tests.size import sized
 
 
-def sound(seed, options):
+def passing_run(seed, options):
     report = simulate(seed, options)
     assert report.problem is None, seed
     return report
@@ -36,7 +36,9 @@ def test_draw_gives_half_of_the_seeds_streams_and_a_quarter_groups():
 @pytest.mark.more
 @pytest.mark.parametrize("kind", GROUP_KINDS)
 def test_simulate_group_with_one_kind_of_fault_breaks_no_rule(kind):
-    reports = [sound(seed, members_with(kind, seconds=1.2)) for seed in range(sized(1, 1, 10))]
+    reports = [
+        passing_run(seed, members_with(kind, seconds=1.2)) for seed in range(sized(1, 1, 10))
+    ]
     assert any(kind in each.faults and each.handled > 10 for each in reports)
 
 
@@ -48,21 +50,21 @@ def test_simulate_group_whose_queues_and_commands_are_always_full_breaks_no_rule
         monkeypatch.setattr(assignment, name, value)
     monkeypatch.setattr(group_coordinator, "COMMAND_BYTES_MAX", 120)
     slow = MemberOptions(slow_share=0.05, slow_s_max=0.5)
-    sound(seed, members_with(*GROUP_KINDS, members=3, member=slow))
+    passing_run(seed, members_with(*GROUP_KINDS, members=3, member=slow))
 
 
 @pytest.mark.long
 @pytest.mark.timeout(600)
-def test_simulate_leaders_fail_at_every_stage_of_a_change_of_hands():
+def test_simulate_leaders_fail_at_every_stage_of_a_handover():
     options = members_with("failover_in_hand_over", members=3, seconds=4.0, fault_gap_s=0.7)
-    faults = {kind for seed in range(20) for kind in sound(seed, options).faults}
+    faults = {kind for seed in range(20) for kind in passing_run(seed, options).faults}
     assert faults >= {f"failover when {stage}" for stage in STAGES}
 
 
 @pytest.mark.more
 def test_simulate_same_seed_with_members_gives_the_same_run():
     options = members_with(*GROUP_KINDS, members=3, groups=2, seconds=1.0, fault_gap_s=0.1)
-    assert sound(1, options) == sound(1, options)
+    assert passing_run(1, options) == passing_run(1, options)
 
 
 @pytest.mark.more
@@ -81,7 +83,7 @@ def test_simulate_lease_by_a_clock_that_does_not_count_sleep_is_found_out(monkey
 def test_leader_that_is_asked_for_round_after_round_still_repeats_a_lost_accept():
     """Regression: heartbeats or tail() calls delayed the retry forever, so nothing was chosen."""
 
-    async def story(world):
+    async def test_body(world):
         log = await world.log()
         await log.stream("a").append(b"")
         way = [world.leader.address], world.sequencers
@@ -96,7 +98,7 @@ def test_leader_that_is_asked_for_round_after_round_still_repeats_a_lost_accept(
             await asyncio.sleep(0.01)
         assert creating.done()
 
-    Scene().play(story)
+    Scenario().play(test_body)
 
 
 def test_simulate_replicas_whose_directories_differ_are_found_out(monkeypatch):

@@ -11,7 +11,7 @@ from corfu.gateway.kafka import messages as m
 from corfu.gateway.kafka.handlers.configs import ResourceType, TopicDefaults
 from corfu.gateway.state.errors import Code
 from corfu.keys import Role
-from tests.sim.gateways import played
+from tests.sim.gateways import scenario_test
 
 New = m.CreateTopicsRequest.Topic
 SET, DELETE, APPEND, SUBTRACT = range(4)
@@ -41,55 +41,60 @@ async def alter(line, name, *changes, dry=False, kind=ResourceType.TOPIC):
     return (await line.ask(request([resource], dry))).responses[0].error_code
 
 
-@played(gateways=3)
-async def test_metadata_is_the_same_everywhere_and_follows_deaths_and_stops(scene):
-    topic_id = await scene.create("t", 12)
+@scenario_test(gateways=3)
+async def test_metadata_is_the_same_everywhere_and_follows_deaths_and_stops(scenario):
+    topic_id = await scenario.create("t", 12)
     by_id = m.MetadataRequest([m.MetadataRequest.Topic(topic_id)])
-    for end in (scene.gateways[0].kill, scene.gateways[1].stop, scene.gateways[0].start, None):
-        told = await scene.ask(about("t"))
-        assert {each.host for each in told.brokers} == {host.name for host in scene.awake()}
-        assert await scene.coordinator("g") in scene.awake()
-        nodes = {each.node_id for each in told.brokers}
-        assert told.controller_id in nodes
-        assert {each.leader_id for each in told.topics[0].partitions} == nodes
-        assert all(set(each.isr_nodes) == nodes for each in told.topics[0].partitions)
-        for host in scene.awake():
-            assert (await host.connect().ask(by_id)).topics == told.topics
+    for end in (
+        scenario.gateways[0].kill,
+        scenario.gateways[1].stop,
+        scenario.gateways[0].start,
+        None,
+    ):
+        reply = await scenario.ask(about("t"))
+        assert {each.host for each in reply.brokers} == {host.name for host in scenario.awake()}
+        assert await scenario.coordinator("g") in scenario.awake()
+        nodes = {each.node_id for each in reply.brokers}
+        assert reply.controller_id in nodes
+        assert {each.leader_id for each in reply.topics[0].partitions} == nodes
+        assert all(set(each.isr_nodes) == nodes for each in reply.topics[0].partitions)
+        for host in scenario.awake():
+            assert (await host.connect().ask(by_id)).topics == reply.topics
             cluster = await host.connect().ask(m.DescribeClusterRequest())
-            assert (cluster.cluster_id, len(cluster.brokers)) == (told.cluster_id, len(nodes))
+            assert (cluster.cluster_id, len(cluster.brokers)) == (reply.cluster_id, len(nodes))
         if end:
             end()
-            await scene.settled()
+            await scenario.settled()
 
 
-@played(gateways=2)
-async def test_first_use_makes_a_topic_once_and_only_for_a_writer_that_allows_it(scene):
-    reader = scene.gateways[0].connect(role=Role.READER)
-    for told in (await scene.ask(about("t")), await reader.ask(about("t", make=True))):
-        assert codes(told.topics) == [Code.UNKNOWN_TOPIC_OR_PARTITION]
+@scenario_test(gateways=2)
+async def test_first_use_makes_a_topic_once_and_only_for_a_writer_that_allows_it(scenario):
+    reader = scenario.gateways[0].connect(role=Role.READER)
+    for reply in (await scenario.ask(about("t")), await reader.ask(about("t", make=True))):
+        assert codes(reply.topics) == [Code.UNKNOWN_TOPIC_OR_PARTITION]
     request = about("t", "t", "kafka:notes", "..", "", make=True)
-    one, other = await asyncio.gather(*(host.connect().ask(request) for host in scene.gateways))
+    one, other = await asyncio.gather(*(host.connect().ask(request) for host in scenario.gateways))
     assert one.topics == other.topics
     assert codes(one.topics) == [Code.NONE, *[Code.INVALID_TOPIC_EXCEPTION] * 3]
     assert len(one.topics[0].partitions) == 4
-    assert [len((await scene.ask(about(), version)).topics) for version in (0, 1)] == [1, 0]
+    assert [len((await scenario.ask(about(), version)).topics) for version in (0, 1)] == [1, 0]
 
 
-@played(defaults=TopicDefaults(partitions=7, auto_create=False))
-async def test_defaults_are_used_and_told(scene):
-    assert codes((await scene.ask(about("t", make=True))).topics) == [
+@scenario_test(defaults=TopicDefaults(partitions=7, auto_create=False))
+async def test_defaults_are_used_and_reported(scenario):
+    assert codes((await scenario.ask(about("t", make=True))).topics) == [
         Code.UNKNOWN_TOPIC_OR_PARTITION
     ]
-    await scene.create("t", -1)
-    assert len((await scene.ask(about("t"))).topics[0].partitions) == 7
-    own = await configs(scene, "1", ResourceType.BROKER)
+    await scenario.create("t", -1)
+    assert len((await scenario.ask(about("t"))).topics[0].partitions) == 7
+    own = await configs(scenario, "1", ResourceType.BROKER)
     assert (own["num.partitions"].value, own["auto.create.topics.enable"].value) == ("7", "false")
-    assert await configs(scene, "2", ResourceType.BROKER) is Code.INVALID_REQUEST
+    assert await configs(scenario, "2", ResourceType.BROKER) is Code.INVALID_REQUEST
 
 
-@played()
-async def test_create_topics_judges_each_by_itself(scene):
-    await (await scene.log()).stream("native").append(b"x")
+@scenario_test()
+async def test_create_topics_validates_each_topic_separately(scenario):
+    await (await scenario.log()).stream("native").append(b"x")
     config, place = m.CreateTopicsRequest.Config, m.CreateTopicsRequest.Assignment
     cases = [
         (New("good", 1024, 3, configs=[config("corfu.key.hash", "crc32")]), Code.NONE),
@@ -107,37 +112,41 @@ async def test_create_topics_judges_each_by_itself(scene):
     ]
     topics, expected = map(list, zip(*cases, strict=True))
     for dry, there in [(True, ["native"]), (False, ["good", "native", "placed"])]:
-        told = await scene.ask(m.CreateTopicsRequest([*topics, topics[-1]], validate_only=dry))
-        assert codes(told.topics) == expected
-        assert [each.num_partitions for each in told.topics[:2]] == [1024, 2]
-        assert await names(scene) == there
-    assert (await configs(scene, "good"))["corfu.key.hash"].value == "crc32"
+        reply = await scenario.ask(m.CreateTopicsRequest([*topics, topics[-1]], validate_only=dry))
+        assert codes(reply.topics) == expected
+        assert [each.num_partitions for each in reply.topics[:2]] == [1024, 2]
+        assert await names(scenario) == there
+    assert (await configs(scenario, "good"))["corfu.key.hash"].value == "crc32"
     flood = m.CreateTopicsRequest([New(f"t{n}", 1024, 1) for n in range(10)])
-    assert codes((await scene.ask(flood)).topics) == [Code.POLICY_VIOLATION] * 10
+    assert codes((await scenario.ask(flood)).topics) == [Code.POLICY_VIOLATION] * 10
 
 
-@played()
-async def test_delete_topics_by_an_old_id_spares_the_topic_made_again(scene):
-    old = await scene.create("t")
-    told = await scene.ask(m.DeleteTopicsRequest(topic_names=["t", "u"]), 5)
-    assert codes(told.responses) == [Code.NONE, Code.UNKNOWN_TOPIC_OR_PARTITION]
-    new = await scene.create("t")
+@scenario_test()
+async def test_delete_topics_by_an_old_id_spares_the_topic_made_again(scenario):
+    old = await scenario.create("t")
+    reply = await scenario.ask(m.DeleteTopicsRequest(topic_names=["t", "u"]), 5)
+    assert codes(reply.responses) == [Code.NONE, Code.UNKNOWN_TOPIC_OR_PARTITION]
+    new = await scenario.create("t")
     for topic_id, code, left in [(old, Code.UNKNOWN_TOPIC_ID, ["t"]), (new, Code.NONE, [])]:
-        told = await scene.ask(m.DeleteTopicsRequest([m.DeleteTopicsRequest.Topic(None, topic_id)]))
-        assert (codes(told.responses), await names(scene)) == ([code], left)
+        reply = await scenario.ask(
+            m.DeleteTopicsRequest([m.DeleteTopicsRequest.Topic(None, topic_id)])
+        )
+        assert (codes(reply.responses), await names(scenario)) == ([code], left)
 
 
-@played(gateways=2)
-async def test_configs_altered_at_one_gateway_are_told_by_another(scene):
-    await scene.create("t", configs={"segment.ms": "5", "flush.ms": "6"})
-    other = scene.gateways[1].connect()
+@scenario_test(gateways=2)
+async def test_configs_altered_at_one_gateway_are_reported_by_another(scenario):
+    await scenario.create("t", configs={"segment.ms": "5", "flush.ms": "6"})
+    other = scenario.gateways[1].connect()
 
     async def own():
-        told = await configs(other, "t")
-        return {name: each.value for name, each in told.items() if each.config_source == 1}
+        reply = await configs(other, "t")
+        return {name: each.value for name, each in reply.items() if each.config_source == 1}
 
-    assert not await alter(scene, "t", ("cleanup.policy", APPEND, "compact"), ("flush.ms", DELETE))
-    assert not await alter(scene, "t", ("segment.ms", SET, "9"), dry=True)
+    assert not await alter(
+        scenario, "t", ("cleanup.policy", APPEND, "compact"), ("flush.ms", DELETE)
+    )
+    assert not await alter(scenario, "t", ("segment.ms", SET, "9"), dry=True)
     for bad in [
         ("flush.ms", SET, "soon"),
         ("flush.ms", APPEND, "1"),
@@ -145,72 +154,77 @@ async def test_configs_altered_at_one_gateway_are_told_by_another(scene):
         ("message.timestamp.type", SET, "NoTime"),
         ("corfu.key.hash", SET, "crc32"),
     ]:
-        assert await alter(scene, "t", ("segment.ms", SET, "9"), bad) is Code.INVALID_CONFIG
+        assert await alter(scenario, "t", ("segment.ms", SET, "9"), bad) is Code.INVALID_CONFIG
     assert await own() == {"cleanup.policy": "delete,compact", "segment.ms": "5"}
-    assert not await alter(scene, "t", ("cleanup.policy", SUBTRACT, "delete"))
+    assert not await alter(scenario, "t", ("cleanup.policy", SUBTRACT, "delete"))
     assert await own() == {"cleanup.policy": "compact", "segment.ms": "5"}
     whole = m.AlterConfigsRequest
-    await scene.ask(whole([whole.Resource(2, "t", [whole.Config("preallocate", "TRUE")])]))
+    await scenario.ask(whole([whole.Resource(2, "t", [whole.Config("preallocate", "TRUE")])]))
     assert await own() == {"preallocate": "true"}
-    assert await alter(scene, "u") is await configs(scene, "u") is Code.UNKNOWN_TOPIC_OR_PARTITION
+    assert (
+        await alter(scenario, "u")
+        is await configs(scenario, "u")
+        is Code.UNKNOWN_TOPIC_OR_PARTITION
+    )
 
 
-@played()
-async def test_retention_told_is_the_logs_and_rules_out_compaction(scene):
-    await scene.create("t", configs={"retention.ms": "5"})
-    assert (await configs(scene, "t"))["retention.ms"].value == "-1"
-    await (await scene.log()).directory.set_retention(7200, 0, scene.loop.time() + 10)
-    told = (await configs(scene, "t"))["retention.ms"]
-    assert (told.value, told.synonyms[0].value) == ("7200000", "5")
-    assert await alter(scene, "t", ("cleanup.policy", SET, "compact")) is Code.POLICY_VIOLATION
+@scenario_test()
+async def test_reported_retention_is_the_logs_and_excludes_compaction(scenario):
+    await scenario.create("t", configs={"retention.ms": "5"})
+    assert (await configs(scenario, "t"))["retention.ms"].value == "-1"
+    await (await scenario.log()).directory.set_retention(7200, 0, scenario.loop.time() + 10)
+    reply = (await configs(scenario, "t"))["retention.ms"]
+    assert (reply.value, reply.synonyms[0].value) == ("7200000", "5")
+    assert await alter(scenario, "t", ("cleanup.policy", SET, "compact")) is Code.POLICY_VIOLATION
 
 
-@played()
-async def test_cluster_away_never_makes_a_topic_unknown(scene):
-    await scene.create("t")
-    scene.replicas[0].kill()
-    assert codes((await scene.ask(about("t", "u"))).topics) == [0, Code.LEADER_NOT_AVAILABLE]
-    assert await names(scene) == ["t"]
-    assert await configs(scene, "u") is Code.REQUEST_TIMED_OUT
+@scenario_test()
+async def test_cluster_away_never_makes_a_topic_unknown(scenario):
+    await scenario.create("t")
+    scenario.replicas[0].kill()
+    assert codes((await scenario.ask(about("t", "u"))).topics) == [0, Code.LEADER_NOT_AVAILABLE]
+    assert await names(scenario) == ["t"]
+    assert await configs(scenario, "u") is Code.REQUEST_TIMED_OUT
 
 
-@played()
-async def test_broker_configs_are_kept_but_what_is_in_force_is_told(scene):
+@scenario_test()
+async def test_broker_configs_are_stored_but_effective_values_are_reported(scenario):
     broker = ResourceType.BROKER
     wishes = ("log.retention.ms", SET, "5"), ("background.threads", SET, "9")
-    assert not await alter(scene, "1", *wishes, kind=broker)
-    told = await configs(scene, "1", broker)
-    assert [told[name].value for name, *_ in wishes] == ["-1", "9"]
-    assert not await alter(scene, "1", ("background.threads", DELETE), kind=broker)
-    assert "background.threads" not in await configs(scene, "1", broker)
+    assert not await alter(scenario, "1", *wishes, kind=broker)
+    reply = await configs(scenario, "1", broker)
+    assert [reply[name].value for name, *_ in wishes] == ["-1", "9"]
+    assert not await alter(scenario, "1", ("background.threads", DELETE), kind=broker)
+    assert "background.threads" not in await configs(scenario, "1", broker)
     assert (
-        await alter(scene, "", ("ssl.key.password", SET, "x"), kind=broker) is Code.INVALID_CONFIG
+        await alter(scenario, "", ("ssl.key.password", SET, "x"), kind=broker)
+        is Code.INVALID_CONFIG
     )
-    assert await configs(scene, "", broker) == {}
+    assert await configs(scenario, "", broker) == {}
 
 
-async def widen(scene, count, *, dry=False):
+async def widen(scenario, count, *, dry=False):
     request = m.CreatePartitionsRequest([m.CreatePartitionsRequest.Topic("t", count)], 0, dry)
-    return (await scene.ask(request)).results[0].error_code
+    return (await scenario.ask(request)).results[0].error_code
 
 
-async def produce(scene, partition, data):
+async def produce(scenario, partition, data):
     part = m.ProduceRequest.Partition(partition, make_batch([(None, data, (), 0)]))
     request = m.ProduceRequest(acks=-1, topic_data=[m.ProduceRequest.Topic("t", [part])])
-    told = await (await scene.leader("t", partition)).connect().ask(request)
-    assert codes(told.responses[0].partition_responses) == [Code.NONE]
+    reply = await (await scenario.leader("t", partition)).connect().ask(request)
+    assert codes(reply.responses[0].partition_responses) == [Code.NONE]
 
 
-async def held(scene, partition):
-    line = (await scene.leader("t", partition)).connect()
+async def held(scenario, partition):
+    line = (await scenario.leader("t", partition)).connect()
     earliest = m.ListOffsetsRequest.Partition(partition, timestamp=-2)
-    told = await line.ask(
+    reply = await line.ask(
         m.ListOffsetsRequest(topics=[m.ListOffsetsRequest.Topic("t", [earliest])])
     )
-    start = told.topics[0].partitions[0].offset
+    start = reply.topics[0].partitions[0].offset
     part = m.FetchRequest.Partition(partition, fetch_offset=start, partition_max_bytes=1 << 20)
-    told = await line.ask(m.FetchRequest(topics=[m.FetchRequest.Topic("t", [part])]))
-    rest, found = b"".join(told.responses[0].partitions[0].records), []
+    reply = await line.ask(m.FetchRequest(topics=[m.FetchRequest.Topic("t", [part])]))
+    rest, found = b"".join(reply.responses[0].partitions[0].records), []
     while rest:
         end = 12 + int.from_bytes(rest[8:12])
         found += [record.data for record in open_batch(rest[:end])]
@@ -218,58 +232,58 @@ async def held(scene, partition):
     return found
 
 
-@played(gateways=3)
-async def test_more_partitions_move_no_record_and_no_leader_and_native_keys_follow(scene):
-    await scene.create("t", 3)
-    log, keys = await scene.log(), [b"%d" % n for n in range(50)]
+@scenario_test(gateways=3)
+async def test_more_partitions_move_no_record_and_no_leader_and_native_keys_follow(scenario):
+    await scenario.create("t", 3)
+    log, keys = await scenario.log(), [b"%d" % n for n in range(50)]
 
     def share(partition, count):
         return [key for key in keys if (murmur2(key) & 0x7FFFFFFF) % count == partition]
 
     await log.append_many([log.stream("t").record(key, key=key) for key in keys])
-    before = (await scene.ask(about("t"))).topics[0].partitions
-    assert [await widen(scene, count) for count in (2, 3, 1025)] == [Code.INVALID_PARTITIONS] * 3
-    assert not await widen(scene, 9, dry=True)
-    both = await asyncio.gather(widen(scene, 7), widen(scene, 7))
+    before = (await scenario.ask(about("t"))).topics[0].partitions
+    assert [await widen(scenario, count) for count in (2, 3, 1025)] == [Code.INVALID_PARTITIONS] * 3
+    assert not await widen(scenario, 9, dry=True)
+    both = await asyncio.gather(widen(scenario, 7), widen(scenario, 7))
     assert sorted(both) == [Code.NONE, Code.INVALID_PARTITIONS]
-    assert (await scene.ask(about("t"))).topics[0].partitions[:3] == before
+    assert (await scenario.ask(about("t"))).topics[0].partitions[:3] == before
     await asyncio.sleep(11)
     await log.append_many([log.stream("t").record(key, key=key) for key in keys])
-    scene.gateways[0].kill()
-    scene.gateways[0].start()
-    await scene.settled()
+    scenario.gateways[0].kill()
+    scenario.gateways[0].start()
+    await scenario.settled()
     for number in range(7):
-        await produce(scene, number, b"last")
-        assert await held(scene, number) == [*share(number, 3), *share(number, 7), b"last"]
+        await produce(scenario, number, b"last")
+        assert await held(scenario, number) == [*share(number, 3), *share(number, 7), b"last"]
 
 
 @pytest.mark.parametrize("remembered", [True, False])
-@played(gateways=2)
-async def test_more_partitions_keep_their_records_when_the_note_is_trimmed(scene, remembered):
-    await scene.create("t", 2)
-    log, (first, second) = await scene.log(), scene.gateways
+@scenario_test(gateways=2)
+async def test_more_partitions_keep_their_records_when_the_command_is_trimmed(scenario, remembered):
+    await scenario.create("t", 2)
+    log, (first, second) = await scenario.log(), scenario.gateways
     await asyncio.sleep(0.1)
     second.pause() if remembered else second.kill()
-    await scene.settled()
-    assert not await widen(scene, 8)
+    await scenario.settled()
+    assert not await widen(scenario, 8)
     mark = await log.tail()
     if not remembered:
         second.start()
-        await scene.settled()
+        await scenario.settled()
     for number in range(8):
-        await produce(scene, number, b"kept")
-    for host in scene.awake():
+        await produce(scenario, number, b"kept")
+    for host in scenario.awake():
         host.kill()
     await log.trim(mark)
     second.resume() if remembered else first.start()
     await asyncio.sleep(5)
-    await scene.settled()
-    assert [await held(scene, number) for number in range(8)] == [[b"kept"]] * 8
+    await scenario.settled()
+    assert [await held(scenario, number) for number in range(8)] == [[b"kept"]] * 8
 
 
-@played()
-async def test_many_topics_at_once_do_not_flood_the_sequencer(scene, monkeypatch):
-    directory = scene.gateways[0].gateway.broker.log.directory
+@scenario_test()
+async def test_many_topics_at_once_do_not_flood_the_sequencer(scenario, monkeypatch):
+    directory = scenario.gateways[0].gateway.broker.log.directory
     ask, waiting, counts = directory.ask, [], Counter()
 
     async def counted(message, *more):
@@ -283,25 +297,26 @@ async def test_many_topics_at_once_do_not_flood_the_sequencer(scene, monkeypatch
 
     monkeypatch.setattr(directory, "ask", counted)
     many = [f"t{n}" for n in range(100)]
-    await scene.ask(m.CreateTopicsRequest([New(name, 1, 1) for name in many[:50]]))
-    await scene.ask(about(*many[50:], make=True))
+    await scenario.ask(m.CreateTopicsRequest([New(name, 1, 1) for name in many[:50]]))
+    await scenario.ask(about(*many[50:], make=True))
     assert (
-        codes((await scene.ask(m.DeleteTopicsRequest(topic_names=many), 5)).responses) == [0] * 100
+        codes((await scenario.ask(m.DeleteTopicsRequest(topic_names=many), 5)).responses)
+        == [0] * 100
     )
     assert counts["at once"] < 20
     assert counts["names"] < 1000
 
 
-@played(gateways=2)
-async def test_log_dirs_count_each_partition_once_without_what_is_trimmed(scene):
-    await scene.create("t", 2)
-    await produce(scene, 0, b"gone")
-    log = await scene.log()
+@scenario_test(gateways=2)
+async def test_log_dirs_count_each_partition_once_without_what_is_trimmed(scenario):
+    await scenario.create("t", 2)
+    await produce(scenario, 0, b"gone")
+    log = await scenario.log()
     await log.trim(await log.tail())
-    await produce(scene, 1, b"kept")
+    await produce(scenario, 1, b"kept")
     sizes = [
         (each.partition_index, each.partition_size)
-        for host in scene.gateways
+        for host in scenario.gateways
         for topic in (await host.connect().ask(m.DescribeLogDirsRequest())).results[0].topics
         for each in topic.partitions
     ]

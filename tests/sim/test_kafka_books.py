@@ -197,7 +197,7 @@ async def test_trim_under_a_running_gateway_changes_nothing(world, log, a):
 
 
 @simulated
-async def test_trim_while_no_gateway_runs_makes_offsets_jump_above_all_told(world, log, a):
+async def test_trim_while_no_gateway_runs_makes_offsets_jump_above_all_reported(world, log, a):
     assert await a.produce(5000) == 7
     a.freeze()
     await log.trim(await log.tail())
@@ -209,14 +209,14 @@ async def test_trim_while_no_gateway_runs_makes_offsets_jump_above_all_told(worl
 
 
 @simulated
-async def test_note_longer_than_an_entry_counts_whole(world, log, a):
+async def test_command_longer_than_an_entry_is_applied_whole(world, log, a):
     await configure_topic(a.broker, a.broker.state.topic("t"), {"a": None, "c": "d" * 9000})
     b = await start(world, "b", 512)
     assert b.broker.state.topic("t").configs == {"c": "d" * 9000}
 
 
 @simulated
-async def test_native_streams_are_topics_until_deleted_and_begin_anew_when_made(world, log, a):
+async def test_native_streams_are_topics_until_deleted_and_restart_when_recreated(world, log, a):
     await log.stream("empty").create()
     await log.append_many([log.stream("n").record(b"", key=b"%d" % n) for n in range(40)])
     await discover_topics(a.broker)
@@ -301,7 +301,7 @@ async def test_idle_gateway_appends_only_what_keeps_it_ahead_of_retention(world,
 
 
 @simulated
-async def test_append_of_unknown_fate_counts_once_whether_it_landed_or_not(world, log, a):
+async def test_append_with_unknown_outcome_is_applied_exactly_once(world, log, a):
     append, held = a.log.append_entry, []
 
     def fail_once(lands):
@@ -327,7 +327,7 @@ async def test_append_of_unknown_fate_counts_once_whether_it_landed_or_not(world
 
 
 @simulated
-async def test_malformed_entries_are_skipped_and_a_newer_note_stops_the_gateway(world, log, a):
+async def test_malformed_entries_are_skipped_and_a_newer_command_stops_the_gateway(world, log, a):
     notes = encode_headers([Label(a.broker.state.streams.notes)])
     native = encode_headers([Label(a.broker.state.topic("t").stream)])
     note = encode_command(ConfigureTopic(1, {}, False))
@@ -373,7 +373,7 @@ async def test_topic_made_at_two_gateways_at_once_has_the_shape_of_the_first(wor
 
 
 @simulated
-async def test_follower_that_only_reads_has_the_ledger_also_after_a_trim(world, log, a):
+async def test_read_only_replayer_has_the_state_after_a_trim(world, log, a):
     await log.trim(await log.tail())
     follower = StateReplayer(log)
     following = asyncio.create_task(follower.run())
@@ -383,7 +383,7 @@ async def test_follower_that_only_reads_has_the_ledger_also_after_a_trim(world, 
 
 
 @simulated
-async def test_large_ledger_is_not_written_anew_for_a_few_changes(world, log, a):
+async def test_large_state_is_not_rewritten_for_a_few_changes(world, log, a):
     await configure_topic(a.broker, a.broker.state.topic("t"), {"c": "d" * 20_000})
     await asyncio.sleep(3)
     tail = await log.tail()

@@ -32,7 +32,7 @@ from corfu.messages import (
 )
 from corfu.sequencer.state.groups import find_group
 from corfu.tools.cli.goal_client import set_goal
-from tests.sim.test_directory import Scene
+from tests.sim.test_directory import Scenario
 from tests.size import sized
 
 
@@ -47,16 +47,16 @@ async def opened(world):
 
 
 def make_old(host):
-    desk = host.process.core.directory_handler
-    send = desk.send
-    desk.send = lambda to, m: send(
+    handler = host.process.core.directory_handler
+    send = handler.send
+    handler.send = lambda to, m: send(
         to, structs.replace(m, version=1) if type(m) is DirectoryIs else m
     )
 
 
 @pytest.mark.rule("all-know-the-directory")
 def test_first_gateway_needs_every_replica_and_later_ones_a_majority():
-    async def story(world):
+    async def test_body(world):
         client, away = await world.directory(), world.follower
         make_old(away)
         refused, ids = await asyncio.gather(
@@ -78,12 +78,12 @@ def test_first_gateway_needs_every_replica_and_later_ones_a_majority():
         await opened(world)
         assert await client.has_gateways(world.within())
 
-    Scene().play(story)
+    Scenario().play(test_body)
 
 
 @pytest.mark.rule("old-versions-stay-out")
 def test_old_replica_cannot_join_a_cluster_with_gateways():
-    async def story(world):
+    async def test_body(world):
         client, before = await opened(world), list(world.hosts)
         new = world.join_replica(world.leader.process.core)
         await asyncio.sleep(1)
@@ -91,11 +91,11 @@ def test_old_replica_cannot_join_a_cluster_with_gateways():
         goal = Goal(world.entropy(16), GoalKind.REPLACE_REPLICA, (), new, 1)
         assert "without Kafka gateways" in (await set_goal(client._cluster, goal, 8.0)).reason
 
-    Scene().play(story)
+    Scenario().play(test_body)
 
 
 def test_client_of_a_cluster_without_gateways_never_asks_for_shapes():
-    async def story(world):
+    async def test_body(world):
         client, asked = await world.directory(), []
         for host in world.replicas:
             host.process.core._handlers[GetShapes] = lambda *request: asked.append(request)
@@ -104,11 +104,11 @@ def test_client_of_a_cluster_without_gateways_never_asks_for_shapes():
         await asyncio.sleep(SHAPES_EVERY_S + 1)
         assert not asked
 
-    Scene(replicas=1).play(story)
+    Scenario(replicas=1).play(test_body)
 
 
 def test_streams_and_group_of_gateways_are_out_of_users_reach():
-    async def story(world):
+    async def test_body(world):
         client, log = await opened(world), await world.log()
         await client.stream_ids(["kafka:pending", "a"], world.within(), create=True)
         assert list(await log.directory.streams(world.within())) == ["a"]
@@ -122,11 +122,11 @@ def test_streams_and_group_of_gateways_are_out_of_users_reach():
         ):
             assert isinstance(await log.directory.ask(message, world.within(), ""), GroupRefused)
 
-    Scene(replicas=1).play(story)
+    Scenario(replicas=1).play(test_body)
 
 
 def test_shapes_come_with_the_ids_and_follow_a_topic_that_is_made_again():
-    async def story(world):
+    async def test_body(world):
         gateway, writer, lister = (
             await opened(world),
             await world.directory(),
@@ -154,12 +154,12 @@ def test_shapes_come_with_the_ids_and_follow_a_topic_that_is_made_again():
             with pytest.raises(UsageError, match=r"1 to 1024 partitions|cannot be named"):
                 await gateway.shape_streams(bad, world.within())
 
-    Scene().play(story)
+    Scenario().play(test_body)
 
 
 @pytest.mark.more
 def test_full_directory_opens_to_gateways_and_takes_no_further_topic():
-    async def story(world):
+    async def test_body(world):
         client = await world.directory()
         await client.stream_ids([f"s{n}" for n in range(STREAMS_MAX)], world.within(), create=True)
         await client.open_gateways(world.within())
@@ -170,12 +170,12 @@ def test_full_directory_opens_to_gateways_and_takes_no_further_topic():
         await client.refresh_shapes(world.within())
         assert client.shapes == {"s2": shape(2)}
 
-    Scene(replicas=1).play(story)
+    Scenario(replicas=1).play(test_body)
 
 
 @pytest.mark.rule("compacted-or-retention")
 def test_compacted_topics_and_a_retention_shut_each_other_out():
-    async def story(world):
+    async def test_body(world):
         client = await opened(world)
         await client.shape_streams({"configs": shape(1, compacted=True)}, world.within())
         with pytest.raises(UsageError, match=r"compacted Kafka topics \(configs\)"):
@@ -188,11 +188,11 @@ def test_compacted_topics_and_a_retention_shut_each_other_out():
             await client.shape_streams({"other": shape(1, compacted=True)}, world.within())
         assert list(await client.streams(world.within())) == ["configs"]
 
-    Scene(replicas=1).play(story)
+    Scenario(replicas=1).play(test_body)
 
 
 def test_cells_only_rise_are_bounded_and_outlive_all_replicas():
-    async def story(world):
+    async def test_body(world):
         client, first = await opened(world), Cell("floor", 5, b"a")
         for cell in (first, Cell("floor", 5, b"b"), Cell("floor", 4, b"c")):
             assert await client.raise_cell(cell, world.within()) == first
@@ -207,7 +207,7 @@ def test_cells_only_rise_are_bounded_and_outlive_all_replicas():
             host.start()
         assert (await client.cells(world.within()))["floor"] == Cell("floor", 6, b"d")
 
-    Scene(replicas=1).play(story)
+    Scenario(replicas=1).play(test_body)
 
 
 class Bench:
@@ -222,7 +222,9 @@ class Bench:
             for slot, fence in gained.items():
                 assert fence > self.highest.get(slot, 0)
                 assert slot not in self.draining
-                assert all(other.fence(slot) is None for other in self.tasks if other is not seat)
+                assert all(
+                    other.fence(slot) is None for other in self.tasks if other is not membership
+                )
             self.highest |= gained
 
         async def drain(slots):
@@ -233,21 +235,21 @@ class Bench:
                 self.draining -= slots
 
         number = len(self.tasks) + 1
-        seat = GatewayMembership(await self.world.log(), number, f"g{number}", changed, drain)
-        self.tasks[seat] = asyncio.create_task(seat.run())
-        return seat
+        membership = GatewayMembership(await self.world.log(), number, f"g{number}", changed, drain)
+        self.tasks[membership] = asyncio.create_task(membership.run())
+        return membership
 
-    def counts(self, *seats):
+    def counts(self, *memberships):
         assert not [
             t.exception()
             for t in self.tasks.values()
             if t.done() and not t.cancelled() and t.exception()
         ]
-        return [sum(s.fence(slot) is not None for slot in range(GROUP_SLOTS)) for s in seats]
+        return [sum(s.fence(slot) is not None for slot in range(GROUP_SLOTS)) for s in memberships]
 
 
 def test_slots_of_a_gateway_move_at_once_when_it_leaves_and_in_three_seconds_when_it_dies():
-    async def story(world):
+    async def test_body(world):
         await opened(world)
         bench = Bench(world)
         first, second, third = [await bench.join() for _ in range(3)]
@@ -271,13 +273,13 @@ def test_slots_of_a_gateway_move_at_once_when_it_leaves_and_in_three_seconds_whe
         third.leave()
         await asyncio.wait_for(bench.tasks[third], _DRAIN_S + 0.5)
 
-    Scene().play(story)
+    Scenario().play(test_body)
 
 
 @pytest.mark.rule("lease-ends-first")
 @pytest.mark.parametrize("seed", range(sized(1, 5, 200)))
 def test_each_slot_has_one_gateway_while_gateways_and_leaders_come_and_go(seed):
-    async def story(world):
+    async def test_body(world):
         await opened(world)
         bench, rng = Bench(world), random.Random(seed)
         living = [await bench.join()]
@@ -298,4 +300,4 @@ def test_each_slot_has_one_gateway_while_gateways_and_leaders_come_and_go(seed):
         assert all(counts)
         assert sum(counts) == GROUP_SLOTS
 
-    Scene(seed).play(story)
+    Scenario(seed).play(test_body)

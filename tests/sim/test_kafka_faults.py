@@ -7,16 +7,16 @@ from corfu.tools.lab.sim.draw import draw_with_gateways
 from corfu.tools.lab.sim.options import GATEWAY_KINDS
 from corfu.tools.lab.sim.simulate_command import simulate
 from tests.planted.kafka import gateways_with
-from tests.sim.test_group_faults import sound
+from tests.sim.test_group_faults import passing_run
 from tests.size import sized
 
 
 def test_simulate_same_seed_with_gateways_gives_the_same_run():
     options = gateways_with(*GATEWAY_KINDS, seconds=1.0, fault_gap_s=0.3)
-    report = sound(1, options)
+    report = passing_run(1, options)
     assert report.injected
     assert report.handled > 10
-    assert report == sound(1, options)
+    assert report == passing_run(1, options)
 
 
 @pytest.mark.more
@@ -24,7 +24,7 @@ def test_simulate_same_seed_with_gateways_gives_the_same_run():
 @pytest.mark.parametrize("kind", GATEWAY_KINDS)
 def test_simulate_gateways_with_one_kind_of_fault_breaks_no_rule(kind):
     options = gateways_with(kind, seconds=4.0, fault_gap_s=1.0)
-    reports = [sound(seed, options) for seed in range(sized(1, 1, 10))]
+    reports = [passing_run(seed, options) for seed in range(sized(1, 1, 10))]
     assert any(kind in each.faults and each.handled > 10 for each in reports)
 
 
@@ -40,4 +40,4 @@ def test_simulate_command_with_kafka_runs_gateways():
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("seed", [*range(sized(10, 10, 200)), 293, 337])
 def test_simulate_drawn_cluster_with_gateways_breaks_no_rule(seed):
-    sound(seed, draw_with_gateways(seed))
+    passing_run(seed, draw_with_gateways(seed))

@@ -15,7 +15,7 @@ from corfu.gateway.kafka.rebalance import classic
 from corfu.gateway.kafka.rebalance.subscriptions import read_assignment, write_assignment
 from corfu.gateway.state.errors import Code
 
-from .gateways import played
+from .gateways import scenario_test
 
 READS_T = struct.pack(">hih1si", 0, 1, 1, b"t", -1)
 Beat = m.ConsumerGroupHeartbeatRequest
@@ -24,32 +24,37 @@ Beat = m.ConsumerGroupHeartbeatRequest
 class Program:
     """A member of the group g. It looks up the coordinator again for each request."""
 
-    def __init__(self, scene, instance=None, *, id_="", protocols=("range",), kind="consumer"):
-        self.scene, self.instance, self.protocols, self.kind = scene, instance, protocols, kind
+    def __init__(self, scenario, instance=None, *, id_="", protocols=("range",), kind="consumer"):
+        self.scenario, self.instance, self.protocols, self.kind = (
+            scenario,
+            instance,
+            protocols,
+            kind,
+        )
         self.id, self.epoch, self.line = id_, -1, None
 
     async def ask(self, request, version=None):
-        line = self.line or (await self.scene.coordinator("g")).connect()
+        line = self.line or (await self.scenario.coordinator("g")).connect()
         return await line.ask(request, version)
 
     async def join(self, version=None, session_ms=6000, metadata=READS_T):
         protocols = [m.JoinGroupRequest.Protocol(name, metadata) for name in self.protocols]
         fields = "g", session_ms, 9000, self.id, self.instance, self.kind, protocols
-        told = await self.ask(m.JoinGroupRequest(*fields), version)
-        self.id, self.epoch = told.member_id, told.generation_id
-        if told.error_code is Code.MEMBER_ID_REQUIRED:
+        reply = await self.ask(m.JoinGroupRequest(*fields), version)
+        self.id, self.epoch = reply.member_id, reply.generation_id
+        if reply.error_code is Code.MEMBER_ID_REQUIRED:
             return await self.join(version, session_ms, metadata)
-        return told
+        return reply
 
     async def sync(self, plan=None):
         plan = [m.SyncGroupRequest.Assignment(*each) for each in (plan or {}).items()]
         request = m.SyncGroupRequest("g", self.epoch, self.id, self.instance, assignments=plan)
-        told = await self.ask(request)
-        return told.error_code or told.assignment
+        reply = await self.ask(request)
+        return reply.error_code or reply.assignment
 
     async def heartbeat(self):
-        told = await self.ask(m.HeartbeatRequest("g", self.epoch, self.id, self.instance))
-        return told.error_code
+        reply = await self.ask(m.HeartbeatRequest("g", self.epoch, self.id, self.instance))
+        return reply.error_code
 
     async def stay(self, seconds):
         for _ in range(seconds):
@@ -76,10 +81,10 @@ class Program:
         """Return the error, or the assignment if there is one."""
         listed = None if owned is None else [Beat.Topic(*each) for each in owned.items()]
         request = Beat("g", self.id, self.epoch, self.instance, topic_partitions=listed, **fields)
-        told = await self.ask(request)
-        if told.error_code:
-            return told.error_code
-        self.epoch, given = told.member_epoch, told.assignment
+        reply = await self.ask(request)
+        if reply.error_code:
+            return reply.error_code
+        self.epoch, given = reply.member_epoch, reply.assignment
         return given and {each.topic_id: each.partitions for each in given.topic_partitions}
 
 
@@ -91,9 +96,9 @@ async def begun(call):
     return task
 
 
-async def pair(scene, *instances):
+async def pair(scenario, *instances):
     """Return leader and follower of a stable classic group."""
-    a, b = (Program(scene, each) for each in instances or (None, None))
+    a, b = (Program(scenario, each) for each in instances or (None, None))
     await a.join()
     joining = await begun(b.join())
     assert {each.member_id for each in (await a.join()).members} == {
@@ -105,66 +110,68 @@ async def pair(scene, *instances):
     return a, b
 
 
-async def offsets(scene):
-    told = await Program(scene).ask(m.OffsetFetchRequest([m.OffsetFetchRequest.Group("g")]))
-    assert not told.groups[0].error_code
-    return {t.name: [p.committed_offset for p in t.partitions] for t in told.groups[0].topics}
+async def offsets(scenario):
+    reply = await Program(scenario).ask(m.OffsetFetchRequest([m.OffsetFetchRequest.Group("g")]))
+    assert not reply.groups[0].error_code
+    return {t.name: [p.committed_offset for p in t.partitions] for t in reply.groups[0].topics}
 
 
-async def listed(scene, **filters):
-    told = await Program(scene).ask(m.ListGroupsRequest(**filters))
-    return [(each.group_type, each.group_state) for each in told.groups]
+async def listed(scenario, **filters):
+    reply = await Program(scenario).ask(m.ListGroupsRequest(**filters))
+    return [(each.group_type, each.group_state) for each in reply.groups]
 
 
-async def fail_over(scene, how="kill"):
-    getattr(await scene.coordinator("g"), how)()
-    await scene.settled()
+async def fail_over(scenario, how="kill"):
+    getattr(await scenario.coordinator("g"), how)()
+    await scenario.settled()
 
 
-async def configure(scene, name, value):
+async def configure(scenario, name, value):
     kind = m.IncrementalAlterConfigsRequest
-    told = await scene.ask(kind([kind.Resource(32, "g", [kind.Config(name, not value, value)])]))
-    return told.responses[0].error_code
+    reply = await scenario.ask(
+        kind([kind.Resource(32, "g", [kind.Config(name, not value, value)])])
+    )
+    return reply.responses[0].error_code
 
 
 # The classic protocol.
 
 
-@played()
-async def test_stable_group_is_described_and_its_heartbeats_append_nothing(scene):
-    a, b = await pair(scene)
+@scenario_test()
+async def test_stable_group_is_described_and_its_heartbeats_append_nothing(scenario):
+    a, b = await pair(scenario)
     (group,) = (await a.ask(m.DescribeGroupsRequest(["g"]))).groups
     assert (group.group_state, group.protocol_data) == ("Stable", "range")
     assert {e.member_id: e.member_assignment for e in group.members} == {a.id: b"A", b.id: b"B"}
-    assert await listed(scene, states_filter=["stable"]) == [("classic", "Stable")]
-    assert await listed(scene, types_filter=["Consumer"]) == []
+    assert await listed(scenario, states_filter=["stable"]) == [("classic", "Stable")]
+    assert await listed(scenario, types_filter=["Consumer"]) == []
     applied = []
-    scene.gateways[0].gateway.broker.on_applied.append(applied.append)
+    scenario.gateways[0].gateway.broker.on_applied.append(applied.append)
     assert (await b.join()).generation_id == a.epoch
     assert [await b.sync(), await a.heartbeat(), applied] == [b"B", Code.NONE, []]
 
 
 @pytest.mark.parametrize("instance", [None, "A"])
-@played()
-async def test_members_that_start_together_share_the_first_rebalance(scene, instance):
-    first = asyncio.create_task(Program(scene, instance).join())
+@scenario_test()
+async def test_members_that_start_together_share_the_first_rebalance(scenario, instance):
+    first = asyncio.create_task(Program(scenario, instance).join())
     await asyncio.sleep(0.05)
-    assert (await Program(scene).join()).generation_id == (await first).generation_id == 1
+    assert (await Program(scenario).join()).generation_id == (await first).generation_id == 1
 
 
-@played()
-async def test_group_can_be_deleted_the_moment_its_last_session_ends(scene):
-    a = Program(scene)
+@scenario_test()
+async def test_group_can_be_deleted_the_moment_its_last_session_ends(scenario):
+    a = Program(scenario)
     await a.join()
     await asyncio.sleep(0.1)
     await a.heartbeat()
     await asyncio.sleep(6)
-    assert not (await scene.ask(m.DeleteGroupsRequest(["g"]))).results[0].error_code
+    assert not (await scenario.ask(m.DeleteGroupsRequest(["g"]))).results[0].error_code
 
 
-@played()
-async def test_silent_member_is_dropped_when_its_session_ends(scene):
-    a, b = await pair(scene)
+@scenario_test()
+async def test_silent_member_is_dropped_when_its_session_ends(scenario):
+    a, b = await pair(scenario)
     assert await a.stay(5) is Code.NONE
     assert await a.stay(2) is Code.REBALANCE_IN_PROGRESS
     assert len((await a.join()).members) == 1
@@ -172,18 +179,20 @@ async def test_silent_member_is_dropped_when_its_session_ends(scene):
 
 
 @pytest.mark.parametrize(("instance", "members"), [(None, 1), ("B", 2)])
-@played()
-async def test_member_that_does_not_join_in_time_is_dropped_unless_static(scene, instance, members):
-    a, b = await pair(scene, None, instance)
+@scenario_test()
+async def test_member_that_does_not_join_in_time_is_dropped_unless_static(
+    scenario, instance, members
+):
+    a, b = await pair(scenario, None, instance)
     joining = await begun(a.join())
     assert await b.stay(8) is Code.REBALANCE_IN_PROGRESS
     assert not joining.done()
     assert len((await joining).members) == members
 
 
-@played()
-async def test_leader_that_never_assigns_is_dropped(scene):
-    a, b = await pair(scene)
+@scenario_test()
+async def test_leader_that_never_assigns_is_dropped(scenario):
+    a, b = await pair(scenario)
     await asyncio.gather(await begun(a.join()), b.join())
     syncing = await begun(b.sync())
     assert await a.stay(10) is Code.UNKNOWN_MEMBER_ID
@@ -192,102 +201,102 @@ async def test_leader_that_never_assigns_is_dropped(scene):
 
 
 @pytest.mark.parametrize("version", [5, 9])
-@played()
-async def test_static_leader_restarts_unnoticed_and_fences_its_last_process(scene, version):
-    old, b = await pair(scene, "A", "B")
-    new = Program(scene, "A")
-    told = await new.join(version)
-    assert told.skip_assignment == (told.leader == new.id) == (version == 9)
+@scenario_test()
+async def test_static_leader_restarts_unnoticed_and_fences_its_last_process(scenario, version):
+    old, b = await pair(scenario, "A", "B")
+    new = Program(scenario, "A")
+    reply = await new.join(version)
+    assert reply.skip_assignment == (reply.leader == new.id) == (version == 9)
     assert [await new.sync(), await b.heartbeat()] == [b"A", Code.NONE]
     assert await old.heartbeat() is (await old.join()).error_code is Code.FENCED_INSTANCE_ID
-    assert await Program(scene, "A").leave() is Code.NONE
+    assert await Program(scenario, "A").leave() is Code.NONE
     assert await b.heartbeat() is Code.REBALANCE_IN_PROGRESS
 
 
-@played()
-async def test_join_needs_a_protocol_that_all_speak_and_room(scene, monkeypatch):
-    a = Program(scene, protocols=("new", "old"), kind="connect")
+@scenario_test()
+async def test_join_needs_a_protocol_that_all_speak_and_room(scenario, monkeypatch):
+    a = Program(scenario, protocols=("new", "old"), kind="connect")
     assert (await a.join(0)).protocol_name == "new"
-    for odd in (Program(scene, kind="connect"), Program(scene, protocols=("old",))):
+    for odd in (Program(scenario, kind="connect"), Program(scenario, protocols=("old",))):
         assert (await odd.join()).error_code is Code.INCONSISTENT_GROUP_PROTOCOL
-    assert await Program(scene, id_="x").enter() is Code.GROUP_ID_NOT_FOUND
-    b, c = (Program(scene, protocols=("old",), kind="connect") for _ in range(2))
+    assert await Program(scenario, id_="x").enter() is Code.GROUP_ID_NOT_FOUND
+    b, c = (Program(scenario, protocols=("old",), kind="connect") for _ in range(2))
     assert (await b.join(session_ms=5999)).error_code is Code.INVALID_SESSION_TIMEOUT
     monkeypatch.setattr(classic, "MEMBERS_MAX", 2)
-    told = await asyncio.gather(await begun(b.join()), a.join())
-    assert [each.protocol_name for each in told] == ["old", "old"]
+    reply = await asyncio.gather(await begun(b.join()), a.join())
+    assert [each.protocol_name for each in reply] == ["old", "old"]
     assert (await c.join()).error_code is Code.GROUP_MAX_SIZE_REACHED
 
 
-@played(settings=BrokerSettings(part_bytes=2000))
-async def test_metadata_larger_than_an_entry_is_kept(scene):
+@scenario_test(settings=BrokerSettings(part_bytes=2000))
+async def test_metadata_larger_than_an_entry_is_kept(scenario):
     large = bytes(5000)
-    assert (await Program(scene).join(metadata=large)).members[0].metadata == large
+    assert (await Program(scenario).join(metadata=large)).members[0].metadata == large
 
 
 # Changes of coordinator.
 
 
-@played(gateways=2)
-async def test_new_coordinator_goes_on_without_a_rebalance(scene):
-    await scene.create("t")
-    a, b = await pair(scene)
+@scenario_test(gateways=2)
+async def test_new_coordinator_goes_on_without_a_rebalance(scenario):
+    await scenario.create("t")
+    a, b = await pair(scenario)
     assert await a.commit(7) is Code.NONE
-    await fail_over(scene)
+    await fail_over(scenario)
     assert [await a.heartbeat(), await b.sync()] == [Code.NONE, b"B"]
-    assert await offsets(scene) == {"t": [7]}
+    assert await offsets(scenario) == {"t": [7]}
 
 
-@played(gateways=2)
-async def test_new_coordinator_ends_sessions_unasked(scene):
-    await pair(scene)
-    await fail_over(scene, "stop")
+@scenario_test(gateways=2)
+async def test_new_coordinator_ends_sessions_unasked(scenario):
+    await pair(scenario)
+    await fail_over(scenario, "stop")
     await asyncio.sleep(7)
-    assert await listed(scene) == [("classic", "Empty")]
+    assert await listed(scenario) == [("classic", "Empty")]
 
 
-@played(gateways=2)
-async def test_rebalance_goes_on_at_the_next_coordinator(scene):
-    a, b = await pair(scene)
+@scenario_test(gateways=2)
+async def test_rebalance_goes_on_at_the_next_coordinator(scenario):
+    a, b = await pair(scenario)
     joining = await begun(a.join())
-    await fail_over(scene, "stop")
+    await fail_over(scenario, "stop")
     assert (await joining).error_code is Code.NOT_COORDINATOR
     assert await b.heartbeat() is Code.REBALANCE_IN_PROGRESS
     await asyncio.gather(a.join(), b.join())
     assert a.epoch == b.epoch == 3
 
 
-@played(gateways=2)
-async def test_commit_at_a_coordinator_that_was_frozen_does_not_count(scene):
-    await scene.create("t")
-    old, late = await scene.coordinator("g"), Program(scene)
+@scenario_test(gateways=2)
+async def test_commit_at_a_coordinator_that_was_frozen_does_not_count(scenario):
+    await scenario.create("t")
+    old, late = await scenario.coordinator("g"), Program(scenario)
     late.line = old.connect()
-    await fail_over(scene, "pause")
+    await fail_over(scenario, "pause")
     committing = await begun(late.commit(1))
-    assert await Program(scene).commit(2) is Code.NONE
+    assert await Program(scenario).commit(2) is Code.NONE
     old.resume()
     assert await committing is Code.NOT_COORDINATOR
-    await scene.settled()
-    assert await offsets(scene) == {"t": [2]}
+    await scenario.settled()
+    assert await offsets(scenario) == {"t": [2]}
 
 
-@played()
-async def test_coordinator_that_is_cut_off_sends_members_away_and_drops_none(scene):
-    a, _ = await pair(scene)
-    (host,) = scene.gateways
+@scenario_test()
+async def test_coordinator_that_is_cut_off_sends_members_away_and_drops_none(scenario):
+    a, _ = await pair(scenario)
+    (host,) = scenario.gateways
     a.line = host.connect()
-    scene.network.isolate(host.address)
+    scenario.network.isolate(host.address)
     assert await a.stay(8) is Code.NOT_COORDINATOR
-    told = await scene.ask(m.FindCoordinatorRequest(coordinator_keys=["g"]))
-    assert told.coordinators[0].error_code is Code.COORDINATOR_NOT_AVAILABLE
-    scene.network.rejoin(host.address)
+    reply = await scenario.ask(m.FindCoordinatorRequest(coordinator_keys=["g"]))
+    assert reply.coordinators[0].error_code is Code.COORDINATOR_NOT_AVAILABLE
+    scenario.network.rejoin(host.address)
     assert await a.stay(3) is Code.NONE
 
 
-@played()
-async def test_note_that_fails_undoes_what_was_decided_behind_it(scene):
-    a, b = await pair(scene)
-    broker = scene.gateways[0].gateway.broker
+@scenario_test()
+async def test_failed_command_rolls_back_later_decisions(scenario):
+    a, b = await pair(scenario)
+    broker = scenario.gateways[0].gateway.broker
 
     async def fail(note, slot):
         del broker.write
@@ -301,11 +310,11 @@ async def test_note_that_fails_undoes_what_was_decided_behind_it(scene):
     assert await b.sync() == b"B"
 
 
-@played()
-async def test_sessions_do_not_end_while_members_wait_for_the_log(scene):
-    await scene.create("t")
-    a, b = await pair(scene)
-    broker = scene.gateways[0].gateway.broker
+@scenario_test()
+async def test_sessions_do_not_end_while_members_wait_for_the_log(scenario):
+    await scenario.create("t")
+    a, b = await pair(scenario)
+    broker = scenario.gateways[0].gateway.broker
 
     async def stall(note, slot):
         del broker.write
@@ -315,17 +324,17 @@ async def test_sessions_do_not_end_while_members_wait_for_the_log(scene):
     broker.write = stall
     assert await asyncio.gather(await begun(a.commit(1)), b.commit(2)) == [Code.NONE] * 2
     assert await a.stay(1) is await b.heartbeat() is Code.NONE
-    assert await offsets(scene) == {"t": [2]}
+    assert await offsets(scenario) == {"t": [2]}
 
 
 # Commits and admin.
 
 
-@played()
-async def test_commit_counts_only_from_a_member_of_this_generation(scene):
-    await scene.create("t")
-    a, b = await pair(scene)
-    assert await Program(scene).commit(1) is Code.UNKNOWN_MEMBER_ID
+@scenario_test()
+async def test_commit_counts_only_from_a_member_of_this_generation(scenario):
+    await scenario.create("t")
+    a, b = await pair(scenario)
+    assert await Program(scenario).commit(1) is Code.UNKNOWN_MEMBER_ID
     joining = await begun(a.join())
     assert await b.commit(2) is Code.NONE
     await asyncio.gather(joining, b.join())
@@ -335,71 +344,73 @@ async def test_commit_counts_only_from_a_member_of_this_generation(scene):
     assert await b.commit(4) is Code.ILLEGAL_GENERATION
     assert await a.commit(5, metadata="x" * 4097) is Code.OFFSET_METADATA_TOO_LARGE
     assert await a.commit(6, "u") is await a.commit(6, "t", 1) is Code.UNKNOWN_TOPIC_OR_PARTITION
-    assert await offsets(scene) == {"t": [2]}
+    assert await offsets(scenario) == {"t": [2]}
 
 
-@played()
-async def test_topic_that_is_made_again_has_no_commits(scene):
-    await scene.create("t", 2)
-    await Program(scene).commit(5, metadata="é", version=2)
+@scenario_test()
+async def test_topic_that_is_made_again_has_no_commits(scenario):
+    await scenario.create("t", 2)
+    await Program(scenario).commit(5, metadata="é", version=2)
     request = m.OffsetFetchRequest(group_id="g", topics=[m.OffsetFetchRequest.Topic("t", [0, 1])])
-    told = (await scene.ask(request)).groups[0].topics[0].partitions
-    assert [(each.committed_offset, each.metadata) for each in told] == [(5, "é"), (-1, "")]
-    await scene.ask(m.DeleteTopicsRequest([m.DeleteTopicsRequest.Topic(name="t")]))
-    await scene.create("t", 2)
-    assert await offsets(scene) == {}
+    reply = (await scenario.ask(request)).groups[0].topics[0].partitions
+    assert [(each.committed_offset, each.metadata) for each in reply] == [(5, "é"), (-1, "")]
+    await scenario.ask(m.DeleteTopicsRequest([m.DeleteTopicsRequest.Topic(name="t")]))
+    await scenario.create("t", 2)
+    assert await offsets(scenario) == {}
 
 
-@played()
-async def test_only_what_no_member_uses_can_be_deleted(scene):
-    a, b = await pair(scene)
+@scenario_test()
+async def test_only_what_no_member_uses_can_be_deleted(scenario):
+    a, b = await pair(scenario)
     for name in "tu":
-        await scene.create(name)
+        await scenario.create(name)
         await a.commit(1, name)
     kind = m.OffsetDeleteRequest
-    told = await a.ask(kind("g", [kind.Topic(name, [kind.Partition(0)]) for name in "tuv"]))
+    reply = await a.ask(kind("g", [kind.Topic(name, [kind.Partition(0)]) for name in "tuv"]))
     codes = [Code.GROUP_SUBSCRIBED_TO_TOPIC, Code.NONE, Code.UNKNOWN_TOPIC_OR_PARTITION]
-    assert [each.partitions[0].error_code for each in told.topics] == codes
-    assert await offsets(scene) == {"t": [1]}
+    assert [each.partitions[0].error_code for each in reply.topics] == codes
+    assert await offsets(scenario) == {"t": [1]}
     for leaving, code in ((a, Code.NON_EMPTY_GROUP), (b, Code.NONE), (b, Code.GROUP_ID_NOT_FOUND)):
         await leaving.leave()
         assert (await a.ask(m.DeleteGroupsRequest(["g"]))).results[0].error_code is code
-    assert (await offsets(scene), await listed(scene)) == ({}, [])
+    assert (await offsets(scenario), await listed(scenario)) == ({}, [])
     for version, code in ((5, Code.NONE), (6, Code.GROUP_ID_NOT_FOUND)):
         (group,) = (await a.ask(m.DescribeGroupsRequest(["g"]), version)).groups
         assert (group.error_code, group.group_state) == (code, "Dead")
 
 
 @pytest.fixture
-def _quick_sweeps(monkeypatch):
+def _fast_sweeps(monkeypatch):
     monkeypatch.setattr(group_admin, "SWEEP_INTERVAL_S", 1)
 
 
 @pytest.mark.usefixtures("_quick_sweeps")
-@played()
-async def test_group_has_lag_and_is_forgotten_once_its_place_is_gone(scene):
-    await scene.create("t")
+@scenario_test()
+async def test_group_has_lag_and_is_forgotten_once_its_place_is_gone(scenario):
+    await scenario.create("t")
     batch = m.ProduceRequest.Partition(0, make_batch([(None, b"x", (), 0)] * 5))
-    await scene.ask(m.ProduceRequest(acks=-1, topic_data=[m.ProduceRequest.Topic("t", [batch])]))
-    await Program(scene).commit(2)
+    await scenario.ask(m.ProduceRequest(acks=-1, topic_data=[m.ProduceRequest.Topic("t", [batch])]))
+    await Program(scenario).commit(2)
     kind = m.DeleteRecordsRequest
     for start, lags in ((2, [{("t", 0): 3}]), (3, [])):
-        await scene.ask(kind([kind.Topic("t", [kind.Partition(0, start)])]))
+        await scenario.ask(kind([kind.Topic("t", [kind.Partition(0, start)])]))
         await asyncio.sleep(3)
-        assert [each.lag for each in group_statuses(scene.gateways[0].gateway.broker.state)] == lags
+        assert [
+            each.lag for each in group_statuses(scenario.gateways[0].gateway.broker.state)
+        ] == lags
 
 
 # group.protocol=consumer. tests/exhaustive covers all orders of events.
 
 
-@played(gateways=2)
-async def test_partition_moves_once_it_is_let_go_also_across_coordinators(scene):
-    t = await scene.create("t", 2)
-    a, b = Program(scene, id_="a"), Program(scene, id_="b")
+@scenario_test(gateways=2)
+async def test_partition_moves_once_it_is_released_also_across_coordinators(scenario):
+    t = await scenario.create("t", 2)
+    a, b = Program(scenario, id_="a"), Program(scenario, id_="b")
     assert [await a.enter(), await b.enter(), await a.beat()] == [{t: [0, 1]}, {}, {t: [0]}]
-    await fail_over(scene, "stop")
+    await fail_over(scenario, "stop")
     assert await b.beat() is None
-    assert await listed(scene) == [("consumer", "Reconciling")]
+    assert await listed(scenario) == [("consumer", "Reconciling")]
     assert await a.commit(9, partition=1) is Code.NONE
     assert [await a.beat({t: [0]}), await b.beat()] == [None, {t: [1]}]
     (group,) = (await a.ask(m.ConsumerGroupDescribeRequest(["g"]))).groups
@@ -410,10 +421,10 @@ async def test_partition_moves_once_it_is_let_go_also_across_coordinators(scene)
     assert await a.beat({t: [0, 1]}) is Code.FENCED_MEMBER_EPOCH
 
 
-@played()
-async def test_member_that_does_not_let_go_in_time_is_dropped(scene):
-    t = await scene.create("t", 2)
-    a, b = Program(scene, id_="a"), Program(scene, id_="b")
+@scenario_test()
+async def test_member_that_does_not_release_in_time_is_dropped(scenario):
+    t = await scenario.create("t", 2)
+    a, b = Program(scenario, id_="a"), Program(scenario, id_="b")
     await a.enter()
     await b.enter()
     for _ in range(2):
@@ -422,15 +433,17 @@ async def test_member_that_does_not_let_go_in_time_is_dropped(scene):
     assert [await a.beat(), await b.beat()] == [Code.UNKNOWN_MEMBER_ID, {t: [0, 1]}]
 
 
-@played()
-async def test_static_member_keeps_its_partitions_for_the_session_that_is_set(scene):
-    t = await scene.create("t")
-    assert await configure(scene, "consumer.session.timeout.ms", "1800001") is Code.INVALID_CONFIG
-    assert await configure(scene, "consumer.session.timeout.ms", "6000") is Code.NONE
+@scenario_test()
+async def test_static_member_keeps_its_partitions_for_the_session_that_is_set(scenario):
+    t = await scenario.create("t")
+    assert (
+        await configure(scenario, "consumer.session.timeout.ms", "1800001") is Code.INVALID_CONFIG
+    )
+    assert await configure(scenario, "consumer.session.timeout.ms", "6000") is Code.NONE
     old, new, b = (
-        Program(scene, "A", id_="1"),
-        Program(scene, "A", id_="2"),
-        Program(scene, id_="b"),
+        Program(scenario, "A", id_="1"),
+        Program(scenario, "A", id_="2"),
+        Program(scenario, id_="b"),
     )
     assert [await old.enter(), await new.enter()] == [{t: [0]}, Code.UNRELEASED_INSTANCE_ID]
     old.epoch = -2
@@ -441,47 +454,47 @@ async def test_static_member_keeps_its_partitions_for_the_session_that_is_set(sc
         assert await b.beat() == expected
     describe = m.DescribeConfigsRequest([m.DescribeConfigsRequest.Resource(32, "g")])
     for value in ("6000", "45000"):
-        assert (await scene.ask(describe)).results[0].configs[0].value == value
-        await configure(scene, "consumer.session.timeout.ms", None)
+        assert (await scenario.ask(describe)).results[0].configs[0].value == value
+        await configure(scenario, "consumer.session.timeout.ms", None)
 
 
-@played()
-async def test_regex_follows_the_topics_that_match_it_whole(scene):
-    first, a = await scene.create("t1"), Program(scene, id_="a")
-    await scene.create("t1x")
+@scenario_test()
+async def test_regex_follows_the_topics_that_match_it_whole(scenario):
+    first, a = await scenario.create("t1"), Program(scenario, id_="a")
+    await scenario.create("t1x")
     assert [await a.enter(subscribed_topic_regex=r"t\d"), await a.beat()] == [{}, {first: [0]}]
-    second = await scene.create("t2")
+    second = await scenario.create("t2")
     assert await a.beat() == {first: [0], second: [0]}
-    await scene.ask(m.DeleteTopicsRequest([m.DeleteTopicsRequest.Topic(name="t1")]))
+    await scenario.ask(m.DeleteTopicsRequest([m.DeleteTopicsRequest.Topic(name="t1")]))
     assert await a.beat() == {second: [0]}
     assert await a.beat({second: [0]}, subscribed_topic_regex="") == {}
 
 
-@played()
-async def test_new_subscription_is_answered_only_after_a_burst_of_calls_would_be_over(scene):
-    await scene.create("t")
-    a = Program(scene, id_="a")
+@scenario_test()
+async def test_new_subscription_is_answered_only_after_a_burst_of_calls_would_be_over(scenario):
+    await scenario.create("t")
+    a = Program(scenario, id_="a")
     await a.enter()
-    began = scene.loop.now
+    began = scenario.loop.now
     assert await a.beat(subscribed_topic_names=["u"]) == {}
-    assert 0.1 < scene.loop.now - began < 0.2
+    assert 0.1 < scenario.loop.now - began < 0.2
 
 
-@played()
-async def test_refused_heartbeat_makes_no_group(scene):
-    a = Program(scene, id_="a")
+@scenario_test()
+async def test_refused_heartbeat_makes_no_group(scenario):
+    a = Program(scenario, id_="a")
     assert await a.enter(subscribed_topic_regex="(") is Code.INVALID_REGULAR_EXPRESSION
     assert await a.enter(server_assignor="sticky") is Code.UNSUPPORTED_ASSIGNOR
     assert await a.enter(subscribed_topic_names=None) is Code.INVALID_REQUEST
     a.epoch = 4
     assert await a.beat() is Code.UNKNOWN_MEMBER_ID
-    assert await listed(scene) == []
+    assert await listed(scenario) == []
 
 
-@played()
-async def test_running_group_moves_to_the_new_protocol_and_back(scene):
-    t = await scene.create("t", 2)
-    old, new = Program(scene), Program(scene, id_="new")
+@scenario_test()
+async def test_running_group_moves_to_the_new_protocol_and_back(scenario):
+    t = await scenario.create("t", 2)
+    old, new = Program(scenario), Program(scenario, id_="new")
     await old.join()
     await old.sync({old.id: write_assignment({"t": [0, 1]})})
     assert await new.enter() == {}
@@ -494,4 +507,7 @@ async def test_running_group_moves_to_the_new_protocol_and_back(scene):
     while await old.heartbeat():
         await old.join()
         await old.sync()
-    assert (await listed(scene), await offsets(scene)) == ([("classic", "Stable")], {"t": [4]})
+    assert (await listed(scenario), await offsets(scenario)) == (
+        [("classic", "Stable")],
+        {"t": [4]},
+    )

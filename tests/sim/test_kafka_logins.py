@@ -16,7 +16,7 @@ from corfu.messages import GATEWAYS_GROUP, GetLogins, GroupHeartbeat
 from corfu.sequencer.state.groups import find_group
 from corfu.tools.cli.gateway import MECHANISMS
 from corfu.tools.lab.sim.gateways import GatewayHost
-from tests.sim.test_key_orders import played
+from tests.sim.test_key_orders import scenario_test
 from tests.size import sized
 
 FAILED = Code.SASL_AUTHENTICATION_FAILED
@@ -29,7 +29,7 @@ async def started(world):
     return host
 
 
-async def greeted(host, mechanism, role=None):
+async def handshaken(host, mechanism, role=None):
     line = host.connect(role=role)
     assert (await line.ask(m.SaslHandshakeRequest(mechanism))).error_code == Code.NONE
     return line
@@ -40,7 +40,7 @@ def say(line, text):
 
 
 async def challenged(host, user, password, mechanism="SCRAM-SHA-256"):
-    line = await greeted(host, mechanism)
+    line = await handshaken(host, mechanism)
     client = ScramClient([mechanism], user, password, c_nonce="the-nonce-of-every-client-here")
     client.set_server_first((await say(line, client.get_client_first())).auth_bytes.decode())
     return line, client
@@ -49,7 +49,7 @@ async def challenged(host, user, password, mechanism="SCRAM-SHA-256"):
 async def log_in(host, user, password, mechanism="PLAIN"):
     """Return the connection, or None if the login was refused and the connection closed."""
     if mechanism == "PLAIN":
-        line = await greeted(host, mechanism)
+        line = await handshaken(host, mechanism)
         answer = await say(line, f"\0{user}\0{password}")
     else:
         line, client = await challenged(host, user, password, mechanism)
@@ -67,7 +67,7 @@ async def is_served(line):
         return False
 
 
-@played(replicas=1)
+@scenario_test(replicas=1)
 async def test_only_a_keys_own_name_and_text_log_in(world):
     host, shop, other = (
         await started(world),
@@ -90,7 +90,7 @@ async def test_only_a_keys_own_name_and_text_log_in(world):
     assert await log_in(host, "shop", shop.text() + "\n")
 
 
-@played(replicas=1)
+@scenario_test(replicas=1)
 async def test_steps_out_of_order_and_changed_messages_let_nobody_in(world):
     host, text = await started(world), (await world.create("shop")).text()
     assert not await is_served(host.connect(role=None))
@@ -98,10 +98,10 @@ async def test_steps_out_of_order_and_changed_messages_let_nobody_in(world):
     assert (
         await say(host.connect(role=None), f"\0shop\0{text}")
     ).error_code == Code.ILLEGAL_SASL_STATE
-    assert (await say(await greeted(host, "PLAIN"), f"admin\0shop\0{text}")).error_code == FAILED
-    told = await host.connect(role=None).ask(m.SaslHandshakeRequest("GSSAPI"))
-    assert (told.error_code, *told.mechanisms) == (Code.UNSUPPORTED_SASL_MECHANISM, *MECHANISMS)
-    guest = await greeted(host, "PLAIN", Role.READER)
+    assert (await say(await handshaken(host, "PLAIN"), f"admin\0shop\0{text}")).error_code == FAILED
+    reply = await host.connect(role=None).ask(m.SaslHandshakeRequest("GSSAPI"))
+    assert (reply.error_code, *reply.mechanisms) == (Code.UNSUPPORTED_SASL_MECHANISM, *MECHANISMS)
+    guest = await handshaken(host, "PLAIN", Role.READER)
     assert (await say(guest, "")).error_code == FAILED
     assert not await is_served(guest)
 
@@ -120,8 +120,8 @@ async def test_steps_out_of_order_and_changed_messages_let_nobody_in(world):
         assert (await say(line, changed)).error_code == FAILED, changed
 
 
-@played(replicas=1)
-async def test_roles_say_what_a_client_may_do(world):
+@scenario_test(replicas=1)
+async def test_roles_limit_what_a_client_may_do(world):
     host = await started(world)
     reader = await log_in(host, "r", (await world.create("r", Role.READER)).text())
     writer = await log_in(host, "w", (await world.create("w")).text())
@@ -141,7 +141,7 @@ async def test_roles_say_what_a_client_may_do(world):
         assert [each.error_code for each in answers] == [Code.TOPIC_AUTHORIZATION_FAILED, Code.NONE]
 
 
-@played()
+@scenario_test()
 async def test_revoked_key_loses_its_connections_even_one_that_was_logging_in(world):
     host, shop, other = (
         await started(world),
@@ -164,7 +164,7 @@ async def test_revoked_key_loses_its_connections_even_one_that_was_logging_in(wo
     assert [await is_served(each) for each in (late, stays, again)] == [False, True, True]
 
 
-@played(replicas=1)
+@scenario_test(replicas=1)
 async def test_login_without_a_leader_is_no_refusal(world):
     host, shop, replica = await started(world), await world.create("shop"), world.leader
     inside = await log_in(host, "shop", shop.text())
@@ -177,7 +177,7 @@ async def test_login_without_a_leader_is_no_refusal(world):
     assert not inside.is_closing()
 
 
-@played(replicas=1)
+@scenario_test(replicas=1)
 async def test_both_keys_of_a_name_log_in_until_the_old_cluster_key_is_revoked(world):
     old, admin = await world.create("shop"), world.second.first_admin()
     for server in world.hosts:
@@ -191,8 +191,8 @@ async def test_both_keys_of_a_name_log_in_until_the_old_cluster_key_is_revoked(w
     assert [await is_served(each) for each in lines] == [False, True]
 
 
-@played("open", replicas=1)
-async def test_only_a_writers_key_gets_verifiers_or_a_seat(world):
+@scenario_test("open", replicas=1)
+async def test_only_a_writer_key_gets_verifiers_or_gateway_membership(world):
     reader, writer = await world.create("r", Role.READER), await world.create("w")
 
     async def is_denied(kind, *fields):
@@ -208,6 +208,6 @@ async def test_only_a_writers_key_gets_verifiers_or_a_seat(world):
     assert len((await world.answers(world.leader, writer, *ask)).logins) == 1
     await started(world)
     group, _ = find_group(world.agreed(), GATEWAYS_GROUP)
-    word = GroupHeartbeat, GATEWAYS_GROUP, group, 7, 1, "", (), (), (), False
-    await is_denied(*word)
-    assert (await world.answers(world.leader, writer, *word)).lease_ms == 2100
+    heartbeat = GroupHeartbeat, GATEWAYS_GROUP, group, 7, 1, "", (), (), (), False
+    await is_denied(*heartbeat)
+    assert (await world.answers(world.leader, writer, *heartbeat)).lease_ms == 2100

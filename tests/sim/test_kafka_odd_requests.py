@@ -12,7 +12,7 @@ from msgspec import Struct
 from corfu.batches import make_batch
 from corfu.gateway.kafka import messages as m
 from corfu.gateway.kafka import wire
-from tests.sim.gateways import Scene
+from tests.sim.gateways import Scenario
 from tests.size import sized
 
 NUMBERS = [-(2**63), -(2**31), -(2**15), -2, 2**15 - 1, 2**31 - 1, 2**63 - 1, 4, 32, 10_000, 10_000]
@@ -25,7 +25,7 @@ class Odd:
 
     def __init__(self, seed):
         self.chance = random.Random(seed)
-        self.heard = {}
+        self.seen_values = {}
 
     def hear(self, part):
         for name in getattr(part, "__struct_fields__", ()):
@@ -34,14 +34,14 @@ class Odd:
                 for item in value:
                     self.hear(item)
             elif name.endswith(("_id", "_epoch")) and value not in (None, "", -1, m.NO_ID):
-                self.heard[name] = value
+                self.seen_values[name] = value
 
     def value(self, annotation, name=""):
         chance, inner = self.chance, typing.get_args(annotation)
         name = name.removeprefix("v3_and_below_").removesuffix("_or_member_epoch")
         usual = chance.random() < 0.8
-        if usual and name in self.heard:
-            return self.heard[name]
+        if usual and name in self.seen_values:
+            return self.seen_values[name]
         if typing.get_origin(annotation) is Sequence:
             return [self.value(inner[0]) for _ in range(chance.choice([0, 1, 1, 2]))]
         if inner:
@@ -62,10 +62,10 @@ class Odd:
 
 @pytest.mark.parametrize("seed", range(sized(1, 3, 100)))
 def test_odd_requests_are_answered(seed):
-    async def story(scene):
-        odd, (host,) = Odd(seed), scene.gateways
+    async def test_body(scenario):
+        odd, (host,) = Odd(seed), scenario.gateways
         kinds = list(host.gateway.connections.offered.values())
-        await scene.create("t", 2)
+        await scenario.create("t", 2)
         for kind in odd.chance.choices(kinds, k=sized(300, 1000, 2000)):
             request, version = odd.value(kind), odd.chance.randint(*kind.versions)
             try:
@@ -81,4 +81,4 @@ def test_odd_requests_are_answered(seed):
         state = host.gateway.broker.state
         assert state.unpack(state.pack()) == state
 
-    Scene(seed=seed).play(story)
+    Scenario(seed=seed).play(test_body)

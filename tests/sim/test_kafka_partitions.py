@@ -21,7 +21,7 @@ from corfu.gateway.state import partitions
 from corfu.gateway.state.errors import Code
 from corfu.labels import partition_of, slot_of
 from corfu.types import State
-from tests.sim.gateways import OPTIONS, played
+from tests.sim.gateways import OPTIONS, scenario_test
 
 PAGED = BrokerSettings(page_extents=3)
 
@@ -104,27 +104,27 @@ async def delete(asker, offset):
     return answer.error_code.name if answer.error_code else answer.low_watermark
 
 
-def books_of(scene):
-    return scene.gateways[0].gateway.broker
+def broker_of(scenario):
+    return scenario.gateways[0].gateway.broker
 
 
-def pieces_of(scene):
-    return books_of(scene).state.topic("t").partitions[0].extents()
+def extents_of(scenario):
+    return broker_of(scenario).state.topic("t").partitions[0].extents()
 
 
-async def restart(scene, meanwhile=None):
+async def restart(scenario, meanwhile=None):
     """Restart the gateway, so that its caches are empty."""
-    scene.gateways[0].stop()
+    scenario.gateways[0].stop()
     await asyncio.sleep(1)
     if meanwhile is not None:
         await meanwhile
-    scene.gateways[0].start()
-    await scene.settled()
+    scenario.gateways[0].start()
+    await scenario.settled()
 
 
-def lose(scene, *offsets):
+def lose(scenario, *offsets):
     """Make the gateway's log report these entries as lost."""
-    log = books_of(scene).log
+    log = broker_of(scenario).log
     entry_at, heads = log.entry_at, log.heads
 
     def told(value):
@@ -141,18 +141,18 @@ def lose(scene, *offsets):
     log.entry_at, log.heads = one, many
 
 
-async def natively(scene):
-    return [record async for record in (await scene.log()).stream("t").scan()]
+async def natively(scenario):
+    return [record async for record in (await scenario.log()).stream("t").scan()]
 
 
 # Produce.
 
 
 @pytest.mark.parametrize("acks", [0, 1, -1])
-@played(chains=2, settings=PAGED)
-async def test_pipelined_batches_keep_their_order_and_share_entries(scene, acks):
-    await scene.create("t", 2)
-    line, asked = scene.gateways[0].connect(), []
+@scenario_test(chains=2, settings=PAGED)
+async def test_pipelined_batches_keep_their_order_and_share_entries(scenario, acks):
+    await scenario.create("t", 2)
+    line, asked = scenario.gateways[0].connect(), []
     for n in range(80):
         asked.append(line.ask(producing(batch(n // 2), n % 2, acks)))
         await asyncio.sleep(0.0001)
@@ -160,14 +160,14 @@ async def test_pipelined_batches_keep_their_order_and_share_entries(scene, acks)
         assert list(map(result, await asyncio.gather(*asked))) == [n // 2 for n in range(80)]
     line.close()
     await asyncio.sleep(1)
-    assert await numbers(scene) == await numbers(scene, partition=1) == list(range(40))
-    assert 2 < len({record.position.offset for record in await natively(scene)}) < 40
+    assert await numbers(scenario) == await numbers(scenario, partition=1) == list(range(40))
+    assert 2 < len({record.position.offset for record in await natively(scenario)}) < 40
 
 
-@played()
-async def test_request_that_waits_for_a_fresh_ledger_is_not_overtaken(scene):
-    await scene.create("t")
-    line, first = scene.gateways[0].connect(), producing(batch(0))
+@scenario_test()
+async def test_request_that_waits_for_fresh_state_is_not_overtaken(scenario):
+    await scenario.create("t")
+    line, first = scenario.gateways[0].connect(), producing(batch(0))
     first.topic_data.append(replace(first.topic_data[0], name="none"))
     answers = await asyncio.gather(*map(line.ask, [first, producing(batch(1))]))
     assert list(map(result, answers)) == [0, 1]
@@ -175,29 +175,29 @@ async def test_request_that_waits_for_a_fresh_ledger_is_not_overtaken(scene):
     assert unknown.error_code == Code.UNKNOWN_TOPIC_OR_PARTITION
 
 
-@played()
-async def test_repeated_and_refused_batches_never_reach_native_readers(scene):
-    await scene.create("t")
-    line = scene.gateways[0].connect()
+@scenario_test()
+async def test_repeated_and_refused_batches_never_reach_native_readers(scenario):
+    await scenario.create("t")
+    line = scenario.gateways[0].connect()
     asked = [line.ask(producing(numbered(n))) for n in (0, 1, 0, 1, 3, 2, 2)]
     told = list(map(result, await asyncio.gather(*asked)))
     assert told == [0, 1, 0, 1, "OUT_OF_ORDER_SEQUENCE_NUMBER", 2, 2]
-    assert [record.data for record in await natively(scene)] == [b"0", b"1", b"2"]
+    assert [record.data for record in await natively(scenario)] == [b"0", b"1", b"2"]
     request = m.DescribeProducersRequest([m.DescribeProducersRequest.Topic("t", [0])])
     (producer,) = (await line.ask(request)).topics[0].partitions[0].active_producers
     assert (producer.producer_id, producer.last_sequence) == (7, 2)
 
 
-@played(gateways=2)
-async def test_next_leader_knows_repeats_and_deposed_one_ends_no_producer(scene):
-    await scene.create("t")
-    old = await scene.leader("t")
-    (new,) = [host.connect() for host in scene.gateways if host is not old]
+@scenario_test(gateways=2)
+async def test_next_leader_knows_repeats_and_deposed_one_ends_no_producer(scenario):
+    await scenario.create("t")
+    old = await scenario.leader("t")
+    (new,) = [host.connect() for host in scenario.gateways if host is not old]
     line = old.connect()
     assert await produce(new, numbered(0)) == ["NOT_LEADER_OR_FOLLOWER"]
     assert await produce(line, numbered(0)) == [0]
     old.pause()
-    await scene.settled()
+    await scenario.settled()
     assert await produce(new, numbered(0), numbered(1)) == [0, 1]
     late = asyncio.gather(produce(line, numbered(2)), fetch(old.connect(), 2))
     await asyncio.sleep(0.01)
@@ -206,20 +206,20 @@ async def test_next_leader_knows_repeats_and_deposed_one_ends_no_producer(scene)
     assert produced == fetched.error_code.name == "NOT_LEADER_OR_FOLLOWER"
 
 
-@played(unit_journal_bytes=4 << 20, datagram_bytes_max=60_000)
-async def test_largest_batches_pass_one_entry_each(scene):
-    await scene.create("t", configs={"max.message.bytes": "5000000"})
+@scenario_test(unit_journal_bytes=4 << 20, datagram_bytes_max=60_000)
+async def test_largest_batches_pass_one_entry_each(scenario):
+    await scenario.create("t", configs={"max.message.bytes": "5000000"})
     fits, over = (make_batch([(None, bytes(BATCH_BYTES_MAX - n), (), 0)]) for n in (72, 71))
     assert len(fits) == BATCH_BYTES_MAX
-    line = scene.gateways[0].connect()
+    line = scenario.gateways[0].connect()
     answers = await asyncio.gather(*[line.ask(producing(each)) for each in (fits, over, fits)])
     assert list(map(result, answers)) == [0, "MESSAGE_TOO_LARGE", 1]
-    assert [len(each.value) for each in await consume(scene)] == [BATCH_BYTES_MAX - 72] * 2
+    assert [len(each.value) for each in await consume(scenario)] == [BATCH_BYTES_MAX - 72] * 2
 
 
-@played()
-async def test_batch_against_the_rules_is_refused_with_kafkas_code(scene):
-    await scene.create("t", configs={"max.message.bytes": "200", "cleanup.policy": "compact"})
+@scenario_test()
+async def test_batch_against_the_rules_is_refused_with_kafkas_code(scenario):
+    await scenario.create("t", configs={"max.message.bytes": "200", "cleanup.policy": "compact"})
     keyed = (b"k", b"", (), 0)
     for request, version, code, indexes in [
         (producing(batch("x" * 200)), 9, "MESSAGE_TOO_LARGE", []),
@@ -232,37 +232,37 @@ async def test_batch_against_the_rules_is_refused_with_kafkas_code(scene):
         (producing(make_batch([keyed]), acks=2), 9, "INVALID_REQUIRED_ACKS", []),
         (producing(make_batch([keyed]), partition=-1), 9, "UNKNOWN_TOPIC_OR_PARTITION", []),
     ]:
-        (answer,) = (await scene.ask(request, version)).responses[0].partition_responses
+        (answer,) = (await scenario.ask(request, version)).responses[0].partition_responses
         assert answer.error_code.name == code
         assert [each.batch_index for each in answer.record_errors] == indexes
-    assert await natively(scene) == []
-    assert await delete(scene, 0) == "POLICY_VIOLATION"
+    assert await natively(scenario) == []
+    assert await delete(scenario, 0) == "POLICY_VIOLATION"
 
 
-@played()
-async def test_log_append_time_is_the_same_for_producers_consumers_and_native_readers(scene):
-    await scene.create("t", configs={"message.timestamp.type": "LogAppendTime"})
+@scenario_test()
+async def test_log_append_time_is_the_same_for_producers_consumers_and_native_readers(scenario):
+    await scenario.create("t", configs={"message.timestamp.type": "LogAppendTime"})
     records = batch(0, 1, times=[5, 2**50], producer=7, epoch=0, sequence=0, codec=Codec.LZ4)
-    now_ms = scene.loop.now * 1000
-    first = await scene.ask(producing(records))
+    now_ms = scenario.loop.now * 1000
+    first = await scenario.ask(producing(records))
     time_ms = first.responses[0].partition_responses[0].log_append_time_ms
     assert time_ms == pytest.approx(now_ms, abs=2)
     await asyncio.sleep(1)
-    assert await scene.ask(producing(records)) == first
-    got = await consume(scene)
+    assert await scenario.ask(producing(records)) == first
+    got = await consume(scenario)
     assert [(each.timestamp_type, each.timestamp) for each in got] == [(1, time_ms)] * 2
-    assert [record.time for record in await natively(scene)] == [time_ms / 1000] * 2
-    assert await listed(scene, 6) == await listed(scene, MAX_TIMESTAMP) == (0, time_ms)
+    assert [record.time for record in await natively(scenario)] == [time_ms / 1000] * 2
+    assert await listed(scenario, 6) == await listed(scenario, MAX_TIMESTAMP) == (0, time_ms)
 
 
 # Fetch.
 
 
-@played()
-async def test_fetch_gives_whole_batches_and_only_the_first_above_a_limit(scene):
-    await scene.create("t", 2)
+@scenario_test()
+async def test_fetch_gives_whole_batches_and_only_the_first_above_a_limit(scenario):
+    await scenario.create("t", 2)
     for partition in (0, 1):
-        await produce(scene, batch(0, 1), batch(2, 3), batch(4, 5), partition=partition)
+        await produce(scenario, batch(0, 1), batch(2, 3), batch(4, 5), partition=partition)
     size = len(batch(0, 1))
     for limits, expected in [
         ({}, [[2, 3, 4, 5], [0, 1, 2, 3, 4, 5]]),
@@ -271,81 +271,82 @@ async def test_fetch_gives_whole_batches_and_only_the_first_above_a_limit(scene)
         ({"max_bytes": 3 * size}, [[2, 3, 4, 5], [0, 1]]),
         ({"max_bytes": 0}, [[2, 3], []]),
     ]:
-        assert list(map(offsets_in, await fetch_all(scene, {0: 3, 1: 0}, **limits))) == expected
-    answers = await fetch_all(scene, {0: 7, 1: -1, 2: 0}, max_wait_ms=10**9)
+        assert list(map(offsets_in, await fetch_all(scenario, {0: 3, 1: 0}, **limits))) == expected
+    answers = await fetch_all(scenario, {0: 7, 1: -1, 2: 0}, max_wait_ms=10**9)
     codes = [each.error_code for each in answers]
     assert codes == [*[Code.OFFSET_OUT_OF_RANGE] * 2, Code.UNKNOWN_TOPIC_OR_PARTITION]
 
 
-@played()
-async def test_fetch_waits_for_enough_bytes_or_its_time(scene):
-    await scene.create("t")
-    began = scene.loop.now
+@scenario_test()
+async def test_fetch_waits_for_enough_bytes_or_its_time(scenario):
+    await scenario.create("t")
+    began = scenario.loop.now
     waiting = [
-        asyncio.create_task(fetch(scene, 0, max_wait_ms=3000, min_bytes=n)) for n in (1, 100, 999)
+        asyncio.create_task(fetch(scenario, 0, max_wait_ms=3000, min_bytes=n))
+        for n in (1, 100, 999)
     ]
     for n in range(2):
         await asyncio.sleep(1)
-        await produce(scene, batch(n))
+        await produce(scenario, batch(n))
         assert offsets_in(await waiting[n]) == list(range(n + 1))
-        assert scene.loop.now - began == pytest.approx(n + 1, abs=0.1)
+        assert scenario.loop.now - began == pytest.approx(n + 1, abs=0.1)
     assert offsets_in(await waiting[2]) == [0, 1]
-    assert scene.loop.now - began == pytest.approx(3, abs=0.01)
+    assert scenario.loop.now - began == pytest.approx(3, abs=0.01)
 
 
 @pytest.mark.parametrize("stops", [False, True])
-@played()
-async def test_waiting_fetch_ends_with_its_topic_or_leader(scene, stops):
-    await scene.create("t")
-    waiting = asyncio.create_task(fetch(scene, 0, max_wait_ms=10**9))
+@scenario_test()
+async def test_waiting_fetch_ends_with_its_topic_or_leader(scenario, stops):
+    await scenario.create("t")
+    waiting = asyncio.create_task(fetch(scenario, 0, max_wait_ms=10**9))
     await asyncio.sleep(1)
     if stops:
-        scene.gateways[0].stop()
+        scenario.gateways[0].stop()
     else:
-        await scene.ask(m.DeleteTopicsRequest([m.DeleteTopicsRequest.Topic(name="t")]))
+        await scenario.ask(m.DeleteTopicsRequest([m.DeleteTopicsRequest.Topic(name="t")]))
     assert (await waiting).error_code == Code.NOT_LEADER_OR_FOLLOWER
 
 
 @pytest.mark.parametrize("shelf_bytes", [cache.CACHE_BYTES, 12_000])
-@played(chains=2, settings=PAGED)
-async def test_old_records_are_found_from_any_offset(scene, shelf_bytes, monkeypatch):
-    monkeypatch.setattr(cache, "CACHE_BYTES", shelf_bytes)
-    monkeypatch.setattr(cache, "_LOAD_BYTES_MAX", shelf_bytes // 16)
-    monkeypatch.setattr(fetching, "_AHEAD_EXTENTS", shelf_bytes // 3000)
-    await scene.create("t")
-    await produce(scene, *[batch(2 * n, 2 * n + 1, codec=Codec(n % 5)) for n in range(40)])
-    await restart(scene)
-    assert len(pieces_of(scene)) < 9
+@scenario_test(chains=2, settings=PAGED)
+async def test_old_records_are_found_from_any_offset(scenario, cache_bytes, monkeypatch):
+    monkeypatch.setattr(cache, "CACHE_BYTES", cache_bytes)
+    monkeypatch.setattr(cache, "_LOAD_BYTES_MAX", cache_bytes // 16)
+    monkeypatch.setattr(fetching, "_AHEAD_EXTENTS", cache_bytes // 3000)
+    await scenario.create("t")
+    await produce(scenario, *[batch(2 * n, 2 * n + 1, codec=Codec(n % 5)) for n in range(40)])
+    await restart(scenario)
+    assert len(extents_of(scenario)) < 9
     for offset in (79, 41, 0):
-        assert await numbers(scene, offset, room=300) == list(range(offset, 80))
+        assert await numbers(scenario, offset, room=300) == list(range(offset, 80))
 
 
-@played()
-async def test_records_behind_a_fetch_are_read_ahead(scene):
-    await scene.create("t")
-    await produce(scene, *[batch("x" * 20_000)] * 4)
-    await restart(scene)
-    assert offsets_in(await fetch(scene, 0, room=1)) == [0]
+@scenario_test()
+async def test_records_behind_a_fetch_are_read_ahead(scenario):
+    await scenario.create("t")
+    await produce(scenario, *[batch("x" * 20_000)] * 4)
+    await restart(scenario)
+    assert offsets_in(await fetch(scenario, 0, room=1)) == [0]
     await asyncio.sleep(0.1)
-    scene.units[0].pause()
-    assert offsets_in(await fetch(scene, 1)) == [1, 2, 3]
+    scenario.units[0].pause()
+    assert offsets_in(await fetch(scenario, 1)) == [1, 2, 3]
 
 
-@played()
-async def test_units_out_of_reach_make_a_consumer_try_again(scene):
-    await scene.create("t")
-    await produce(scene, batch(0))
-    await restart(scene)
-    scene.units[0].pause()
-    assert (await fetch(scene, 0)).error_code == Code.KAFKA_STORAGE_ERROR
-    scene.units[0].resume()
-    await scene.settled()
-    assert await numbers(scene) == [0]
+@scenario_test()
+async def test_units_out_of_reach_make_a_consumer_try_again(scenario):
+    await scenario.create("t")
+    await produce(scenario, batch(0))
+    await restart(scenario)
+    scenario.units[0].pause()
+    assert (await fetch(scenario, 0)).error_code == Code.KAFKA_STORAGE_ERROR
+    scenario.units[0].resume()
+    await scenario.settled()
+    assert await numbers(scenario) == [0]
 
 
-@played(client=replace(OPTIONS.client, compression=Compression("zstd")))
-async def test_compressed_native_entry_of_several_streams_is_packed_by_partition(scene):
-    log = await scene.log()
+@scenario_test(client=replace(OPTIONS.client, compression=Compression("zstd")))
+async def test_compressed_native_entry_of_several_streams_is_packed_by_partition(scenario):
+    log = await scenario.log()
     rows = [
         (b"%d" % n, None if n % 3 else b"x" * n, [("h", None), ("h", b"")], 1000 * (n - 2))
         for n in range(90)
@@ -356,144 +357,148 @@ async def test_compressed_native_entry_of_several_streams_is_packed_by_partition
         for name in ("t", "other")
     ]
     assert len({each.offset for each in await log.append_many(records)}) == 1
-    await scene.leader("t")
+    await scenario.leader("t")
     for number in range(4):
         own = [row for row in rows if partition_of(slot_of(row[0]), 4) == number]
-        got = await consume(scene, partition=number)
+        got = await consume(scenario, partition=number)
         assert [
             (each.offset, each.key, each.value, each.headers, each.timestamp) for each in got
         ] == [(n, *row[:3], max(-1, row[3])) for n, row in enumerate(own)]
-        assert await listed(scene, MAX_TIMESTAMP, number) == (len(own) - 1, own[-1][3])
+        assert await listed(scenario, MAX_TIMESTAMP, number) == (len(own) - 1, own[-1][3])
 
 
-@played()
+@scenario_test()
 async def test_native_records_from_a_time_without_gateways_keep_offsets_through_a_trim(
-    scene, monkeypatch
+    scenario, monkeypatch
 ):
     monkeypatch.setattr(partitions, "PAGE_EXTENTS_MAX", 8)
-    await scene.create("t")
-    log, places = await scene.log(), []
+    await scenario.create("t")
+    log, places = await scenario.log(), []
 
     async def append():
         places.extend([await log.stream("t").append(b"%d" % n) for n in range(17)])
 
-    await restart(scene, append())
-    assert len(pieces_of(scene)) == 3
+    await restart(scenario, append())
+    assert len(extents_of(scenario)) == 3
     await log.trim(places[3].offset)
-    assert await listed(scene, EARLIEST) == (3, -1)
-    assert await numbers(scene, 3) == list(range(3, 17))
+    assert await listed(scenario, EARLIEST) == (3, -1)
+    assert await numbers(scenario, 3) == list(range(3, 17))
 
 
-@played(settings=PAGED)
-async def test_lost_entries_are_skipped_and_a_lost_index_note_costs_nothing(scene, caplog):
-    await scene.create("t")
-    await produce(scene, *map(batch, range(22)))
-    places = [record.position.offset for record in await natively(scene)]
-    await restart(scene)
-    lose(scene, pieces_of(scene)[0].note.offset, places[19], places[21])
-    assert await numbers(scene, room=1) == [*range(19), 20]
+@scenario_test(settings=PAGED)
+async def test_lost_entries_are_skipped_and_a_lost_index_command_is_harmless(scenario, caplog):
+    await scenario.create("t")
+    await produce(scenario, *map(batch, range(22)))
+    places = [record.position.offset for record in await natively(scenario)]
+    await restart(scenario)
+    lose(scenario, extents_of(scenario)[0].note.offset, places[19], places[21])
+    assert await numbers(scenario, room=1) == [*range(19), 20]
     assert "consumers skip lost offsets 19 to 19 in partition 0 of t" in caplog.text
 
 
-@played(settings=PAGED)
-async def test_abort_far_behind_its_records_is_listed_and_never_guessed(scene):
-    await scene.create("t")
+@scenario_test(settings=PAGED)
+async def test_abort_far_behind_its_records_is_listed_and_never_guessed(scenario):
+    await scenario.create("t")
     request = m.InitProducerIdRequest(transactional_id="x", transaction_timeout_ms=60_000)
-    named = await scene.ask(request)
+    named = await scenario.ask(request)
     id_, epoch = named.producer_id, named.producer_epoch
     aborted = numbered(0, producer=id_, epoch=epoch, is_transactional=True)
-    assert await produce(scene, batch(0), aborted, *map(batch, range(2, 10))) == list(range(10))
-    assert offsets_in(await fetch(scene, 0, isolation_level=1)) == [0]
-    assert await listed(scene, LATEST, isolation_level=1) == (1, -1)
-    waiting = asyncio.create_task(fetch(scene, 1, isolation_level=1, max_wait_ms=10**9))
+    assert await produce(scenario, batch(0), aborted, *map(batch, range(2, 10))) == list(range(10))
+    assert offsets_in(await fetch(scenario, 0, isolation_level=1)) == [0]
+    assert await listed(scenario, LATEST, isolation_level=1) == (1, -1)
+    waiting = asyncio.create_task(fetch(scenario, 1, isolation_level=1, max_wait_ms=10**9))
     await asyncio.sleep(1)
-    await scene.ask(m.EndTxnRequest("x", id_, epoch, committed=False))
+    await scenario.ask(m.EndTxnRequest("x", id_, epoch, committed=False))
     assert [each.is_control_batch for each in batches_in(await waiting)] == [False] * 9 + [True]
-    await produce(scene, *map(batch, range(11, 15)))
-    await restart(scene)
-    answer = await fetch(scene, 1, isolation_level=1, room=1)
+    await produce(scenario, *map(batch, range(11, 15)))
+    await restart(scenario)
+    answer = await fetch(scenario, 1, isolation_level=1, room=1)
     assert list(answer.aborted_transactions) == [m.FetchResponse.Aborted(id_, 1)]
-    await restart(scene)
-    lose(scene, next(each for each in pieces_of(scene) if each.end > 10).note.offset)
-    answer = await fetch(scene, 1, isolation_level=1, room=1)
+    await restart(scenario)
+    lose(scenario, next(each for each in extents_of(scenario) if each.end > 10).note.offset)
+    answer = await fetch(scenario, 1, isolation_level=1, room=1)
     assert (answer.error_code, b"".join(answer.records)) == (Code.KAFKA_STORAGE_ERROR, b"")
 
 
 # Offsets.
 
 
-@played(settings=PAGED)
-async def test_start_follows_trims(scene):
-    await scene.create("t")
-    await produce(scene, *map(batch, range(22)))
-    log = await scene.log()
-    places = [*(record.position.offset for record in await natively(scene)), await log.tail()]
-    await restart(scene)
+@scenario_test(settings=PAGED)
+async def test_start_follows_trims(scenario):
+    await scenario.create("t")
+    await produce(scenario, *map(batch, range(22)))
+    log = await scenario.log()
+    places = [*(record.position.offset for record in await natively(scenario)), await log.tail()]
+    await restart(scenario)
     for start in (1, 13, 21, 22):
         await log.trim(places[start])
-        assert await listed(scene, EARLIEST) == (start, -1)
-        assert (await fetch(scene, start - 1)).error_code == Code.OFFSET_OUT_OF_RANGE
-        assert (await fetch(scene, start)).log_start_offset == start
-        assert await numbers(scene, start) == list(range(start, 22))
-    assert await produce(scene, batch(22)) == [22]
+        assert await listed(scenario, EARLIEST) == (start, -1)
+        assert (await fetch(scenario, start - 1)).error_code == Code.OFFSET_OUT_OF_RANGE
+        assert (await fetch(scenario, start)).log_start_offset == start
+        assert await numbers(scenario, start) == list(range(start, 22))
+    assert await produce(scenario, batch(22)) == [22]
 
 
 @pytest.mark.parametrize("count", [2, 10])
-@played(settings=PAGED)
-async def test_fetch_that_meets_a_trimmed_entry_or_index_note_is_out_of_range(scene, count):
-    await scene.create("t")
-    await produce(scene, *map(batch, range(count)))
-    log = await scene.log()
+@scenario_test(settings=PAGED)
+async def test_fetch_of_a_trimmed_entry_or_index_command_is_out_of_range(scenario, count):
+    await scenario.create("t")
+    await produce(scenario, *map(batch, range(count)))
+    log = await scenario.log()
     end = await log.tail()
-    await restart(scene)
+    await restart(scenario)
     await log.trim(end)
-    assert (await fetch(scene, 0)).error_code == Code.OFFSET_OUT_OF_RANGE
+    assert (await fetch(scenario, 0)).error_code == Code.OFFSET_OUT_OF_RANGE
 
 
-@played(settings=PAGED)
-async def test_times_find_the_exact_record_among_those_not_deleted(scene):
-    await scene.create("t")
-    assert await listed(scene, MAX_TIMESTAMP) == await listed(scene, 0) == (-1, -1)
+@scenario_test(settings=PAGED)
+async def test_times_find_the_exact_record_among_those_not_deleted(scenario):
+    await scenario.create("t")
+    assert await listed(scenario, MAX_TIMESTAMP) == await listed(scenario, 0) == (-1, -1)
     rng = random.Random(1)
     times = [n + rng.randrange(20) for n in range(45)]
     times[9] = times[21] = 70
     for n in range(0, 45, 3):
-        await produce(scene, batch(n, n + 1, n + 2, times=times[n : n + 3], codec=Codec.GZIP))
-    await restart(scene)
+        await produce(scenario, batch(n, n + 1, n + 2, times=times[n : n + 3], codec=Codec.GZIP))
+    await restart(scenario)
     for start in (0, 10, 22):
-        assert await delete(scene, start) == start
+        assert await delete(scenario, start) == start
         left = list(enumerate(times))[start:]
-        assert await listed(scene, MAX_TIMESTAMP) == max(left, key=lambda each: each[1])
+        assert await listed(scenario, MAX_TIMESTAMP) == max(left, key=lambda each: each[1])
         for time_ms in range(0, 75, 3):
             expected = next((each for each in left if each[1] >= time_ms), (-1, -1))
-            assert await listed(scene, time_ms) == expected
-    assert await listed(scene, MAX_TIMESTAMP, version=6) == "UNSUPPORTED_VERSION"
+            assert await listed(scenario, time_ms) == expected
+    assert await listed(scenario, MAX_TIMESTAMP, version=6) == "UNSUPPORTED_VERSION"
 
 
-@played()
-async def test_deleted_records_stay_deleted(scene):
-    await scene.create("t")
-    await produce(scene, batch(0, 1, 2))
-    assert [await delete(scene, n) for n in (2, 1, 4, -2)] == [2, 2, *["OFFSET_OUT_OF_RANGE"] * 2]
-    await restart(scene)
-    assert (await fetch(scene, 1)).error_code == Code.OFFSET_OUT_OF_RANGE
-    assert await numbers(scene, 2) == [2]
-    assert await delete(scene, -1) == 3
-    assert await listed(scene, EARLIEST) == await listed(scene, LATEST) == (3, -1)
+@scenario_test()
+async def test_deleted_records_stay_deleted(scenario):
+    await scenario.create("t")
+    await produce(scenario, batch(0, 1, 2))
+    assert [await delete(scenario, n) for n in (2, 1, 4, -2)] == [
+        2,
+        2,
+        *["OFFSET_OUT_OF_RANGE"] * 2,
+    ]
+    await restart(scenario)
+    assert (await fetch(scenario, 1)).error_code == Code.OFFSET_OUT_OF_RANGE
+    assert await numbers(scenario, 2) == [2]
+    assert await delete(scenario, -1) == 3
+    assert await listed(scenario, EARLIEST) == await listed(scenario, LATEST) == (3, -1)
     part = m.OffsetForLeaderEpochRequest.Partition(0, leader_epoch=5)
     request = m.OffsetForLeaderEpochRequest([m.OffsetForLeaderEpochRequest.Topic("t", [part])])
-    assert (await scene.ask(request)).topics[0].partitions[0].end_offset == 3
+    assert (await scenario.ask(request)).topics[0].partitions[0].end_offset == 3
 
 
-@played(native_share=1.0)
-async def test_fetches_share_a_batch_and_a_slow_read_ahead_keeps_no_answer_alive(scene):
-    await scene.create("t")
-    await produce(scene, batch("x" * 5000), batch("y" * 5000))
-    await restart(scene)
-    log, first = books_of(scene).log, next(iter(pieces_of(scene)))
-    handler, _ = scene.gateways[0].gateway._routes[m.FetchRequest]
+@scenario_test(native_share=1.0)
+async def test_fetches_share_a_batch_and_a_slow_read_ahead_keeps_no_answer_alive(scenario):
+    await scenario.create("t")
+    await produce(scenario, batch("x" * 5000), batch("y" * 5000))
+    await restart(scenario)
+    log, first = broker_of(scenario).log, next(iter(extents_of(scenario)))
+    handler, _ = scenario.gateways[0].gateway._routes[m.FetchRequest]
     handler.__self__._cache._put_read(await log.entry_at(first.at), cache._LoadJob(iter(()), 0))
-    scene.units[0].pause()
+    scenario.units[0].pause()
     part = m.FetchRequest.Partition(0, partition_max_bytes=1 << 20)
     request = m.FetchRequest(topics=[m.FetchRequest.Topic("t", [part])])
 
@@ -507,20 +512,20 @@ async def test_fetches_share_a_batch_and_a_slow_read_ahead_keeps_no_answer_alive
     assert sys.getrefcount(kept) == holders
 
 
-@played(gateways=2)
-async def test_gateway_that_is_cut_off_sends_its_consumers_to_the_others(scene):
-    await scene.create("t")
-    host = await scene.leader("t", 0)
-    (other,) = (each.gateway.broker.node for each in scene.gateways if each is not host)
+@scenario_test(gateways=2)
+async def test_gateway_that_is_cut_off_sends_its_consumers_to_the_others(scenario):
+    await scenario.create("t")
+    host = await scenario.leader("t", 0)
+    (other,) = (each.gateway.broker.node for each in scenario.gateways if each is not host)
     line, about_t = host.connect(), m.MetadataRequest([m.MetadataRequest.Topic(name="t")])
     await produce(line, batch(0))
-    scene.network.isolate(host.address)
+    scenario.network.isolate(host.address)
     await asyncio.sleep(4)
     assert offsets_in(await fetch(line, 0)) == [0]
     assert (await fetch(line, 1)).error_code is Code.NOT_LEADER_OR_FOLLOWER
     told = await line.ask(about_t)
     assert [each.node_id for each in told.brokers] == [told.controller_id] == [other]
     assert told.topics[0].partitions[0].error_code is Code.LEADER_NOT_AVAILABLE
-    scene.network.rejoin(host.address)
+    scenario.network.rejoin(host.address)
     await asyncio.sleep(5)
     assert len((await line.ask(about_t)).brokers) == 2

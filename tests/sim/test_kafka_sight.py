@@ -5,7 +5,7 @@ import json
 
 from rich.console import Console
 
-from corfu.gateway.core import monitor as sight
+from corfu.gateway.core import monitor as monitor
 from corfu.gateway.core.monitor import GatewayMonitor, GatewaySnapshot, TopicStatus
 from corfu.gateway.kafka import messages as m
 from corfu.gateway.state.commands import ConfigureTopic, encode_command
@@ -14,41 +14,45 @@ from corfu.messages import COMMANDS_STREAM
 from corfu.tools.cli.polling import GatewayPoller
 from corfu.tools.cli.top import View, screen
 from corfu.tools.console.metrics import exposition
-from tests.sim.gateways import played
+from tests.sim.gateways import scenario_test
 from tests.unit.tools.test_top import snapshot_at
 
-LOOK = snapshot_at(1.0, 300, {})
+SNAPSHOT = snapshot_at(1.0, 300, {})
 ODD = '[/bold]\x1b[2J"\n'
 
 
 def shown(seen):
     console = Console(width=80)
     with console.capture() as captured:
-        console.print(screen([LOOK], View(), seen))
+        console.print(screen([SNAPSHOT], View(), seen))
     return " ".join(captured.get().split())
 
 
 def metrics(seen):
     return [
-        line for line in exposition(LOOK, kafka=seen).splitlines() if line.startswith("corfu_kafka")
+        line
+        for line in exposition(SNAPSHOT, kafka=seen).splitlines()
+        if line.startswith("corfu_kafka")
     ]
 
 
-async def lookout_of(scene):
-    return GatewayMonitor(await scene.open_client(ordered=False, role=Role.READER)[0].open())
+async def poller_of(scenario):
+    return GatewayMonitor(await scenario.open_client(ordered=False, role=Role.READER)[0].open())
 
 
-@played(2, keys="on")
-async def test_reader_sees_rates_and_lag_even_when_all_gateways_are_dead(scene):
-    lookout, stream = await lookout_of(scene), (await scene.log()).stream("clicks")
-    await scene.create("clicks")
-    await scene.create("wide", 8)
+@scenario_test(2, keys="on")
+async def test_reader_sees_rates_and_lag_even_when_all_gateways_are_dead(scenario):
+    poller, stream = await poller_of(scenario), (await scenario.log()).stream("clicks")
+    await scenario.create("clicks")
+    await scenario.create("wide", 8)
     commit = m.OffsetCommitRequest.Topic("clicks", [m.OffsetCommitRequest.Partition(0, 3)])
-    await (await scene.coordinator(ODD)).connect().ask(m.OffsetCommitRequest(ODD, topics=[commit]))
-    assert [each.records_s for each in (await lookout.poll(1)).topics] == [None, None]
+    await (
+        (await scenario.coordinator(ODD)).connect().ask(m.OffsetCommitRequest(ODD, topics=[commit]))
+    )
+    assert [each.records_s for each in (await poller.poll(1)).topics] == [None, None]
     await stream.append_many([b"x"] * 10)
     await asyncio.sleep(2)
-    seen = await lookout.poll(1)
+    seen = await poller.poll(1)
     assert sorted(each.partitions for each in seen.gateways) == [4, 5]
     for text in (
         "Kafka: 2 gateways, 2 topics, 1 group",
@@ -59,11 +63,11 @@ async def test_reader_sees_rates_and_lag_even_when_all_gateways_are_dead(scene):
     assert json.loads(json.dumps(seen.as_json()))["groups"][0]["partitions"] == [
         {"topic": "clicks", "partition": 0, "lag": 7}
     ]
-    for host in scene.gateways:
+    for host in scenario.gateways:
         host.kill()
     await stream.append(b"x")
     await asyncio.sleep(4)
-    seen = await lookout.poll(1)
+    seen = await poller.poll(1)
     assert [each.up for each in seen.gateways] == [False, False]
     assert "no leader for 9 partitions" in shown(seen)
     assert set(metrics(seen)) >= {
@@ -74,25 +78,25 @@ async def test_reader_sees_rates_and_lag_even_when_all_gateways_are_dead(scene):
     }
 
 
-@played()
-async def test_following_ends_unwatched_and_what_cannot_be_known_is_not_told(scene, monkeypatch):
-    monkeypatch.setattr(sight, "IDLE_TIMEOUT_S", 5)
-    lookout, log, (host,) = await lookout_of(scene), await scene.log(), scene.gateways
-    await scene.create("clicks")
-    assert (await lookout.poll(1)).topics
+@scenario_test()
+async def test_replay_stops_when_unwatched_and_unknown_values_are_omitted(scenario, monkeypatch):
+    monkeypatch.setattr(monitor, "IDLE_TIMEOUT_S", 5)
+    poller, log, (host,) = await poller_of(scenario), await scenario.log(), scenario.gateways
+    await scenario.create("clicks")
+    assert (await poller.poll(1)).topics
     host.kill()
     await asyncio.sleep(7)
-    assert lookout._replay_task.done()
+    assert poller._replay_task.done()
     await log.trim(await log.tail())
-    seen = await lookout.poll(1)
+    seen = await poller.poll(1)
     assert "checkpoint" in shown(seen)
     assert metrics(seen) == ["corfu_kafka_known 0"]
     host.start()
-    await scene.settled()
-    assert "corfu_kafka_gateways 1" in metrics(await lookout.poll(1))
+    await scenario.settled()
+    assert "corfu_kafka_gateways 1" in metrics(await poller.poll(1))
 
 
-def test_very_many_partitions_are_told_as_sums():
+def test_very_many_partitions_are_reported_as_sums():
     seen = GatewaySnapshot(
         topics=tuple(TopicStatus(f"t{n}", n, False, (1,) * 100, (1,) * 100, n) for n in range(300))
     )
@@ -102,17 +106,17 @@ def test_very_many_partitions_are_told_as_sums():
     assert "t100" not in shown(seen)
 
 
-async def test_cluster_without_gateways_is_asked_and_told_nothing():
-    assert await GatewayPoller("no address").poll(LOOK, None, 1) is None
-    assert "kafka" not in (shown(None) + exposition(LOOK)).lower()
+async def test_cluster_without_gateways_is_not_queried_and_shows_nothing():
+    assert await GatewayPoller("no address").poll(SNAPSHOT, None, 1) is None
+    assert "kafka" not in (shown(None) + exposition(SNAPSHOT)).lower()
 
 
-@played()
-async def test_what_ends_the_following_is_told_at_every_look(scene):
-    lookout, log = await lookout_of(scene), await scene.log()
-    assert (await lookout.poll(1)).gateways
-    scene.gateways[0].kill()
+@scenario_test()
+async def test_replay_failure_is_reported_at_every_poll(scenario):
+    poller, log = await poller_of(scenario), await scenario.log()
+    assert (await poller.poll(1)).gateways
+    scenario.gateways[0].kill()
     note = encode_command(ConfigureTopic(1, {}, False))
     await log._new_stream(COMMANDS_STREAM).append(note[:2] + b"\xff" + note[3:])
     for _ in range(3):
-        assert "upgrade" in (await lookout.poll(1)).problem
+        assert "upgrade" in (await poller.poll(1)).problem

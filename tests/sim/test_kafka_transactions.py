@@ -21,82 +21,85 @@ from corfu.tools.lab.sim.kafka_transactions import (
     read_committed,
     stable_offset,
 )
-from tests.sim.gateways import played
+from tests.sim.gateways import scenario_test
 
 each_version = pytest.mark.parametrize("version", [1, 2])
 
 
-def client(scene):
-    return Client("test", scene.awake(), Observations(scene))
+def client(scenario):
+    return Client("test", scenario.awake(), Observations(scenario))
 
 
-async def started(scene, name="a", version=2, timeout_ms=60_000):
-    producer = Producer(client(scene), name, version)
+async def started(scenario, name="a", version=2, timeout_ms=60_000):
+    producer = Producer(client(scenario), name, version)
     await producer.client.create(TOPIC, Code.TOPIC_ALREADY_EXISTS)
     await producer.start(timeout_ms)
     return producer
 
 
-async def consumed(scene, offset=0):
+async def consumed(scenario, offset=0):
     await asyncio.sleep(0.1)
-    return await read_committed(client(scene), 0, offset)
+    return await read_committed(client(scenario), 0, offset)
 
 
-async def native(scene):
+async def native(scenario):
     await asyncio.sleep(1)
-    return [record.data async for record in (await scene.log()).scan(streams=[TOPIC])]
+    return [record.data async for record in (await scenario.log()).scan(streams=[TOPIC])]
 
 
 @each_version
-@played(gateways=2)
-async def test_open_transaction_holds_up_consumers_but_no_native_reader(scene, version):
-    slow, quick = await started(scene, "slow", version), await started(scene, "quick", version)
+@scenario_test(gateways=2)
+async def test_open_transaction_holds_up_consumers_but_no_native_reader(scenario, version):
+    slow, quick = (
+        await started(scenario, "slow", version),
+        await started(scenario, "quick", version),
+    )
     assert await slow.write(0, b"slow") == 0
     await slow.commit_offset(5)
     for data in (b"aborted", b"quick"):
         await quick.write(0, data)
         await quick.commit_offset(len(data))
         await quick.end(commits=data == b"quick")
-    assert (await consumed(scene), await native(scene)) == ({}, [b"quick"])
+    assert (await consumed(scenario), await native(scenario)) == ({}, [b"quick"])
     assert [await stable_offset(slow.client, each) for each in ("slow", "quick")] == [None, 5]
     await slow.end(commits=True)
-    assert await consumed(scene) == {0: b"slow", 3: b"quick"}
-    assert await native(scene) == [b"quick", b"slow"]
+    assert await consumed(scenario) == {0: b"slow", 3: b"quick"}
+    assert await native(scenario) == [b"quick", b"slow"]
     assert await stable_offset(slow.client, "slow") == 5
 
 
 @each_version
-@played()
-async def test_another_process_commits_after_the_gateway_was_killed(scene, version):
-    first = await started(scene, version=version)
+@scenario_test()
+async def test_another_process_commits_after_the_gateway_was_killed(scenario, version):
+    first = await started(scenario, version=version)
     await first.write(0, b"x")
-    scene.gateways[0].kill()
-    scene.gateways[0].start()
+    scenario.gateways[0].kill()
+    scenario.gateways[0].start()
     for _ in range(2):
-        resumed = Producer(client(scene), "a", version)
+        resumed = Producer(client(scenario), "a", version)
         resumed.by = first.by
         await resumed.end(commits=True)
-    assert (await consumed(scene), await native(scene)) == ({0: b"x"}, [b"x"])
+    assert (await consumed(scenario), await native(scenario)) == ({0: b"x"}, [b"x"])
 
 
-@played()
-async def test_commit_that_comes_late_on_an_old_connection_ends_no_later_transaction(scene):
-    old = scene.gateways[0].connect()
-    producer = await started(scene, version=1)
+@scenario_test()
+async def test_commit_that_comes_late_on_an_old_connection_ends_no_later_transaction(scenario):
+    old = scenario.gateways[0].connect()
+    producer = await started(scenario, version=1)
     await producer.write(0, b"whole")
     await producer.end(commits=True)
     await producer.write(0, b"half")
     late = await old.ask(m.EndTxnRequest("a", *producer.by, True), 3)
     assert late.error_code is Code.NOT_COORDINATOR
     await producer.end(commits=False)
-    assert await consumed(scene) == {0: b"whole"}
+    assert await consumed(scenario) == {0: b"whole"}
     assert old.is_closing()
 
 
 @pytest.mark.parametrize("sends", [False, True])
-@played()
-async def test_producer_that_announces_offsets_and_sends_none_is_disconnected(scene, sends):
-    producer, line = await started(scene), scene.gateways[0].connect()
+@scenario_test()
+async def test_producer_that_announces_offsets_and_sends_none_is_disconnected(scenario, sends):
+    producer, line = await started(scenario), scenario.gateways[0].connect()
     await line.ask(m.AddOffsetsToTxnRequest("a", *producer.by, "a"))
     await asyncio.sleep(3)
     if sends:
@@ -106,56 +109,56 @@ async def test_producer_that_announces_offsets_and_sends_none_is_disconnected(sc
     await producer.end(commits=True)
 
 
-@played(gateways=2)
-async def test_next_coordinator_aborts_on_time_and_forgets_the_idle_id(scene, monkeypatch):
+@scenario_test(gateways=2)
+async def test_next_coordinator_aborts_on_time_and_forgets_the_idle_id(scenario, monkeypatch):
     monkeypatch.setattr(transactions, "IDLE_MS", 4000)
     monkeypatch.setattr(transaction_desk, "_CHECKS_PER_SWEEP", 2)
-    producer = await started(scene, timeout_ms=3000)
+    producer = await started(scenario, timeout_ms=3000)
     await producer.write(0, b"x")
     await producer.commit_offset(1)
-    (await scene.coordinator("a")).stop()
+    (await scenario.coordinator("a")).stop()
     await asyncio.sleep(2.5)
-    assert await stable_offset(client(scene), "a") is None
+    assert await stable_offset(client(scenario), "a") is None
     await asyncio.sleep(2)
-    assert await stable_offset(client(scene), "a") == 0
+    assert await stable_offset(client(scenario), "a") == 0
     with pytest.raises(FencedError):
         await producer.end(commits=True)
     await asyncio.sleep(6)
-    assert not (await scene.ask(m.ListTransactionsRequest())).transaction_states
+    assert not (await scenario.ask(m.ListTransactionsRequest())).transaction_states
 
 
-@played()
-async def test_transaction_commits_what_a_trim_has_left_of_it(scene, caplog):
-    producer, log = await started(scene), await scene.log()
+@scenario_test()
+async def test_transaction_commits_what_a_trim_has_left_of_it(scenario, caplog):
+    producer, log = await started(scenario), await scenario.log()
     await producer.write(0, b"trimmed")
     await log.trim(await log.tail())
     await producer.write(0, b"left")
     await asyncio.sleep(3)
     await producer.end(commits=True)
-    assert (await consumed(scene), await native(scene)) == ({1: b"left"}, [b"left"])
-    assert not scene.gateways[0].gateway.broker.state.transactions.uncopied
+    assert (await consumed(scenario), await native(scenario)) == ({1: b"left"}, [b"left"])
+    assert not scenario.gateways[0].gateway.broker.state.transactions.uncopied
     assert "no copy of 1 committed" in caplog.text
 
 
-@played()
-async def test_malformed_entry_in_a_transaction_stops_no_copies(scene):
-    producer, log = await started(scene), await scene.log()
+@scenario_test()
+async def test_malformed_entry_in_a_transaction_stops_no_copies(scenario):
+    producer, log = await started(scenario), await scenario.log()
     await producer.write(0, b"before")
     value = await log.entry_at(await log.tail() - 1)
     (label,) = batch_labels(value.headers)
     headers = encode_batch_headers([replace(label, partition=1)])
     await log.append_entry(encode_entry(value.records, value.timestamp_us + 1, headers)[:-1])
     await producer.write(0, b"after")
-    assert scene.gateways[0].gateway.broker.state.topic(TOPIC).partitions[1].open
+    assert scenario.gateways[0].gateway.broker.state.topic(TOPIC).partitions[1].open
     await producer.end(commits=True)
-    assert await native(scene) == [b"before", b"after"]
+    assert await native(scenario) == [b"before", b"after"]
 
 
-@played(gateways=2)
-async def test_next_leader_copies_the_rest_of_a_large_transaction(scene, monkeypatch):
-    producer, copy = await started(scene), CommitCopier._copy
+@scenario_test(gateways=2)
+async def test_next_leader_copies_the_rest_of_a_large_transaction(scenario, monkeypatch):
+    producer, copy = await started(scenario), CommitCopier._copy
     records = [b"1", b"2", b"3"]
-    leader = await scene.leader(TOPIC)
+    leader = await scenario.leader(TOPIC)
 
     async def copy_and_hang(self, due):
         await copy(self, due)
@@ -167,21 +170,21 @@ async def test_next_leader_copies_the_rest_of_a_large_transaction(scene, monkeyp
     for record in records:
         await producer.write(0, record)
     await producer.end(commits=True)
-    assert await native(scene) == records[:1]
+    assert await native(scenario) == records[:1]
     leader.kill()
-    await scene.settled()
-    assert await native(scene) == records
+    await scenario.settled()
+    assert await native(scenario) == records
 
 
-@played(gateways=2)
-async def test_tools_list_each_id_once_and_describe_it(scene):
-    producers = {name: await started(scene, name) for name in ("a1", "a2", "b1", "b2")}
+@scenario_test(gateways=2)
+async def test_tools_list_each_id_once_and_describe_it(scenario):
+    producers = {name: await started(scenario, name) for name in ("a1", "a2", "b1", "b2")}
     await producers["a2"].write(2, b"x")
 
     async def listed(**filters):
         request = m.ListTransactionsRequest(**filters)
-        told = [await host.connect().ask(request) for host in scene.gateways]
-        return sorted(each.transactional_id for one in told for each in one.transaction_states)
+        reply = [await host.connect().ask(request) for host in scenario.gateways]
+        return sorted(each.transactional_id for one in reply for each in one.transaction_states)
 
     assert await listed() == list(producers)
     assert await listed(transactional_id_pattern=".1") == ["a1", "b1"]
@@ -189,21 +192,24 @@ async def test_tools_list_each_id_once_and_describe_it(scene):
     assert await listed(state_filters=["Ongoing"], duration_filter=500) == []
     await asyncio.sleep(1)
     assert await listed(state_filters=["Ongoing"], duration_filter=500) == ["a2"]
-    told = await scene.ask(m.ListTransactionsRequest(["Dead", "Asleep"]))
-    assert (told.unknown_state_filters, told.transaction_states) == (["Asleep"], [])
-    told = await scene.ask(m.ListTransactionsRequest(transactional_id_pattern="("))
-    assert told.error_code is Code.INVALID_REGULAR_EXPRESSION
-    one, none = (await scene.ask(m.DescribeTransactionsRequest(["a2", "c"]))).transaction_states
+    reply = await scenario.ask(m.ListTransactionsRequest(["Dead", "Asleep"]))
+    assert (reply.unknown_state_filters, reply.transaction_states) == (["Asleep"], [])
+    reply = await scenario.ask(m.ListTransactionsRequest(transactional_id_pattern="("))
+    assert reply.error_code is Code.INVALID_REGULAR_EXPRESSION
+    one, none = (await scenario.ask(m.DescribeTransactionsRequest(["a2", "c"]))).transaction_states
     assert (one.producer_id, one.producer_epoch) == producers["a2"].by
     assert one.topics == [m.DescribeTransactionsResponse.Topic(TOPIC, [2])]
     assert none.error_code is Code.TRANSACTIONAL_ID_NOT_FOUND
 
 
-@played(gateways=2)
-async def test_wrong_requests_get_the_codes_of_their_versions(scene):
-    old, by = (await started(scene)).by, (await started(scene)).by
-    host = await scene.coordinator("a")
-    line, (other,) = host.connect(), [each.connect() for each in scene.gateways if each is not host]
+@scenario_test(gateways=2)
+async def test_wrong_requests_get_the_codes_of_their_versions(scenario):
+    old, by = (await started(scenario)).by, (await started(scenario)).by
+    host = await scenario.coordinator("a")
+    line, (other,) = (
+        host.connect(),
+        [each.connect() for each in scenario.gateways if each is not host],
+    )
     init = m.InitProducerIdRequest
     for request, version, code in (
         (init("", 1000), 4, Code.INVALID_REQUEST),
@@ -217,10 +223,10 @@ async def test_wrong_requests_get_the_codes_of_their_versions(scene):
         assert (await line.ask(request, version)).error_code is code
     assert (await other.ask(init("a", 1000))).error_code is Code.NOT_COORDINATOR
     add = m.AddPartitionsToTxnRequest
-    (told,) = (
+    (reply,) = (
         await line.ask(add("a", *by, [add.Topic(TOPIC, [0, 3])]))
     ).results_by_topic_v3_and_below
-    assert [each.partition_error_code for each in told.results_by_partition] == [
+    assert [each.partition_error_code for each in reply.results_by_partition] == [
         Code.OPERATION_NOT_ATTEMPTED,
         Code.UNKNOWN_TOPIC_OR_PARTITION,
     ]
@@ -230,10 +236,10 @@ async def test_wrong_requests_get_the_codes_of_their_versions(scene):
         commit_offset.Partition(1, committed_metadata="x" * 4097),
         commit_offset.Partition(-1),
     ]
-    (told,) = (
+    (reply,) = (
         await line.ask(commit_offset("a", "a", *by, topics=[commit_offset.Topic(TOPIC, asked)]))
     ).topics
-    assert [each.error_code for each in told.partitions] == [
+    assert [each.error_code for each in reply.partitions] == [
         Code.NONE,
         Code.OFFSET_METADATA_TOO_LARGE,
         Code.UNKNOWN_TOPIC_OR_PARTITION,

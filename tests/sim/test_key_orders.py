@@ -29,11 +29,11 @@ from corfu.sequencer.state import credentials
 from corfu.tools.cli.goal_client import set_goal
 from corfu.tools.lab.sim.options import RELIABLE_NETWORK
 from corfu.types import GoalId
-from tests.sim.test_directory import Scene
+from tests.sim.test_directory import Scenario
 from tests.size import sized
 
 
-class Keyed(Scene):
+class Keyed(Scenario):
     """A cluster with keys "on", or "open" (every server has a key, but none is required)."""
 
     def __init__(self, keys="on", seed=1, **options):
@@ -105,14 +105,14 @@ class Keyed(Scene):
         assert max(pauses) < pause_s_max
 
 
-def played(keys="on", **options):
+def scenario_test(keys="on", **options):
     """Turn a function into a test that starts once the cluster accepts appends."""
 
-    def test_of(story):
+    def test_of(test_body):
         async def whole(world):
             await (await world.log()).append(b"first")
             await asyncio.sleep(0.3)
-            await story(world)
+            await test_body(world)
 
         def test():
             Keyed(keys, **options).play(whole)
@@ -124,7 +124,7 @@ def played(keys="on", **options):
 
 @pytest.mark.rule("all-have-the-key")
 def test_running_cluster_gets_keys_and_requires_them_without_a_pause():
-    async def story(world):
+    async def test_body(world):
         await (await world.log()).append(b"first")
         async with world.appending(1.0):
             await world.refused("the leader has no key", "require", by=None)
@@ -151,10 +151,10 @@ def test_running_cluster_gets_keys_and_requires_them_without_a_pause():
     world = Keyed("half-way")
     for host in world.hosts:
         host.keys = ()
-    world.play(story)
+    world.play(test_body)
 
 
-@played("open")
+@scenario_test("open")
 async def test_first_order_names_who_is_away_or_old_and_later_ones_need_a_majority(world):
     away, old = world.follower, world.units[0]
     away.kill()
@@ -171,7 +171,7 @@ async def test_first_order_names_who_is_away_or_old_and_later_ones_need_a_majori
         assert await world.let_in(None) == let_in
 
 
-@played("open", spares=1)
+@scenario_test("open", spares=1)
 async def test_unit_that_was_left_out_is_not_taken_for_a_program_without_a_key(world):
     gone = world.units[1]
     driver = gone.process.driver
@@ -183,7 +183,7 @@ async def test_unit_that_was_left_out_is_not_taken_for_a_program_without_a_key(w
     assert status.keyless == ()
 
 
-@played()
+@scenario_test()
 async def test_revoked_key_is_out_at_once_and_nobody_else(world):
     laptop = await world.create("laptop", Role.ADMIN)
     deputy = await world.create("deputy", Role.ADMIN, by=laptop)
@@ -210,7 +210,7 @@ async def test_revoked_key_is_out_at_once_and_nobody_else(world):
     assert await world.let_in(laptop) == 4
 
 
-@played(replicas=1)
+@scenario_test(replicas=1)
 async def test_orders_that_make_no_sense_are_refused_and_a_revoked_name_is_free(world):
     shop = await world.create("shop")
     assert (await world.order("create", Role.READER, "tried", dry_run=True)).key == ""
@@ -230,7 +230,7 @@ async def test_orders_that_make_no_sense_are_refused_and_a_revoked_name_is_free(
         await world.refused("at most 3 keys", "create", Role.READER, "more")
 
 
-@played(replicas=1)
+@scenario_test(replicas=1)
 async def test_log_of_the_leader_names_the_key_of_each_order(world):
     ada = await world.create("ada", Role.ADMIN)
     await world.order("revoke", "admin", by=ada, dry_run=True)
@@ -244,7 +244,7 @@ async def test_log_of_the_leader_names_the_key_of_each_order(world):
 
 
 @pytest.mark.rule("key-orders-count-once")
-@played()
+@scenario_test()
 async def test_order_that_comes_again_at_the_next_leader_does_nothing_twice(world):
     tool = world.tool(world.first.first_admin())
     create = CreateKey(tool.endpoint.new_request(), Role.WRITER, "shop", dry_run=False)
@@ -260,19 +260,21 @@ async def test_order_that_comes_again_at_the_next_leader_does_nothing_twice(worl
 
 
 @pytest.mark.rule("key-rules-are-signed")
-@played("open", replicas=1)
+@scenario_test("open", replicas=1)
 async def test_rules_that_are_unsigned_changed_or_old_are_not_taken(world):
-    shop, keeper = await world.create("shop"), world.leader.process.keeper
-    old = keeper.rules
+    shop, manager = await world.create("shop"), world.leader.process.keeper
+    old = manager.rules
     await world.order("revoke", "shop")
     later = structs.replace(old, revision=99)
-    for said in ((later, ()), (later, keeper.sign(old)), (old, keeper.sign(old))):
-        assert (await world.answers(world.units[0], None, SetKeyRules, *said)).rules == keeper.rules
+    for said in ((later, ()), (later, manager.sign(old)), (old, manager.sign(old))):
+        assert (
+            await world.answers(world.units[0], None, SetKeyRules, *said)
+        ).rules == manager.rules
     assert await world.let_in(shop) == 0
 
 
 @pytest.mark.rule("key-rules-are-kept")
-@played("open")
+@scenario_test("open")
 async def test_server_alone_after_a_power_cut_remembers_and_wants_its_key(world):
     shop = await world.create("shop")
     await world.order("require")
@@ -294,22 +296,22 @@ async def test_server_alone_after_a_power_cut_remembers_and_wants_its_key(world)
 
 
 @pytest.mark.rule("rules-come-first")
-@played(replicas=1, units_per_chain=1)
+@scenario_test(replicas=1, units_per_chain=1)
 async def test_unit_that_missed_a_revocation_hands_out_nothing_before_it_knows(world):
     shop, (unit,), leader = await world.create("shop"), world.units, world.leader
-    look = (Inspect, 0, 1)
-    assert await world.answers(unit, shop, *look)
+    inspection = (Inspect, 0, 1)
+    assert await world.answers(unit, shop, *inspection)
     unit.kill()
     assert (await world.order("revoke", "shop")).pending == ("unit 1",)
     leader.kill()
     unit.start()
-    assert not await world.answers(unit, shop, *look)
+    assert not await world.answers(unit, shop, *inspection)
     await world.restart(leader, world.first)
-    assert not await world.answers(unit, shop, *look)
-    assert await world.answers(unit, world.first.first_admin(), *look)
+    assert not await world.answers(unit, shop, *inspection)
+    assert await world.answers(unit, world.first.first_admin(), *inspection)
 
 
-@played("open", replicas=1)
+@scenario_test("open", replicas=1)
 async def test_damaged_rules_let_nobody_in_until_the_leader_restores_them(world):
     await world.create("shop")
     await asyncio.sleep(0.3)
@@ -324,7 +326,7 @@ async def test_damaged_rules_let_nobody_in_until_the_leader_restores_them(world)
     assert await world.answers(unit, None)
 
 
-@played(replicas=1)
+@scenario_test(replicas=1)
 async def test_unit_with_a_full_disk_follows_the_rules_and_confirms_them_later(world):
     shop, unit = await world.create("shop"), world.units[0]
     await asyncio.sleep(0.3)
@@ -339,18 +341,18 @@ async def test_unit_with_a_full_disk_follows_the_rules_and_confirms_them_later(w
 @pytest.mark.rule("key-rules-are-kept")
 @pytest.mark.parametrize("keys", ["on", "open"])
 def test_rules_that_the_replicas_have_forgotten_come_back_from_a_unit(keys):
-    async def story(world):
+    async def test_body(world):
         lost, unit = world.first.key(Role.WRITER, 77), world.units[0]
         execute_all(unit.disk, rules_operations(KeyRules(9, True, world.first.id, (lost.name,))))
         await world.restart(unit, world.first)
         await (await world.log()).append(b"served again")
         assert (await world.let_in(lost), await world.let_in(None)) == (0, 0)
 
-    played(keys)(story)()
+    scenario_test(keys)(test_body)()
 
 
 @pytest.mark.rule("all-have-the-key")
-@played("open", spares=1)
+@scenario_test("open", spares=1)
 async def test_no_server_joins_without_the_key_once_there_are_keys(world):
     spare = world.units[2]
     spare.kill()
@@ -373,7 +375,7 @@ async def test_no_server_joins_without_the_key_once_there_are_keys(world):
     assert (await set_goal(tool, goal, 8)).accepted
 
 
-@played("open", spares=1)
+@scenario_test("open", spares=1)
 async def test_unit_formatted_with_a_key_is_opened_by_a_cluster_that_uses_none_yet(world):
     world.formats_required, spare = True, world.units[2]
     spare.kill()
@@ -385,7 +387,7 @@ async def test_unit_formatted_with_a_key_is_opened_by_a_cluster_that_uses_none_y
 
 
 @pytest.mark.rule("all-have-the-key")
-@played(spares=1)
+@scenario_test(spares=1)
 async def test_next_cluster_key_comes_into_use_and_the_old_one_goes(world):
     first, second, spare = world.first, world.second, world.units[2]
     old, admin = first.id.hex(), second.first_admin()
@@ -423,7 +425,7 @@ async def test_next_cluster_key_comes_into_use_and_the_old_one_goes(world):
     assert {each.presence for each in status.servers} == {Presence.ANSWERS}
 
 
-@played()
+@scenario_test()
 async def test_copy_of_a_cluster_starts_with_another_cluster_key_alone(world):
     old = await world.create("shop")
     for host in world.hosts:
@@ -449,7 +451,7 @@ def test_order_holds_everywhere_wherever_its_leader_dies(seed):
         await asyncio.sleep(2.5)
         return await ordering
 
-    async def story(world):
+    async def test_body(world):
         await (await world.log()).append(b"first")
         await world.create("first")
         async with world.appending(3.0):
@@ -460,4 +462,4 @@ def test_order_holds_everywhere_wherever_its_leader_dies(seed):
             assert await world.let_in(shop) == 0
 
     world = Keyed("open", seed)
-    world.play(story)
+    world.play(test_body)

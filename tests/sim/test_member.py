@@ -82,7 +82,7 @@ async def test_record_at_which_a_loop_is_left_comes_again_unless_done(log, world
 
 
 @simulated
-async def test_members_that_come_and_go_with_many_in_hand_do_nothing_twice(log, world):
+async def test_members_that_come_and_go_with_many_in_progress_process_nothing_twice(log, world):
     rng, seen, owners = random.Random(1), [], {}
     await produce(log, range(1500), keys=50)
 
@@ -129,7 +129,7 @@ async def test_handler_that_raises_ends_run_after_the_others_and_is_not_done(log
 
 
 @simulated
-async def test_record_that_fails_every_try_goes_to_the_dead_and_its_slot_goes_on(log, world):
+async def test_record_that_fails_every_try_is_dead_lettered_and_its_slot_continues(log, world):
     positions, tried = await produce(log, range(2)), []
     await log.stream("s").append(b"0", key=b"0", headers={"large": bytes(65_400)})
     await produce(log, [2])
@@ -244,7 +244,7 @@ async def test_start_counts_for_the_first_member_only(log, world):
 
 
 @simulated
-async def test_mistakes_are_said(log, world):
+async def test_invalid_arguments_are_reported(log, world):
     await log.stream("other").create()
     with pytest.raises(corfu.UsageError, match="`with` block"):
         aiter(join(log))
@@ -261,7 +261,7 @@ async def test_mistakes_are_said(log, world):
 
 
 @simulated
-async def test_stop_tells_of_idle_slots_at_once_and_of_a_busy_one_after_its_record(log, world):
+async def test_stop_releases_idle_slots_at_once_and_a_busy_one_after_its_record(log, world):
     await produce(log, range(2))
     losses = []
     async with join(log, on_slots=lambda _, lost: losses.append(len(lost))) as member:

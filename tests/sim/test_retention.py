@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from corfu.entry import encode_entry
 from corfu.errors import TrimmedError, UsageError
 from corfu.messages import Retention, SetRetention
-from tests.sim.test_directory import OPTIONS, Scene
+from tests.sim.test_directory import OPTIONS, Scenario
 from tests.size import sized
 
 pytestmark = pytest.mark.rule("retention-errs-late")
@@ -23,7 +23,7 @@ def mark_of(world):
     return max((state.trim_mark for state in world.states()), default=0)
 
 
-async def troubles(world, rng, count):
+async def inject_faults(world, rng, count):
     for _ in range(count):
         await asyncio.sleep(rng.uniform(1, 4))
         away = rng.choice(
@@ -53,13 +53,13 @@ def test_entries_go_when_they_are_due_and_never_before(seed, time_s, size_bytes)
             assert old_enough or (size_bytes and kept >= size_bytes)
             await asyncio.sleep(0.02)
 
-    async def story(world):
+    async def test_body(world):
         log = await world.log()
         await log.directory.set_retention(time_s, size_bytes, world.within())
         async with asyncio.TaskGroup() as tasks:
             watching = tasks.create_task(watch(world))
-            troubling = tasks.create_task(troubles(world, rng, 4))
-            while not troubling.done() or len(written) < 60:
+            injecting = tasks.create_task(inject_faults(world, rng, 4))
+            while not injecting.done() or len(written) < 60:
                 data = bytes(rng.choice((10, 700, 2000)))
                 at, size = world.loop.time(), len(encode_entry((data,), 0))
                 # The entry may be in the log before the append returns.
@@ -76,11 +76,11 @@ def test_entries_go_when_they_are_due_and_never_before(seed, time_s, size_bytes)
         with pytest.raises(TrimmedError):
             await (await world.log()).read(written[0][0])
 
-    Scene(seed, chains=2, units_per_chain=2, sequencer=SEQUENCER).play(story)
+    Scenario(seed, chains=2, units_per_chain=2, sequencer=SEQUENCER).play(test_body)
 
 
 def test_age_goes_on_across_failovers_that_come_sooner_than_statements():
-    async def story(world):
+    async def test_body(world):
         log = await world.log()
         place = await log.append(b"a")
         await asyncio.sleep(3)
@@ -96,11 +96,11 @@ def test_age_goes_on_across_failovers_that_come_sooner_than_statements():
             took_s - 1 < world.leader.process.core.ages.recorded_age_s(place.offset) < took_s + 0.1
         )
 
-    Scene().play(story)
+    Scenario().play(test_body)
 
 
-def test_dry_run_says_what_then_goes_and_a_silent_chain_counts_as_empty():
-    async def story(world):
+def test_dry_run_predicts_deletions_and_a_silent_chain_counts_as_empty():
+    async def test_body(world):
         log = await world.log()
         places = []
         for _ in range(3):
@@ -123,11 +123,11 @@ def test_dry_run_says_what_then_goes_and_a_silent_chain_counts_as_empty():
         partly = await log.directory.retention(world.within(), measure=True)
         assert (partly.mark, partly.unmeasured) == (plan.mark, (1,))
 
-    Scene(chains=2, window_offsets_min=6000).play(story)
+    Scenario(chains=2, window_offsets_min=6000).play(test_body)
 
 
 def test_retention_that_is_off_deletes_nothing_and_a_late_request_does_not_bring_it_back():
-    async def story(world):
+    async def test_body(world):
         log = await world.log()
         await log.directory.set_retention(5, 0, world.within())
         place = await log.append(b"a")
@@ -138,7 +138,7 @@ def test_retention_that_is_off_deletes_nothing_and_a_late_request_does_not_bring
         await asyncio.sleep(12)
         assert mark_of(world) <= place.offset
 
-    Scene(sequencer=SEQUENCER).play(story)
+    Scenario(sequencer=SEQUENCER).play(test_body)
 
 
 @pytest.mark.parametrize("bounds", [(86400, 10**9), (0, 0), (2, 0)][: sized(1, 3, 3)])
@@ -151,7 +151,7 @@ def test_idle_cluster_chooses_nothing_and_sends_no_more_than_without_a_directory
         assert core.paxos.applied == slot
         return counters.sent - sent
 
-    async def story(world):
+    async def test_body(world):
         log = await world.log()
         await log.append(b"a")
         before = await idle(world)
@@ -159,4 +159,4 @@ def test_idle_cluster_chooses_nothing_and_sends_no_more_than_without_a_directory
         await log.directory.set_retention(*bounds, world.within())
         assert await idle(world) <= 1.03 * before
 
-    Scene(sequencer=SEQUENCER).play(story)
+    Scenario(sequencer=SEQUENCER).play(test_body)

@@ -138,7 +138,7 @@ def test_simulate_seed_that_once_stood_still_goes_on(seed: int) -> None:
 
 
 @pytest.mark.parametrize("seed", range(sized(1, 2, 4)))
-def test_simulate_clients_go_on_when_a_minority_stops(seed: int) -> None:
+def test_simulate_clients_make_progress_when_a_minority_stops(seed: int) -> None:
     options = replace(draw(seed), minority_stops=True, replicas=3, units_per_chain=3)
     report = simulate(seed, options)
     assert report.problem is None

@@ -18,9 +18,7 @@ BATCH = sized(12, 12, 25)
 @pytest.mark.rule("stored-by-all", "refusal-is-not-enough", "offered-gives-way", "offered-hidden")
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize("first", range(0, SEEDS, BATCH))
-def test_simulate_entries_spread_by_clients_break_no_rule(
-    first: int, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_simulate_fan_out_writes_break_no_rule(first: int, monkeypatch: pytest.MonkeyPatch) -> None:
     """Half of the seeds also have units and clients without fan-out support.
 
     A quarter run without the fast path, because the writes that it handles are not counted.

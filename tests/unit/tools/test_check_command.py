@@ -65,7 +65,7 @@ def test_check_sound_file_exits_with_0(tmp_path: Path, capsys: pytest.CaptureFix
     assert "no final log" not in out
 
 
-def test_check_violation_is_told_with_its_rule_operations_and_lines(
+def test_check_violation_is_reported_with_its_rule_operations_and_lines(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     path = _write(tmp_path / "h", (*HISTORY, LATE), FINAL)
@@ -163,7 +163,7 @@ def test_check_speed_checks_a_made_history(capsys: pytest.CaptureFixture[str]) -
     assert json.loads(out)["operations"] >= 3000
 
 
-def test_recording_tells_where_each_operation_was(tmp_path: Path) -> None:
+def test_recording_returns_the_file_and_line_of_each_operation(tmp_path: Path) -> None:
     history, final = generate_history(random.Random(5), 500)
     first, second = tmp_path / "1", tmp_path / "2"
     _write(first, history[::2])
@@ -239,7 +239,7 @@ def test_history_reader_of_old_lines_reads_them() -> None:
         reader.read(json.dumps(bad))
 
 
-def test_nemesis_check_says_what_check_says_and_wants_a_final_log(
+def test_nemesis_check_matches_check_and_requires_a_final_log(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     sound = _write(tmp_path / "sound", HISTORY, FINAL)

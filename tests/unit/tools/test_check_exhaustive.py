@@ -114,17 +114,21 @@ def _legal(rng: random.Random, count: int) -> tuple[list[Operation], FinalLog]:
         start, end = moment - rng.random() * 3, moment + rng.random() * 3
         kind = rng.random()
         if kind < 0.5:
-            fate = rng.choice((Outcome.APPENDED,) * 3 + (Outcome.UNKNOWN, Outcome.NOT_APPENDED))
+            drawn_outcome = rng.choice(
+                (Outcome.APPENDED,) * 3 + (Outcome.UNKNOWN, Outcome.NOT_APPENDED)
+            )
             record = f"r{number}"
-            if fate is Outcome.NOT_APPENDED or (fate is Outcome.UNKNOWN and rng.random() < 0.5):
-                history.append(Append(start, end, "c", (record,), (None,), fate))
+            if drawn_outcome is Outcome.NOT_APPENDED or (
+                drawn_outcome is Outcome.UNKNOWN and rng.random() < 0.5
+            ):
+                history.append(Append(start, end, "c", (record,), (None,), drawn_outcome))
                 continue
             offset = tail + rng.choice((0, 0, 0, 1))
             held[offset] = record
             tail = offset + 1
-            known = (offset, 0) if fate is Outcome.APPENDED else None
+            known = (offset, 0) if drawn_outcome is Outcome.APPENDED else None
             ended = None if known is None and rng.random() < 0.5 else end
-            history.append(Append(start, ended, "c", (record,), (known,), fate))
+            history.append(Append(start, ended, "c", (record,), (known,), drawn_outcome))
         elif kind < 0.75:
             tail += rng.choice((0, 0, 0, 1))
             history.append(Tail(start, end, "c", tail))
@@ -188,14 +192,14 @@ def test_check_legal_histories_pass_and_are_linearizable(seed: int) -> None:
 @pytest.mark.parametrize("seed", range(8))
 def test_check_mutated_histories_are_flagged_exactly_if_not_linearizable(seed: int) -> None:
     rng = random.Random(1000 + seed)
-    verdicts: list[bool] = []
+    results: list[bool] = []
     for _ in range(150):
         history, final = _mutated(rng, *_legal(rng, rng.randint(2, 9)))
         legal = is_linearizable(history, final)
         assert (check(history, final) == []) == legal, (history, final)
-        verdicts.append(legal)
+        results.append(legal)
     # Both results must be frequent, or the comparison proves little.
-    assert 20 < sum(verdicts) < 130
+    assert 20 < sum(results) < 130
 
 
 def test_check_long_legal_history_passes() -> None:

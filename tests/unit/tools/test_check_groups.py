@@ -93,7 +93,7 @@ def broken(*operations, **options):
 
 
 @pytest.mark.parametrize(("rule", "both", "bad", "sound"), CASES)
-def test_check_tells_a_bad_history_from_its_sound_neighbour(rule, both, bad, sound):
+def test_check_distinguishes_a_bad_history_from_its_valid_neighbour(rule, both, bad, sound):
     assert broken(*both, bad) == {rule}
     assert broken(*both, sound) == set()
 
@@ -145,7 +145,7 @@ def test_line_of_a_group_that_is_wrong_is_refused(operation, change):
         ({"cursor": Position(1, 0)}, True, "cursor"),
     ],
 )
-def test_simulator_judges_what_one_command_did_to_the_runs(change, by_reset, rule):
+def test_check_range_change_names_the_violated_rule(change, by_reset, rule):
     low, high = (
         OwnedRange(0, 512, 1, 3, Position(5, 0)),
         OwnedRange(512, 1024, 2, 2, Position(5, 0)),

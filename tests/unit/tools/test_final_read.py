@@ -18,7 +18,7 @@ from corfu.tools.lab.workload.records import make_record
 from corfu.types import Offset
 
 
-async def test_read_whole_finds_entries_junk_and_the_trim_mark(tmp_path: Path) -> None:
+async def test_read_final_log_finds_entries_junk_and_the_trim_mark(tmp_path: Path) -> None:
     records = [make_record("c1", number, 30)[1] for number in range(5)]
     async with corfu.local(tmp_path / "log") as log:
         for record in records[:3]:
@@ -51,7 +51,7 @@ def _in_world(steps: Callable[[World, LogClient, Driver], Coroutine[object, obje
         world.loop.close()
 
 
-def test_compare_units_that_hold_what_the_log_showed_says_nothing() -> None:
+def test_compare_units_accepts_units_that_match_the_log() -> None:
     async def steps(world: World, log: LogClient, driver: Driver) -> None:
         await compare_units(driver, world.states()[0].active, await read_final_log(log))
 

@@ -11,33 +11,33 @@ def _sample(invoked: float, completed: float, *, acknowledged: bool = True) -> S
     return Sample("c1", invoked, completed, acknowledged)
 
 
-def test_waits_counts_from_the_fault_on() -> None:
+def test_delays_are_measured_from_the_fault() -> None:
     samples = [_sample(9.0, 9.5), _sample(9.75, 11.5), _sample(10.25, 11.0), _sample(12.0, 12.5)]
     assert measure_delays(samples, 10.0, 20.0) == AppendDelays(
         next_s=1.0, resumed_s=1.5, longest_s=1.5
     )
 
 
-def test_waits_of_an_append_that_failed_count_but_it_is_no_next_one() -> None:
+def test_failed_append_counts_as_a_delay_but_not_as_the_next_append() -> None:
     samples = [_sample(10.0, 12.0, acknowledged=False), _sample(10.5, 13.0)]
     assert measure_delays(samples, 10.0, 20.0) == AppendDelays(
         next_s=3.0, resumed_s=2.5, longest_s=2.5
     )
 
 
-def test_waits_of_what_begins_later_are_the_longest_alone() -> None:
+def test_late_appends_count_only_towards_the_longest_delay() -> None:
     later = 10.0 + RESUME_S
     cost = measure_delays([_sample(10.0, 10.5), _sample(later, later + 2)], 10.0, 20.0)
     assert cost == AppendDelays(next_s=0.5, resumed_s=0.5, longest_s=2.0)
 
 
-def test_waits_end_with_the_next_fault() -> None:
+def test_delays_end_at_the_next_fault() -> None:
     cost = measure_delays([_sample(10.5, 15.0), _sample(12.5, 12.75)], 10.0, 12.0)
     # The acknowledgement counts for next_s, although it arrived after the next fault.
     assert cost == AppendDelays(next_s=5.0, resumed_s=1.5, longest_s=1.5)
 
 
-def test_waits_without_appends_knows_no_next_one() -> None:
+def test_delays_without_appends_have_no_next_append() -> None:
     assert measure_delays([], 10.0, 20.0) == AppendDelays(None, 0.0, 0.0)
 
 

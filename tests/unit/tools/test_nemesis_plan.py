@@ -48,7 +48,7 @@ def test_draw_cycles_overlaps_a_part_of_the_cycles() -> None:
     assert 30 <= sum(overlapping) <= 90
 
 
-def test_possible_leaves_out_what_a_small_cluster_cannot_survive() -> None:
+def test_survivable_kinds_omits_what_a_small_cluster_cannot_survive() -> None:
     small = survivable_kinds(tuple(FaultKind), sequencers=1, replicas=1, spares=0)
     assert set(small) == {
         FaultKind.KILL_LEADER,

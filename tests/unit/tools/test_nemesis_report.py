@@ -47,11 +47,11 @@ def _report(*violations: str) -> NemesisReport:
     return NemesisReport(3, 2, 61.0, faults, count(HISTORY, FINAL), violations, None)
 
 
-def test_judge_of_a_sound_history_finds_nothing() -> None:
+def test_check_history_accepts_a_valid_history() -> None:
     assert check_history(HISTORY, FINAL) == []
 
 
-def test_judge_of_a_lost_record_names_it() -> None:
+def test_check_history_names_a_lost_record() -> None:
     lost = FinalLog({0: ("a", "b")}, tail=3, junk=frozenset({1, 2}))
     assert any("c at 1.0 has vanished" in each for each in check_history(HISTORY, lost))
     # The faults never destroy the last copy of an entry, so LOST is a violation.
@@ -59,7 +59,7 @@ def test_judge_of_a_lost_record_names_it() -> None:
     assert check_history(HISTORY, told) != []
 
 
-def test_judge_of_a_record_twice_names_it() -> None:
+def test_check_history_names_a_duplicate_record() -> None:
     twice = FinalLog({0: ("a", "b"), 1: ("c",), 2: ("c",)}, tail=3)
     assert any(each.startswith("once") for each in check_history(HISTORY, twice))
 
@@ -69,13 +69,13 @@ def test_status_of_a_report_follows_its_violations() -> None:
     assert _report("durable: c has vanished").status is Status.NO
 
 
-def test_count_tells_what_was_done() -> None:
+def test_count_returns_the_totals() -> None:
     assert count(HISTORY, FINAL) == Totals(
         operations=4, appended=3, found=3, read=3, trimmed_below=0, tail=3
     )
 
 
-def test_too_slow_looks_at_the_bounds_that_were_asked_for() -> None:
+def test_exceeded_limits_checks_only_the_given_limits() -> None:
     faults = [
         _result(FaultKind.KILL_LEADER, 0.6),
         _result(FaultKind.STOP_TAIL, 2.5),
@@ -87,7 +87,7 @@ def test_too_slow_looks_at_the_bounds_that_were_asked_for() -> None:
     assert slow == "appends resumed 2.50 s (p99) after the loss of a unit: more than 2 s"
 
 
-def test_line_of_a_cycle_tells_what_it_cost() -> None:
+def test_cycle_line_shows_the_delays() -> None:
     line = cycle_line(_result(FaultKind.STOP_HEAD, 1.31), 60)
     assert line.startswith("cycle  7/60  12:03:11  words ")
     assert line.endswith(

@@ -190,11 +190,11 @@ def test_victim_of_the_whole_cluster_wants_full_redundancy() -> None:
         {"doubt": True},
         {"incarnation": Incarnation(b"x" * 16)},
     ],
-    ids=lambda trouble: next(iter(trouble)),
+    ids=lambda problem: next(iter(problem)),
 )
-def test_units_beside_one_that_does_not_serve_are_left_alone(trouble: dict[str, object]) -> None:
+def test_units_beside_one_that_does_not_serve_are_left_alone(problem: dict[str, object]) -> None:
     """Even a third unit is spared: it may be needed to resolve the unhealthy unit's doubt."""
-    now = _snapshot(_with_unit(2, **trouble))
+    now = _snapshot(_with_unit(2, **problem))
     assert healthy_units(now) == {1, 3, 4, 5, 6}
     assert not can_fail(frozenset({UnitId(1)}), now)
     assert not can_fail(frozenset({UnitId(3)}), now)
@@ -229,7 +229,7 @@ def test_old_entries_keep_their_last_unit() -> None:
     assert [each.units for each in victims(FaultKind.KILL_HEAD, now)] == [(4,)]
 
 
-def test_lacking_of_a_whole_cluster_is_nothing() -> None:
+def test_missing_redundancy_is_none_for_a_healthy_cluster() -> None:
     assert missing_redundancy(_snapshot().health, **SHAPE) is None
 
 
@@ -249,13 +249,13 @@ def test_lacking_of_a_whole_cluster_is_nothing() -> None:
         (replace(STATUS, wanted_chains=1, wanted_replicas=3), "only 1 chains"),
     ],
 )
-def test_lacking_says_what_is_not_there(status: StatusIs, said: str) -> None:
-    if "only" in said:
+def test_missing_redundancy_describes_the_problem(status: StatusIs, expected: str) -> None:
+    if "only" in expected:
         layout = replace(LAYOUT, segments=(Segment(Offset(0), None, CHAINS[:1]),))
         status = replace(status, layout=layout)
     text = missing_redundancy(_snapshot(status).health, **SHAPE)
     assert text is not None
-    assert said in text
+    assert expected in text
 
 
 def test_conflicts_are_what_no_fault_explains() -> None:

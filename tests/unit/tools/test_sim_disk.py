@@ -184,7 +184,7 @@ def test_allocate_over_a_file_zeros_it_and_is_undone_by_luck() -> None:
     assert set(_after_cuts(disk, "a")) == {OLD * 2, OLD + zeros, zeros + OLD, zeros * 2}
 
 
-def test_flip_is_on_the_platter_too() -> None:
+def test_flip_also_corrupts_stable_storage() -> None:
     disk = _synced({"a": b"\x00"})
     disk.flip("a", 0, 3)
     disk.power_cut(random.Random(1))
@@ -292,7 +292,7 @@ def test_worker_stop_at_any_moment_leaves_a_prefix_and_calls_nobody() -> None:
     assert prefixes == {(1, 0), (2, 1), (2, 2)}
 
 
-def test_worker_background_is_a_lane_of_its_own_and_passes_errors() -> None:
+def test_worker_background_has_its_own_queue_and_passes_errors() -> None:
     machine = _Machine()
     machine.disk.capacity_bytes = 100
     errors: list[OSError | None] = []

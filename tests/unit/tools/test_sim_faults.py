@@ -79,7 +79,7 @@ def _wrong(world: World) -> list[str]:
         ("flapping", {"blocked 1"}),
     ],
 )
-def test_fault_shows_in_its_midst_and_is_undone(kind: str, signs: set[str]) -> None:
+def test_fault_has_its_effect_and_is_undone(kind: str, signs: set[str]) -> None:
     world, seen = _seen(kind)
     assert signs <= set(seen)
     if "clock" not in kind:

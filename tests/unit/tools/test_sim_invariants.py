@@ -20,13 +20,13 @@ LOST = "ALARM: unit 1 was sealed for epoch 3 and now says 1: it has lost state"
         ("ALARM: unit 2 refuses to be sealed: LOST_STATE", True, False),
     ],
 )
-def test_tells_of_broken_rule_when_a_disk_was_wiped_allows_lost_state(
+def test_reports_violation_allows_lost_state_after_a_wipe(
     text: str, *, disks_intact: bool, broken: bool
 ) -> None:
     assert reports_violation(text, disks_intact=disks_intact) is broken
 
 
-def test_world_when_a_process_says_that_a_rule_was_broken_fails() -> None:
+def test_world_fails_when_a_process_logs_a_violation() -> None:
     world = World(1, Options())
     world.check()
     world.units[0].on_log(CONFLICT)
@@ -35,7 +35,7 @@ def test_world_when_a_process_says_that_a_rule_was_broken_fails() -> None:
     world.loop.close()
 
 
-def test_world_after_a_wipe_bears_a_unit_that_has_lost_state() -> None:
+def test_world_tolerates_lost_state_after_a_wipe() -> None:
     world = World(1, Options())
     world.count("wipe")
     world.units[0].on_log(LOST)

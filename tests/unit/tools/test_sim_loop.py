@@ -169,7 +169,7 @@ def test_run_stalled_after_a_task_died_raises_what_killed_it(loop: VirtualLoop) 
         loop.run(main())
 
 
-def test_run_callbacks_for_ever_stops_at_events_max() -> None:
+def test_run_endless_callbacks_stop_at_events_max() -> None:
     loop = VirtualLoop(events_max=1000)
 
     def again() -> None:

@@ -120,7 +120,7 @@ def test_oversize_datagram_is_dropped_and_counted() -> None:
     peers.loop.close()
 
 
-def test_block_one_way_leaves_the_way_back_open(peers: _Peers) -> None:
+def test_block_leaves_the_reverse_direction_open(peers: _Peers) -> None:
     peers.network.block([A], [B])
     peers.send(A, B, b"x")
     peers.send(B, A, b"y")
@@ -133,7 +133,7 @@ def test_block_one_way_leaves_the_way_back_open(peers: _Peers) -> None:
     assert peers.got[B] == [b"x"]
 
 
-def test_partition_cuts_what_is_under_way_until_healed(peers: _Peers) -> None:
+def test_partition_drops_datagrams_in_flight_until_healed(peers: _Peers) -> None:
     peers.send(A, B, b"x")
     peers.network.partition([A], [B, C])
     peers.run_for(1)
@@ -276,14 +276,14 @@ def test_same_seed_same_trace_other_seed_another() -> None:
     assert hashes[0] == hashes[1] != hashes[2]
 
 
-def test_endpoint_that_is_spent_sends_nothing_more_and_tells_once(peers: _Peers) -> None:
-    told: list[int] = []
-    peers.ends[A].limit_sends(3, lambda: told.append(1))
+def test_endpoint_at_its_send_limit_stops_sending_and_notifies_once(peers: _Peers) -> None:
+    calls: list[int] = []
+    peers.ends[A].limit_sends(3, lambda: calls.append(1))
     peers.send(A, B, b"1", b"2")
-    assert told == []
+    assert calls == []
     peers.send(A, B, b"3", b"4", b"5")
     peers.send(A, B, b"6")
-    assert told == [1]
+    assert calls == [1]
     peers.run_for(1)
     assert sorted(peers.got[B]) == [b"1", b"2", b"3"]
     peers.ends[A].limit_sends(None)

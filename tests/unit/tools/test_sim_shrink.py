@@ -53,12 +53,12 @@ def test_shrink_leaves_only_what_the_failure_needs() -> None:
 
 
 @pytest.mark.parametrize("seed", range(some(20)))
-def test_shrunk_options_can_be_told_whatever_was_left_out(seed: int) -> None:
+def test_shrunk_options_can_always_be_written_as_overrides(seed: int) -> None:
     options = replace(draw(seed), chains=2)
     shrunk = shrink(seed, options, run=_run)
     assert shrunk is not None
-    told = override_texts(shrunk.options, draw(seed))
-    assert apply_overrides(draw(seed), parse_overrides(told)) == shrunk.options
+    texts = override_texts(shrunk.options, draw(seed))
+    assert apply_overrides(draw(seed), parse_overrides(texts)) == shrunk.options
 
 
 def test_shrink_of_what_does_not_fail_finds_nothing() -> None:
@@ -85,7 +85,7 @@ def test_shrink_stops_after_so_many_runs() -> None:
 
 
 @pytest.mark.parametrize("seed", range(some(40)))
-def test_overrides_told_give_the_same_options_again(seed: int) -> None:
+def test_overrides_round_trip(seed: int) -> None:
     drawn = draw(seed)
     wanted = replace(
         drawn,
@@ -97,13 +97,13 @@ def test_overrides_told_give_the_same_options_again(seed: int) -> None:
         visits=not drawn.visits,
         client=Options().client,
     )
-    told = override_texts(wanted, drawn)
-    assert apply_overrides(drawn, parse_overrides(told)) == wanted
+    texts = override_texts(wanted, drawn)
+    assert apply_overrides(drawn, parse_overrides(texts)) == wanted
 
 
 @pytest.mark.parametrize(
     "text", ["chains", "nothing=1", "chains=many", "chains=true", "visits=1", "network={}"]
 )
-def test_overrides_that_say_nothing_are_refused(text: str) -> None:
+def test_invalid_overrides_are_refused(text: str) -> None:
     with pytest.raises(OverrideError):
         parse_overrides([text])

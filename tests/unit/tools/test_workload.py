@@ -43,7 +43,7 @@ def test_recorder_stamps_rise_though_the_clock_stands() -> None:
     assert stamps == sorted(set(stamps))
 
 
-def test_followed_is_recorded_in_parts_that_lie_side_by_side() -> None:
+def test_follow_is_recorded_as_adjacent_scans() -> None:
     kept: list[Operation] = []
     followed = FollowRecorder(_recorder(kept), "c1", Offset(0))
     records = list(_records(FOLLOWED_MAX + 3))
@@ -64,7 +64,7 @@ def test_followed_is_recorded_in_parts_that_lie_side_by_side() -> None:
     ]
 
 
-def test_followed_with_nothing_claims_nothing() -> None:
+def test_empty_follow_is_recorded_as_an_empty_scan() -> None:
     kept: list[Operation] = []
     FollowRecorder(_recorder(kept), "c1", Offset(7)).end()
     (scan,) = kept
