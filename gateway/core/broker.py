@@ -259,7 +259,9 @@ class Broker:
             raise FencedError
         records, size = [encode_command(command, slot, fence)], self.settings.part_bytes
         if len(encoded := records[0]) > COMMAND_BYTES_MAX:
-            raise UnavailableError(f"a note of {len(encoded):,} bytes is too long")
+            raise UnavailableError(
+                f"a command of {len(encoded):,} bytes exceeds the limit of {COMMAND_BYTES_MAX:,}"
+            )
         if len(encoded) > size:
             chunks = [encoded[start : start + size] for start in range(0, len(encoded), size)]
             records = [
@@ -357,7 +359,7 @@ class Broker:
             return [UnavailableError(str(error)) for _ in records]
         finally:
             self._untrack(sent)
-        unknown = "the log was counted anew meanwhile"
+        unknown = "the gateway state was rebuilt during the write"
         return sent.results or [UnavailableError(unknown, "unknown") for _ in records]
 
     def _track(self, records: Sequence[bytes], headers: bytes) -> _InFlightEntry:
@@ -448,7 +450,10 @@ class Broker:
                 self.node = id_
                 return
             if self.state.nodes.get(id_) is old:
-                raise UsageError(f"no gateway can be node {id_} at {self.host}:{self.port}")
+                raise UsageError(
+                    f"cannot register node {id_} at {self.host}:{self.port}: the id must be 0 to "
+                    "2147483647, the port 1 to 65535, and the host at most 255 characters"
+                )
 
     def _choose_node_id(self) -> int:
         if self._configured_id is not None:
@@ -563,7 +568,7 @@ def _resolve(queued: _QueuedCommand, result: object) -> None:
     if result is FENCED:
         future.set_exception(FencedError())
     elif isinstance(result, WireError):
-        future.set_exception(UnavailableError(f"the ledger has skipped {result}"))
+        future.set_exception(UnavailableError(f"the command was skipped: {result}"))
     elif isinstance(result, UnavailableError):
         future.set_exception(result)
     else:

@@ -246,7 +246,7 @@ class GatewayMonitor:
     def _timeout_reason(self) -> str:
         if self._replayer.is_replaying:
             return f"the log is still being read, at offset {self._replayer.state.at:,}"
-        return "waiting for the gateways' checkpoint; after a trim, a running gateway writes one"
+        return "waiting for the gateways' checkpoint; a running gateway writes one after a trim"
 
     async def _replay(self) -> None:
         await run_until_first(self._replayer.run(), self._wait_until_idle())

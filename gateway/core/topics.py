@@ -172,7 +172,7 @@ def _check_partition_limit(broker: StateWriter, more: int) -> None:
     if not broker.state.has_room(more):
         raise RefusedError(
             Code.POLICY_VIOLATION,
-            f"All topics together have at most {PARTITIONS_MAX:,} partitions.",
+            f"All topics together can have at most {PARTITIONS_MAX:,} partitions.",
         )
 
 

@@ -157,7 +157,7 @@ class RequestRouter:
             if role < required_role:
                 raise RefusedError(
                     _authorization_error(request),
-                    f"this takes the role {required_role}, not {role}",
+                    f"this request requires the role {required_role}, not {role}",
                 )
         return handler(request, context)
 

@@ -128,7 +128,9 @@ class Roster(Struct, frozen=True, array_like=True):
         if member is not None and instance in (None, member.instance):
             return member
         if self.static_member(instance) is not None:
-            raise RefusedError(Code.FENCED_INSTANCE_ID, f"another member is {instance} now")
+            raise RefusedError(
+                Code.FENCED_INSTANCE_ID, f"another member now has instance id {instance}"
+            )
         raise RefusedError(Code.UNKNOWN_MEMBER_ID, f"{member_id} is not in the group")
 
     def current_member(self, member_id: str, instance: str | None, epoch: int) -> KafkaMember:

@@ -18,7 +18,7 @@ from scramp import ScramClient
 
 from corfu.gateway.kafka import messages as m
 from corfu.gateway.kafka import wire
-from corfu.tools.cli.gateway import MECHANISMS, _admission
+from corfu.tools.cli.gateway import MECHANISMS, _authentication
 from corfu.tools.cli.local_cluster import free_base_port
 from tests.integration.browser import CHROMIUM, browser
 from tests.integration.running import (
@@ -269,8 +269,8 @@ def test_wrong_options_are_refused_in_one_line(site):
 
 def test_plain_is_not_offered_in_the_clear_unless_asked_for(site, monkeypatch):
     monkeypatch.setenv("CORFU_KEY", str(site.keys["shop"]))
-    assert _admission(None, (), is_private=False) == (None, ("SCRAM-SHA-256", "SCRAM-SHA-512"))
-    assert _admission(None, ("PLAIN",), is_private=False) == (None, ("PLAIN",))
+    assert _authentication(None, (), is_private=False) == (None, ("SCRAM-SHA-256", "SCRAM-SHA-512"))
+    assert _authentication(None, ("PLAIN",), is_private=False) == (None, ("PLAIN",))
 
 
 @pytest.mark.long

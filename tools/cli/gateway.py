@@ -48,14 +48,15 @@ Examples:
   corfu gateway kafka --key gateway.key --tls-cert kafka1.crt --tls-key kafka1.key
   kcat -b 127.0.0.1:9092 -P -t clicks <<< hello    then: corfu read --stream clicks
 
-A topic is a stream. A gateway keeps all it knows in the log and needs no folder. Start several:
-they share partitions and groups, and take over from one that dies.
+Each topic is a stream. A gateway keeps its state in the log and needs no data folder. Several
+gateways share the partitions and groups, and take over when one of them fails.
 
-In a cluster with keys it needs a writer's. Its clients then log in by SASL: the user is a key's
-name, the password its text, and they get its role. Without a key it lets in whoever reaches it.
+In a cluster with keys, the gateway needs a writer key. Clients then log in with SASL: the user
+is a key's name, the password is the key's text, and the client gets the key's role. A gateway
+without a key accepts every client that can reach it.
 
-It prints a line that begins with "ready" when it serves, and logs to stderr. Ctrl-C (or SIGTERM)
-hands its work to the others and exits with 0.
+The gateway logs to stderr, and prints a line that begins with "ready" once it serves. On Ctrl-C
+or SIGTERM it hands its work over to the other gateways and exits with status 0.
 """
 )
 @click.option(
@@ -63,18 +64,18 @@ hands its work to the others and exits with 0.
     default="127.0.0.1:9092",
     show_default=True,
     metavar="HOST:PORT",
-    help="Where to listen; port 0 takes a free one.",
+    help="Listen on this address; port 0 picks a free port.",
 )
 @click.option(
     "--advertise",
     metavar="HOST:PORT",
-    help="Where clients reach this very gateway.  [default: where it listens]",
+    help="Advertise this address of the gateway to clients.  [default: the listen address]",
 )
 @click.option(
     "--node",
     type=click.IntRange(0, 2**31 - 1),
     metavar="ID",
-    help="Its broker id.  [default: the one this address had, else the lowest free one]",
+    help="Use this broker id.  [default: this address's previous id, else the lowest free id]",
 )
 @click.option(
     "--partitions",
@@ -82,29 +83,34 @@ hands its work to the others and exits with 0.
     default=4,
     show_default=True,
     metavar="N",
-    help="Of a new topic whose maker does not say.",
+    help="Set the default number of partitions of new topics.",
 )
 @click.option(
     "--key-hash",
     type=click.Choice(["murmur2", "crc32"]),
     default="murmur2",
     show_default=True,
-    help="How native writers find a key's partition in a new topic: as Java or as librdkafka does.",
+    help="Set how native writers partition keys in new topics: like Java (murmur2) or "
+    "librdkafka (crc32).",
 )
 @click.option(
     "--auto-create/--no-auto-create",
     default=True,
     show_default=True,
-    help="Make a topic when it is first used.",
+    help="Create a topic when it is first used.",
 )
 @click.option(
-    "--tls-cert", type=_FILE, help="Speak TLS with this PEM chain; SIGHUP reads it again."
+    "--tls-cert", type=_FILE, help="Enable TLS with this PEM certificate chain; SIGHUP reloads it."
 )
-@click.option("--tls-key", type=_FILE, help="Its private key.  [default: in the same file]")
+@click.option(
+    "--tls-key",
+    type=_FILE,
+    help="Read the TLS private key from this file.  [default: the --tls-cert file]",
+)
 @click.option(
     "--tls-client-ca",
     type=_FILE,
-    help="Take only clients with a certificate that one of these has signed.",
+    help="Accept only clients whose certificate is signed by a CA in this file.",
 )
 @click.option(
     "--sasl",
@@ -116,7 +122,7 @@ hands its work to the others and exits with 0.
 @click.option(
     "--anonymous",
     type=click.Choice(["reader", "writer", "admin"]),
-    help="The role of clients that do not log in.  [default: none with a key, else admin]",
+    help="Give this role to clients that do not log in.  [default: none with a key, else admin]",
 )
 @dictionary_option
 @cluster_option
@@ -141,14 +147,14 @@ def kafka(
     advertised = None if advertise is None else parse_reachable(advertise)
     if advertised is None and is_unspecified(address):
         raise CommandError(
-            f"clients cannot be sent to {address}: say where they reach this gateway, "
-            "with --advertise HOST:PORT",
+            f"clients cannot connect to the wildcard address {address}: give this gateway's "
+            "reachable address with --advertise HOST:PORT",
             Status.USAGE,
         )
     require_role(Role.WRITER, "a gateway")
     if tls_cert is None and (tls_key or tls_client_ca):
         raise CommandError("TLS needs the gateway's certificate: add --tls-cert", Status.USAGE)
-    role, mechanisms = _admission(
+    role, mechanisms = _authentication(
         anonymous, sasl, is_private=bool(tls_cert) or address.host in LOOPBACK_HOSTS
     )
     require_extra()
@@ -174,7 +180,7 @@ def kafka(
         raise CommandError(str(error), Status.LOCAL) from error
 
 
-def _admission(
+def _authentication(
     anonymous: str | None, sasl: tuple[str, ...], *, is_private: bool
 ) -> tuple[Role | None, tuple[str, ...]]:
     """Return the role of anonymous clients, and the SASL mechanisms to offer."""

@@ -45,7 +45,7 @@ KEY_HASH = "corfu.key.hash"
 
 _REQUEST_TIMEOUT_S = 10.0
 _VALUE_CHARACTERS_MAX = 4096
-_NO_EFFECT = "Taken, but it has no effect in this log."
+_NO_EFFECT = "Accepted for compatibility, but has no effect."
 _SECRET = re.compile(r"password|secret|jaas|\.key$")
 _NAME = re.compile(r"[A-Za-z0-9._-]{1,249}")
 
@@ -114,7 +114,7 @@ _GROUP_DEFS = {
     for name, (default, allowed) in CONFIGS.items()
 }
 _BOOLEAN_OFF = _ConfigDef(_Type.BOOLEAN, "false", choices=("true", "false"))
-_RETENTION = "The whole log's, whatever a topic asks for: see corfu retention."
+_RETENTION = "Retention is set for the whole log, not per topic: see corfu retention."
 _TOPIC_DEFS = {
     "cleanup.policy": _ConfigDef(
         _Type.LIST,
@@ -146,20 +146,20 @@ _TOPIC_DEFS = {
         _Type.INT,
         BATCH_BYTES_MAX,
         broker_name="message.max.bytes",
-        effect=f"The largest batch; never more than {BATCH_BYTES_MAX}.",
+        effect=f"The maximum batch size in bytes, capped at {BATCH_BYTES_MAX}.",
     ),
     "message.timestamp.after.max.ms": _ConfigDef(
-        _Type.LONG, 3_600_000, effect="How far a record's time may be ahead."
+        _Type.LONG, 3_600_000, effect="How far a record's timestamp may be in the future."
     ),
     "message.timestamp.before.max.ms": _ConfigDef(
-        _Type.LONG, _LONG_MAX, effect="How far a record's time may be behind."
+        _Type.LONG, _LONG_MAX, effect="How far a record's timestamp may be in the past."
     ),
     "message.timestamp.type": _ConfigDef(
         _Type.STRING,
         "CreateTime",
         choices=("CreateTime", "LogAppendTime"),
         broker_name="log.message.timestamp.type",
-        effect="Whose time records get: the producer's or the gateway's. Native ones keep theirs.",
+        effect="Use the producer's or the gateway's timestamp. Native records keep their own.",
     ),
     "min.cleanable.dirty.ratio": _ConfigDef(_Type.DOUBLE, 0.5),
     "min.compaction.lag.ms": _ConfigDef(_Type.LONG, 0),
@@ -213,7 +213,7 @@ def report_errors(result: _Result | None = None) -> Iterator[None]:
 def check_topic_name(name: str) -> None:
     """Raise RefusedError unless `name` is a valid Kafka topic name."""
     if not _NAME.fullmatch(name) or name in (".", ".."):
-        text = "a topic's name has 1 to 249 letters, digits, '.', '_' or '-', and is not . or .."
+        text = "a topic name must be 1 to 249 letters, digits, '.', '_' or '-', and not . or .."
         raise RefusedError(Code.INVALID_TOPIC_EXCEPTION, text)
 
 
@@ -275,7 +275,7 @@ def describe_topic_configs(
 
 def _config_def(keys: Mapping[str, _ConfigDef], name: str) -> _ConfigDef:
     if name not in keys:
-        reason = "is fixed when a topic is made" if name == KEY_HASH else "is unknown"
+        reason = "is fixed when a topic is created" if name == KEY_HASH else "is unknown"
         raise RefusedError(Code.INVALID_CONFIG, f"the config {name} {reason}")
     return keys[name]
 
@@ -494,7 +494,7 @@ class ConfigHandler:
             results.append(AlterConfigsResponse.Result(resource_type=kind, resource_name=name))
             with report_errors(results[-1]):
                 if named[kind, name] > 1 or len({c.name for c in each.configs}) < len(each.configs):
-                    raise RefusedError(Code.INVALID_REQUEST, "a resource or config is named twice")
+                    raise RefusedError(Code.INVALID_REQUEST, "a resource or config is listed twice")
                 await self._alter(
                     kind, name, each.configs, validate_only=validate_only, replace=replace
                 )

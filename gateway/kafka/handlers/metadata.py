@@ -205,7 +205,7 @@ class MetadataHandler:
     ) -> DescribeClusterResponse:
         """Handle DescribeCluster: list the gateways."""
         if request.endpoint_type == _CONTROLLER_ENDPOINT:
-            raise RefusedError(Code.MISMATCHED_ENDPOINT_TYPE, "a gateway is no KRaft controller")
+            raise RefusedError(Code.MISMATCHED_ENDPOINT_TYPE, "a gateway is not a KRaft controller")
         if request.endpoint_type != _BROKER_ENDPOINT:
             raise RefusedError(Code.UNSUPPORTED_ENDPOINT_TYPE, "unknown type of endpoint")
         return DescribeClusterResponse(
@@ -227,7 +227,7 @@ class MetadataHandler:
         if request.key_type not in (_GROUP_KEY, _TRANSACTION_KEY):
             raise RefusedError(Code.INVALID_REQUEST, "only groups and transactions are coordinated")
         if self._broker.is_disconnected:
-            raise RefusedError(Code.COORDINATOR_NOT_AVAILABLE, "the log does not answer")
+            raise RefusedError(Code.COORDINATOR_NOT_AVAILABLE, "the log is unavailable")
         reply = FindCoordinatorResponse.Coordinator
         return FindCoordinatorResponse(
             [
@@ -244,7 +244,7 @@ class MetadataHandler:
         """Handle CreateTopics: create the topics, or only validate the request."""
         sizes = (min(max(self._partitions(each), 1), SLOTS) for each in request.topics)
         if sum(sizes) > NEW_PARTITIONS_MAX:
-            text = f"one request can make at most {NEW_PARTITIONS_MAX} partitions"
+            text = f"one request can create at most {NEW_PARTITIONS_MAX} partitions"
             raise RefusedError(Code.POLICY_VIOLATION, text)
         with report_errors():
             await discover_topics(self._broker)
@@ -298,7 +298,9 @@ class MetadataHandler:
             text = "the replication factor must be at least 1, or -1"
             raise RefusedError(Code.INVALID_REPLICATION_FACTOR, text)
         if not 1 <= self._partitions(requested) <= SLOTS:
-            raise RefusedError(Code.INVALID_PARTITIONS, f"a topic has 1 to {SLOTS} partitions")
+            raise RefusedError(
+                Code.INVALID_PARTITIONS, f"a topic must have 1 to {SLOTS} partitions"
+            )
 
     async def delete_topics(
         self, request: DeleteTopicsRequest, context: RequestContext
@@ -342,7 +344,10 @@ class MetadataHandler:
                 topic = require_topic(self._broker, requested.name)
                 old_count = len(topic.partitions)
                 if not old_count < requested.count <= SLOTS:
-                    text = f"the topic has {old_count} partitions, and can only get more, up to {SLOTS}"
+                    text = (
+                        f"the partition count must be above the current {old_count} "
+                        f"and at most {SLOTS}, not {requested.count}"
+                    )
                     raise RefusedError(Code.INVALID_PARTITIONS, text)
                 if (
                     requested.assignments

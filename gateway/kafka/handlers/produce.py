@@ -383,7 +383,7 @@ _DEFAULT_LIMITS = _limits_from({})
 def _validate_batch(batch: bytes, limits: _BatchLimits, version: int, now_ms: int) -> BatchInfo:
     """Validate a batch and return its summary. Raise RefusedError if the topic rejects it."""
     if len(batch) > limits.bytes_max:
-        text = f"a batch of {len(batch):,} bytes; max.message.bytes is {limits.bytes_max:,}"
+        text = f"a batch of {len(batch):,} bytes exceeds max.message.bytes ({limits.bytes_max:,})"
         raise RefusedError(Code.MESSAGE_TOO_LARGE, text)
     try:
         checked = check_batch(batch)
@@ -392,14 +392,14 @@ def _validate_batch(batch: bytes, limits: _BatchLimits, version: int, now_ms: in
     if checked.codec is Codec.ZSTD and version < _ZSTD_SINCE:
         raise RefusedError(Code.UNSUPPORTED_COMPRESSION_TYPE, "zstd needs a newer client")
     if checked.is_transactional and checked.producer < 0:
-        raise RefusedError(Code.INVALID_RECORD, "a transactional batch of no producer")
+        raise RefusedError(Code.INVALID_RECORD, "a transactional batch needs a producer id")
     oldest_ms, newest_ms = now_ms - limits.before_ms_max, now_ms + limits.after_ms_max
     if not limits.uses_append_time and (
         checked.oldest_ms < oldest_ms or checked.newest_ms > newest_ms
     ):
         times = enumerate([record.time_ms for record in open_batch(batch)])
         if bad := [n for n, ms in times if ms != NO_TIME and not oldest_ms <= ms <= newest_ms]:
-            text = f"a time outside of [{oldest_ms}, {newest_ms}]: see message.timestamp.*.max.ms"
+            text = f"timestamp outside [{oldest_ms}, {newest_ms}]: see message.timestamp.*.max.ms"
             raise _BadRecordsError(Code.INVALID_TIMESTAMP, text, bad)
     if checked.keyless and limits.needs_keys:
         bad = [n for n, record in enumerate(open_batch(batch)) if record.key is None]

@@ -140,7 +140,7 @@ class SaslHandler:
         session, message = context.session, bytes(request.auth_bytes)
         exchange = self._exchanges.get(session)
         if exchange is None or exchange.key is not None:
-            return SaslAuthenticateResponse(Code.ILLEGAL_SASL_STATE, "no login is under way")
+            return SaslAuthenticateResponse(Code.ILLEGAL_SASL_STATE, "no login is in progress")
         try:
             if exchange.mechanism not in _HASHES:
                 response = await self._check_plain(exchange, message)

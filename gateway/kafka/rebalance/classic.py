@@ -111,7 +111,7 @@ class GroupProtocol(abc.ABC):
     def _check_size(self) -> None:
         if len(self.roster.members.keys() | self._session_deadlines.keys()) >= MEMBERS_MAX:
             raise RefusedError(
-                Code.GROUP_MAX_SIZE_REACHED, f"a group has at most {MEMBERS_MAX} members"
+                Code.GROUP_MAX_SIZE_REACHED, f"a group can have at most {MEMBERS_MAX} members"
             )
 
 

@@ -130,7 +130,8 @@ class ConsumerProtocol(GroupProtocol):
                 or holder.protocols
             ):
                 raise RefusedError(
-                    Code.UNRELEASED_INSTANCE_ID, f"member {holder.id} still is {holder.instance}"
+                    Code.UNRELEASED_INSTANCE_ID,
+                    f"instance id {holder.instance} is still in use by member {holder.id}",
                 )
             return self._admit(request.member_id, request.instance_id)
         member = self.roster.member(request.member_id, request.instance_id)
@@ -337,7 +338,7 @@ def check_heartbeat(request: ConsumerGroupHeartbeatRequest) -> None:
         (not request.member_id, "the member id is empty"),
         (request.instance_id == "", "the instance id is empty"),
         (request.rack_id == "", "the rack id is empty"),
-        (epoch < STATIC_LEAVE_EPOCH, f"{epoch} is no epoch"),
+        (epoch < STATIC_LEAVE_EPOCH, f"member epoch {epoch} is invalid: expected -2 or higher"),
         (
             epoch == STATIC_LEAVE_EPOCH and request.instance_id is None,
             "epoch -2 needs an instance id",
@@ -354,7 +355,7 @@ def check_heartbeat(request: ConsumerGroupHeartbeatRequest) -> None:
     if request.server_assignor not in (None, *ASSIGNORS):
         raise RefusedError(
             Code.UNSUPPORTED_ASSIGNOR,
-            f"there is no assignor {request.server_assignor}: use {' or '.join(ASSIGNORS)}",
+            f"unknown assignor {request.server_assignor}: use {' or '.join(ASSIGNORS)}",
         )
 
 
