@@ -99,7 +99,9 @@ def test_entry_uses_the_chain_when_fan_out_does_not_pay(case: str) -> None:
     run(test, spread_path_s=path_s, gather_s=0.0)
 
 
-@pytest.mark.parametrize(("ticks", "spread"), [(0.5, False), (1.1, True), (1.4, True), (1.9, True)])
+@pytest.mark.parametrize(
+    ("ticks", "fanned_out"), [(0.5, False), (1.1, True), (1.4, True), (1.9, True)]
+)
 def test_distance_is_judged_right_by_a_clock_as_coarse_as_the_threshold(ticks, fanned_out):
     # uvloop's clock counts whole milliseconds, and one millisecond is the default threshold.
     tick_s = TRIP_S / ticks
