@@ -1,7 +1,7 @@
-"""What a replica's core wants of others: sends and commits of the driver, the rest of its process.
+"""The events that a replica's core reports to its process, and the outbox for its effects.
 
-All of it is collected while an event is handled, from every part of the core, and carried out in
-this order.
+All parts of the core add their sends, commits and events to one outbox while they handle a message
+or timer. The driver then carries them out in that order.
 """
 
 from __future__ import annotations
@@ -21,76 +21,76 @@ from corfu.types import Address, Ballot
 
 
 class TermStarted(Struct, frozen=True):
-    """This replica leads with `ballot`: the procedures of a term are to run."""
+    """This replica has become the leader with `ballot`, so the leader's tasks must start."""
 
     ballot: Ballot
 
 
 class TermEnded(Struct, frozen=True):
-    """It no longer leads: nothing of the term may go on."""
+    """This replica is no longer the leader, so the leader's tasks must stop."""
 
 
 class StateChanged(Struct, frozen=True):
-    """Something was applied: a snapshot may be wanted, or another layout."""
+    """Commands were applied, so a snapshot or a new layout may be due."""
 
 
 class UnitsChanged(Struct, frozen=True):
-    """A unit gave reason to look at it."""
+    """The health of a storage unit has changed."""
 
 
 class TrimRequested(Struct, frozen=True):
-    """A client asks to trim; only while this replica grants."""
+    """A client requests a trim. Emitted only while this replica grants tokens."""
 
     request: Trim
     sender: Address
 
 
 class GoalRequested(Struct, frozen=True):
-    """An operator states a goal; only while this replica leads."""
+    """An operator submits or cancels a goal. Emitted only while this replica leads."""
 
     request: SetGoal
     sender: Address
 
 
 class RetentionRequested(Struct, frozen=True):
-    """An operator asks for the retention, or sets it; only while this replica leads."""
+    """An operator reads or sets the retention policy. Emitted only while this replica leads."""
 
     request: GetRetention | SetRetention
     sender: Address
 
 
 class ReplicaMoveReported(Struct, frozen=True):
-    """A member says that it is at another address than the members list names."""
+    """A replica reports an address that differs from the one in the membership list."""
 
     member: Replica
 
 
 class KeysRequested(Struct, frozen=True):
-    """A request about keys has come."""
+    """A request about keys has arrived."""
 
     request: Message
     sender: Address
 
 
 class OrderReceived(Struct, frozen=True):
-    """An order has come, for the log; it is carried out elsewhere."""
+    """An administrative request has arrived. This event only serves to log it."""
 
     order: Message
     sender: Address
 
 
 class ReplicaRemoved(Struct, frozen=True):
-    """Another replica has taken the place of this one: its process is to end."""
+    """This replica has been replaced by another, so its process must exit."""
 
 
 class Alarm(Struct, frozen=True):
-    """Something happened that an operator must know."""
+    """A problem that an operator must know about."""
 
     text: str
 
 
 TermEvent = StateChanged | UnitsChanged | TrimRequested | GoalRequested | RetentionRequested
-"""What the procedures of a term are told as well."""
+"""The events that the process forwards to the leader's tasks."""
 
 ReplicaEvent = (
     TermStarted
@@ -102,11 +102,11 @@ ReplicaEvent = (
     | ReplicaRemoved
     | Alarm
 )
-"""What the process is told."""
+"""All events that the process receives."""
 
 
 class PendingEffects:
-    """The effects of one event; drained at its end."""
+    """The outbox: effects collected while one message or timer is handled."""
 
     def __init__(self) -> None:
         self._effects: list[Effect] = []
@@ -116,14 +116,14 @@ class PendingEffects:
         self._effects.append(Send(to, message, ordered))
 
     def persist(self) -> None:
-        """Note that something was journalled."""
+        """Request a commit of the records appended to the journal."""
         self._effects.append(Persist())
 
     def notify(self, event: ReplicaEvent) -> None:
-        """Tell the process."""
+        """Report an event to the process."""
         self._effects.append(Tell(event))
 
     def drain(self) -> list[Effect]:
-        """Return the collected effects and start anew."""
+        """Return the collected effects, and empty the outbox."""
         effects, self._effects = self._effects, []
         return effects

@@ -1,7 +1,7 @@
-"""The sequencer replica: the one core, made of the Paxos group and what clients ask.
+"""The core of a sequencer replica: its Paxos node, request handlers and unit tracking.
 
-Pure and synchronous; the driver runs it. What takes several requests to units (making an epoch,
-trimming, closing) the process has its `LeaderTerm` do, which it is told of as an effect.
+Synchronous, with no I/O; the driver runs it. Work that takes several requests to units (creating an
+epoch, trimming, closing) is reported to the process as an event, and done by its `LeaderTerm`.
 """
 
 from __future__ import annotations
@@ -108,17 +108,17 @@ if TYPE_CHECKING:
 
 
 _IDLE_PROBE_EVERY = 40
-"""Of so many rounds of probes a replica begins one while the leader that it follows misses nobody.
+"""A follower of an idle leader runs only one in this many probe rounds.
 
-What it sees itself counts only together with what the leader sees, and is looked at as soon as that
-one is quiet no more.
+A follower's view counts only together with the leader's, and it probes again as soon as the leader
+stops being idle.
 """
 
 _Lookup = GetLayout | GetStatus | GetHistory | GetTimes | GetReasons | GetState
 
 
 class ReplicaCore:
-    """One sequencer replica. Grants tokens only between `begin_granting` and its deposal."""
+    """One sequencer replica. It grants tokens only from `begin_granting` until it is deposed."""
 
     def __init__(
         self,
@@ -131,7 +131,7 @@ class ReplicaCore:
         now: float,
         native: ModuleType | None = None,
     ) -> None:
-        """Make a replica; `native` is the compiled path, None to do without."""
+        """Create a replica. `native` is the fast-path module; None selects the Python fallback."""
         self.journal: Journal = restored.votes.journal
         self.identity = identity
         self.tracker = UnitTracker(
@@ -144,11 +144,11 @@ class ReplicaCore:
         self._out = PendingEffects()
         self._token_handler: TokenHandler | None = None
         self._issued_before = 0
-        """How many tokens the desks of earlier epochs have issued."""
+        """The number of tokens issued in earlier epochs."""
         self._relay_handler: RelayHandler | None = None
         self._checked_for: tuple[TokenHandler | None, ReplicaState | None] = None, None
         self._grants = False
-        """Whether these two let anything be granted."""
+        """Whether tokens may be granted, cached for the handler and state in `_checked_for`."""
         self._implementation = native or tokens
         self._reports: WriteReports = self._implementation.WriteReports()
         self._median_latency = MedianWriteLatency()
@@ -167,7 +167,8 @@ class ReplicaCore:
             now=now,
         )
         self.epoch_times = EpochTimes(self.state.active.epoch, now)
-        # Before the first heartbeat is answered: to tell of no unit would mean something else.
+        # Needed before the first heartbeat is acknowledged, where an empty list of units would
+        # announce the idle timeout.
         self.tracker.retain(known_units(self.state), now)
         self.locator = UnitLocator()
         self._prober = Prober(
@@ -204,7 +205,7 @@ class ReplicaCore:
         }
 
     def report_orders(self, order: type[Message]) -> None:
-        """From now on tell the process of each such message, before it is handled."""
+        """Emit `OrderReceived` for every message of this type from now on, before handling it."""
         handle = self._handlers[order]
 
         def report_and_handle(message: Message, sender: Address, now: float) -> None:
@@ -213,23 +214,23 @@ class ReplicaCore:
 
         self._handlers[order] = report_and_handle
 
-    # The driver's side.
+    # Interface for the driver.
 
     def handle(self, message: Message, sender: Address, now: float) -> list[Effect]:
-        """Handle a message; never raises for what a peer sent."""
+        """Handle a message. Never raises because of what a peer sent."""
         handle = self._handlers.get(type(message))
-        # Else: a reply nobody waits for any more, or a message meant for a unit. No answer.
+        # Other messages are late replies, or are meant for a unit, and are ignored.
         if handle is not None:
             handle(message, sender, now)
         return self._out.drain()
 
     def tick(self, now: float) -> list[Effect]:
-        """Do what is due."""
+        """Run the timers that are due."""
         self.timers.run_due(now)
         return self._out.drain()
 
     def counts(self, now: float) -> dict[str, int]:
-        """Return what `GetCounts` asks for: retention, tokens, and how long writes take."""
+        """Return the counters for `GetCounts`: retention, tokens issued and write latency."""
         issued = self._issued_before + (
             0 if self._token_handler is None else self._token_handler.issued
         )
@@ -243,16 +244,16 @@ class ReplicaCore:
         }
 
     def fetched(self, ticket: int, data: bytes | None, now: float) -> list[Effect]:
-        """Take what a `Fetch` read; a replica never asks for one."""
+        """Fail, because a replica never requests a `Fetch`."""
         raise AssertionError(f"no fetch was asked for (ticket {ticket}, {data!r}, {now})")
 
     @property
     def deadline(self) -> float | None:
-        """When `tick` is wanted."""
+        """When `tick` must run next."""
         return self.timers.deadline
 
     def active_handler(self) -> FastPathHandler | None:
-        """Return what answers plain token requests by itself; None: no request is plain now."""
+        """Return the fast-path handler for token requests; None if Python must handle them now."""
         handler, state = self._token_handler, self.state
         if handler is not self._checked_for[0] or state is not self._checked_for[1]:
             self._checked_for = handler, state
@@ -261,11 +262,11 @@ class ReplicaCore:
             )
         return handler.active_handler() if self._grants and handler is not None else None
 
-    # The procedures' side.
+    # Interface for the leader's tasks.
 
     @property
     def paxos(self) -> PaxosNode:
-        """The Paxos group, to look at."""
+        """This replica's Paxos node."""
         return self._paxos
 
     @property
@@ -275,52 +276,52 @@ class ReplicaCore:
 
     @property
     def directory(self) -> Directory:
-        """The applied directory; another object once an image was installed."""
+        """The applied directory. Installing an image replaces this object."""
         return self._learner.directory
 
     @property
     def ballot(self) -> Ballot:
-        """The ballot it leads with, else the promised one."""
+        """The ballot of the current term, if there is one; else the promised ballot."""
         return self._paxos.ballot
 
     @property
     def leads(self) -> bool:
-        """Tell if a term is going on."""
+        """Whether this replica is the leader."""
         return self._paxos.leads
 
     @property
     def tail(self) -> Offset | None:
-        """The first offset not yet granted; None unless this replica grants."""
+        """The first offset not yet granted; None unless this replica grants tokens."""
         return None if self._token_handler is None else self._token_handler.next
 
     @property
     def outage(self) -> Outage:
-        """Which chains are passed over in what this replica grants."""
+        """The chains whose offsets are currently skipped when tokens are granted."""
         return NO_OUTAGE if self._token_handler is None else self._token_handler.outage
 
     @property
     def window_end(self) -> Offset:
-        """What units may believe: no offset at or above it is granted yet."""
+        """The bound reported to units: no offset at or above it has been granted."""
         return self.state.reserved_until
 
     def propose(self, command: Command, done: ProposalCallback, now: float) -> list[Effect]:
-        """Propose a command; `done` hears its applied outcome, None if that stays unknown."""
+        """Propose a command. `done` gets its result, or None if the result is unknown."""
         self._paxos.propose(command, done, now)
         self.paxos_changed()
         return self._out.drain()
 
     def begin_granting(self, now: float) -> list[Effect]:
-        """Grant tokens of the active epoch, which this very term has activated."""
+        """Start granting tokens in the active epoch, which this term must have activated."""
         active = self.state.active
-        # Only the process that won this ballot, had its own intent activated under it and has
-        # not restarted since: it alone knows that none of the window's offsets was granted.
+        # Only the process that won this ballot, activated its own intent under it and has not
+        # restarted since can know that no offset of the window was granted.
         if not (self._paxos.leads and active.epoch):
             raise RuntimeError("no epoch of this term to grant in")
         if active.leader.ballot != self._paxos.ballot:
             raise RuntimeError(f"epoch {active.epoch} is another ballot's")
         assert self._token_handler is None or self._token_handler.epoch < active.epoch
         old = self._token_handler
-        # What the window before left unused was never granted: it is as old as this epoch.
+        # The unused rest of the previous window was never granted, so it is as old as this epoch.
         self._times.record(active.first_offset if old is None else old.next, now)
         granted = self._implementation.Grants(
             active.epoch, active.first_offset, self.state.reserved_until, self._settings,
@@ -340,40 +341,40 @@ class ReplicaCore:
         for waiter in self._leader_waiters.take():
             self._handlers[type(waiter.message)](waiter.message, waiter.sender, now)
         self._waiters_timer.move()
-        # The followers hear of the new layout now, not at the next heartbeat.
+        # Announce the new layout to the followers now, instead of at the next heartbeat.
         self._paxos.send_heartbeat(now)
         self.paxos_changed()
         return self._out.drain()
 
     def record_epoch_reason(self, epoch: Epoch, reason: str) -> None:
-        """Note, for people, why this term has made an epoch."""
+        """Record, for operators, why this term created an epoch."""
         self.epoch_times.record_reason(epoch, reason)
 
     def hand_over(self, now: float) -> list[Effect]:
-        """Ask the follower that is best off to lead; this term goes on until it does."""
+        """Ask the most up-to-date follower to take over. This term continues until it does."""
         self._paxos.hand_over(None, now)
         return self._out.drain()
 
     def step_down(self, now: float, rest_s: float) -> list[Effect]:
-        """Stop leading, and let others try first for `rest_s` seconds."""
+        """Stop leading, and give other replicas a head start of `rest_s` seconds."""
         self._paxos.step_down(now, rest_s=rest_s)
         self.paxos_changed()
         return self._out.drain()
 
     def directory_operations(self) -> tuple[DiskOperation, ...]:
-        """Return what must be done before a snapshot as of now is written."""
+        """Return the disk operations that must precede a snapshot of the current state."""
         return directory_operations(self.identity, self._learner, self._paxos.snapshot)
 
     def snapshot_saved(self, slot: Slot, now: float) -> list[Effect]:
-        """Note that the snapshot as of `slot` is durable."""
+        """Record that the snapshot as of `slot` is durable."""
         self._paxos.snapshot_saved(slot, now)
         self.paxos_changed()
         return self._out.drain()
 
-    # What the group tells.
+    # Interface for the Paxos node (`PaxosHost`).
 
     def on_deposed(self) -> None:
-        """Grant no more, and send who waits elsewhere."""
+        """Stop granting tokens, and redirect all waiting requests."""
         self._out.notify(TermEnded())
         self.directory_handler.on_deposed()
         self._group_handler.on_deposed()
@@ -383,13 +384,13 @@ class ReplicaCore:
             self._token_handler.close()
             self._issued_before += self._token_handler.issued
             self._token_handler = self._relay_handler = None
-        # A later term of this replica cannot tell what others granted meanwhile.
+        # In a later term this replica cannot know what other leaders granted in between.
         self._times = self._implementation.GrantTimes()
         for waiting in self._tails.clear():
             self.not_leader(waiting.request, waiting.sender)
 
     def on_applied(self, now: float) -> None:
-        """Hold the desk to the state."""
+        """Update the token handler and the timestamps after commands were applied."""
         handler, active = self._token_handler, self.state.active
         self.epoch_times.observe(
             active.epoch, now, own=self.leads and active.leader.ballot == self.ballot
@@ -397,16 +398,16 @@ class ReplicaCore:
         self.ages_at(now)
         self._times.forget_below(self.state.closed_until)
         if handler is not None and self.state.active.epoch != handler.epoch:
-            # Its epoch is over: units are sealed against its tokens. Who waits is told when the
-            # new epoch's desk opens.
+            # The epoch is over, and the units are sealed against its tokens. Waiting requests are
+            # answered when the next epoch starts granting.
             handler.stop()
         elif self.outage.chains:
-            # What is closed needs no seal any more: a new epoch may be possible now.
+            # Closed offsets need no seal, so a new epoch may be possible now.
             self._update_outage(now)
         self._out.notify(StateChanged())
 
     def on_confirmed(self, now: float) -> None:
-        """Answer who waits for the tail, as far as a majority has confirmed the leader."""
+        """Answer the requests that waited for a majority to confirm this leader."""
         self._group_handler.mark_leading(now)
         self.directory_handler.on_confirmed(now)
         if self._token_handler is None:
@@ -419,7 +420,7 @@ class ReplicaCore:
     def record_unit_views(
         self, replica: ReplicaId, views: tuple[UnitView, ...], now: float
     ) -> None:
-        """Note how another replica sees the units."""
+        """Record a follower's view of the storage units."""
         self._update_tracker(lambda: self.tracker.record_remote_views(replica, views, now), now)
 
     def unit_views(self, now: float) -> tuple[UnitView, ...]:
@@ -427,14 +428,14 @@ class ReplicaCore:
         return self.tracker.local_views(now)
 
     def is_dead(self, unit: Unit, now: float) -> bool:
-        """Tell if a majority of replicas miss a unit, as this leader has heard."""
+        """Return True if this leader and a majority of replicas consider a unit dead."""
         paxos = self._paxos
         host_down = paxos.is_silent(unit.address.host, now, self._settings.host_dead_s)
         return self.tracker.is_dead(unit, now, self.state.replicas, paxos.id, host_down=host_down)
 
     @property
     def probe_overdue_since(self) -> float | None:
-        """Since when a unit lets this replica wait for an answer; None if none does."""
+        """The earliest time from which a unit's probe reply is overdue; None if none is pending."""
         return self._prober.probe_overdue_since
 
     @property
@@ -446,34 +447,34 @@ class ReplicaCore:
     def _add_timers(self) -> None:
         timers = self.timers = Timers()
         self._paxos_timer = timers.add(self._paxos.tick, lambda: self._paxos.deadline)
-        # Early: probes leave with a heartbeat, so that an idle cluster wakes once for both.
+        # Early, so that probes are sent with a heartbeat and an idle cluster wakes once for both.
         self._probes_timer = timers.add(
             self._probe, lambda: self._prober.deadline(every=self._probes_every), early=True
         )
-        # Early: a window that could not be proposed is tried again with each heartbeat.
+        # Early, so that a window that could not be proposed is retried with each heartbeat.
         self._token_timer = timers.add(self._serve_waiting, self._token_deadline, early=True)
         self._waiters_timer = timers.add(
             self._redirect_waiters, lambda: self._leader_waiters.deadline
         )
 
     def paxos_changed(self) -> None:
-        """Move the group's timer, and those that depend on who leads and on what is chosen."""
+        """Reschedule the Paxos timer, and the timers that depend on leadership or chosen values."""
         self._paxos_timer.move()
         self._probes_timer.move()
         self._token_timer.move()
 
     def _probes_changed(self) -> None:
         self._probes_timer.move()
-        # A leader that waits for a unit sends its heartbeat sooner.
+        # A leader that waits for a unit sends its next heartbeat sooner.
         self._paxos_timer.move()
 
     def ages_at(self, now: float) -> OffsetAges:
-        """Return `ages`, having counted the time up to now."""
+        """Advance `ages` to the current time, and return it."""
         self.ages.advance(self.directory, self.tail or self.state.closed_until, now)
         return self.ages
 
     def _probe(self, now: float) -> None:
-        # Here, since this is done with each heartbeat, by who sends it and who gets it.
+        # This method runs with every heartbeat, at both the leader and its followers.
         self.ages_at(now)
         every = self._probes_every
         self._update_tracker(lambda: self._prober.tick(self.state, now, every=every), now)
@@ -492,7 +493,7 @@ class ReplicaCore:
         for waiter in self._leader_waiters.take(until):
             self.not_leader(waiter.message.request, waiter.sender)
 
-    # What other replicas and probed units say.
+    # Messages from other replicas, and probe replies.
 
     def _on_paxos(self, message: PaxosMessage, sender: Address, now: float) -> None:
         self._paxos.handle(message, sender, now)
@@ -503,7 +504,7 @@ class ReplicaCore:
         if not self._paxos.lacks_leader(now):
             self._redirect_waiters(math.inf)
             self._waiters_timer.move()
-        # The leader probes now, too: units are woken once for both.
+        # The leader probes now too, so the units wake once for both.
         self._probe(now)
 
     def _on_image_part(self, message: ImagePart, _sender: Address, now: float) -> None:
@@ -534,7 +535,7 @@ class ReplicaCore:
             state.active, state.closed_until, lambda unit: self.is_dead(unit, now)
         )
 
-    # What clients, units and tools ask.
+    # Requests from clients, units and tools.
 
     def _on_get_features(self, message: GetFeatures, sender: Address, _now: float) -> None:
         features = 0 if self._relay_handler is None else FEATURE_RELAY
@@ -564,8 +565,8 @@ class ReplicaCore:
 
     @property
     def _paused(self) -> bool:
-        # From the intent on until seals arrive tokens of this epoch could still be used, but
-        # most would be lost: who asks now is served by the next epoch.
+        # Between the intent and the seals, tokens of this epoch would still be valid, but most
+        # would be wasted. New requests therefore wait for the next epoch.
         return self.state.intent is not None or (
             self._token_handler is not None and self._token_handler.epoch != self.state.active.epoch
         )
@@ -612,7 +613,7 @@ class ReplicaCore:
         if handler is None:
             self.not_leader(message.request, sender)
             return
-        # Between an activation and the first grant closed_until may pass the old desk's tail.
+        # Between an activation and the first grant, closed_until may pass the old handler's tail.
         samples = tuple(TailSample(*each) for each in self._times.samples(now))
         reply = HolesAre(message.request, handler.epoch, closed, max(handler.next, closed), samples)
         self._out.send(sender, reply, ordered=False)
@@ -656,7 +657,7 @@ class ReplicaCore:
         self._out.send(sender, self._looked_up(message, now), ordered=False)
 
     def _looked_up(self, message: _Lookup, now: float) -> Message:
-        """Return what any replica tells of itself."""
+        """Return the reply to a query that any replica answers from its local state."""
         match message:
             case GetLayout(request, newer_than):
                 leader = self._leader_address()
@@ -687,7 +688,7 @@ class ReplicaCore:
         self._out.send(sender, reply, ordered=False)
 
     def _on_set_goal(self, message: SetGoal, sender: Address, _now: float) -> None:
-        # Also while it cannot grant: a goal may be what is needed for that.
+        # Accept goals even while no tokens can be granted, since a goal may be the remedy.
         if self._paxos.leads:
             self._out.notify(GoalRequested(message, sender))
         else:
@@ -702,33 +703,33 @@ class ReplicaCore:
     def _wait_for_leader(
         self, message: GetToken | RelayAppend | GetTail, sender: Address, now: float
     ) -> None:
-        """Tell who leads, or a little later if nobody does just now."""
+        """Redirect a request to the leader. During an election, hold it briefly first."""
         if not self._paxos.lacks_leader(now) or not self._leader_waiters.add(message, sender, now):
             self.not_leader(message.request, sender)
         self._waiters_timer.move()
 
     def not_leader(self, request: RequestId, to: Address) -> None:
-        """Answer a request with whom to ask instead."""
+        """Redirect a request to the leader, if one is known."""
         leader = self._paxos.leader
-        # A leader that does not grant yet is none that clients could use.
+        # A leader that does not grant tokens yet is of no use to clients.
         address = self._leader_address() if leader != self._paxos.id else None
         self._out.send(to, NotLeader(request, self.state.active.epoch, address), ordered=False)
 
     def reject(self, request: RequestId, to: Address, reason: Rejection, text: str) -> None:
-        """Answer that nothing was done, and why."""
+        """Reply that a request was not carried out, and why."""
         reply = Rejected(request, self.state.active.epoch, reason, text)
         self._out.send(to, reply, ordered=False)
 
     def _answer(self, answers: list[TokenReply]) -> None:
         for answer in answers:
-            # The window was chosen by a majority's durable votes: nothing of the grant waits for
-            # this replica's own disk.
+            # A majority's durable votes chose the window, so a grant need not wait for this
+            # replica's disk.
             self._out.send(answer.to, answer.message, ordered=False)
 
 
 def _on_one_machine(state: ReplicaState) -> bool:
-    """Tell whether units are listed at 0.0.0.0, which works as long as all are on one machine.
+    """Return True if units are listed at 0.0.0.0, which works only on a single machine.
 
-    Such clusters could be made once, and go on.
+    Earlier releases could create such clusters, and they must keep working.
     """
     return any(is_unspecified(unit.address) for unit in state.active.units)

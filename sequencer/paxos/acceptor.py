@@ -1,7 +1,7 @@
-"""The acceptor: what this replica has promised and accepted, slot by slot.
+"""The Paxos acceptor: the ballot this replica has promised and the values it has accepted.
 
-Pure. It changes its books and tells what to journal; no answer may leave before that is durable.
-Source: Lamport, Paxos Made Simple (2001), section 2.
+No I/O. Each change returns a record to journal, and no reply may be sent before that record is
+durable. Source: Lamport, Paxos Made Simple (2001), section 2.
 """
 
 from __future__ import annotations
@@ -15,27 +15,29 @@ from corfu.types import Ballot, Slot
 
 
 class AcceptorDoubt(enum.Enum):
-    """Whether the acceptor knows all that it ever answered."""
+    """The reason why an acceptor may have forgotten a promise or vote, and so must not vote."""
 
     NONE = 0
     TORN = 1
-    """Its journal does not end whole: an answered vote may be missing."""
+    """The end of the journal is torn, so an acknowledged vote may be missing."""
     BLANK = 2
-    """Just formatted: perhaps over the memory of an earlier life of the same incarnation."""
+    """Newly formatted, possibly replacing a folder of the same incarnation that had voted."""
     JOINING = 3
-    """Made to take another replica's place, with a state fetched from the group. It has never
-    voted, and does not before a state that admits it is durable here."""
+    """Formatted to replace another replica, with a state fetched from the cluster.
+
+    It has never voted, and starts only once a state that admits it is durable here.
+    """
 
 
 class PromisedRecord(Struct, frozen=True):
-    """To journal: the promised ballot. `ends_doubt`: with it the acceptor's doubt ends."""
+    """Journal record of a promise. `ends_doubt` marks the end of the acceptor's doubt."""
 
     ballot: Ballot
     ends_doubt: bool = False
 
 
 class AcceptedRecord(Struct, frozen=True):
-    """To journal: an accepted value; promised is at least its ballot from then on."""
+    """Journal record of an accepted value, which also implies a promise of its ballot."""
 
     slot: Slot
     ballot: Ballot
@@ -43,7 +45,7 @@ class AcceptedRecord(Struct, frozen=True):
 
 
 class Acceptor:
-    """Promises and accepts for all slots above the snapshot."""
+    """The acceptor's state for all slots above the snapshot."""
 
     def __init__(
         self,
@@ -59,15 +61,15 @@ class Acceptor:
 
     @property
     def votes(self) -> bool:
-        """Tell if its answers count as votes."""
-        # One in doubt may have given a promise, or a vote, that it does not know of: a second
-        # majority without that vote could choose another value.
+        """Whether this acceptor's replies count as promises and votes."""
+        # An acceptor in doubt may have forgotten a promise or vote. A second majority without that
+        # vote could choose another value.
         return self.doubt is AcceptorDoubt.NONE
 
     def promise(self, ballot: Ballot) -> PromisedRecord | None:
-        """Promise to accept nothing below `ballot`; None if it is promised already.
+        """Promise to accept nothing below `ballot`; return None if it is already promised.
 
-        Raised also in doubt: a higher promise never breaks an older one.
+        This is allowed in doubt too, since a higher promise never breaks an earlier one.
         """
         assert ballot >= self.promised
         if ballot == self.promised:
@@ -76,10 +78,10 @@ class Acceptor:
         return PromisedRecord(ballot)
 
     def open_slots(self, from_slot: Slot) -> tuple[OpenSlot, ...]:
-        """Return what is accepted from `from_slot` on, in slot order.
+        """Return the accepted values from `from_slot` on, in slot order.
 
-        The highest *accepted* ballot of each slot, never the promised one: a proposer that took
-        a promise for a vote would prefer a value that nobody accepted.
+        Each carries the ballot at which it was *accepted*, never the promised ballot. A proposer
+        that mistook a promise for a vote would prefer the wrong value.
         """
         return tuple(
             OpenSlot(slot, *self.accepted[slot])
@@ -88,15 +90,15 @@ class Acceptor:
         )
 
     def accept(self, ballot: Ballot, slot: Slot, value: bytes) -> AcceptedRecord | None:
-        """Accept a value; None if exactly this is accepted already.
+        """Accept a value; return None if exactly this vote was already cast.
 
-        The caller has checked that `ballot` is at least the promised one, that `slot` is above
-        the snapshot and that this acceptor votes.
+        The caller has checked that `ballot` is at least the promised ballot, that `slot` is above
+        the snapshot, and that this acceptor may vote.
         """
         assert self.votes
         assert ballot >= self.promised
         assert slot > self.snapshot
-        # Accepting raises the promise: else a lower ballot could be accepted afterwards.
+        # Accepting raises the promise; otherwise a lower ballot could be accepted afterwards.
         self.promised = ballot
         if self.accepted.get(slot) == (ballot, value):
             return None
@@ -104,11 +106,11 @@ class Acceptor:
         return AcceptedRecord(slot, ballot, value)
 
     def end_doubt(self, reported: list[OpenSlot]) -> list[AcceptedRecord | PromisedRecord]:
-        """End the doubt: take over what the others hold, and vote again.
+        """End the doubt by adopting the other acceptors' votes; return the records to journal.
 
-        The caller has made its promised ballot known to a majority of the others, who therefore
-        accept nothing lower any more; any majority that counted a forgotten vote of this
-        acceptor has a member among them, so what that vote was for is in `reported`.
+        A majority of the other replicas have promised the caller's ballot, so they accept nothing
+        lower. Any majority that counted a forgotten vote of this acceptor includes one of them, so
+        the value of that vote is in `reported`.
         """
         records: list[AcceptedRecord | PromisedRecord] = []
         for open_slot in reported:
@@ -123,7 +125,7 @@ class Acceptor:
         return records
 
     def forget(self, snapshot: Slot) -> None:
-        """Drop the votes at and below a slot whose state is durable on this replica's disk."""
+        """Drop the votes up to a slot that a durable local snapshot covers."""
         self.snapshot = max(self.snapshot, snapshot)
         for slot in [slot for slot in self.accepted if slot <= snapshot]:
             del self.accepted[slot]

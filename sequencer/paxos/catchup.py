@@ -1,6 +1,7 @@
-"""How chosen values reach this replica: by the leader's notice, or fetched from who has them.
+"""Learning chosen values: from the leader's heartbeats, or by catching up from a replica.
 
-Pure. Applied results are handed on in slot order.
+No I/O. A replica that lags too far receives a snapshot instead. Once the directory is open, that
+snapshot is an *image* of state and directory, which is downloaded in parts.
 """
 
 from __future__ import annotations
@@ -26,11 +27,11 @@ from .context import NodeEvents, PaxosContext
 _NEVER = -1e9
 
 IMAGE_S = 2.0
-"""An image counts as under way for so long after its last part, at both ends."""
+"""An image transfer expires, at both ends, this long after its last part."""
 
 
 class _OfferedImage(Struct):
-    """An image that others fetch. The directory goes on changing meanwhile; this does not."""
+    """An immutable image that other replicas download while the directory keeps changing."""
 
     slot: Slot
     data: bytes
@@ -38,7 +39,7 @@ class _OfferedImage(Struct):
 
 
 class _ImageDownload(Struct):
-    """An image that this replica fetches, one part after the other."""
+    """An image that this replica is downloading, part by part."""
 
     source: Address
     offer: Chosen
@@ -49,7 +50,7 @@ class _ImageDownload(Struct):
 
 
 class CatchupHandler:
-    """Feeds the learner."""
+    """Passes chosen values to the learner, and sends and serves catch-up requests."""
 
     def __init__(self, context: PaxosContext, node: NodeEvents) -> None:
         self._context = context
@@ -59,14 +60,14 @@ class CatchupHandler:
         self._offered: _OfferedImage | None = None
         self._download: _ImageDownload | None = None
         self.chosen_until = Slot(0)
-        """Highest slot up to which a leader said that all is chosen."""
+        """The highest slot up to which a leader has reported all values as chosen."""
 
     def learn(self, slot: Slot, value: bytes, now: float) -> None:
-        """Note that a value is chosen; apply what can be applied."""
+        """Record that a value is chosen, and apply all slots that are now ready."""
         context = self._context
         vote = context.acceptor.accepted.get(slot)
         if slot > context.applied and (vote is None or vote[1] != value):
-            # After a restart the journal must tell the chosen value, not the vote that lost.
+            # After a restart the journal must yield the chosen value, not a vote that lost.
             if not context.has_room(len(value)):
                 return
             context.votes.append_chosen(slot, value)
@@ -76,26 +77,26 @@ class CatchupHandler:
             self._node.on_slots_applied(applied, now)
 
     def learn_from_heartbeat(self, message: Heartbeat, now: float) -> None:
-        """Apply what the leader says is chosen."""
+        """Apply the slots that the leader's heartbeat reports as chosen."""
         context = self._context
         self.chosen_until = max(self.chosen_until, message.chosen_until)
         while context.applied < message.chosen_until:
             vote = context.acceptor.accepted.get(Slot(context.applied + 1))
-            # Only a value accepted at the notice's own ballot is the one that the leader chose;
-            # one from an older ballot may be of a leader that lost.
+            # Only a value accepted at the heartbeat's own ballot is the one that the leader chose.
+            # A value from an older ballot may belong to a leader that lost.
             if vote is None or vote[0] != message.ballot:
                 self.catch_up(message.replica, now)
                 return
             self.learn(Slot(context.applied + 1), vote[1], now)
 
     def catch_up(self, source: ReplicaId, now: float) -> None:
-        """Ask a member for what is missing; one question at a time."""
+        """Request the missing values from a replica, at most once per heartbeat interval."""
         for known in self._context.state.replicas:
             if known.id == source:
                 self.catch_up_from(self._context.address_of(known), now)
 
     def catch_up_from(self, source: Address, now: float) -> None:
-        """Ask the replica at an address, which need not be a member as far as is known here."""
+        """Request the missing values from an address, which may be an unlisted replica's."""
         context = self._context
         download = self._active_download(now)
         if download is not None:
@@ -110,11 +111,11 @@ class CatchupHandler:
         context.send_to(source, ask)
 
     def was_asked_for(self, message: Chosen) -> bool:
-        """Tell if this is the answer to the last question."""
+        """Return True if the message replies to the latest catch-up request."""
         return message.request == self._asked
 
     def on_catchup(self, message: Catchup, now: float) -> None:
-        """Send a member what it lacks, or a first part of it."""
+        """Reply to a catch-up request with the first missing values, or with a snapshot."""
         context = self._context
         values = context.learner.missed(message.from_slot, context.settings.catchup_bytes_max)
         slot, state = self.offer(message.from_slot, now) if values is None else (Slot(0), b"")
@@ -127,17 +128,17 @@ class CatchupHandler:
             values or (),
             context.applied,
         )
-        # What is chosen stays chosen: it need not wait for this replica's disk.
+        # Chosen values never change, so the reply need not wait for this replica's disk.
         context.send(message.replica, reply, ordered=False)
 
     def send_progress(self, to: ReplicaId, request: RequestId) -> None:
-        """Tell a member how far the log is known here, so that it fetches what it lacks."""
+        """Send this replica's applied slot to another, so that it catches up if it lags."""
         context = self._context
         reply = Chosen(request, context.id, context.incarnation, Slot(0), b"", (), context.applied)
         context.send(to, reply, ordered=False)
 
     def on_chosen(self, message: Chosen, sender: Address, now: float) -> None:
-        """Take in what another member sent."""
+        """Handle a catch-up reply."""
         context = self._context
         before = context.applied
         if message.snapshot_slot > context.applied:
@@ -165,18 +166,18 @@ class CatchupHandler:
         self._node.on_slots_applied([], now)
 
     def offer(self, at_least: Slot, now: float) -> tuple[Slot, bytes]:
-        """Return a slot and the packed state as of it; b"" if an image is to be fetched instead."""
+        """Return a slot and the packed state as of it; b"" means: download the image instead."""
         learner, offered = self._context.learner, self._offered
         if not learner.directory.is_open:
             return learner.applied, schema.pack(learner.state)
-        # Who comes while another one fetches gets the same: else each would undo the other's work.
+        # Concurrent downloads share one image; otherwise each would invalidate the other's.
         if offered is None or offered.slot < at_least or now - offered.used_at > IMAGE_S:
             data = encode_image(learner.applied, learner.state, learner.directory)
             offered = self._offered = _OfferedImage(learner.applied, data, now)
         return offered.slot, b""
 
     def on_get_image(self, message: GetImage, sender: Address, now: float) -> None:
-        """Send a part of the image that was offered."""
+        """Send one part of the offered image."""
         context, offered, at = self._context, self._offered, message.at
         if offered is not None and offered.slot == message.slot:
             offered.used_at = now
@@ -184,7 +185,7 @@ class CatchupHandler:
             context.send_to(sender, ImagePart(message.request, at, len(offered.data), data))
 
     def _active_download(self, now: float) -> _ImageDownload | None:
-        """Return the image that is under way, unless its source is silent or it is of no use."""
+        """Return the download in progress, dropping it if it has timed out or is obsolete."""
         download = self._download
         if download is not None and (
             now - download.heard_at > IMAGE_S
@@ -206,7 +207,7 @@ class CatchupHandler:
         self._context.send_to(download.source, ask)
 
     def on_image_part(self, message: ImagePart, now: float) -> None:
-        """Take the next part of an image; install it once it is whole."""
+        """Handle the next part of an image, and install the image once it is complete."""
         context, download = self._context, self._active_download(now)
         if download is None or (message.request, message.at) != (
             download.request,
@@ -216,7 +217,7 @@ class CatchupHandler:
         download.data += message.data
         download.heard_at = now
         if message.data and len(download.data) < message.total:
-            # The link tells messages in fragments apart by their request ids.
+            # The link distinguishes fragmented messages by their request ids.
             download.request = context.request()
             self._ask_for_part(download, now)
             return
@@ -228,6 +229,6 @@ class CatchupHandler:
             return
         if slot > context.applied:
             self._install(slot, state, directory, now)
-        # For what was chosen meanwhile.
+        # Fetch the values that were chosen during the download.
         self._asked_at = _NEVER
         self.catch_up_from(download.source, now)

@@ -1,4 +1,4 @@
-"""This replica among the others: its memory, its role of the moment, and how it talks to them."""
+"""The state and interfaces that all Paxos roles of one replica share."""
 
 from __future__ import annotations
 
@@ -25,32 +25,32 @@ from .storage import ReplicaIdentity, RestoredReplica
 
 
 class PaxosPhase(enum.Enum):
-    """What this replica is doing about leadership."""
+    """A replica's current role in leader election."""
 
     FOLLOWING = 1
     IN_DOUBT = 2
-    """Its acceptor is in doubt: it asks the others what they hold, and votes for nobody."""
+    """The acceptor is in doubt: the replica asks the others for their votes, and casts none."""
     PRE_VOTING = 3
-    """Pre-vote: would a majority promise?"""
+    """Pre-vote: the replica asks whether a majority would promise."""
     PREPARING = 4
     CATCHING_UP = 5
-    """Has its majority; fetches what is chosen."""
+    """Elected by a majority, and fetching the chosen values that it lacks."""
     RECOVERING = 6
-    """Proposes what was voted for, and a no-op of its own."""
+    """Re-proposing the reported votes, followed by a no-op of its own."""
     LEADING = 7
 
 
 ALARMS_MAX = 1000
-"""Different alarms that one process raises."""
+"""Maximum number of distinct alarms that one process raises."""
 
 VOTES_BYTES_MAX = 512 << 10
-"""A Promise tells all votes above the snapshot, in one message: rule `votes-fit-a-promise`."""
+"""Limit on the votes above the snapshot, which one Promise carries: `votes-fit-a-promise`."""
 
 _SMALL_BYTES = 256
-"""Of such values the slots between two snapshots hold too few to matter."""
+"""Values up to this size are exempt from the limit: too few fit between snapshots to matter."""
 
 TERM_PHASES = frozenset({PaxosPhase.CATCHING_UP, PaxosPhase.RECOVERING, PaxosPhase.LEADING})
-"""The phases of a term: a majority has promised the own ballot."""
+"""The phases of a leader's term, in which a majority has promised this replica's ballot."""
 
 
 class PaxosHost(Protocol):
@@ -118,7 +118,7 @@ class NodeEvents(Protocol):
 
 
 class PaxosContext:
-    """What all Paxos roles of this replica share."""
+    """The state shared by a replica's Paxos roles, with helpers to journal and send."""
 
     def __init__(
         self,
@@ -141,15 +141,15 @@ class PaxosContext:
         self.leader: ReplicaId | None = None
         self.leader_heard_at = now
         self.waits_longer = False
-        """Whether it waits longer for the next heartbeat, and has told the leader that it does."""
+        """Whether this follower uses the longer idle timeout, and has told the leader so."""
         self.leader_overdue = False
-        """Whether that heartbeat is late: what its leader saw to it may have to do soon."""
+        """Whether the idle leader's heartbeat is late, so that this replica may soon take over."""
         self.timeout_at = now + settings.election_s_max
         self.round_seen = self.acceptor.promised.round
         self.installed = self.acceptor.snapshot
         self.admitted_at: Slot | None = None
         self._moved_to: dict[Incarnation, Address] = {}
-        """Where members are that have moved, until the members list says so."""
+        """New addresses of replicas that have moved, until the membership list has them."""
         self.check_admission()
         self._session = session
         self._rng = rng
@@ -164,42 +164,42 @@ class PaxosContext:
 
     @property
     def applied(self) -> Slot:
-        """Every slot up to it is chosen and applied."""
+        """The slot up to which all values are chosen and applied."""
         return self.learner.applied
 
     @property
     def quorum(self) -> int:
-        """How many members are a majority."""
+        """The number of replicas in a majority."""
         return majority(len(self.state.replicas))
 
     @property
     def others(self) -> list[Replica]:
-        """The other members."""
+        """The other replicas of the cluster."""
         return [known for known in self.state.replicas if known.id != self.id]
 
     def is_in_cluster(self, id_: ReplicaId, incarnation: Incarnation) -> bool:
-        """Tell if exactly this replica belongs to the group."""
+        """Return True if the membership list has this replica id with this incarnation."""
         return any(m.id == id_ and m.incarnation == incarnation for m in self.state.replicas)
 
     def check_admission(self) -> None:
-        """Note the first slot after which this replica is known to be a member."""
+        """Record the first applied slot at which this replica is in the membership list."""
         if self.admitted_at is None and self.is_in_cluster(self.id, self.incarnation):
             self.admitted_at = self.applied
 
     @property
     def was_replaced(self) -> bool:
-        """Tell if this replica was a member, and by what it has applied is none any more."""
+        """Whether the applied state has removed this replica from the cluster."""
         return self.admitted_at is not None and not self.is_in_cluster(self.id, self.incarnation)
 
     @property
     def may_vote(self) -> bool:
-        """Tell if its answers count."""
-        # A member votes only with a state that admits it: it then knows all that was chosen
-        # before it was a member.
+        """Whether this replica's promises and votes count."""
+        # A replica votes only once its applied state admits it. It then knows everything that was
+        # chosen before it joined.
         return self.acceptor.votes and self.is_in_cluster(self.id, self.incarnation)
 
     def has_room(self, body_bytes: int) -> bool:
-        """Tell if a vote of this size can be journalled; else it is not given."""
+        """Return True if the journal has room for a vote of this size; if not, none is cast."""
         if self.votes.has_room(body_bytes):
             return True
         refused = self.votes.journal.spare_refused
@@ -212,72 +212,72 @@ class PaxosContext:
 
     @property
     def votes_bytes(self) -> int:
-        """How large the values accepted above the snapshot are together."""
+        """The total size of the values accepted above the snapshot."""
         return sum(len(value) for _, value in self.acceptor.accepted.values())
 
     def fits_promise(self, slot: Slot, value: bytes) -> bool:
-        """Tell if a Promise would have room for this vote, too; else it is not given yet."""
-        # The lowest slot always: only once that is chosen can a snapshot make room.
+        """Return True if a Promise has room for this vote too; if not, the vote must wait."""
+        # The lowest slot always fits: a snapshot can free room only after that slot is chosen.
         if len(value) <= _SMALL_BYTES or slot == self.acceptor.snapshot + 1:
             return True
         _, replaced = self.acceptor.accepted.get(slot, (None, b""))
         return len(value) <= len(replaced) or self.votes_bytes + len(value) <= VOTES_BYTES_MAX
 
     def raise_promise(self, ballot: Ballot) -> None:
-        """Promise `ballot`, which is at least what is promised, and journal it."""
+        """Promise `ballot`, which must be at least the promised ballot, and journal it."""
         record = self.acceptor.promise(ballot)
         if record is not None:
             self.journal(record)
 
     def journal(self, record: PromisedRecord | AcceptedRecord) -> None:
-        """Journal a vote."""
-        # No hint while an installed state is on no disk: after a restart the votes for the slots
-        # it covers would be taken for what was chosen there.
+        """Journal a promise or vote."""
+        # Give no chosen-slot hint while an installed snapshot is not yet on disk. After a restart,
+        # the local votes for the slots that it covers would be mistaken for the chosen values.
         hint = self.applied if self.installed <= self.acceptor.snapshot else Slot(0)
         self.votes.append(record, hint)
         self._out.persist()
 
     def persisted(self) -> None:
-        """Note that something else was journalled."""
+        """Request a commit for records that were appended to the journal directly."""
         self._out.persist()
 
     def request(self) -> RequestId:
-        """Return a request id never used before."""
+        """Return a new, unique request id."""
         self._sequence += 1
         return RequestId(self._session, self._sequence)
 
     def send(self, to: ReplicaId, message: PaxosMessage, *, ordered: bool = True) -> None:
-        """Send to a member, itself included."""
+        """Send a message to a replica of the cluster, which may be this one."""
         for known in self.state.replicas:
             if known.id == to:
                 self._out.send(self.address_of(known), message, ordered=ordered)
 
     def address_of(self, known: Replica) -> Address:
-        """Return where a member is: at the address in the members list, unless it has moved."""
+        """Return a replica's current address, which differs from the listed one if it moved."""
         return self._moved_to.get(known.incarnation, known.address)
 
     def record_address(self, known: Replica) -> None:
-        """Note that a member was found at another address than the members list names."""
+        """Record a replica's verified new address, which the membership list lacks so far."""
         self._moved_to[known.incarnation] = known.address
 
     def heard_from(self, replica: ReplicaId, sender: Address) -> None:
-        """Note where a member's message came from: it may have moved back."""
+        """Forget a replica's new address if it has sent a message from its listed one again."""
         if self._moved_to:
             for known in self.state.replicas:
                 if known.id == replica and known.address == sender:
                     self._moved_to.pop(known.incarnation, None)
 
     def send_to(self, address: Address, message: Message) -> None:
-        """Send to a replica that is no member, as far as is known here."""
+        """Send a message to an address, which need not belong to a listed replica."""
         self._out.send(address, message, ordered=False)
 
     def nack(self, to: ReplicaId, ballot: Ballot) -> None:
-        """Refuse a ballot that is lower than the promised one."""
+        """Reject a ballot that is lower than the promised one."""
         nack = Nack(self.request(), self.id, self.incarnation, ballot, self.acceptor.promised)
         self.send(to, nack, ordered=False)
 
     def random_timeout(self) -> float:
-        """Return how long to wait for a leader this time."""
+        """Return a randomised election timeout."""
         settings = self.settings
         longest_s = settings.election_s_max - (
             settings.extra_wait_s / 2 if self.waits_longer else 0
@@ -286,17 +286,17 @@ class PaxosContext:
 
     @property
     def silent_s_min(self) -> float:
-        """For how long a leader must not have been heard before another one may be elected."""
+        """How long the leader must be silent before another one may be elected."""
         settings = self.settings
         return settings.election_s_min + (settings.extra_wait_s if self.waits_longer else 0)
 
     def random_start(self) -> float:
-        """Return a short random wait, so that replicas started together do not collide."""
+        """Return a short random delay, so that replicas started together do not collide."""
         return self._rng.uniform(0, self.settings.heartbeat_s)
 
     def alarm(self, text: str) -> None:
-        """Raise an alarm, each text once."""
-        # Texts hold numbers that others chose: of very many, the first ones say enough.
+        """Raise an alarm, once per distinct text."""
+        # Texts contain numbers that peers chose, so their count must be bounded.
         if text not in self._alarmed and len(self._alarmed) < ALARMS_MAX:
             self._alarmed.add(text)
             self._out.notify(Alarm(text))

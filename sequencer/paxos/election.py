@@ -1,7 +1,7 @@
-"""Elections: a pre-vote, then Paxos phase 1; how an acceptor's doubt ends; a leader's Paxos term.
+"""Leader election: a pre-vote followed by Paxos phase 1. Also recovery of an acceptor in doubt.
 
-Pure. An acceptor in doubt runs the same phase 1 without voting: those who promise its ballot accept
-nothing lower any more, so what they tell cannot be overtaken.
+No I/O. An acceptor in doubt runs the same phase 1 without voting. The replicas that promise its
+ballot accept nothing lower from then on, so the votes that they report cannot be overtaken.
 """
 
 from __future__ import annotations
@@ -24,15 +24,17 @@ from .proposer import ElectionAttempt, majority_without_doubt, may_vote_again
 from .voting import VoteHandler
 
 ROUNDS_IN_DOUBT = 1 << 16
-"""Rounds left out after a doubtful restart: the batch that is in doubt may have held promises of
-own ballots, but never so many."""
+"""Rounds to skip after a restart in doubt.
+
+The torn batch may have held promises of this replica's own ballots, but never this many.
+"""
 
 ROUNDS_PER_SLOT = 1 << 24
-"""More rounds than are ever used up while no slot is chosen."""
+"""An upper bound on the rounds that can be used up while no slot is chosen."""
 
 
 class Election:
-    """At most one attempt at a time."""
+    """Runs this replica's election attempts, one at a time."""
 
     def __init__(
         self,
@@ -56,14 +58,14 @@ class Election:
 
     @property
     def deadline(self) -> float:
-        """When `tick` is wanted; not during a term."""
+        """When `tick` must run next. Not used during a term."""
         if self._context.phase in (PaxosPhase.PREPARING, PaxosPhase.PRE_VOTING):
             return min(self._context.timeout_at, self.repeat_at)
         return min(self._context.timeout_at, self._missed_at)
 
     @property
     def _missed_at(self) -> float:
-        """When a quiet leader is late: long before anybody takes its place."""
+        """When an idle leader's heartbeat is overdue, which is well before an election."""
         context = self._context
         if not context.waits_longer or context.leader_overdue:
             return math.inf
@@ -71,7 +73,7 @@ class Election:
         return context.leader_heard_at + settings.long_pause_s + settings.heartbeat_s
 
     def tick(self, now: float) -> None:
-        """Start an attempt, or repeat its questions."""
+        """Start an election attempt, or retransmit the current attempt's requests."""
         context = self._context
         if now < context.timeout_at:
             if now >= self.repeat_at and context.phase in (
@@ -87,32 +89,32 @@ class Election:
         if context.acceptor.votes:
             self._start_pre_vote(now)
         elif context.acceptor.doubt is AcceptorDoubt.JOINING:
-            # It has no vote to remember: it only waits to be admitted.
+            # A joining replica has no votes to recover. It only waits to be admitted.
             self._try_join(now)
         elif self.attempt is None:
             self._prepare(now)
         else:
-            # The same ballot again: those who promised it need not be disturbed once more.
+            # Keep the same ballot, so that replicas that promised it are not disturbed again.
             self._repeat(now)
             self.try_end_doubt(now)
 
     def _new_attempt(self, now: float) -> ElectionAttempt:
         context = self._context
-        # Higher than every ballot that was ever seen or promised here, so never used before.
+        # Higher than every ballot seen or promised here, and therefore never used before.
         context.round_seen = max(context.round_seen, context.acceptor.promised.round)
         if context.state.removed:
-            # And higher than every ballot under which earlier members may have proposed a value for
-            # a later slot than the membership change. Old and new majorities may not overlap, so no
-            # promise tells of such a value; if it came late, it would replace a vote for what the
-            # new members chose. Those ballots were begun before the change was chosen, by replicas
-            # that had applied less than this one has.
+            # Also higher than every ballot under which former replicas may have proposed a value
+            # for a slot after the membership change. Old and new majorities may not intersect, so
+            # no promise reports such a value. If it arrived late, it would replace a vote for the
+            # value that the new replicas chose. Those ballots were started before the change was
+            # chosen, by replicas that had applied fewer slots than this one has.
             context.round_seen = max(context.round_seen, context.applied * ROUNDS_PER_SLOT)
         ballot = Ballot(context.round_seen + 1, context.id)
         replicas = context.state.replicas
         return ElectionAttempt(ballot, replicas, context.request(), Slot(context.applied + 1), now)
 
     def _start_pre_vote(self, now: float) -> None:
-        """Ask for pre-votes: a replica that was cut off must not depose a leader that others hear.
+        """Request pre-votes, so that a partitioned replica cannot depose a healthy leader.
 
         Source: Ongaro, Consensus: Bridging Theory and Practice (2014), section 9.6.
         """
@@ -126,16 +128,16 @@ class Election:
             self._repeat(now)
 
     def on_pre_vote(self, message: PreVote, now: float) -> None:
-        """Say whether a promise would be given: not while a leader is heard."""
+        """Reply whether this replica would promise. It would not while a leader is alive."""
         context = self._context
         if context.was_replaced:
-            # Perhaps nobody else who is left knows that the change was chosen, and the asker
-            # looks in vain for a majority of the old members.
+            # This may be the only remaining replica that knows that the change was chosen, while
+            # the candidate looks in vain for a majority of the old replicas.
             self._catchup.send_progress(message.replica, message.request)
             return
         if context.acceptor.doubt is AcceptorDoubt.JOINING:
-            # It may be a member by now, and its vote what the asker lacks: no leader is there to
-            # tell it, so it asks who seems to know.
+            # This replica may have been admitted by now, and the candidate may need its vote. No
+            # leader exists to report that, so catch up from the candidate.
             self._catchup.catch_up(message.replica, now)
             return
         granted = (
@@ -167,14 +169,14 @@ class Election:
             self._prepare(now)
 
     def _prepare(self, now: float) -> None:
-        """Begin phase 1 with a ballot that was never used."""
+        """Start phase 1 with a ballot that was never used."""
         context = self._context
         if not context.has_room(0):
             return
         self.attempt = self._new_attempt(now)
         context.round_seen = self.attempt.ballot.round
-        # The own promise goes into the journal before the Prepare leaves: a ballot that others
-        # have seen is known after a restart, and the next one is higher.
+        # Journal the local promise before the Prepare is sent. A ballot that others have seen then
+        # survives a restart, and the next one is higher.
         context.raise_promise(self.attempt.ballot)
         if context.acceptor.votes:
             context.phase = PaxosPhase.PREPARING
@@ -182,7 +184,7 @@ class Election:
         self.try_end_doubt(now)
 
     def _repeat(self, now: float) -> None:
-        """Send the attempt's question to all that have not answered it."""
+        """Send the attempt's PreVote or Prepare to every replica that has not answered it."""
         context, attempt = self._context, self.attempt
         assert attempt is not None
         self.repeat_at = now + context.settings.heartbeat_s
@@ -210,7 +212,7 @@ class Election:
             answer = attempt.promises.get(other.id)
             if answer is None or answer.doubt:
                 context.send(other.id, prepare)
-        # The own answer, like the others', counts when it comes: after it is durable.
+        # The local promise counts like any other: when it arrives, after it is durable.
         if context.acceptor.votes and context.id not in attempt.promises:
             self._vote_handler.on_prepare(prepare, now)
 
@@ -231,12 +233,12 @@ class Election:
                 self._node.on_elected(attempt, now)
 
     def correct_progress(self, source: ReplicaId, chosen_until: Slot) -> None:
-        """Take note how much a member knows now of what is chosen."""
+        """Update how far a replica knows the chosen values, after its catch-up reply."""
         if self.attempt is not None:
             self.attempt.correct_progress(source, chosen_until)
 
     def try_end_doubt(self, now: float) -> None:
-        """End the acceptor's doubt if the answers allow it."""
+        """End the acceptor's doubt, if the replies received so far allow it."""
         context, attempt = self._context, self.attempt
         if context.acceptor.doubt is AcceptorDoubt.JOINING:
             self._try_join(now)
@@ -247,18 +249,19 @@ class Election:
         if not may_vote_again(attempt.promises, len(context.others), blank=blank):
             return
         if attempt.promises:
-            # Below the others' snapshots votes are forgotten: the chosen values themselves must
-            # be durable here before this acceptor may answer for those slots.
+            # Votes below the others' snapshots are discarded. The chosen values themselves must be
+            # durable here before this acceptor may answer for those slots.
             until, source = attempt.known_chosen()
             if context.applied < until:
                 self._catchup.catch_up(source, now)
                 return
             if context.acceptor.snapshot < until:
                 return
-        # A forgotten vote may have been given in a group that another member has joined since.
-        # Whether it has is known once the change that somebody voted for is applied, or is not;
-        # those who remember see to that. If too few do, no vote was forgotten in any group: what
-        # is torn was never answered. To wait then would be for ever, as nobody else votes.
+        # A forgotten vote may have been cast under a membership that has changed since. That is
+        # known once the reported change is applied or superseded, which the replicas without doubt
+        # ensure. If too few are without doubt, no vote was forgotten under any membership, since a
+        # torn record was never acknowledged. Waiting would then block forever, because no other
+        # replica votes.
         majority_intact = majority_without_doubt(attempt.promises, len(context.others))
         if majority_intact and attempt.has_membership_change(context.applied):
             return
@@ -268,10 +271,11 @@ class Election:
         self._end_doubt(reported, now)
 
     def _try_join(self, now: float) -> None:
-        """Begin to vote once this replica is a member by a state that is durable here.
+        """Start voting once a durable local snapshot lists this replica in the cluster.
 
-        All that was chosen before it was admitted lies at or below that state's slot, where it
-        never votes; above, it starts like an acceptor of a new group, having answered nobody.
+        Everything chosen before its admission is at or below that snapshot's slot, where it never
+        votes. Above it, the replica starts like an acceptor of a new cluster, which has promised
+        nothing.
         """
         context = self._context
         admitted_at = context.admitted_at
@@ -282,7 +286,7 @@ class Election:
     def _end_doubt(self, reported: list[OpenSlot], now: float) -> None:
         context = self._context
         for record in context.acceptor.end_doubt(reported):
-            # Without a hint: what was learnt in doubt stands in the snapshot.
+            # No chosen-slot hint: the values learnt while in doubt are in the snapshot.
             context.votes.append(record, Slot(0))
         context.persisted()
         context.phase = PaxosPhase.FOLLOWING
@@ -290,7 +294,7 @@ class Election:
         self.attempt = None
 
     def membership_changed(self, now: float) -> None:
-        """Give up an attempt that asks members of before: their majority is none any more."""
+        """Abandon an attempt started under an earlier membership, whose quorum is obsolete."""
         context, attempt = self._context, self.attempt
         if attempt is None or attempt.replicas == context.state.replicas:
             return
@@ -300,7 +304,7 @@ class Election:
         context.timeout_at = now + context.random_timeout()
 
     def take_over(self, now: float) -> None:
-        """Begin phase 1 at once, without pre-votes: the leader itself has asked for it."""
+        """Start phase 1 immediately, without a pre-vote, as in a leadership transfer."""
         context = self._context
         if context.may_vote and context.phase in (PaxosPhase.FOLLOWING, PaxosPhase.PRE_VOTING):
             context.timeout_at = now + context.random_timeout()

@@ -1,6 +1,6 @@
-"""The learner: chosen values, applied in slot order without gaps.
+"""The Paxos learner, which applies chosen values in slot order, without gaps.
 
-Pure. It keeps the state, and enough chosen values to help replicas that are behind.
+No I/O. It holds the applied state, and enough recent values to let lagging replicas catch up.
 """
 
 from __future__ import annotations
@@ -17,11 +17,11 @@ from corfu.sequencer.state.model import ACCEPTED, ApplyResult, ReplicaState, dec
 from corfu.types import Slot
 
 DIGEST_SLOTS = 1000
-"""The state's digest is taken every so many slots, to be compared between replicas."""
+"""Interval, in slots, at which replicas take a digest of their state to compare."""
 
 
 class AppliedSlot(Struct, frozen=True):
-    """One slot that was applied, in order: the chosen value, and what it did."""
+    """An applied slot, with its chosen value and the result of applying it."""
 
     slot: Slot
     value: bytes
@@ -29,7 +29,7 @@ class AppliedSlot(Struct, frozen=True):
 
 
 class Learner:
-    """Applies chosen values. `applied`: every slot up to it is known chosen and applied."""
+    """Applies chosen values to the state and the directory, up to the slot `applied`."""
 
     def __init__(
         self, state: ReplicaState, directory: Directory, applied: Slot, keep_slots: int
@@ -42,23 +42,24 @@ class Learner:
         self._kept: dict[Slot, bytes] = {}
         self._waiting: dict[Slot, bytes] = {}
         self.watch: Callable[[Slot, bytes, Directory], None] | None = None
-        """The simulator's look at each slot, right after it was applied."""
+        """Hook for the simulator, called right after each slot is applied."""
 
     def value(self, slot: Slot) -> bytes | None:
-        """Return the chosen value of a slot, if it is known and still kept."""
+        """Return the chosen value of a slot, if it is known and still retained."""
         return self._kept.get(slot, self._waiting.get(slot))
 
     def learn(self, slot: Slot, value: bytes) -> list[AppliedSlot]:
-        """Note that `value` is chosen at `slot`; returns the slots that could be applied now.
+        """Record that `value` is chosen at `slot`; return the slots applied as a result.
 
         Raises:
-            WireError: The value is no command that this version knows: it cannot go on.
+            WireError: The value is not a command that this version knows, so the replica cannot
+                continue.
         """
         if slot <= self.applied:
             return []
         self._waiting[slot] = value
         done: list[AppliedSlot] = []
-        # Without gaps: a command's result depends on all commands before it.
+        # No gaps: a command's result depends on all commands before it.
         while (following := Slot(self.applied + 1)) in self._waiting:
             chosen = self._waiting.pop(following)
             replicas = self.state.replicas
@@ -86,7 +87,7 @@ class Learner:
         self.digest_slot, self.digest = self.applied, self.state.digest() ^ self.directory.digest
 
     def install(self, slot: Slot, state: ReplicaState, directory: Directory) -> None:
-        """Take over state and directory as of `slot`, which is above what is applied."""
+        """Replace the state and directory with a snapshot as of `slot`, above `applied`."""
         assert slot > self.applied
         replicas = self.state.replicas
         self.state = state
@@ -98,17 +99,17 @@ class Learner:
         self._drop_waiting_if_reconfigured(replicas)
 
     def _drop_waiting_if_reconfigured(self, replicas: tuple[Replica, ...]) -> None:
-        """Forget what waits behind a change of the members: it was counted with other votes.
+        """Drop the values that wait behind a membership change, as their quorum is obsolete.
 
-        A leader counts votes for several slots at once. If a lower one turns out to be a change,
-        which another leader had proposed and a later one found, then a majority of the old members
-        has chosen nothing behind it: those slots are the new members' to choose.
+        A leader counts votes for several slots at once. A lower slot may turn out to hold a
+        membership change that one leader proposed and a later one recovered. A majority of the old
+        replicas has then chosen nothing after it: only the new replicas can decide those slots.
         """
         if self.state.replicas != replicas:
             self._waiting.clear()
 
     def missed(self, from_slot: Slot, bytes_max: int) -> tuple[ChosenValue, ...] | None:
-        """Return the first of the values from `from_slot` on; None if they are kept no more."""
+        """Return about `bytes_max` of chosen values from `from_slot` on; None if discarded."""
         if from_slot > self.applied:
             return ()
         if from_slot not in self._kept:

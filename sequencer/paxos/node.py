@@ -1,7 +1,7 @@
-"""This replica's part in the Paxos group: every Paxos message comes here, and every timer.
+"""One replica's Multi-Paxos node, which receives every Paxos message and timer.
 
-Pure and synchronous. Composes elections, voting, learning and the leader's term, and decides when
-one gives way to another.
+Synchronous, with no I/O. It combines election, voting, catch-up and the leader's term, and switches
+between them.
 """
 
 from __future__ import annotations
@@ -44,34 +44,34 @@ from .replication import PaxosTerm
 from .storage import ReplicaIdentity, RestoredReplica
 from .voting import VoteHandler
 
-# What a member's message must not contain, whatever its checksum says.
+# Validation of Paxos messages, beyond their checksum.
 #
-# Pure. Dropping a message is always safe: no vote is given, no promise counted, nothing learnt.
+# Dropping a message is always safe: no vote is cast, no promise counted and nothing learnt.
 
 ROUNDS_AHEAD_MAX = 1 << 56
-"""How far above all rounds known here another member's ballot may lie.
+"""How far another replica's ballot may be above all rounds known here.
 
-A change of members skips 2^24 rounds for each slot (`election.ROUNDS_PER_SLOT`), so this leaves
-room for one who is 2^32 slots ahead. Rounds are u64: without a bound one bad number would use up
-all there are, and nobody could lead ever again.
+A membership change skips 2^24 rounds per slot (`election.ROUNDS_PER_SLOT`), so this allows for a
+replica that is 2^32 slots ahead. Rounds are u64: without a bound, one bad number could use them all
+up, and no leader could ever be elected again.
 """
 
 
 SLOTS_AHEAD_MAX = 1 << 16
-"""How far above what its voter has applied a vote may stand; a leader has far fewer slots open.
+"""How far a vote may be above its voter's applied slot. A leader has far fewer slots open.
 
-The next leader fills every gap below the highest vote, so one bad slot would keep it busy for ever.
-A replica that is further behind fetches what is chosen before it votes.
+The next leader fills every gap below the highest vote, so one bad slot number would keep it busy
+forever. A replica that lags further catches up before it votes.
 """
 
 
 def message_problem(message: PaxosMessage, round_known: int, applied: int) -> str | None:
-    """Return why a message is to be dropped; None if it is not.
+    """Return why a message must be dropped; None if it is valid.
 
     Args:
-        message: What a member sent.
-        round_known: The highest round that can have been used, as far as is known here.
-        applied: Up to which slot all is applied here.
+        message: A message from another replica.
+        round_known: The highest round that can have been used, as far as this replica knows.
+        applied: This replica's applied slot.
     """
     for name in ("ballot", "promised"):
         ballot = getattr(message, name, None)
@@ -83,8 +83,8 @@ def message_problem(message: PaxosMessage, round_known: int, applied: int) -> st
         above = max(message.chosen_until, message.snapshot) + SLOTS_AHEAD_MAX
         if any(vote.slot > above for vote in message.accepted):
             return f"votes above slot {above}"
-    # A vote for what is no command must not be given or passed on: once chosen it stands in the
-    # log, and stops every replica that comes to apply it, for ever.
+    # Never vote for, or pass on, a value that is not a command. Once chosen, it would permanently
+    # stop every replica that tries to apply it.
     try:
         for value in _values(message):
             decode(value)
@@ -106,7 +106,7 @@ def _values(message: PaxosMessage) -> list[bytes]:
 
 
 class PaxosNode:
-    """Paxos for one replica. Every handler puts its effects into the outbox."""
+    """Multi-Paxos for one replica. All handlers put their effects into the outbox."""
 
     def __init__(
         self,
@@ -130,17 +130,17 @@ class PaxosNode:
             now=now,
         )
         self.host = host
-        """What this is a part of: it hears how the group fares, and knows how the units are."""
+        """The enclosing replica, which receives Paxos events and knows the units' health."""
         self._out = outbox
         self._catchup = CatchupHandler(self._context, self)
         self._vote_handler = VoteHandler(self._context, self._catchup, self)
         self._election = Election(self._context, self._catchup, self._vote_handler, self, now)
         self._term = PaxosTerm(self._context, self._catchup, self._vote_handler, self)
         self.foreign = 0
-        """Messages dropped because their sender is no member."""
+        """The number of messages received from replicas that are not in the cluster."""
         self.heard_at: dict[ReplicaId, float] = {}
         self._hosts: dict[ReplicaId, str] = {}
-        """From which host each member was heard last, this one included."""
+        """The host from which each replica, including this one, last sent a message."""
         self._last_heartbeat: tuple[Ballot, int, float] | None = None
         self._handlers: dict[type[PaxosMessage], Callable[[Any, float], None]] = {
             PreVote: self._election.on_pre_vote,
@@ -157,21 +157,21 @@ class PaxosNode:
             Expelled: self._on_expelled,
         }
 
-    # What others ask of it.
+    # Interface for the replica.
 
     @property
     def id(self) -> ReplicaId:
-        """The own replica id."""
+        """This replica's id."""
         return self._context.id
 
     @property
     def incarnation(self) -> Incarnation:
-        """Which folder this replica has."""
+        """The incarnation of this replica's data folder."""
         return self._context.incarnation
 
     @property
     def votes(self) -> bool:
-        """Tell if its promises and votes count."""
+        """Whether this replica's promises and votes count."""
         return self._context.may_vote
 
     @property
@@ -181,90 +181,90 @@ class PaxosNode:
 
     @property
     def catchup(self) -> CatchupHandler:
-        """What offers and fetches images."""
+        """The catch-up handler, which also offers and downloads images."""
         return self._catchup
 
     @property
     def applied(self) -> Slot:
-        """Every slot up to it is chosen and applied."""
+        """The slot up to which all values are chosen and applied."""
         return self._context.applied
 
     @property
     def phase(self) -> PaxosPhase:
-        """What it is doing about leadership."""
+        """This replica's current role in leader election."""
         return self._context.phase
 
     @property
     def leader(self) -> ReplicaId | None:
-        """Who leads, as far as it knows."""
+        """The current leader, as far as this replica knows."""
         return self._context.leader
 
     @property
     def leader_heard_at(self) -> float:
-        """When a leader was last heard, or this process began."""
+        """When a leader was last heard from; initially, when this process started."""
         return self._context.leader_heard_at
 
     @property
     def chosen_until(self) -> Slot:
-        """Every slot up to it is chosen, as far as this replica has heard."""
+        """The slot up to which this replica knows that all values are chosen."""
         return max(self.applied, self._catchup.chosen_until)
 
     @property
     def snapshot(self) -> Slot:
-        """Up to where the durable snapshot goes."""
+        """The slot of the latest durable snapshot."""
         return self._context.acceptor.snapshot
 
     @property
     def ballot(self) -> Ballot:
-        """The ballot it leads with, else the one it promised."""
+        """The ballot of the current term, if there is one; else the promised ballot."""
         in_term = self._context.phase in TERM_PHASES
         return self._term.ballot if in_term else self._context.acceptor.promised
 
     @property
     def leads(self) -> bool:
-        """Tell if its no-op was applied under its ballot, and no higher ballot was met since."""
+        """Whether this replica leads: its no-op is applied, and it has seen no higher ballot."""
         return self._context.phase is PaxosPhase.LEADING
 
     @property
     def is_nearly_full(self) -> bool:
-        """Tell if acceptors may soon refuse a large value, and tokens would wait behind it."""
+        """Whether acceptors may soon refuse a large value, which would delay tokens behind it."""
         return self._context.votes_bytes > VOTES_BYTES_MAX * 3 // 4
 
     @property
     def admitted(self) -> bool:
-        """Tell if this replica is, or was, a member by what it has applied."""
+        """Whether the applied state lists, or once listed, this replica in the cluster."""
         return self._context.admitted_at is not None
 
     @property
     def doubt(self) -> AcceptorDoubt:
-        """Whether its acceptor votes."""
+        """Why the acceptor must not vote; `NONE` if it may."""
         return self._context.acceptor.doubt
 
     @property
     def heartbeat_round(self) -> int:
-        """The last heartbeat round that it began."""
+        """The latest heartbeat round that this replica started."""
         return self._term.heartbeat_round
 
     @property
     def confirmed_round(self) -> int:
-        """The last of its heartbeat rounds that a majority has answered."""
+        """The latest heartbeat round that a majority has acknowledged."""
         return self._term.confirmed_round
 
     @property
     def deadline(self) -> float:
-        """When `tick` is wanted."""
+        """When `tick` must run next."""
         in_term = self._context.phase in TERM_PHASES
         return self._term.deadline if in_term else self._election.deadline
 
     @property
     def follows_idle_leader(self) -> bool:
-        """Tell if it follows a leader that misses nobody: no replica, and no unit."""
+        """Whether this replica follows an idle leader, which misses no replica and no unit."""
         context = self._context
         idle = context.waits_longer and not context.leader_overdue
         return idle and self.phase is PaxosPhase.FOLLOWING
 
     def lacks_leader(self, now: float) -> bool:
-        """Tell if no other replica is known to lead just now."""
+        """Return True if no other replica is known to lead at the moment."""
         context = self._context
         if context.leader is None or context.leader == context.id:
             return True
@@ -272,42 +272,46 @@ class PaxosNode:
         return now - context.leader_heard_at > settings.long_pause_s + settings.heartbeat_s
 
     def new_request(self) -> RequestId:
-        """Return a request id never used before."""
+        """Return a new, unique request id."""
         return self._context.request()
 
     def address_of(self, replica: Replica) -> Address:
-        """Return where a member is: at the address in the members list, unless it has moved."""
+        """Return a replica's current address, which differs from the listed one if it moved."""
         return self._context.address_of(replica)
 
     def record_address(self, replica: Replica) -> None:
-        """Note that a member was found at another address than the members list names."""
+        """Record a replica's verified new address, which the membership list lacks so far."""
         self._context.record_address(replica)
 
     def propose(self, command: Command, done: ProposalCallback, now: float) -> None:
-        """Propose a command; `done` hears its applied outcome, or None if the term ends first.
+        """Propose a command. `done` gets its result, or None if the term ends first.
 
-        None comes at once if this replica does not lead, or too much is under way.
+        `done` gets None immediately if this replica does not lead, or too many proposals are in
+        flight.
         """
         self._term.propose(command, done, now)
 
     def send_heartbeat(self, now: float) -> None:
-        """Begin a heartbeat round now; only during a term."""
+        """Start a heartbeat round now. Only valid during a term."""
         assert self._context.phase in TERM_PHASES
         self._term.send_heartbeat(now)
 
     def is_silent(self, host: str, now: float, least_s: float) -> bool:
-        """Tell if others are at a host, and none of them was heard for `least_s` seconds."""
+        """Return True if `host` runs only other replicas, all silent for `least_s` seconds."""
         there = [each.id for each in self.state.replicas if self._hosts.get(each.id) == host]
         if not there or self.id in there:
             return False
         return all(now - self.heard_at[id_] >= least_s for id_ in there)
 
     def is_followed_by(self, replica: ReplicaId, now: float, within_s: float) -> bool:
-        """Tell if this replica leads, and another one that votes has lately answered it."""
+        """Return True if this replica leads, and `replica` recently acknowledged it as a voter."""
         return self.leads and self._term.is_followed_by(replica, now, within_s)
 
     def hand_over(self, to: ReplicaId | None, now: float) -> bool:
-        """Ask a follower (None: the one that is best off) to lead; False if there is none."""
+        """Transfer leadership to `to`, or to the most up-to-date follower if `to` is None.
+
+        Returns False if this replica does not lead, or there is no such follower.
+        """
         successor = self._term.best_successor(now) if to is None else to
         if not self.leads or successor is None or successor == self.id:
             return False
@@ -315,13 +319,13 @@ class PaxosNode:
         return True
 
     def snapshot_wanted(self) -> tuple[Slot, ReplicaState] | None:
-        """Return what should be written to the snapshot file now, if anything."""
+        """Return the slot and state to write as a snapshot now; None if none is due."""
         context = self._context
         behind = context.applied - context.acceptor.snapshot
-        # What was installed, or learnt in doubt, stands in no journal as this replica's votes:
-        # only a snapshot makes it lasting.
+        # State that was installed, or learnt while in doubt, is not in the journal as local votes.
+        # Only a snapshot makes it durable.
         urgent = context.installed > context.acceptor.snapshot or not context.acceptor.votes
-        # And only a snapshot keeps old versions out of a folder whose directory is open.
+        # Likewise, only a snapshot keeps old versions out of a folder whose directory is open.
         urgent |= context.learner.directory.opened_at > context.acceptor.snapshot
         urgent |= context.votes_bytes > VOTES_BYTES_MAX // 2
         if behind >= context.settings.snapshot_slots or (behind and urgent):
@@ -329,20 +333,20 @@ class PaxosNode:
         return None
 
     def snapshot_saved(self, slot: Slot, now: float) -> None:
-        """Note that the state as of `slot` is durably on disk: the votes below may go."""
+        """Discard the votes up to `slot`, now that its snapshot is durable."""
         self._context.acceptor.forget(slot)
         self._context.votes.release(slot)
         self._election.try_end_doubt(now)
 
     def step_down(self, now: float, *, rest_s: float = 0.0) -> None:
-        """Stop leading, or trying to; start no election for `rest_s` more than usual."""
+        """Stop leading or campaigning, and delay the next election by an extra `rest_s`."""
         context = self._context
         led = self.leads
         if context.acceptor.votes:
             context.phase = PaxosPhase.FOLLOWING
             context.timeout_at = now + context.random_timeout() + rest_s
         else:
-            # Its ballot was too low. Until its doubt ends the group has one vote less.
+            # The ballot was too low. Retry soon, as the cluster lacks a vote until the doubt ends.
             context.phase = PaxosPhase.IN_DOUBT
             context.timeout_at = now + context.random_start()
         if context.leader == context.id:
@@ -357,9 +361,9 @@ class PaxosNode:
     # Events.
 
     def handle(self, message: PaxosMessage, sender: Address, now: float) -> None:
-        """Handle a message of another member, or of its own from behind the journal."""
-        # Who is not a member (id and incarnation) neither votes nor is told anything: a replica
-        # formatted anew has forgotten its votes.
+        """Handle a message from another replica, or from this one after a journal commit."""
+        # A sender must match the membership list in both id and incarnation to vote or get replies,
+        # because a reformatted replica has forgotten its votes.
         if not self._context.is_in_cluster(message.replica, message.incarnation):
             self.foreign += 1
             self._on_foreign(message, sender, now)
@@ -397,12 +401,12 @@ class PaxosNode:
         return why is None
 
     def _on_foreign(self, message: PaxosMessage, sender: Address, now: float) -> None:
-        """Handle a message of a replica that is no member, as far as is known here."""
+        """Handle a message from a replica that is not in the local membership list."""
         context = self._context
         for gone in self.state.removed:
             if (gone.id, gone.incarnation) == (message.replica, message.incarnation):
-                # It was replaced, and would ask for votes for ever. But before the new members have
-                # made an epoch it may be the only one left who knows that they are the members.
+                # The sender was replaced, and would campaign forever. But until the new replicas
+                # have created an epoch, it may be the only one left that knows the new membership.
                 if not is_listed(self.state.active.replicas, gone):
                     reply = Expelled(
                         message.request, context.id, context.incarnation, gone.incarnation
@@ -410,12 +414,12 @@ class PaxosNode:
                     context.send_to(gone.address, reply)
                 return
         if message.replica in {known.id for known in self.state.replicas}:
-            # A joining replica has an id of its own, and a member that lost its folder the same
-            # incarnation again. So the group can never use this one.
+            # A joining replica has a new id, and a replica that lost its folder gets the same
+            # incarnation again. So the cluster can never use this sender.
             self._alarm_bootstrap(message, sender)
-        # It may have become a member since: of what is chosen anybody may tell, for that never
-        # changes. Votes and promises are counted only once it is a member here, too. A candidate
-        # is asked as well, where no leader is heard: its majority may need this replica.
+        # The sender may have joined since. Any replica may report chosen values, since they never
+        # change, but its votes and promises count only once it is listed here too. Catch up from a
+        # candidate as well if no leader is alive, because its majority may need this replica.
         if isinstance(message, PreVote | Prepare | Heartbeat):
             if isinstance(message, Heartbeat):
                 wanted = message.chosen_until > context.applied
@@ -431,17 +435,17 @@ class PaxosNode:
             self._catchup.on_chosen(message, sender, now)
 
     def _on_expelled(self, message: Expelled, now: float) -> None:
-        # A member says so only of what it has applied, so it is chosen: there is no way back.
+        # The sender reports only an applied removal, which is chosen and therefore final.
         if message.expelled == self._context.incarnation:
             self._out.notify(ReplicaRemoved())
 
     def _on_take_over(self, message: TakeOver, now: float) -> None:
-        # Only at the word of the leader that it follows: an old one's must depose nobody.
+        # Obey only the current leader: a stale request must not depose anyone.
         if message.ballot == self._context.acceptor.promised:
             self._election.take_over(now)
 
     def tick(self, now: float) -> None:
-        """Do what is due."""
+        """Run the timer of the current role."""
         if self._context.phase in TERM_PHASES:
             self._term.tick(now)
         else:
@@ -470,8 +474,8 @@ class PaxosNode:
                 context.nack(message.replica, message.ballot)
             return
         if message.chosen_until < context.learner.directory.opened_at:
-            # A leader of an old version would never catch up, and keep all others from leading.
-            # It is not followed, nor by the others once they know as much.
+            # A leader of an old version could never catch up, and would block other elections. Do
+            # not follow it, and let the other replicas catch up so that they do not either.
             for other in context.others:
                 self._catchup.send_progress(other.id, message.request)
             return
@@ -482,7 +486,7 @@ class PaxosNode:
             context.raise_promise(message.ballot)
         self.observe_leader(message.replica, now, waits_longer=self._leader_is_idle(message, now))
         self._catchup.learn_from_heartbeat(message, now)
-        # One in doubt may have promised a higher ballot and not know it: it confirms nobody.
+        # An acceptor in doubt may have forgotten a higher promise, so it acknowledges no leader.
         if context.may_vote:
             ack = HeartbeatAck(
                 message.request,
@@ -493,34 +497,34 @@ class PaxosNode:
                 context.applied,
                 context.learner.digest_slot,
                 context.learner.digest,
-                # To tell nothing of the units is to say that it waits longer. A quiet leader misses
-                # no unit; the next heartbeat of any other comes soon.
+                # An empty list of units announces the longer timeout. An idle leader misses no
+                # unit, and any other leader sends its next heartbeat soon.
                 () if context.waits_longer else self.host.unit_views(now),
             )
             context.send(message.replica, ack)
 
     def _leader_is_idle(self, heartbeat: Heartbeat, now: float) -> bool:
-        """Tell if a heartbeat came so late after the one before that its leader seems quiet."""
+        """Return True if the gap since the previous heartbeat shows that the leader is idle."""
         settings, last = self._context.settings, self._last_heartbeat
         if last is not None and heartbeat.ballot == last[0] and heartbeat.round <= last[1]:
-            # An old one that comes late, or again: the newest was answered already.
+            # A delayed or duplicate heartbeat; a newer one was already acknowledged.
             return self._context.waits_longer
         self._last_heartbeat = heartbeat.ballot, heartbeat.round, now
         if last is None or heartbeat.ballot != last[0]:
             return False
         return now - last[2] > (settings.heartbeat_s + settings.pause_s) / 2
 
-    # What the roles tell each other.
+    # Events from the roles (`NodeEvents`).
 
     def observe_ballot(self, ballot: Ballot, now: float) -> None:
-        """Somebody uses `ballot`: stop an own attempt, or term, under a lower one."""
+        """Step down if `ballot` is higher than that of this replica's attempt or term."""
         self._context.round_seen = max(self._context.round_seen, ballot.round)
         own = self._used_ballot()
         if own is not None and ballot > own and self._context.phase is not PaxosPhase.IN_DOUBT:
             self.step_down(now)
 
     def _used_ballot(self) -> Ballot | None:
-        """Return the ballot that others may have promised to this replica."""
+        """Return the ballot that other replicas may have promised to this one, if any."""
         if self._context.phase in TERM_PHASES:
             return self._term.ballot
         attempt = self._election.attempt
@@ -529,7 +533,7 @@ class PaxosNode:
         return attempt.ballot
 
     def observe_leader(self, replica: ReplicaId, now: float, *, waits_longer: bool = False) -> None:
-        """A leader is alive: no election now; `waits_longer`: nor as soon as usual."""
+        """Reset the election timeout, to the longer idle timeout if `waits_longer` is set."""
         context = self._context
         context.leader = replica
         context.leader_heard_at = now
@@ -542,11 +546,11 @@ class PaxosNode:
             context.timeout_at = now + context.random_timeout()
 
     def on_elected(self, attempt: ElectionAttempt, now: float) -> None:
-        """A majority has promised: the term begins."""
+        """Begin a term, since a majority has promised the ballot."""
         self._term.begin(attempt, now)
 
     def on_slots_applied(self, applied: list[AppliedSlot], now: float) -> None:
-        """Tell who proposed what was applied, and that the state changed."""
+        """Complete the proposals of newly applied slots, and notify the replica."""
         for each in applied:
             done = self._term.finish(each.slot, each.value)
             if done is not None:
@@ -554,11 +558,11 @@ class PaxosNode:
         self._context.check_admission()
         self._election.membership_changed(now)
         if self._term.overtaken():
-            # A late answer to a catch-up may tell of a successor before its own messages do.
+            # A late catch-up reply can reveal a successor before the successor's own messages do.
             self.step_down(now)
         elif self._term.membership_changed():
             self.step_down(now)
-            # It asks the new members at once; nobody else is to wait for a timeout.
+            # Campaign among the new replicas immediately, so that none waits for a timeout.
             self._election.take_over(now)
         elif self._context.phase is PaxosPhase.RECOVERING:
             self._term.recover_slots(now)
@@ -567,7 +571,7 @@ class PaxosNode:
         self.host.on_applied(now)
 
     def on_catchup_reply(self, source: ReplicaId, chosen_until: Slot, now: float) -> None:
-        """Go on with what waited for chosen values."""
+        """Resume the recovery steps that were waiting for chosen values."""
         self._election.correct_progress(source, chosen_until)
         self._term.correct_progress(source, chosen_until)
         self._election.try_end_doubt(now)

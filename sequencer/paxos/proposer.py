@@ -1,6 +1,6 @@
-"""The proposer's books: one attempt to lead, and the values proposed under its ballot.
+"""The Paxos proposer's state: an election attempt, and the values proposed under its ballot.
 
-Pure. A quorum counts distinct members at exactly one ballot (and slot). Source: Lamport, Paxos
+No I/O. A quorum counts distinct replicas at exactly one ballot (and slot). Source: Lamport, Paxos
 Made Simple (2001), sections 2.2 and 3.
 """
 
@@ -17,16 +17,16 @@ from corfu.sequencer.state.model import ApplyResult, changes_membership
 from corfu.types import NO_BALLOT, Ballot, ReplicaId, RequestId, Slot
 
 ProposalCallback = Callable[[ApplyResult | None], None]
-"""Told what applying a command did; None: the term ended first, it may still be chosen."""
+"""Receives a command's result; None means that it is unknown, and the command may yet be chosen."""
 
 
 def majority(replicas: int) -> int:
-    """Return how many of so many members any two majorities have one in common of."""
+    """Return the size of a majority quorum. Any two such quorums intersect."""
     return replicas // 2 + 1
 
 
 class ElectionAttempt(Struct):
-    """One try to win a ballot: the votes that came in, by member."""
+    """One attempt to win a ballot, with the pre-votes and promises received so far."""
 
     ballot: Ballot
     replicas: tuple[Replica, ...]
@@ -37,14 +37,14 @@ class ElectionAttempt(Struct):
     promises: dict[ReplicaId, Promise] = field(default_factory=dict)
 
     def votes(self) -> int:
-        """Return how many distinct members have promised."""
+        """Return the number of distinct replicas that have promised."""
         return sum(not promise.doubt for promise in self.promises.values())
 
     def known_chosen(self) -> tuple[Slot, ReplicaId]:
-        """Return up to where anybody who answered knows the chosen values, and who that is.
+        """Return the highest slot up to which a respondent knows all chosen values, and its id.
 
-        It covers every snapshot: at and below one the votes are forgotten, so that no promise
-        tells what was chosen there.
+        This covers every respondent's snapshot. Votes up to a snapshot are discarded, so no promise
+        reports what was chosen there.
         """
         best = max(
             self.promises.values(), key=lambda p: (max(p.chosen_until, p.snapshot), p.replica)
@@ -52,26 +52,27 @@ class ElectionAttempt(Struct):
         return max(best.chosen_until, best.snapshot), best.replica
 
     def correct_progress(self, replica: ReplicaId, chosen_until: Slot) -> None:
-        """Take note that a member knows less of what is chosen than it promised with.
+        """Lower a replica's chosen slot to less than its promise reported.
 
-        It has restarted since, and which of its votes were chosen is not on its disk. To ask it on
-        and on would stop the group. Nor is it needed: above every snapshot the promises tell the
-        votes, and the highest one of a slot is for what was chosen there, if anything was.
+        The replica has restarted since, and its disk does not record which of its votes were
+        chosen. Asking it for those values forever would block the cluster. They are not needed
+        either: above all snapshots the promises report the votes, and the highest vote of a slot is
+        for the chosen value, if there is one.
         """
         promise = self.promises.get(replica)
         if promise is not None and chosen_until < promise.chosen_until:
             self.promises[replica] = replace(promise, chosen_until=chosen_until)
 
     def has_membership_change(self, above: Slot) -> bool:
-        """Tell if a vote above `above` is for a change of the members, perhaps chosen."""
+        """Return True if a vote above slot `above` is for a membership change, maybe chosen."""
         votes = self.highest(above).values()
         return any(changes_membership(vote.value) for vote in votes)
 
     def highest(self, above: Slot) -> dict[Slot, OpenSlot]:
-        """Return, per slot above `above`, the vote with the highest ballot that was told.
+        """Return the reported vote with the highest ballot for each slot above `above`.
 
-        If a value was chosen at a slot, each majority has a member that voted for it, and no
-        vote with a higher ballot is for another: so this is that value.
+        If a value was chosen at a slot, every majority includes a replica that voted for it, and no
+        vote with a higher ballot is for another value. The result is therefore that value.
         """
         found: dict[Slot, OpenSlot] = {}
         for promise in self.promises.values():
@@ -94,7 +95,7 @@ class Proposal(Struct):
 
 
 class Proposals:
-    """What a leader has proposed and not yet applied, by slot."""
+    """The leader's proposals that are not yet applied, by slot."""
 
     def __init__(self) -> None:
         self.ballot = NO_BALLOT
@@ -102,18 +103,18 @@ class Proposals:
         self._open: dict[Slot, Proposal] = {}
 
     def begin(self, ballot: Ballot, first: Slot) -> None:
-        """Start to propose under `ballot`, from slot `first` on."""
+        """Start proposing under `ballot`, from slot `first` on."""
         assert not self._open
         self.ballot = ballot
         self._next = first
 
     @property
     def next(self) -> Slot:
-        """The slot that the next value takes."""
+        """The slot of the next proposal."""
         return self._next
 
     def add(self, value: bytes, done: ProposalCallback | None, now: float) -> Proposal:
-        """Take the next slot for a value."""
+        """Assign the next slot to a value."""
         proposal = Proposal(self._next, value, done, now)
         self._open[self._next] = proposal
         self._next = Slot(self._next + 1)
@@ -122,9 +123,9 @@ class Proposals:
     def accepted(
         self, member: ReplicaId, ballot: Ballot, slot: Slot, replicas: int
     ) -> bytes | None:
-        """Count a vote; returns the value if that makes it chosen."""
+        """Count a vote; return the value if this vote makes it chosen."""
         proposal = self._open.get(slot)
-        # Votes at different ballots make no majority together, however many they are.
+        # Votes at different ballots never form a majority, however many there are.
         if proposal is None or ballot != self.ballot or proposal.chosen:
             return None
         proposal.accepted_by.add(member)
@@ -134,36 +135,36 @@ class Proposals:
         return proposal.value
 
     def overdue(self, now: float, after_s: float) -> list[Proposal]:
-        """Return what was sent more than `after_s` ago and is not chosen; counts as sent now."""
+        """Return the unchosen proposals last sent `after_s` ago or more, and mark them resent."""
         found = [p for p in self._open.values() if not p.chosen and now - p.sent_at >= after_s]
         for proposal in found:
             proposal.sent_at = now
         return found
 
     def finish(self, slot: Slot, value: bytes) -> ProposalCallback | None:
-        """Drop a slot at which `value` was applied, if it is what was proposed there.
+        """Remove the proposal of an applied slot, if `value` is the value that it proposed.
 
-        Returns whom to tell of the outcome.
+        Returns the proposal's callback.
         """
         proposal = self._open.get(slot)
-        # What is applied may have been learnt from another member, and be the value of a higher
-        # ballot that this leader has not heard of: its outcome is not that of the own proposal.
+        # The applied value may have been learnt from another replica, and belong to a higher ballot
+        # that this leader has not seen. Its result is then not this proposal's result.
         if proposal is None or proposal.value != value:
             return None
         del self._open[slot]
         return proposal.done
 
     def overtaken(self, applied: Slot) -> bool:
-        """Tell if a slot up to `applied` was chosen with a value that was not proposed here."""
+        """Return True if a slot up to `applied` holds a value that was not proposed here."""
         return applied >= self._next or any(slot <= applied for slot in self._open)
 
     @property
     def changing(self) -> bool:
-        """Tell if a change of the members is proposed and not yet applied."""
+        """Whether a membership change is proposed and not yet applied."""
         return any(changes_membership(proposal.value) for proposal in self._open.values())
 
     def abandon(self) -> list[ProposalCallback]:
-        """Drop all, at the end of a term; returns whom to tell."""
+        """Drop all proposals at the end of a term, and return their callbacks."""
         dropped = [proposal.done for proposal in self._open.values() if proposal.done]
         self._open.clear()
         self.ballot = NO_BALLOT
@@ -174,31 +175,31 @@ class Proposals:
 
 
 def may_vote_again(answers: Mapping[ReplicaId, Promise], others: int, *, blank: bool) -> bool:
-    """Tell if an acceptor in doubt may vote again, once it took over what `answers` tell.
+    """Return True if an acceptor in doubt may vote again after adopting the reported votes.
 
     Args:
-        answers: From other members, to its own Prepare; those with `doubt` are no promises.
-        others: How many other members there are.
-        blank: It was just formatted.
+        answers: The other replicas' replies to its Prepare. Replies with `doubt` are not promises.
+        others: The number of other replicas.
+        blank: Whether the acceptor was newly formatted.
     """
-    # Any majority that counted a forgotten vote has a member in every majority of the others,
-    # and these have promised a higher ballot since.
+    # Any majority that counted a forgotten vote intersects every majority of the other replicas,
+    # and those have since promised a higher ballot.
     if majority_without_doubt(answers, others):
         return True
     wanted = majority(others)
     if blank:
-        # Nobody who answered remembers anything: a new group. One who does remember forbids it,
-        # for then this folder may stand in the place of one that had voted.
+        # If no respondent has any state, the cluster is new. One that has state rules this out,
+        # because this folder may then replace one that had voted.
         empty = sum(_is_empty(answer) for answer in answers.values())
         return empty == len(answers) and others - empty < wanted
-    # No majority of the others is free of doubt: the power went everywhere at once, and what
-    # does not end whole was being written, so it was never answered.
+    # No majority of the others is free of doubt, so power failed everywhere at once. A torn record
+    # was still being written then, and was never acknowledged.
     doubtful = sum(answer.doubt for answer in answers.values())
     return others - doubtful < wanted
 
 
 def majority_without_doubt(answers: Mapping[ReplicaId, Promise], others: int) -> bool:
-    """Tell if a majority of the others have answered, and know all that they ever answered."""
+    """Return True if a majority of the other replicas have replied and are not in doubt."""
     return sum(not answer.doubt for answer in answers.values()) >= majority(others)
 
 

@@ -1,11 +1,11 @@
-"""A leader's term in Paxos: recovering open slots, proposing, heartbeats and their rounds.
+"""The leader's side of Multi-Paxos: recovery of open slots, proposals and heartbeats.
 
-Once it leads, `PaxosNode` tells the process (`TermStarted`). That runs `LeaderTerm` (`leader`),
-which makes the epoch and serves it.
+No I/O. A term begins when a majority has promised the ballot. It ends when a higher ballot is seen,
+or when no majority replies any more. It also ends when one of its slots is chosen with another
+value, because a leader must never mistake a successor's result for that of its own proposal.
 
-Pure. Begins when a majority has promised the ballot, ends when a higher one is met or no majority
-answers any more. It also ends when one of its slots holds a value that is not its own: a leader
-must never take a successor's outcome for the outcome of its own proposal.
+Once the term's no-op is applied, `PaxosNode` emits `TermStarted`. The process then runs
+`LeaderTerm` (`leader/term.py`), which creates and serves an epoch.
 """
 
 from __future__ import annotations
@@ -28,22 +28,22 @@ from .proposer import ElectionAttempt, ProposalCallback, Proposals
 from .voting import VoteHandler
 
 PROPOSALS_MAX = 64
-"""Most values proposed and not yet applied."""
+"""Maximum number of values that are proposed and not yet applied."""
 
 _UNANSWERED_MAX = 64
-"""Heartbeats that are remembered until all have answered one that is as new."""
+"""Maximum heartbeats remembered while some follower has not acknowledged them."""
 
 _REPEATS = 2.2
-"""Heartbeats for which there is time between a lost one and the end of a follower's patience."""
+"""Heartbeat intervals kept free for retransmissions before a follower's election timeout."""
 
 _ROUND_TRIP_DECAY = 0.9
-"""What is left of a slow answer's time with each quicker one."""
+"""Factor by which the peak round-trip time decays with each faster acknowledgement."""
 
 _NEVER = -1e9
 
 
 class PaxosTerm:
-    """The proposals and heartbeats of the own ballot."""
+    """The proposals and heartbeats of this replica's ballot, while it is the leader."""
 
     def __init__(
         self,
@@ -62,19 +62,19 @@ class PaxosTerm:
         self._replicas: tuple[Replica, ...] = ()
         self._opening_slot: Slot | None = None
         self.heartbeat_round = 0
-        """The number of the last heartbeat sent."""
+        """The number of the latest heartbeat sent."""
         self.confirmed_round = 0
-        """The last one that a majority has answered."""
+        """The latest heartbeat round that a majority has acknowledged."""
         self._heartbeat_at = 0.0
         self._round_at = 0.0
         self._unanswered: dict[int, float] = {}
-        """When the last heartbeats were sent that somebody has not answered."""
+        """The send times of recent heartbeats that some follower has not acknowledged."""
         self._round_trip_s = 0.0
-        """How long the answer to a heartbeat takes, from the follower that is furthest away."""
+        """The heartbeat round-trip time to the slowest follower."""
         self._idle = False
-        """Nothing is new: the next heartbeat may come later than usual."""
+        """Whether all followers are up to date, so that heartbeats may be less frequent."""
         self._waiting_longer: set[ReplicaId] = set()
-        """Followers that have said so with their last answer: the pause may be longer still."""
+        """Followers whose latest acknowledgement announced the longer idle timeout."""
         self._acked_round: dict[ReplicaId, int] = {}
         self._acked_at: dict[ReplicaId, float] = {}
         self._acked_applied: dict[ReplicaId, Slot] = {}
@@ -92,25 +92,26 @@ class PaxosTerm:
         settings, probe_overdue_since = self._context.settings, self._node.host.probe_overdue_since
         pause_s = settings.pause_s
         if all(each.id in self._waiting_longer for each in self._context.others):
-            # Each one has answered this very heartbeat, and that it waits longer for the next. One
-            # of an older version never says so, and would take a longer pause for a dead leader.
-            # Where a loss is noticed late, there must be time to repeat a heartbeat all the same.
+            # Every follower has acknowledged the latest heartbeat and announced the longer timeout.
+            # An older version never does, and would mistake a longer pause for a dead leader. Even
+            # on a slow network there must be time to retransmit a lost heartbeat.
             longest_s = settings.election_s_min + settings.extra_wait_s
             longest_s -= self._round_trip_s + _REPEATS * settings.heartbeat_s
             pause_s = max(pause_s, min(settings.long_pause_s, longest_s))
         due = self._round_at + pause_s
         if self._unanswered:
-            # Perhaps it is lost.
+            # The heartbeat may have been lost.
             due = min(
                 due, min(self._unanswered.values()) + self._round_trip_s + settings.heartbeat_s
             )
         if probe_overdue_since is not None:
-            # Followers tell with their answers which units they miss.
+            # A unit is overdue, and the followers' acknowledgements report whether they miss it
+            # too.
             due = min(due, probe_overdue_since + settings.heartbeat_s)
         return max(due, self._heartbeat_at)
 
     def begin(self, attempt: ElectionAttempt, now: float) -> None:
-        """Begin a term with a majority's promises."""
+        """Begin a term with the promises of a majority."""
         context = self._context
         context.phase = PaxosPhase.CATCHING_UP
         context.leader = context.id
@@ -127,22 +128,22 @@ class PaxosTerm:
         self.recover_slots(now)
 
     def end(self) -> list[ProposalCallback]:
-        """End the term; returns who waits for the outcome of a proposal."""
+        """End the term, and return the callbacks of its pending proposals."""
         self._recovering = None
         return self._proposals.abandon()
 
     def correct_progress(self, source: ReplicaId, chosen_until: Slot) -> None:
-        """Take note how much a member knows now of what is chosen."""
+        """Update how far a replica knows the chosen values, after its catch-up reply."""
         if self._recovering is not None:
             self._recovering.correct_progress(source, chosen_until)
 
     def recover_slots(self, now: float) -> None:
-        """Propose again what may have been chosen, once all that is known chosen is here."""
+        """Re-propose the values that may have been chosen, after catching up on known ones."""
         context, attempt = self._context, self._recovering
         if attempt is None:
             return
-        # At and below an acceptor's snapshot its votes are forgotten: to propose there would be
-        # to choose a second value.
+        # An acceptor has discarded its votes up to its snapshot. Proposing there could choose a
+        # second value.
         until, source = attempt.known_chosen()
         if context.applied < until:
             self._catchup.catch_up(source, now)
@@ -153,49 +154,49 @@ class PaxosTerm:
             self._votes = attempt.highest(context.applied)
         last = max(self._votes, default=context.applied)
         noop = encode(Noop())
-        # Nothing is proposed behind a change of the members before it is applied: its slots are the
-        # new members' to choose, and this term's promises came from the old ones.
+        # Propose nothing after a membership change until it is applied. The new replicas decide the
+        # later slots, and this term's promises came from the old ones.
         while self._proposals.next <= last and not self._proposals.changing:
             vote = self._votes.get(self._proposals.next)
-            # A gap, for which nobody of a majority has voted: nothing was or will be chosen.
+            # Fill a gap with a no-op: no replica of a majority voted there, so nothing was chosen.
             self._propose_value(noop if vote is None else vote.value, None, now)
         if not self._proposals.changing:
             self._recovering = None
             self._opening_slot = self._propose_value(noop, None, now)
 
     def opened(self) -> bool:
-        """Tell if the term's own no-op was applied just now: then it leads."""
+        """Start leading and return True if the term's no-op has just been applied."""
         context = self._context
         if context.phase is not PaxosPhase.RECOVERING or self._opening_slot is None:
             return False
         if context.applied < self._opening_slot:
             return False
-        # All that earlier leaders may have chosen is applied, and a majority has taken part in
-        # this ballot: from here on the state is the newest.
+        # Everything that earlier leaders may have chosen is applied, and a majority has accepted
+        # this ballot. The applied state is now the latest.
         context.phase = PaxosPhase.LEADING
         return True
 
     def membership_changed(self) -> bool:
-        """Tell if the members are others than those whose promises began the term.
+        """Return True if the membership has changed since the term began.
 
-        Then it must end: a majority of the old members is none of the new ones, and nothing that
-        it promised speaks for slots behind the change. Source: Lamport, Malkhi, Zhou,
+        The term must then end: a majority of the old replicas is not a majority of the new ones,
+        and its promises do not cover slots after the change. Source: Lamport, Malkhi, Zhou,
         Reconfiguring a State Machine (2010), section 2, with a window of one slot.
         """
         return self._context.phase in TERM_PHASES and self._replicas != self._context.state.replicas
 
     def hand_over(self, to: ReplicaId) -> None:
-        """Ask a follower to begin an election now; this term goes on until it has."""
+        """Ask a follower to start an election now. This term continues until it does."""
         context = self._context
         ask = TakeOver(context.request(), context.id, context.incarnation, self.ballot)
         context.send(to, ask, ordered=False)
 
     def is_followed_by(self, replica: ReplicaId, now: float, within_s: float) -> bool:
-        """Tell if a replica has lately answered a heartbeat, which only one that votes does."""
+        """Return True if a replica recently acknowledged a heartbeat, which only voters do."""
         return now - self._acked_at.get(replica, _NEVER) < within_s
 
     def best_successor(self, now: float) -> ReplicaId | None:
-        """Return the follower that was heard lately and has applied most; None if none was."""
+        """Return the recently active follower that has applied most; None if there is none."""
         settings = self._context.settings
         heard = [
             (self._acked_applied.get(each.id, Slot(0)), each.id)
@@ -208,7 +209,7 @@ class PaxosTerm:
     # Proposals.
 
     def propose(self, command: Command, done: ProposalCallback, now: float) -> None:
-        """Propose a command; `done` hears its applied outcome, or None if the term ends first."""
+        """Propose a command. `done` gets its result, or None if the term ends first."""
         full = len(self._proposals) >= PROPOSALS_MAX or self._proposals.changing
         if self._context.phase is not PaxosPhase.LEADING or full:
             done(None)
@@ -216,18 +217,18 @@ class PaxosTerm:
         self._propose_value(encode(command), done, now)
 
     def finish(self, slot: Slot, value: bytes) -> ProposalCallback | None:
-        """Note that a slot was applied; returns whom to tell, if the value is the own one."""
+        """Complete an applied slot; return its callback if the value was proposed here."""
         return self._proposals.finish(slot, value)
 
     def overtaken(self) -> bool:
-        """Tell if another ballot's value was applied at a slot that is this term's to fill."""
+        """Return True if another ballot's value was applied at one of this term's slots."""
         if self._context.phase not in (PaxosPhase.RECOVERING, PaxosPhase.LEADING):
             return False
         return self._proposals.overtaken(self._context.applied)
 
     def _propose_value(self, value: bytes, done: ProposalCallback | None, now: float) -> Slot:
         if self._idle:
-            # Followers hear by a heartbeat what was chosen.
+            # Followers learn from heartbeats what was chosen.
             self._idle = False
             self._heartbeat_at = now + self._context.settings.heartbeat_s
         proposal = self._proposals.add(value, done, now)
@@ -243,7 +244,8 @@ class PaxosTerm:
         )
         for other in context.others:
             if other.id not in accepted_by:
-                # Its ballot is durable since the Prepare; the own vote syncs meanwhile.
+                # The ballot has been durable since the Prepare, so the local vote can sync in
+                # parallel.
                 context.send(other.id, accept, ordered=False)
         if context.id not in accepted_by:
             self._vote_handler.on_accept(accept, now)
@@ -259,7 +261,7 @@ class PaxosTerm:
     # Heartbeats.
 
     def tick(self, now: float) -> None:
-        """Send the heartbeat that is due, and again what was not answered; or give up."""
+        """Send a due heartbeat and retransmit unacknowledged Accepts, or step down."""
         context = self._context
         if now < self.deadline:
             return
@@ -267,8 +269,8 @@ class PaxosTerm:
             (self._acked_at.get(each.id, _NEVER) for each in context.state.replicas),
             reverse=True,
         )
-        # A leader that hears no majority confirms nothing and chooses nothing, and one whose disk
-        # is full cannot vote for what it proposes: it makes room.
+        # A leader without a majority can neither confirm nor choose anything, and one with a full
+        # disk cannot vote for its own proposals. Let another replica lead.
         silent_s = now - heard[context.quorum - 1]
         if silent_s > context.settings.election_s_max or not context.has_room(0):
             self._node.step_down(now)
@@ -280,17 +282,18 @@ class PaxosTerm:
             self._send_accept(proposal.slot, proposal.value, frozenset(proposal.accepted_by), now)
 
     def send_heartbeat(self, now: float) -> None:
-        """Send a heartbeat now; a majority's answers to it will confirm its round."""
+        """Send a heartbeat now. Its round is confirmed once a majority acknowledges it."""
         context = self._context
         self.heartbeat_round += 1
         self._round_at = now
         if not self._proposals:
-            # Only `tick` repeats a lost Accept: rounds that clients ask for must not put it off.
+            # Only `tick` retransmits a lost Accept, so rounds that clients trigger must not delay
+            # it.
             self._heartbeat_at = now + context.settings.heartbeat_s
         self._waiting_longer.clear()
         if context.others:
             self._unanswered[self.heartbeat_round] = now
-            # Who answers nothing need not be remembered for ever.
+            # Bound the memory used while a follower is down.
             self._unanswered.pop(self.heartbeat_round - _UNANSWERED_MAX, None)
         heartbeat = Heartbeat(
             context.request(),
@@ -302,7 +305,7 @@ class PaxosTerm:
             context.applied,
         )
         for other in context.others:
-            # Says only what is chosen: a crash takes none of it back.
+            # A heartbeat reports only chosen slots, which no crash can undo.
             context.send(other.id, heartbeat, ordered=False)
         if context.acceptor.promised == self.ballot:
             self._acked_round[context.id] = self.heartbeat_round
@@ -310,7 +313,7 @@ class PaxosTerm:
         self._count_acks(now)
 
     def on_heartbeat_ack(self, message: HeartbeatAck, now: float) -> None:
-        """Count an answer: its sender had promised nothing higher when it came to it."""
+        """Count an acknowledgement, which shows that its sender had promised nothing higher."""
         context = self._context
         if message.ballot != self.ballot:
             return
@@ -344,7 +347,7 @@ class PaxosTerm:
                 self._node.host.on_confirmed(now)
         for round_ in [each for each in self._unanswered if each <= rounds[-1]]:
             del self._unanswered[round_]
-        # All have applied all that there is: the next heartbeat has nothing to tell.
+        # Idle: all followers have applied everything, so the next heartbeat carries no news.
         self._idle = (
             context.phase is PaxosPhase.LEADING
             and not self._proposals

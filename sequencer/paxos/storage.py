@@ -1,10 +1,10 @@
-"""A replica's folder: its votes in the journal, its applied state in the snapshot file.
+"""A replica's data folder: votes in the journal, and the applied state in a snapshot file.
 
-The snapshot is one checksummed file, replaced atomically: state and applied slot can never
-disagree. Journal files are given back only once a snapshot covers all votes in them.
+The snapshot is one checksummed file that is replaced atomically, so the state and its slot can
+never disagree. A journal file is released only once a snapshot covers all votes in it.
 
-Once the directory is open, each snapshot begins with the file `directory`, which repeats slot and
-state: so one rename takes all three forward, and that file is the one that counts.
+Once the directory is open, each snapshot first writes the file `directory`, which repeats the slot
+and the state. One rename then advances all three, and that file takes precedence.
 """
 
 from __future__ import annotations
@@ -39,30 +39,30 @@ from corfu.types import NO_BALLOT, Ballot, ClusterId, Epoch, Incarnation, Replic
 from .acceptor import AcceptedRecord, Acceptor, AcceptorDoubt, PromisedRecord
 from .learner import Learner
 
-# Who a replica is: the identity file of its folder.
+# The identity file.
 
 IDENTITY_NAME = "identity"
 FORMAT_VERSION = 1
 WITH_DIRECTORY_VERSION = 2
-"""Of a folder that has a directory: programs that would go on without it refuse to start."""
+"""Format version of a folder with a directory. Programs that would ignore it refuse to start."""
 WITH_KEYS_VERSION = 3
-"""Of one whose directory has keys, for the same reason."""
+"""Format version of a folder whose directory has keys."""
 WITH_GATEWAYS_VERSION = 4
-"""Of one whose directory is open to gateways."""
+"""Format version of a folder whose directory is open to gateways."""
 
 _MAGIC = b"CORFUSEQ"
 _HEADER = struct.Struct("<8sHQ")
 
 
 class ExpelledError(CorfuError):
-    """Another replica has taken this one's place in the group: its folder is of no use any more."""
+    """This replica has been replaced by another, so its data folder is obsolete."""
 
     def __init__(self) -> None:
         super().__init__("this replica is no member of its cluster any more: it was replaced")
 
 
 class ReplicaIdentity(Struct, frozen=True):
-    """Whose folder it is; given by `format`, and never changed."""
+    """The owner of a data folder, set by `format` and never changed."""
 
     cluster: ClusterId
     replica: ReplicaId
@@ -70,19 +70,19 @@ class ReplicaIdentity(Struct, frozen=True):
 
 
 def encode_identity(identity: ReplicaIdentity, version: int = FORMAT_VERSION) -> bytes:
-    """Return the identity file."""
+    """Return the contents of the identity file."""
     body = schema.pack(identity)
     return _HEADER.pack(_MAGIC, version, xxhash.xxh3_64_intdigest(body)) + body
 
 
 def read_identity(disk: Disk) -> ReplicaIdentity:
-    """Return whose folder it is.
+    """Return the identity of the folder's replica.
 
     Raises:
         CorruptionError: No replica was formatted here, or the file is damaged or too new.
     """
     if IDENTITY_NAME not in disk.names():
-        # Never made anew: a replica that forgot its votes would make two majorities possible.
+        # Never recreate it: a replica that forgot its votes would allow two conflicting majorities.
         raise CorruptionError(IDENTITY_NAME, "no sequencer replica was formatted in this folder")
     data = disk.read(IDENTITY_NAME, 0, disk.size(IDENTITY_NAME))
     if len(data) < _HEADER.size or not data.startswith(_MAGIC):
@@ -105,14 +105,14 @@ def read_identity(disk: Disk) -> ReplicaIdentity:
 
 
 OWNER_REPLICA = 2
-"""Owner kind of a replica's journal; storage units have 1."""
+"""Owner kind of a replica's journal; storage units use 1."""
 
 SNAPSHOT_NAME = "snapshot"
 DIRECTORY_NAME = "directory"
 
 
 class _Kind(enum.IntEnum):
-    """Record kinds; on disk for ever."""
+    """Journal record kinds. The numbers are stored on disk and must never change."""
 
     PROMISED = 1
     ACCEPTED = 2
@@ -141,17 +141,17 @@ def _unpack_ballot(data: bytes) -> Ballot:
 
 
 def encode_snapshot(slot: Slot, state: ReplicaState) -> bytes:
-    """Return the snapshot file: the state as of `slot`, with one digest over both."""
+    """Return the contents of the snapshot file: `slot` and the state, under one digest."""
     body = schema.pack(state)
     digest = xxhash.xxh3_64_intdigest(slot.to_bytes(8, "little") + body)
     return _SNAPSHOT.pack(_SNAPSHOT_MAGIC, _SNAPSHOT_VERSION, slot, digest) + body
 
 
 def read_snapshot(disk: Disk) -> tuple[Slot, ReplicaState]:
-    """Return the snapshot.
+    """Return the slot and state of the snapshot file.
 
     Raises:
-        CorruptionError: It is missing, damaged, or of another version.
+        CorruptionError: The file is missing, damaged, or of another format version.
     """
     if SNAPSHOT_NAME not in disk.names():
         raise CorruptionError(SNAPSHOT_NAME, "missing; this replica must be replaced")
@@ -179,7 +179,7 @@ def read_snapshot(disk: Disk) -> tuple[Slot, ReplicaState]:
 
 
 def _read_applied(disk: Disk, identity: ReplicaIdentity) -> tuple[Slot, ReplicaState, Directory]:
-    """Return slot, state and directory; completes a snapshot that a crash has cut short."""
+    """Return slot, state and directory, completing a snapshot that a crash interrupted."""
     snapshot, state = read_snapshot(disk)
     if state.cluster != identity.cluster:
         raise CorruptionError(SNAPSHOT_NAME, f"of another cluster, {state.cluster.hex()}")
@@ -206,7 +206,7 @@ def journal_identity(identity: ReplicaIdentity) -> JournalIdentity:
 
 
 class VoteJournal:
-    """Puts votes into the journal and gives files back that a snapshot covers."""
+    """Writes votes to the journal, and releases the journal files that a snapshot covers."""
 
     def __init__(self, journal: Journal, acceptor: Acceptor, slots: dict[int, int]) -> None:
         self.journal = journal
@@ -214,7 +214,7 @@ class VoteJournal:
         self._slots = slots
 
     def has_room(self, body_bytes: int) -> bool:
-        """Tell if a vote of this size fits: without room it is not given, nor answered."""
+        """Return True if a vote of this size fits; if not, it is neither cast nor answered."""
         needed = record_bytes(body_bytes)
         return needed <= min(self.journal.room(reserve=True), self.journal.record_bytes_max())
 
@@ -231,11 +231,11 @@ class VoteJournal:
                 self._put(JournalRecord(_Kind.ACCEPTED, 0, slot, chosen_until, id_, value))
 
     def append_chosen(self, slot: Slot, value: bytes) -> None:
-        """Journal a value known to be chosen that this acceptor may not have accepted."""
+        """Journal a chosen value that this acceptor may not have accepted."""
         self._put(JournalRecord(_Kind.CHOSEN, 0, slot, slot, _NO_ID, value))
 
     def release(self, snapshot: Slot) -> None:
-        """Give back finished files with nothing above a durable snapshot's slot."""
+        """Release the finished files that hold nothing above the durable snapshot's slot."""
         for serial in self.journal.live:
             if self._slots.get(serial, 0) <= snapshot:
                 self._slots.pop(serial, None)
@@ -261,11 +261,11 @@ def _made(flags: int) -> AcceptorDoubt:
 
 
 class _Replayed(Struct):
-    """What the journal's records add up to."""
+    """The acceptor state that results from replaying the journal."""
 
     promised: Ballot = NO_BALLOT
     made: AcceptorDoubt = AcceptorDoubt.NONE
-    """How its folder was made, as long as it has not voted since."""
+    """How the folder was formatted, until the replica first votes."""
     accepted: dict[Slot, tuple[Ballot, bytes]] = field(default_factory=dict)
     chosen: dict[Slot, bytes] = field(default_factory=dict)
     hint: Slot = _NO_SLOT
@@ -281,8 +281,8 @@ class _Replayed(Struct):
                 self.promised = max(self.promised, _unpack_ballot(header.entry_id))
                 self.made = _made(header.flags)
                 if header.flags & _FLAG_DOUBT_ENDS:
-                    # Hints from before were given by a memory that was not whole: the vote that
-                    # held the chosen value may be the one that is missing.
+                    # Earlier hints are unreliable: the vote that held the chosen value may be the
+                    # one that was lost.
                     self.hint = Slot(0)
             case _Kind.ACCEPTED:
                 ballot = _unpack_ballot(header.entry_id)
@@ -297,7 +297,7 @@ class _Replayed(Struct):
                 raise CorruptionError("journal", f"a record of unknown kind {header.kind}")
 
     def opening(self) -> list[JournalRecord]:
-        """Return what opens each journal file: the promise, so that no file is kept for it."""
+        """Return the first record of each new file: the promise, which then pins no old file."""
         if self.acceptor is None:
             return [_promised(self.promised, _doubt_flag(self.made))]
         return [_promised(self.acceptor.promised, _doubt_flag(self.acceptor.doubt))]
@@ -306,15 +306,15 @@ class _Replayed(Struct):
         """Return a slot's value if it is known to be chosen."""
         if slot in self.chosen:
             return self.chosen[slot]
-        # Up to the hint each slot was chosen and this acceptor held the chosen value: either
-        # from a value that was fetched, or as the highest that it accepted.
+        # Every slot up to the hint was chosen, and this acceptor held the chosen value: either as a
+        # fetched value, or as its highest vote.
         if slot <= self.hint and slot in self.accepted:
             return self.accepted[slot][1]
         return None
 
 
 class RestoredReplica(Struct, frozen=True):
-    """A replica's memory as its folder had it."""
+    """The acceptor, learner and vote journal that were recovered from a data folder."""
 
     acceptor: Acceptor
     learner: Learner
@@ -332,14 +332,14 @@ def format_folder(
     *,
     required: bool = False,
 ) -> None:
-    """Make an empty folder a replica's: the state as of `slot`, an empty journal, the identity.
+    """Format an empty folder for a replica: a snapshot at `slot`, a journal, the identity.
 
-    `made` is BLANK for a member of a new group, JOINING for one that is to take another's place.
-    `required`: it lets nobody in without a key.
+    `made` is BLANK for a replica of a new cluster, and JOINING for one that will replace another.
+    With `required`, the replica refuses requests without a key.
 
     Raises:
         CorruptionError: A replica was formatted here before.
-        OSError: From the disk.
+        OSError: A disk operation failed.
     """
     if IDENTITY_NAME in disk.names():
         raise CorruptionError(IDENTITY_NAME, "this folder was formatted before")
@@ -355,17 +355,18 @@ def format_folder(
         raise CorruptionError("journal", str(error)) from error
     if required:
         execute_all(disk, rules_operations(REQUIRED))
-    # Last: a folder without it was never formatted, whatever a crash left in it.
+    # Write this last: a folder without it counts as unformatted, whatever a crash left in it.
     execute_all(disk, replace_file(IDENTITY_NAME, encode_identity(identity, version)))
 
 
 def restore(disk: Disk, identity: ReplicaIdentity, settings: SequencerSettings) -> RestoredReplica:
-    """Return the memory of a replica; everything in it is durable when this returns.
+    """Recover a replica from its folder. Everything recovered is durable on return.
 
     Raises:
-        CorruptionError: Damage before the last mark, or a missing file: a vote that was answered
-            may be gone, so this replica votes no more and must be replaced as a new member.
-        OSError: From the disk.
+        CorruptionError: The journal is damaged before its last commit mark, or a file is missing.
+            An acknowledged vote may be lost, so this replica must not vote again and has to be
+            replaced.
+        OSError: A disk operation failed.
     """
     snapshot, state, directory = _read_applied(disk, identity)
     replayed = _Replayed()
@@ -373,7 +374,7 @@ def restore(disk: Disk, identity: ReplicaIdentity, settings: SequencerSettings) 
     doubt = AcceptorDoubt.NONE
     if recovered.doubt:
         doubt = AcceptorDoubt.TORN
-        # See `replay`: a missing vote makes every hint worthless.
+        # See `replay`: a missing vote makes every hint unreliable.
         replayed.hint = Slot(0)
     if replayed.made is AcceptorDoubt.BLANK or (
         replayed.made is AcceptorDoubt.JOINING and doubt is AcceptorDoubt.NONE
@@ -418,14 +419,17 @@ def _recover(
 
 
 def snapshot_operations(slot: Slot, state: ReplicaState) -> tuple[DiskOperation, ...]:
-    """Return what replaces the snapshot file; once done the votes up to `slot` may go."""
+    """Return the operations that replace the snapshot, which then covers votes up to `slot`."""
     return replace_file(SNAPSHOT_NAME, encode_snapshot(slot, state))
 
 
 def directory_operations(
     identity: ReplicaIdentity, learner: Learner, snapshot: Slot
 ) -> tuple[DiskOperation, ...]:
-    """Return what must go before `snapshot_operations`; the last snapshot was as of `snapshot`."""
+    """Return the operations to run before `snapshot_operations`.
+
+    `snapshot` is the slot of the previous snapshot.
+    """
     directory = learner.directory
     if not directory.is_open:
         return ()
@@ -447,22 +451,22 @@ def _version_with(directory: Directory) -> int:
     return WITH_KEYS_VERSION if directory.version >= KEYS_VERSION else WITH_DIRECTORY_VERSION
 
 
-# When epochs became active, and why they were made: for people who look back. Nothing depends on
-# it, so what cannot be read is not missed.
+# The epoch history, kept only for operators. Nothing depends on it, so an unreadable file is
+# ignored.
 
 PAST_NAME = "past"
 
 
 class EpochHistory(Struct, frozen=True):
-    """What a replica remembers of past epochs: when each became active, and why it made them."""
+    """When past epochs became active and, for those that this replica created, why."""
 
     times: dict[Epoch, float] = field(default_factory=dict)
-    """In seconds since 1970."""
+    """Activation times, as Unix timestamps."""
     reasons: dict[Epoch, str] = field(default_factory=dict)
 
 
 def read_past(disk: Disk) -> EpochHistory:
-    """Return what the folder remembers; raises OSError."""
+    """Return the stored epoch history, empty if it is missing or invalid. Raises OSError."""
     if PAST_NAME not in disk.names():
         return EpochHistory()
     try:
@@ -472,5 +476,5 @@ def read_past(disk: Disk) -> EpochHistory:
 
 
 def past_operations(past: EpochHistory) -> tuple[DiskOperation, ...]:
-    """Return what replaces the file of past epochs."""
+    """Return the operations that replace the epoch history file."""
     return replace_file(PAST_NAME, json.encode(past))

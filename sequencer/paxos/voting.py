@@ -1,7 +1,8 @@
-"""The acceptor's answers: Promise, Accepted, Nack.
+"""The acceptor's message handling: replies to Prepare and Accept.
 
-Pure. Each is sent behind the journal, so it leaves only once it is durable; the own vote too, by
-way of the own address. Source: Lamport, Paxos Made Simple (2001), section 2.
+No I/O. Promise and Accepted are sent only once their journal record is durable. That includes the
+leader's own vote, which it sends to its own address. Source: Lamport, Paxos Made Simple (2001),
+section 2.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ from .context import NodeEvents, PaxosContext
 
 
 class VoteHandler:
-    """Answers phase 1 and phase 2."""
+    """Handles Paxos phase 1 (Prepare) and phase 2 (Accept) requests for the acceptor."""
 
     def __init__(self, context: PaxosContext, catchup: CatchupHandler, node: NodeEvents) -> None:
         self._context = context
@@ -28,11 +29,11 @@ class VoteHandler:
         self._node = node
 
     def on_prepare(self, message: Prepare, now: float) -> None:
-        """Promise, if nothing higher is promised."""
+        """Promise the ballot, unless a higher one is already promised."""
         context = self._context
         acceptor = context.acceptor
         if not context.may_vote:
-            # No promise, and nothing is changed: only what is still held, for another in doubt.
+            # Promise nothing. Only report the remaining votes, for another acceptor in doubt.
             context.send(message.replica, self._promise(message, doubt=True))
             return
         if message.ballot < acceptor.promised:
@@ -48,9 +49,10 @@ class VoteHandler:
         context.send(message.replica, self._promise(message, doubt=False))
 
     def _may_be_too_old(self, message: Prepare) -> bool:
-        """Tell if a candidate has yet to apply the opening of the directory.
+        """Return True if a candidate has not yet applied the opening of the directory.
 
-        One of an old version never will, and asks on and on: nobody puts off an election for it.
+        A candidate of an old version never will, and campaigns forever. Its Prepare must not
+        postpone other elections.
         """
         context = self._context
         return message.from_slot <= context.learner.directory.opened_at or any(
@@ -71,7 +73,7 @@ class VoteHandler:
         )
 
     def on_accept(self, message: Accept, now: float) -> None:
-        """Accept, if nothing higher is promised and the slot is still open here."""
+        """Accept the value, unless a higher ballot is promised or the slot is already closed."""
         context = self._context
         acceptor = context.acceptor
         if not context.may_vote:
@@ -80,7 +82,7 @@ class VoteHandler:
             context.nack(message.replica, message.ballot)
             return
         if message.slot <= acceptor.snapshot:
-            # Chosen long ago; the vote for it is forgotten and must not be given again.
+            # The slot was chosen long ago. Its vote was discarded and must not be cast again.
             ask = Catchup(message.request, message.replica, message.incarnation, message.slot)
             self._catchup.on_catchup(ask, now)
             return
