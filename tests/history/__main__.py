@@ -60,7 +60,7 @@ def _print_totals(total: Comparison, cpu_s: float) -> None:
     click.echo(
         f"both say sound: {total.sound:,}; both say unsound: {total.unsound:,}; "
         f"they differ: {len(total.differing):,}; not searched to the end: {total.given_up:,} "
-        f"({cpu_s:.1f} s of processor)"
+        f"({cpu_s:.1f} s of CPU time)"
     )
     broken = ", ".join(f"{rule} {count:,}" for rule, count in total.rules.most_common())
     click.echo(f"rules broken: {broken}")

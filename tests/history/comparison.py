@@ -11,7 +11,7 @@ from corfu.tools.lab.history.generator import OperationWeights, generate_history
 from corfu.tools.lab.history.operations import FinalLog, Operation
 
 from .mutations import mutated
-from .second_opinion import GivenUpError, is_linearizable
+from .reference_checker import GivenUpError, is_linearizable
 
 SHARES = OperationWeights(append=4, read=3, scan=0.6, follow=0.6, tail=1.5, fill=0.8, trim=0.6)
 OPERATIONS_MAX = 12

@@ -384,7 +384,7 @@ def _fast_sweeps(monkeypatch):
     monkeypatch.setattr(group_admin, "SWEEP_INTERVAL_S", 1)
 
 
-@pytest.mark.usefixtures("_quick_sweeps")
+@pytest.mark.usefixtures("_fast_sweeps")
 @scenario_test()
 async def test_group_has_lag_and_is_forgotten_once_its_place_is_gone(scenario):
     await scenario.create("t")

@@ -16,7 +16,7 @@ from corfu.messages import GATEWAYS_GROUP, GetLogins, GroupHeartbeat
 from corfu.sequencer.state.groups import find_group
 from corfu.tools.cli.gateway import MECHANISMS
 from corfu.tools.lab.sim.gateways import GatewayHost
-from tests.sim.test_key_orders import scenario_test
+from tests.sim.test_key_management import scenario_test
 from tests.size import sized
 
 FAILED = Code.SASL_AUTHENTICATION_FAILED

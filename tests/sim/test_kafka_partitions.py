@@ -307,7 +307,7 @@ async def test_waiting_fetch_ends_with_its_topic_or_leader(scenario, stops):
     assert (await waiting).error_code == Code.NOT_LEADER_OR_FOLLOWER
 
 
-@pytest.mark.parametrize("shelf_bytes", [cache.CACHE_BYTES, 12_000])
+@pytest.mark.parametrize("cache_bytes", [cache.CACHE_BYTES, 12_000])
 @scenario_test(chains=2, settings=PAGED)
 async def test_old_records_are_found_from_any_offset(scenario, cache_bytes, monkeypatch):
     monkeypatch.setattr(cache, "CACHE_BYTES", cache_bytes)

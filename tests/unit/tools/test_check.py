@@ -203,7 +203,7 @@ def test_check_violation_names_the_operations() -> None:
     (found,) = check((*SOUND, tail(13, 14, 9)), FINAL)
     assert found.operations == (14, len(SOUND))
     assert str(found) == (
-        "tail: the tail was 10 before, 9 is too low: "
+        "tail: the tail was already 10, so 9 is too low: "
         f"#14 append of j at 9.0 by w [11.500000, 12.000000]; "
         f"#{len(SOUND)} tail -> 9 by t [13.000000, 14.000000]"
     )

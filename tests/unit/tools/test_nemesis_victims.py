@@ -181,7 +181,7 @@ def test_victim_of_the_whole_cluster_wants_full_redundancy() -> None:
 
 
 @pytest.mark.parametrize(
-    "trouble",
+    "problem",
     [
         {"heard_ms": None},
         {"heard_ms": 5000},
@@ -234,7 +234,7 @@ def test_missing_redundancy_is_none_for_a_healthy_cluster() -> None:
 
 
 @pytest.mark.parametrize(
-    ("status", "said"),
+    ("status", "expected"),
     [
         (_with_unit(8, heard_ms=5000), "silent"),
         (

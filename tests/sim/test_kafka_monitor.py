@@ -5,7 +5,7 @@ import json
 
 from rich.console import Console
 
-from corfu.gateway.core import monitor as monitor
+from corfu.gateway.core import monitor
 from corfu.gateway.core.monitor import GatewayMonitor, GatewaySnapshot, TopicStatus
 from corfu.gateway.kafka import messages as m
 from corfu.gateway.state.commands import ConfigureTopic, encode_command
