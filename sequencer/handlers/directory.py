@@ -1,6 +1,6 @@
-"""What a replica answers about the directory, and how a leader comes to change it.
+"""Handling of requests that read or change the directory.
 
-Pure; a part of `ReplicaCore`, whose outbox takes its effects.
+No I/O. The handler is part of `ReplicaCore` and puts its effects into the core's outbox.
 """
 
 from __future__ import annotations
@@ -60,21 +60,21 @@ from corfu.types import Address, Incarnation, RequestId
 from .context import Handler, HandlerContext
 
 PROPOSALS_MAX = 16
-"""Most of its commands that are under way: the rest of a leader's open slots is for tokens."""
+"""Maximum directory commands in flight. The leader's other open slots are kept for tokens."""
 
 SUPPORT_VALID_S = 2.0
-"""So long it counts that a replica knows the directory: it may be taken back to an old version."""
+"""How long a replica's reported version stays valid, since it may be downgraded at any time."""
 
 
 class _VersionPoll(NamedTuple):
-    """The question whether all replicas know an opening, and when each has shown that it does."""
+    """A poll for a directory version, and when each replica last reported supporting it."""
 
     request: RequestId
     supported_at: dict[Incarnation, float]
 
 
 class DirectoryHandler:
-    """Takes the requests about streams and cells, and serves the other desks that keep rows."""
+    """Handles requests about streams and cells, and directory access for other handlers."""
 
     def __init__(self, core: HandlerContext, outbox: PendingEffects, waiting_max: int) -> None:
         self._core = core
@@ -100,10 +100,10 @@ class DirectoryHandler:
             **dict.fromkeys((ListKeys, CreateKey, RequireKeys, RevokeKey), self._on_keys_as_leader),
         }
 
-    # For all that keep something in the directory.
+    # Helpers for all handlers that keep data in the directory.
 
     def admits(self, message: Message, sender: Address, *, changes: bool = True) -> bool:
-        """Tell if a request can be taken now; if not, its sender has been told."""
+        """Return True if a request can be handled now; otherwise tell its sender to retry."""
         core = self._core
         if core.leads and (core.directory.is_open or not changes):
             return True
@@ -113,7 +113,7 @@ class DirectoryHandler:
         return False
 
     def propose(self, command: DirectoryCommand, done: ProposalCallback, now: float) -> None:
-        """Propose a command; `done` hears its outcome, None if that stays unknown."""
+        """Propose a command. `done` gets its result, or None if the result is unknown."""
         may = self._core.directory.is_open or isinstance(command, OpenDirectory)
         if not may or self._proposed >= PROPOSALS_MAX or self._core.paxos.is_nearly_full:
             done(None)
@@ -128,7 +128,7 @@ class DirectoryHandler:
         self._core.paxos_changed()
 
     def confirm(self, done: Callable[[bool], None], now: float) -> None:
-        """Tell `done` whether a majority follows this leader, in a round begun from now on."""
+        """Call `done` with whether a majority confirms this leader in a new heartbeat round."""
         paxos = self._core.paxos
         if not paxos.leads or len(self._confirming) >= self._waiting_max:
             done(False)
@@ -138,15 +138,15 @@ class DirectoryHandler:
         self._core.paxos_changed()
 
     def send(self, to: Address, message: Message) -> None:
-        """Send what rests on chosen commands alone, and so waits for no disk."""
+        """Send a reply that depends only on chosen commands, without waiting for the disk."""
         self._out.send(to, message, ordered=False)
 
     def refuse(self, message: Message, sender: Address, text: str) -> None:
-        """Answer that a request is wrong, and why."""
+        """Reject a request as invalid, with the reason."""
         self._core.reject(message.request, sender, Rejection.MALFORMED, text)
 
     def ask_to_retry(self, message: Message, sender: Address) -> None:
-        """Answer that a request is to be made again, here or at another leader."""
+        """Tell the sender to retry, here or at another leader."""
         core = self._core
         if not core.leads:
             core.not_leader(message.request, sender)
@@ -156,10 +156,10 @@ class DirectoryHandler:
         why = "too many wait" if is_open else "not every replica has answered it"
         core.reject(message.request, sender, Rejection.BUSY, why)
 
-    # What the core tells.
+    # Events from the replica core.
 
     def on_confirmed(self, now: float) -> None:
-        """Go on with what a majority has confirmed; begin a round for the rest."""
+        """Run the callbacks whose round is confirmed, and start a round for the others."""
         paxos = self._core.paxos
         while self._confirming and self._confirming[0][0] <= paxos.confirmed_round:
             self._confirming.popleft()[1](True)
@@ -167,12 +167,13 @@ class DirectoryHandler:
             paxos.send_heartbeat(now)
 
     def on_deposed(self) -> None:
-        """Confirm nothing any more."""
+        """Fail all pending confirmations."""
         self._polls.clear()
         while self._confirming:
             self._confirming.popleft()[1](False)
 
-    # Opening. An old replica drops a command that it does not know, and applies nothing behind it.
+    # Opening the directory. Every replica must support a version first, because an old replica
+    # drops an unknown command and applies nothing after it.
 
     def _poll_replicas(self, opening: OpenDirectory) -> None:
         paxos = self._core.paxos
@@ -198,10 +199,10 @@ class DirectoryHandler:
             ):
                 del self._polls[opening]
                 if self._core.directory.version < opening.version:
-                    # Who waits for it asks again, whatever the outcome.
+                    # Waiting clients retry, whatever the result is.
                     self.propose(opening, lambda _: None, now)
 
-    # Retention, which `retaining` sees to.
+    # Retention requests, which are forwarded to `leader/retention.py`.
 
     def _on_retention(
         self, message: GetRetention | SetRetention, sender: Address, now: float
@@ -218,7 +219,7 @@ class DirectoryHandler:
         if self.admits(message, sender, changes=isinstance(message, SetRetention)):
             self.confirm(proceed, now)
 
-    # Keys, which `key_desk` sees to.
+    # Key requests, which are forwarded to `leader/credentials.py`.
 
     def _on_keys(self, message: Message, sender: Address, _now: float) -> None:
         self._out.notify(KeysRequested(message, sender))
@@ -239,7 +240,7 @@ class DirectoryHandler:
         if len(names) > NAMES_PER_MESSAGE_MAX:
             self.refuse(message, sender, f"more than {NAMES_PER_MESSAGE_MAX} names")
             return
-        # A follower may have yet to hear that there are gateways, and internal names.
+        # A follower may not know yet that gateways, and thus internal names, are enabled.
         if self._core.leads and (problem := directory.names_problem(names)):
             self.refuse(message, sender, problem)
             return
@@ -252,10 +253,10 @@ class DirectoryHandler:
 
         new = tuple(name for name in names if directory.stream_id(name) is None)
         if not new:
-            # A stream keeps its id for ever.
+            # A stream's id never changes, so no confirmation is needed.
             answer(True)
         elif not message.create:
-            # A successor that this leader has not heard of may have made it.
+            # A successor that this leader does not know of may have created the stream.
             self.confirm(answer, now)
         elif message.request not in self._changing:
             self._changing.add(message.request)
@@ -283,7 +284,7 @@ class DirectoryHandler:
         id_of = self._core.directory.stream_id
         return tuple(NamedStream(name, id_) for name in names if (id_ := id_of(name)))
 
-    # What gateways keep.
+    # Data kept for gateways: stream shapes and cells.
 
     def _on_shape_streams(self, message: ShapeStreams, sender: Address, now: float) -> None:
         names = [each.name for each in message.streams]

@@ -1,7 +1,8 @@
-"""How a leader shares out the slots of groups: words, leases, hand-overs, and the pace of cursors.
+"""The consumer group coordinator: heartbeats, leases, rebalancing and cursor commits.
 
-Pure; a part of `ReplicaCore`. Who owns a slot is replicated (`ranges.py`). Who is meant to own it,
-and when a member was heard, only the leader knows: each term begins anew, from the runs.
+No I/O; part of `ReplicaCore`. The current owner of each hash slot is replicated
+(`state/groups.py`). The target assignment and the members' liveness exist only in the leader's
+memory, and each term rebuilds them from the replicated slot ranges.
 """
 
 from __future__ import annotations
@@ -55,25 +56,25 @@ from .directory import DirectoryHandler
 
 COMMAND_BYTES_MAX = 16_000
 CURSORS_EVERY_S = 0.25
-"""Cursors are replicated at most so often. Hand-overs do not wait for that."""
+"""Minimum interval between cursor commits. Hand-overs of slots are proposed immediately."""
 
 _HEAD_BYTES = 32
-"""At least what a command, and each statement in it, takes beside the runs."""
+"""Upper bound on the encoded size of a command, or of one update, without its ranges."""
 
 _LEASE_SHARE, _HEARTBEAT_SHARE, _HEARTBEAT_SHARE_MAX = 0.7, 0.1, 0.3
-"""Of `member_dead_s`: the lease, and the time between words."""
+"""The lease and the heartbeat interval (usual and maximum), as fractions of `member_dead_s`."""
 
 GATEWAY_DEAD_S = 3.0
-"""In place of a longer `member_dead_s`: all clients of a dead gateway wait for this."""
+"""Upper limit on a gateway's session timeout, since all clients of a dead gateway wait for it."""
 
 _GATEWAY_HEARTBEAT_SHARE = 0.2
 
 _MANY_MEMBERS = 250
-"""With more members than this, in all groups, the time between words grows with their number."""
+"""Above this many members in all groups, the heartbeat interval grows with their number."""
 
 _MEMBERS_KEPT_MAX = 2 * SLOT_RANGES_MAX
 _PROMPTS, _PROMPT_INTERVAL_S = 5, 0.02
-"""A member for which there is news is called so many times, so far apart."""
+"""How often, and how far apart, a member is prompted for a heartbeat after a change."""
 
 _FULL_S = 0.01
 
@@ -94,10 +95,13 @@ class GroupHandlerContext(HandlerContext, Protocol):
 
 
 class TargetAssignment:
-    """Who is meant to own which slots: one stretch each, and together all, if there is anybody."""
+    """The target assignment of a group: one contiguous range of hash slots per member.
+
+    Together the ranges cover all slots, unless the group has no members.
+    """
 
     def __init__(self, ranges: Iterable[OwnedRange]) -> None:
-        """Give each owner the longest stretch that it has, and what lies between to neighbours."""
+        """Give each owner its longest current range, and split the gaps between neighbours."""
         longest: dict[MemberId, SlotRange] = {}
         for member, neighbours in groupby(ranges, lambda slots: slots.member):
             own, known = list(neighbours), longest.get(member, NO_SLOTS)
@@ -111,11 +115,11 @@ class TargetAssignment:
         return len(self._order)
 
     def of(self, member: MemberId) -> SlotRange:
-        """Return a member's stretch."""
+        """Return a member's target range; `NO_SLOTS` if it has none."""
         return self._of.get(member, NO_SLOTS)
 
     def join(self, member: MemberId) -> MemberId:
-        """Give a new member half of the largest stretch; returns whose that was."""
+        """Give a new member half of the largest range; return the member that gives it up."""
         if not self._order:
             self._order, self._of = [member], {member: SlotRange(0, GROUP_SLOTS)}
             return NO_MEMBER
@@ -127,13 +131,13 @@ class TargetAssignment:
         return donor
 
     def leave(self, member: MemberId) -> None:
-        """Give a member's stretch, if it has one, to its neighbours."""
+        """Give a member's range, if it has one, to its neighbours."""
         if self._of.pop(member, None) is not None:
             self._order.remove(member)
             self._close_gaps()
 
     def split_by_owner(self, slots: RangeCursor) -> Iterator[tuple[MemberId, RangeCursor]]:
-        """Cut a run where stretches end; yields each piece with who is meant to own it."""
+        """Split a range at the assignment's boundaries; yield each target owner with its part."""
         if not self._order:
             yield NO_MEMBER, slots
             return
@@ -145,7 +149,7 @@ class TargetAssignment:
             first = end
 
     def _close_gaps(self) -> None:
-        """Share each gap so that its two neighbours come out as equal as they can."""
+        """Split each gap so that its two neighbours become as equal in size as possible."""
         order, of = self._order, self._of
         if order:
             of[order[0]] = of[order[0]]._replace(first=0)
@@ -158,7 +162,7 @@ class TargetAssignment:
 
 
 class CoordinatedGroup:
-    """A group as this leader knows it: its members, and its runs, unpacked once for each change."""
+    """The leader's view of one consumer group: member sessions, owned ranges and targets."""
 
     def __init__(self, id_: GroupId, row: bytes, *, of_gateways: bool) -> None:
         self.id = id_
@@ -169,7 +173,7 @@ class CoordinatedGroup:
         self.targets = TargetAssignment(self.table.ranges)
 
     def read(self, row: bytes) -> None:
-        """Follow the group's row in the directory."""
+        """Decode the group's directory row, if it has changed."""
         if row is not self._row:
             self._row, self.table = row, RangeTable.unpack(row)
             self.owned: dict[MemberId, list[RangeCursor]] = {}
@@ -178,7 +182,10 @@ class CoordinatedGroup:
 
 
 class MemberSession:
-    """A member that has not been silent for too long. One that left stays, to be told so again."""
+    """The session of a group member, which lasts until it times out.
+
+    A member that has left keeps its session, so that a retransmitted heartbeat gets the same reply.
+    """
 
     def __init__(self, group: CoordinatedGroup, id_: MemberId) -> None:
         self.group = group
@@ -187,13 +194,13 @@ class MemberSession:
         """By the leader's `awake_s`: an owner counts as heard at the start of the term."""
         self.last: tuple[GroupHeartbeat, Address] | None = None
         self.waits = False
-        """Its last word is to be answered."""
+        """Whether the last heartbeat still needs a reply."""
         self.was_answered = False
-        """Its last word has had an answer: news does not reach it unless it is called."""
+        """Whether the last heartbeat was answered, so that the member must be prompted for news."""
 
 
 class _CommandBuilder:
-    """The statements of the next command, as many as fit."""
+    """Collects the updates of the next `ChangeRanges` command, up to its size limit."""
 
     def __init__(self) -> None:
         self.updates: list[RangeUpdate] = []
@@ -206,7 +213,7 @@ class _CommandBuilder:
         new_owner: MemberId | None,
         ranges: Sequence[RangeCursor],
     ) -> Sequence[RangeCursor]:
-        """Take runs; returns those for which there is no room."""
+        """Add an update for these ranges; return the ranges that do not fit."""
         count = min(len(ranges), max(0, self._room - _HEAD_BYTES) // PACKED_RANGE.size)
         if count:
             self.updates.append(RangeUpdate.of(group.id, member, new_owner, ranges[:count]))
@@ -216,7 +223,7 @@ class _CommandBuilder:
     def hand_over(
         self, group: CoordinatedGroup, member: MemberId, ranges: Iterable[RangeCursor]
     ) -> list[RangeCursor]:
-        """Take runs that go to those who are meant to own them; returns as `add` does."""
+        """Add updates that pass ranges to their target owners; return those that do not fit."""
         by_owner: dict[MemberId, list[RangeCursor]] = {}
         for slots in ranges:
             for new_owner, part in group.targets.split_by_owner(slots):
@@ -229,12 +236,12 @@ class _CommandBuilder:
 
 
 class GroupCoordinator:
-    """The members of all groups, for one term."""
+    """Coordinates the members of all consumer groups, for one leader term."""
 
     def __init__(
         self, core: GroupHandlerContext, settings: SequencerSettings, timer: Timer, now: float
     ) -> None:
-        """Begin a term; `timer` is to run `tick`."""
+        """Start a term. `timer` must call `tick`."""
         self._core = core
         self._directory_handler = core.directory_handler
         self._ballot = core.ballot
@@ -242,7 +249,7 @@ class GroupCoordinator:
         self._timer = timer
         self.now = now
         self.awake_s = 0.0
-        """How long it has led, without the times in which it could hear nobody."""
+        """Seconds that this replica has led, excluding times when it could receive nothing."""
         self._groups: dict[GroupId, CoordinatedGroup] = {}
         self._gateways: CoordinatedGroup | None = None
         self._by_silence: OrderedDict[MemberSession, None] = OrderedDict()
@@ -250,22 +257,22 @@ class GroupCoordinator:
         """Whose word a majority has confirmed, and waits for a command."""
         self._prompts: dict[MemberSession, int] = {}
         self._prompt_at = now
-        # What is to be replicated, oldest first. A newer word replaces what the last one said.
+        # Changes to replicate, oldest first. A member's newer heartbeat replaces its earlier one.
         self._cursors: OrderedDict[MemberSession, Sequence[RangeCursor]] = OrderedDict()
         self._remainder: tuple[MemberSession, Sequence[RangeCursor]] | None = None
-        """The rest of a word that a command had no room for: not replaced, or it might never go."""
+        """Cursors that did not fit the last command. Never replaced, so they cannot starve."""
         self._released: dict[MemberSession, Sequence[RangeCursor]] = {}
         self._unsettled: dict[GroupId, None] = {}
-        """Groups that may have runs without a living owner."""
+        """Groups that may have ranges without a live owner."""
         self._cursors_at = now
         self._command: ChangeRanges | None = None
-        """The one that is under way."""
+        """The command in flight."""
         self._again_at = math.inf
         self._moving: dict[tuple[GroupId, MemberId], None] = {}
-        """Who gives or gets slots by it."""
+        """The members that lose or gain slots through the command in flight."""
 
     def group(self, id_: GroupId) -> CoordinatedGroup | None:
-        """Return a group as it is now; None if there is none."""
+        """Return the current view of a group; None if it does not exist."""
         row, group = packed_ranges(self._core.directory, id_), self._groups.get(id_)
         if row is None:
             self._groups.pop(id_, None)
@@ -286,18 +293,20 @@ class GroupCoordinator:
         group.read(row)
         return group
 
-    # Time.
+    # Timeouts.
 
     def advance_clock(self, now: float) -> None:
-        """Note that the leader is awake, as it is for each heartbeat, and drop who is silent."""
-        # In a longer gap it was stopped or cut off: the silence was its own.
+        """Advance the session clock and expire silent members. Called with each Paxos heartbeat."""
+        # A longer gap means that this leader was paused or partitioned, which must not count
+        # against members.
         self.awake_s += min(max(0.0, now - self.now), 2 * self._settings.long_pause_s)
         self.now = max(now, self.now)
         self._drop_silent()
 
     def _drop_silent(self) -> None:
-        # A lease began when its word was first sent: before that word was heard, and, if an earlier
-        # leader gave it, before this term. So it is over (rule `lease-ends-first`).
+        # A lease starts when its heartbeat is first sent. That is before the heartbeat was received
+        # and, if an earlier leader granted the lease, before this term. So the lease of a timed-out
+        # member has expired (rule `lease-ends-first`).
         if self._gateways is not None:
             for member in list(filter(self._is_dead, self._gateways.members.values())):
                 self._drop(member)
@@ -318,7 +327,7 @@ class GroupCoordinator:
         self._arm()
 
     def tick(self, now: float) -> None:
-        """Do what is due."""
+        """Expire members, propose a due command and send due prompts."""
         self.advance_clock(now)
         self.replicate()
         if now >= self._prompt_at:
@@ -336,14 +345,14 @@ class GroupCoordinator:
             due = self._cursors_at if self._remainder or self._cursors else math.inf
         self._timer.set(min(due, self._prompt_at) if self._prompts else due)
 
-    # Words.
+    # Heartbeats.
 
     def handle_heartbeat(
         self, heartbeat: GroupHeartbeat, sender: Address
     ) -> tuple[GroupRefusal, str] | None:
-        """Take a word, and answer it in time; or return why it is refused."""
+        """Handle a member's heartbeat, replying later; or return why it is refused."""
         group = self.group(heartbeat.group)
-        # The role that a word takes goes by its name.
+        # The role that a heartbeat requires depends on its group name, so name and id must agree.
         if group is None or group.of_gateways != (heartbeat.name == GATEWAYS_GROUP):
             return _removed(heartbeat)
         if not _is_valid(heartbeat):
@@ -363,7 +372,7 @@ class GroupCoordinator:
         if not member.waits:
             member.waits = True
             self.replicate()
-            # A successor that this leader has not heard of may be counting the member's silence.
+            # Confirm leadership first: an unknown successor may already be timing the member out.
             self._directory_handler.confirm(
                 lambda leads: self._on_round(member, heartbeat, leads=leads), self.now
             )
@@ -393,7 +402,7 @@ class GroupCoordinator:
         return member
 
     def _record_heartbeat(self, member: MemberSession, heartbeat: GroupHeartbeat) -> None:
-        """Take what a new word says."""
+        """Queue the released ranges and advanced cursors of a new heartbeat."""
         group = member.group
         member.waits = member.was_answered = False
         self._confirmed.pop(member, None)
@@ -445,11 +454,11 @@ class GroupCoordinator:
         self._directory_handler.send(sender, heard)
 
     def _gives_leases(self) -> bool:
-        """Tell if the commands of all earlier leaders are void by now; see `ChangeRanges`."""
+        """Return True once the commands of all earlier leaders are void; see `ChangeRanges`."""
         return leasing_ballot(self._core.directory) == self._ballot
 
     def request_heartbeat(self, member: MemberSession | None, times: int = _PROMPTS) -> None:
-        """Ask a member for its next word now: there is news for it."""
+        """Prompt a member to send its next heartbeat now, because its assignment has changed."""
         if member is None or member.last is None or not member.was_answered:
             return
         heartbeat, sender = member.last
@@ -461,7 +470,7 @@ class GroupCoordinator:
             self._arm()
 
     def end(self) -> None:
-        """Send who waits to the next leader."""
+        """Redirect the waiting heartbeats to the next leader."""
         self._command = None
         self._timer.set(None)
         for member in self._confirmed:
@@ -471,7 +480,7 @@ class GroupCoordinator:
     # Commands, one at a time.
 
     def replicate(self) -> None:
-        """Propose the next command, if one is due and none is under way."""
+        """Propose the next command, if one is due and none is in flight."""
         if self._command is None:
             builder = _CommandBuilder()
             self._add_hand_overs(builder)
@@ -518,7 +527,7 @@ class GroupCoordinator:
         if self._command is None:
             return
         if outcome is None:
-            # The term goes on, so it was not proposed: too much is under way.
+            # The term continues, so the command was not proposed because too many are in flight.
             self._again_at = self.now + _FULL_S
             self._arm()
             return
@@ -526,7 +535,7 @@ class GroupCoordinator:
         self._command, self._moving, self._confirmed = None, {}, {}
         for id_, member_id in moved:
             if (group := self.group(id_)) is not None:
-                # A reset may have come between, or the heir be gone by now.
+                # A reset may have intervened, or the new owner may be gone by now.
                 self._unsettled[id_] = None
                 self.request_heartbeat(group.members.get(member_id))
         for member in confirmed:

@@ -1,6 +1,7 @@
-"""What a leader answers about groups of readers: open, list, show, reset, remove.
+"""Handling of consumer group requests at the leader: open, list, show, reset and remove.
 
-Pure; a part of `ReplicaCore`. The words of members go on to the term's `GroupCoordinator`.
+No I/O. The handler is part of `ReplicaCore`. It forwards member heartbeats to the term's
+`GroupCoordinator`.
 """
 
 from __future__ import annotations
@@ -50,7 +51,7 @@ from .context import Handler
 from .group_coordinator import NO_SLOTS, CoordinatedGroup, GroupCoordinator, GroupHandlerContext
 
 _LISTED_MAX = 200
-"""An answer to `ListGroups` ends once it names so many groups and streams: tokens wait for it."""
+"""Limit on the groups plus streams in one `ListGroups` reply, since token requests wait for it."""
 
 _REFUSALS = {
     NO_GROUP: GroupRefusal.NO_GROUP,
@@ -62,7 +63,7 @@ _REFUSALS = {
 
 
 class GroupHandler:
-    """Takes all requests about groups. Each is answered after a majority round."""
+    """Handles all consumer group requests, replying only after a majority confirms the leader."""
 
     def __init__(self, core: GroupHandlerContext, settings: SequencerSettings) -> None:
         self._core = core
@@ -82,10 +83,10 @@ class GroupHandler:
             (GroupHeartbeat, *self._requests), self._on_request
         )
 
-    # What the core tells.
+    # Events from the replica core.
 
     def mark_leading(self, now: float) -> None:
-        """Note that this replica leads at this time."""
+        """Record that this replica leads at `now`, creating the term's coordinator if needed."""
         if self._current_coordinator is None:
             self._current_coordinator = GroupCoordinator(
                 self._core, self._settings, self._timer, now
@@ -93,7 +94,7 @@ class GroupHandler:
         self._current_coordinator.advance_clock(now)
 
     def on_deposed(self) -> None:
-        """Forget all members."""
+        """Discard the term's coordinator, and with it all member sessions."""
         if self._current_coordinator is not None:
             self._current_coordinator.end()
             self._current_coordinator = None
@@ -109,7 +110,7 @@ class GroupHandler:
     # Requests.
 
     def _on_request(self, message: GroupMessage, sender: Address, now: float) -> None:
-        # A group needs a stream, so the directory is open before there is anything to change.
+        # A group needs a stream, so the directory is already open when there is anything to change.
         if not self._directory_handler.admits(message, sender, changes=False):
             return
         self.mark_leading(now)
@@ -175,7 +176,7 @@ class GroupHandler:
             return
         start = message.start or Position(self._core.state.trim_mark, 0)
         command = CreateGroup(message.name, tuple(filter(None, ids)), start)
-        # Somebody else may make it first, with other streams.
+        # Check again afterwards: another client may create the group first, with other streams.
         self._decide(command, message, sender, lambda: self._open(message, sender))
 
     def _reset(self, message: ResetGroup, sender: Address) -> None:
@@ -196,22 +197,22 @@ class GroupHandler:
 
     def _remove(self, message: RemoveGroup, sender: Address) -> None:
         def then() -> None:
-            self._coordinator.group(message.group)  # which forgets it
+            self._coordinator.group(message.group)  # evicts the removed group
             self._directory_handler.send(sender, GroupDone(message.request, message.group))
 
         if (group := self._coordinator.group(message.group)) is None:
             then()
         elif any(owner not in group.members for owner in filter(None, group.owned)):
-            # Its slots are just being taken from a member that is gone.
+            # The slots of a dead member are still being reassigned.
             self._directory_handler.ask_to_retry(message, sender)
         else:
             self._decide(DeleteGroup(message.name, message.group), message, sender, then)
 
-    # What people are told.
+    # Reports for operators.
 
     def _list(self, message: ListGroups, sender: Address) -> None:
         after = message.after.encode()
-        # Not that of the gateways: it reads nothing, and its lag would raise alarms.
+        # Hide the gateways' group: it consumes nothing, and its lag would raise alarms.
         names, hidden = self._core.directory.entries(Kind.GROUP), GATEWAYS_GROUP.encode()
         later = [name for name in names if name > after and name != hidden]
         page: list[GroupSummary] = []
@@ -273,12 +274,12 @@ class GroupHandler:
 
     @property
     def _tail(self) -> Offset:
-        """The tail; before this leader grants, where its epoch will begin."""
+        """The tail; before this leader grants tokens, the first offset of its epoch."""
         tail = self._core.tail
         return self._core.state.reserved_until if tail is None else tail
 
     def _lag(self, cursor: Position) -> tuple[int, int]:
-        """Return how far a cursor is behind the tail, in offsets and in milliseconds."""
+        """Return how far a cursor lags behind the tail, in offsets and in milliseconds."""
         offsets = max(0, self._tail - cursor.offset)
         return offsets, round(self._core.ages.age_s(cursor.offset) * 1000) if offsets else 0
 

@@ -1,4 +1,4 @@
-"""What a replica tells tools: its part in the group, and how it sees replicas and units."""
+"""Replies that any replica builds from its local state: status, layout and epoch history."""
 
 from __future__ import annotations
 
@@ -33,10 +33,10 @@ from corfu.types import (
 )
 
 LOST_SHOWN_MAX = 2_000
-"""Most ranges of lost offsets in one answer."""
+"""Maximum number of lost offset ranges in one reply."""
 
 GONE_SHOWN_MAX = 100
-"""Most units that left, in one answer."""
+"""Maximum number of departed units in one reply."""
 
 _ROLES = {
     PaxosPhase.FOLLOWING: ReplicaRole.FOLLOWS,
@@ -48,7 +48,7 @@ _ROLES = {
 def status_of(
     request: RequestId, paxos: PaxosNode, tracker: UnitTracker, tail: Offset | None, now: float
 ) -> StatusIs:
-    """Return the status; `tail` is None unless this replica grants."""
+    """Return this replica's status; `tail` is None unless it grants tokens."""
     state = paxos.state
     return StatusIs(
         request=request,
@@ -90,13 +90,13 @@ def status_of(
 
 
 def history_of(request: RequestId, state: ReplicaState) -> HistoryIs:
-    """Return the activated layouts that are kept."""
+    """Return the retained history of activated layouts."""
     active = () if state.activated is None else (state.activated,)
     return HistoryIs(request, (*state.history, *active))
 
 
 def _gone(state: ReplicaState) -> tuple[UnitId, ...]:
-    """Return the units that left and are neither in the layout nor known as spares."""
+    """Return the units that have left, and are neither in the layout nor spares."""
     known = {unit.id for unit in (*state.active.units, *state.registered)}
     return tuple(sorted({gone.unit for gone in state.left} - known)[:GONE_SHOWN_MAX])
 
@@ -114,14 +114,14 @@ def _heard_ms(paxos: PaxosNode, replica: ReplicaId, now: float) -> int | None:
     return None if heard is None else max(0, round((now - heard) * 1000))
 
 
-# What any replica answers of its own state, whether it leads or not.
+# Replies to clients and units.
 
 
 def layout_is(
     request: RequestId, state: ReplicaState, leader: Address | None, *, newer_than: Epoch
 ) -> LayoutIs:
-    """Return the activated layout, if it is newer than what the asker has, and the marks."""
-    # Activated layouts only: an intent that clients used could yet be replaced by another.
+    """Return the offset marks and, if it is newer than `newer_than`, the activated layout."""
+    # Only activated layouts: an intent that clients used could still be replaced by another.
     layout = state.activated
     known = layout is not None and layout.epoch > newer_than
     return LayoutIs(
@@ -136,7 +136,10 @@ def layout_is(
 
 
 def registered(message: Register, state: ReplicaState, *, elsewhere: bool) -> Registered:
-    """Tell a unit what the state knows of it; `elsewhere`: it answers where it says it is not."""
+    """Return the reply to a unit's registration.
+
+    `elsewhere` indicates that the unit still replies at another address than the one it claims.
+    """
     unit = message.unit
     gone = state.left_unit(unit.id, unit.incarnation)
     return Registered(
@@ -150,40 +153,40 @@ def registered(message: Register, state: ReplicaState, *, elsewhere: bool) -> Re
     )
 
 
-# When epochs became active, for people who look back. Pure; decides nothing.
+# Activation times of epochs, kept only for operators.
 
 _LEARNING_S = 10.0
-"""For so long after its start a replica may hear of epochs that are old already."""
+"""For this long after its start, a replica may learn of epochs that are already old."""
 
 
 class EpochTimes:
-    """The epochs that became active while this replica ran: when, and why, if it made them."""
+    """When recent epochs became active and, for those that this replica created, why."""
 
     def __init__(self, active: Epoch, now: float) -> None:
-        """Begin with what was active at the start: that began before."""
+        """Start at the epoch `active`, whose activation time is unknown."""
         self._active = active
         self._began_at = now
         self._times: dict[Epoch, float] = {}
         self.reasons: tuple[EpochReason, ...] = ()
 
     def restore(self, past: EpochHistory, began: float) -> None:
-        """Take over what was noted before this process; `began`: when 1970 did, by its clock."""
+        """Load a stored history. `began` is the Unix epoch on this process's clock."""
         self._times = {epoch: began + at for epoch, at in past.times.items()}
         self.reasons = tuple(EpochReason(epoch, text) for epoch, text in past.reasons.items())
 
     def export(self, began: float) -> EpochHistory:
-        """Return what another process is to recall."""
+        """Return the history to store. `began` is the Unix epoch on this process's clock."""
         return EpochHistory(
             {epoch: at - began for epoch, at in self._times.items()},
             {each.epoch: each.text for each in self.reasons},
         )
 
     def record_reason(self, epoch: Epoch, reason: str) -> None:
-        """Note why this process has made an epoch."""
+        """Record why this process created an epoch."""
         self.reasons = (*self.reasons, EpochReason(epoch, reason))[-HISTORY_MAX:]
 
     def observe(self, active: Epoch, now: float, *, own: bool) -> None:
-        """Note it if another epoch is active now; `own`: this process has made it just now."""
+        """Record the time if a new epoch is active; `own` means this process just created it."""
         if active == self._active:
             return
         self._active = active
@@ -193,7 +196,7 @@ class EpochTimes:
                 del self._times[next(iter(self._times))]
 
     def to_messages(self, now: float) -> tuple[EpochTime, ...]:
-        """Return how long ago each was activated, ascending."""
+        """Return how long ago each epoch was activated, in ascending order of epoch."""
         return tuple(
             EpochTime(epoch, max(0, round((now - at) * 1000))) for epoch, at in self._times.items()
         )

@@ -1,9 +1,9 @@
-"""Tokens: which offsets are granted to whom, from a window that Paxos has chosen.
+"""Token granting: assigns offsets to clients, from a window that Paxos has reserved.
 
-Pure. `Grants` keeps what was granted, and the rate; `TokenHandler` decides who has to wait or is
-rejected, and when more has to be reserved. One desk serves one epoch in the one process that
-activated it; it lives in memory only, so a restarted process can never grant from it. Source:
-CORFU, NSDI 2012, section 3.4 (the sequencer); the window makes its counter safe to lose.
+No I/O. `Grants` records what was granted, and at what rate. `TokenHandler` decides which requests
+wait or are rejected, and when to reserve more. A handler serves one epoch, in the process that
+activated it. It exists only in memory, so a restarted process can never grant from the same window.
+Source: CORFU, NSDI 2012, section 3.4 (the sequencer); the window makes it safe to lose the counter.
 """
 
 from __future__ import annotations
@@ -35,31 +35,31 @@ if TYPE_CHECKING:
     from corfu.fastpath._native import FastPathHandler
 
 
-# When offsets were granted, roughly: samples of the tail, from which the age of a hole follows.
+# Approximate grant times: samples of the tail, from which the age of a hole is estimated.
 #
-# Pure; the twin of `corfu/fastpath/src/sequencer/grant_times.rs`. Bounded: when there are too many, they stay at
-# twice the distance in time. A leader closes what is a second old, so there are many only while a
-# chain cannot be reached; how old its holes are then matters less to the millisecond.
+# Python fallback for the fast path's `grant_times.rs`. When there are too many samples, their
+# spacing doubles. A leader closes offsets after a second, so samples pile up only while a chain is
+# unreachable, when millisecond precision matters little.
 
 SAMPLES_MAX = 256
-"""Most samples kept, and told in one answer."""
+"""Maximum number of samples kept, and sent in one reply."""
 
 _APART_S = 0.01
 
 
 class GrantTimes:
-    """Samples of one leader's tail, ascending in tail and in time."""
+    """Samples of one leader's tail, ascending in both offset and time."""
 
     def __init__(self) -> None:
         self._samples: list[tuple[float, Offset]] = []
         self._apart_s = _APART_S
 
     def record(self, tail: Offset, now: float) -> None:
-        """Note the tail before a grant: what lies at or above it is granted from now on."""
+        """Sample the tail before a grant: offsets at or above it are granted from `now` on."""
         samples = self._samples
         if samples:
             at, last = samples[-1]
-            # The earlier of two samples that are close is kept: ages are rather too high.
+            # Of two close samples keep the earlier one, so that ages are overestimated.
             if tail <= last or now - at < self._apart_s:
                 return
         samples.append((now, tail))
@@ -67,10 +67,10 @@ class GrantTimes:
             self._thin()
 
     def _thin(self) -> None:
-        """Keep at most half of the samples, evenly apart in time."""
+        """Keep at most half of the samples, evenly spaced in time."""
         while len(self._samples) > SAMPLES_MAX // 2:
             self._apart_s *= 2
-            # The first one stays: all below it is older than this leader can tell.
+            # Keep the first sample: all offsets below it are older than this leader can know.
             kept = self._samples[:1]
             for sample in self._samples[1:]:
                 if sample[0] - kept[-1][0] >= self._apart_s:
@@ -78,7 +78,7 @@ class GrantTimes:
             self._samples = kept
 
     def forget_below(self, closed_until: Offset) -> None:
-        """Forget what tells only of offsets that are closed."""
+        """Drop the samples that cover only closed offsets."""
         samples = self._samples
         needed = 0
         while needed + 1 < len(samples) and samples[needed + 1][1] <= closed_until:
@@ -88,11 +88,12 @@ class GrantTimes:
             self._apart_s = max(_APART_S, self._apart_s / 2)
 
     def samples(self, now: float) -> list[tuple[Offset, int]]:
-        """Return the samples: each tail, and how many milliseconds ago it was that."""
+        """Return each sampled tail with its age in milliseconds."""
         return [(tail, max(0, round((now - at) * 1000))) for at, tail in self._samples]
 
 
-# What clients report of their writes. Pure; the twin of `corfu/fastpath/src/sequencer/write_reports.rs`.
+# Write statistics reported by clients. `WriteReports` is the Python fallback for the fast path's
+# `write_reports.rs`.
 
 _KEPT_S = 10.0
 _SLOW_MAX = 256
@@ -100,32 +101,32 @@ _USED_HALVED_AT = 20_000
 
 
 class MedianWriteLatency:
-    """How long the writes of a client take in the middle, as each says every few seconds."""
+    """The median write latencies that clients report every few seconds."""
 
     def __init__(self) -> None:
         self._reports: deque[tuple[float, int]] = deque(maxlen=_SLOW_MAX)
 
     def add(self, write_p50_us: int, now: float) -> None:
-        """Take what a client says of its newest writes."""
+        """Record a client's median latency of its recent writes."""
         self._reports.append((now, write_p50_us))
 
     def usual_us(self, now: float) -> int:
-        """Return the median over all that clients said in the last seconds; 0: nothing."""
+        """Return the median of the last seconds' reports; 0 if there are none."""
         lately = sorted(p50_us for at, p50_us in self._reports if now - at <= _KEPT_S)
         return lately[len(lately) // 2] if lately else 0
 
 
 class WriteReports:
-    """What clients report of their writes: how slow, and how many tokens ended as junk."""
+    """Clients' reports of their p99 write latency, and of tokens that ended as junk."""
 
     def __init__(self) -> None:
-        # Falling: what is followed by something slower can never be the slowest again.
+        # Descending: a report followed by a slower one can never be the maximum again.
         self._slow: deque[tuple[float, int]] = deque(maxlen=_SLOW_MAX)
         self._used = 0
         self._lost = 0
 
     def add(self, write_p99_us: int, tokens_lost: int, tokens_used: int, now: float) -> None:
-        """Take the report that a token request carries."""
+        """Record the report that a token request carries."""
         slow = self._slow
         if write_p99_us:
             while slow and slow[-1][1] <= write_p99_us:
@@ -139,31 +140,31 @@ class WriteReports:
             self._lost //= 2
 
     def p99_us(self, now: float) -> int:
-        """Return the slowest p99 that was reported in the last seconds: a reader waits for all."""
+        """Return the highest p99 of the last seconds, since a reader waits for all writers."""
         while self._slow and now - self._slow[0][0] > _KEPT_S:
             self._slow.popleft()
         return self._slow[0][1] if self._slow else 0
 
     def lost_permille(self) -> int:
-        """Return how many of a thousand tokens were lost to junk, of the last ten thousand."""
+        """Return the tokens lost to junk per thousand, over about the last ten thousand."""
         return 1000 * self._lost // self._used if self._used else 0
 
 
-# What was granted in one epoch, and to whom: the part of the token desk that each request needs.
+# The grants of one epoch: the part of the token handler that every request needs.
 #
-# Pure; the twin of `corfu/fastpath/src/sequencer/grants.rs`, which also answers plain requests by itself.
-# `_native` and this module have the same four classes, so that either can be used as a module.
+# Python fallback for the fast path's `grants.rs`, which also answers common requests without
+# Python. `_native` and this module define the same four classes, so either module can be used.
 
 _RATE_WEIGHT = 0.3
 _RATE_PERIOD_S = 0.1
 
 
 GrantFields = tuple[Offset, int, Offset, int, int]
-"""What a Grant says, but for whom and in which epoch: offset, count, window end, p99, permille."""
+"""The fields of a Grant after request and epoch: offset, count, window end, p99, permille."""
 
 
 class _Client(Struct):
-    """The answers kept for one client, ascending; requests below `floor` are too old."""
+    """The cached grants of one client, ascending. Requests below `floor` are too old."""
 
     floor: int = 0
     answers: dict[int, GrantFields] = field(default_factory=dict)
@@ -172,7 +173,7 @@ class _Client(Struct):
         answers = self.answers
         is_last = not answers or next(reversed(answers)) < sequence
         answers[sequence] = granted
-        # Given out of turn, as happens to who waited for a window.
+        # Granted out of order, which happens to requests that waited for a window.
         if not is_last:
             self.answers = dict(sorted(answers.items()))
 
@@ -184,7 +185,7 @@ class _Client(Struct):
 
 
 class _Rate:
-    """How many offsets a second are granted of late."""
+    """A moving average of the offsets granted per second."""
 
     def __init__(self) -> None:
         self.offsets_s = 0.0
@@ -202,14 +203,14 @@ class _Rate:
 
 
 class Grants:
-    """Each offset is granted once, in ascending order; each request has one answer.
+    """Grants each offset once, in ascending order, and caches one grant per request.
 
     Attributes:
-        epoch: The only epoch in which these grants are good.
+        epoch: The only epoch in which these grants are valid.
         next: The first offset not yet granted.
-        window_end: Nothing at or above it is granted.
-        reserving: A longer window is on its way.
-        window_min: No window is to be shorter, however low the rate.
+        window_end: No offset at or above it is granted.
+        reserving: Whether an extension of the window is being proposed.
+        window_min: The minimum window size, however low the rate is.
     """
 
     def __init__(
@@ -233,32 +234,32 @@ class Grants:
         self._rate = _Rate()
 
     def handler(self) -> FastPathHandler | None:
-        """Always None: only the compiled twin has a role."""
+        """Return None, since only the Rust implementation has a fast-path handler."""
         return None
 
     def enable_relay(self, relay_state: RelayState, chains: list[list[Address]]) -> None:
-        """Do nothing: only the role of the compiled twin sends entries on."""
+        """Do nothing, since only the Rust implementation relays entries by itself."""
 
     def cached_grant(self, request: RequestId) -> GrantFields | None:
-        """Return what a request was answered, as long as that is kept."""
+        """Return the cached grant of a request; None if there is none."""
         return self._client(request.client).answers.get(request.sequence)
 
     def is_forgotten(self, request: RequestId) -> bool:
-        """Tell whether a request is so old that its answer, if there was one, is not kept."""
+        """Return True if a request is so old that its grant, if any, is no longer cached."""
         return request.sequence < self._client(request.client).floor
 
     def record_request(self, request: GetToken, now: float) -> None:
-        """Take what a new request says of its client's writes and of the answers it still needs."""
+        """Record a new request's write statistics, and drop grants its client no longer needs."""
         self._reports.add(request.write_p99_us, request.tokens_lost, request.tokens_used, now)
         client, sequence = request.request
         self._client(client).prune(min(request.oldest, sequence))
 
     def has_room(self, count: int) -> bool:
-        """Tell whether the window has so many offsets left."""
+        """Return True if the window has `count` offsets left."""
         return self.next + count <= self.window_end
 
     def grant(self, request: RequestId, count: int, now: float) -> GrantFields:
-        """Grant the next offsets, for which there must be room."""
+        """Grant the next `count` offsets, which the window must have room for."""
         assert self.has_room(count)
         first = self.next
         self._times.record(first, now)
@@ -270,14 +271,14 @@ class Grants:
         return granted
 
     def skip(self, count: int, now: float) -> None:
-        """Grant the next offsets to nobody, ever; there must be room for them."""
+        """Skip the next `count` offsets permanently. The window must have room for them."""
         assert self.has_room(count)
         self._times.record(self.next, now)
         self.next = Offset(self.next + count)
         self._rate.count(count, now)
 
     def window(self, now: float) -> int:
-        """Return how many offsets a window should have, at the rate of late."""
+        """Return the desired window size at the recent grant rate."""
         self._rate.count(0, now)
         rate = self._rate.offsets_s
         steady = min(int(rate * STEADY_S), self._settings.window_offsets_steady)
@@ -294,8 +295,8 @@ class Grants:
         client = self._clients.get(incarnation)
         if client is None:
             client = self._clients[incarnation] = _Client()
-            # A client forgotten here may be granted twice for one request. The second grant has
-            # offsets of its own: it is a hole, never two owners of one offset.
+            # An evicted client may be granted twice for one request. The second grant has its own
+            # offsets, so the result is a hole, never two owners of one offset.
             if len(self._clients) > self._settings.clients_max:
                 self._clients.popitem(last=False)
         else:
@@ -307,24 +308,24 @@ __all__ = ["GrantFields", "GrantTimes", "Grants", "RelayState", "WriteReports"]
 
 
 class TokenReply(Struct, frozen=True):
-    """A reply that is due, and to whom."""
+    """A message to send in response to a token request, and its destination."""
 
     to: Address
     message: Grant | Rejected | Relayed | Deliver
 
 
 class TokenHandler:
-    """Grants each offset of the window once, in ascending order.
+    """Handles the token requests of one epoch, granting each offset once, in ascending order.
 
-    While chains take no appends their offsets are passed over: nobody gets them, in this epoch or
-    later. They stay unwritten until the leader fills them with junk.
+    The offsets of chains that accept no appends are skipped. No client ever gets them, and they
+    stay unwritten until the leader fills them with junk.
     """
 
     def __init__(self, grants: Grants, settings: SequencerSettings) -> None:
-        """Make a desk for the epoch and the window of `grants`, which it alone uses."""
+        """Create a handler for the epoch and window of `grants`, which it uses exclusively."""
         self.grants = grants
         self.epoch: Epoch = grants.epoch
-        """The epoch it grants in."""
+        """The epoch in which it grants tokens."""
         self._first = grants.next
         self._passed_over = 0
         self._fast_handler = grants.handler()
@@ -333,7 +334,7 @@ class TokenHandler:
         self._wanted = 0
         self._ran_out = False
         self.outage = NO_OUTAGE
-        """Which chains take no appends."""
+        """The chains that accept no appends."""
 
     @property
     def next(self) -> Offset:
@@ -342,32 +343,32 @@ class TokenHandler:
 
     @property
     def issued(self) -> int:
-        """How many offsets somebody got."""
+        """The number of offsets granted to clients."""
         return self.next - self._first - self._passed_over
 
     @property
     def window_end(self) -> Offset:
-        """Nothing at or above it is granted."""
+        """The end of the window; no offset at or above it is granted."""
         return self.grants.window_end
 
     def active_handler(self) -> FastPathHandler | None:
-        """Return what answers plain requests by itself; None: all have to be asked here."""
+        """Return the fast-path handler; None while Python must handle every request."""
         return None if self._waiting or self.outage.chains else self._fast_handler
 
     def handle(
         self, request: GetToken, sender: Address, now: float, *, paused: bool
     ) -> list[TokenReply]:
-        """Take a request; returns the answers that are due, perhaps none yet.
+        """Handle a token request; return the replies that are due, possibly none yet.
 
         Args:
-            request: What is asked.
-            sender: Who asks.
-            now: The time.
-            paused: A new layout is pending: nothing is granted, the request waits.
+            request: The request.
+            sender: The client's address.
+            now: The current time.
+            paused: A new layout is pending, so the request must wait.
         """
         if not 1 <= request.count <= TOKENS_PER_REQUEST_MAX:
             return [self._reject(request, sender, Rejection.MALFORMED, "count")]
-        # A token is good in its own epoch only.
+        # A token is valid only in its own epoch.
         if request.epoch != self.epoch:
             return [self._reject(request, sender, Rejection.WRONG_EPOCH, "")]
         grants = self.grants
@@ -375,8 +376,8 @@ class TokenHandler:
         if known is not None:
             return [self._answer(request, sender, known)]
         if grants.is_forgotten(request.request):
-            # A second grant would be a hole that nobody fills; so would the first, for one that
-            # waits still while its client has given it up.
+            # A second grant would leave a hole that no client fills. So would a first grant for a
+            # waiting request that its client has given up.
             waiting = self._waiting.pop(request.request, None)
             if waiting is not None:
                 self._wanted -= waiting[0].count
@@ -397,7 +398,7 @@ class TokenHandler:
         return [] if paused else self.serve(now)
 
     def serve(self, now: float) -> list[TokenReply]:
-        """Grant to who waits, in the order they came, while the window lasts."""
+        """Grant to the waiting requests in order of arrival, while the window lasts."""
         answers: list[TokenReply] = []
         while self._waiting:
             request, sender, until = next(iter(self._waiting.values()))
@@ -415,26 +416,27 @@ class TokenHandler:
 
     @property
     def deadline(self) -> float | None:
-        """When the first who waits is told to come back."""
+        """When the oldest waiting request times out."""
         return next(iter(self._waiting.values()))[2] if self._waiting else None
 
     def reserve(self, now: float) -> Offset | None:
-        """Return the window end to be chosen next, None if enough is left or one is under way.
+        """Return the next window end to propose; None if enough is left or one is in flight.
 
-        Ahead of need: at half a window, so that no client waits for the reserve.
+        The next window is reserved when half of the current one is left, so that no client waits
+        for it.
         """
         grants = self.grants
         if grants.reserving:
             return None
-        # What is passed over before the next grant is no room for it.
+        # Offsets that are skipped before the next grant do not count as room.
         size = grants.window(now) + self.outage.chain_count
         left = grants.window_end - grants.next
         if left - self._wanted > size // 2:
             return None
         grants.reserving = True
         if self._ran_out:
-            # The rate is only what the window let through: it says nothing of what is wanted, and
-            # windows would stay as short as they are.
+            # The measured rate is limited by the window and underestimates demand. Without
+            # doubling, windows would never grow.
             size = min(2 * size, WINDOW_OFFSETS_MAX // 2)
             grants.window_min = size
         else:
@@ -445,28 +447,28 @@ class TokenHandler:
         return Offset(max(grants.window_end, min(wanted, grants.window_end + WINDOW_OFFSETS_MAX)))
 
     def reserved(self, until: Offset | None, now: float) -> list[TokenReply]:
-        """Note how a reserve ended: applied with success up to `until`, or None."""
+        """Finish a reservation: `until` is the applied window end, or None if it failed."""
         self.grants.reserving = False
-        # Only the applied result counts: a reserve that was chosen after an intent is rejected
-        # by the state machine, and its offsets belong to the next epoch.
+        # Only the applied result counts. The state machine rejects a reservation that was chosen
+        # after an intent, and its offsets belong to the next epoch.
         if until is None:
             return []
         self.grants.window_end = max(self.grants.window_end, until)
         return self.serve(now)
 
     def stop(self) -> None:
-        """Grant no more; who waits goes on waiting."""
+        """Stop granting tokens. Waiting requests keep waiting."""
         self.grants.window_end = self.grants.next
 
     def close(self) -> list[Address]:
-        """Drop all who wait; the desk grants no more."""
+        """Stop granting tokens, drop all waiting requests, and return their senders."""
         self.stop()
         waiting = [sender for _, sender, _ in self._waiting.values()]
         self._waiting.clear()
         return waiting
 
     def waiting(self) -> list[tuple[GetToken, Address]]:
-        """Return who waits."""
+        """Return the waiting requests with their senders."""
         return [(request, sender) for request, sender, _ in self._waiting.values()]
 
     def _has_room(self, count: int) -> bool:
@@ -477,8 +479,8 @@ class TokenHandler:
         if offsets.start > self.next:
             self._passed_over += offsets.start - self.next
             self.grants.skip(offsets.start - self.next, now)
-        # Fewer than were asked for, if a chain that takes none comes between: who gets them asks
-        # again for the others.
+        # The grant is short if a chain that accepts no appends intervenes. The client then requests
+        # the rest.
         granted = self.grants.grant(request.request, offsets.end - offsets.start, now)
         return self._answer(request, sender, granted)
 
@@ -496,11 +498,11 @@ class TokenHandler:
         return TokenReply(sender, Rejected(request.request, self.epoch, reason, detail))
 
 
-# Who waits to hear a confirmed tail, and for which round of heartbeats.
+# Linearizable tail requests, which wait for a heartbeat round to confirm the leader.
 
 
 class WaitingTail(Struct, frozen=True):
-    """One request, answered once `round` has confirmed the leader."""
+    """A tail request that is answered once heartbeat round `round` is confirmed."""
 
     request: RequestId
     sender: Address
@@ -508,7 +510,7 @@ class WaitingTail(Struct, frozen=True):
 
 
 class WaitingTails:
-    """The requests for a confirmed tail that are not answered yet; at most `most`."""
+    """The unanswered linearizable tail requests, at most `most` of them."""
 
     def __init__(self, most: int) -> None:
         self._most = most
@@ -518,41 +520,40 @@ class WaitingTails:
         return bool(self._waiting)
 
     def add(self, request: RequestId, sender: Address, current_round: int) -> bool:
-        """Let a request wait for the round after the current one; False: too many wait."""
+        """Queue a request for the next heartbeat round; return False if the queue is full."""
         if request in self._waiting:
-            # Sent again: the round that it waits for is later than the first copy, which is
-            # enough.
+            # A retransmission. Its round starts after the first copy arrived, which is enough.
             return True
         if len(self._waiting) >= self._most:
             return False
-        # A round begun before the request came proves nothing: a successor may have been
-        # activated, and have completed appends, between that round and the request.
+        # A round that started before the request arrived proves nothing: a successor may have been
+        # activated, and have completed appends, in between.
         self._waiting[request] = WaitingTail(request, sender, current_round + 1)
         return True
 
     def confirmed(self, round_: int) -> list[WaitingTail]:
-        """Return who waits no more now that `round_` has confirmed the leader, and forget them."""
+        """Remove and return the requests that the confirmation of `round_` satisfies."""
         ready = [waiting for waiting in self._waiting.values() if waiting.round <= round_]
         for waiting in ready:
             del self._waiting[waiting.request]
         return ready
 
     def clear(self) -> list[WaitingTail]:
-        """Return all who wait, and forget them."""
+        """Remove and return all requests."""
         waiting = list(self._waiting.values())
         self._waiting.clear()
         return waiting
 
 
-# Who looks for a leader while there is none: told as soon as there is one, and not asked to come
-# again and again, which would also be in the way of those who elect it.
+# Requests that arrive while there is no leader. They are held until one is elected, because
+# repeated retries would also slow the election down.
 
 LEADER_WAIT_S = 0.25
-"""So long a request waits for a leader: a client asks another replica after 0.4 s."""
+"""How long a request waits for a leader. A client tries another replica after 0.4 s."""
 
 
 class LeaderWaiter(Struct, frozen=True):
-    """A question for the leader, and who asked it."""
+    """A request that waits for a leader to be elected, with its sender and deadline."""
 
     message: GetToken | RelayAppend | GetTail
     sender: Address
@@ -560,7 +561,7 @@ class LeaderWaiter(Struct, frozen=True):
 
 
 class LeaderWaiters:
-    """Who waits for a leader; at most `most`."""
+    """The requests that wait for a leader to be elected, at most `most` of them."""
 
     def __init__(self, most: int) -> None:
         self._most = most
@@ -568,11 +569,11 @@ class LeaderWaiters:
 
     @property
     def deadline(self) -> float | None:
-        """When the first one is to be told that there is none; None: nobody waits."""
+        """When the oldest request times out; None if none is waiting."""
         return next((waiter.until for waiter in self._waiting.values()), None)
 
     def add(self, message: GetToken | RelayAppend | GetTail, sender: Address, now: float) -> bool:
-        """Let somebody wait; False: too many do."""
+        """Queue a request; return False if the queue is full."""
         if message.request in self._waiting:
             return True
         if len(self._waiting) >= self._most:
@@ -581,38 +582,37 @@ class LeaderWaiters:
         return True
 
     def take(self, now: float = math.inf) -> list[LeaderWaiter]:
-        """Return those who have waited long enough by `now`, and forget them; without it, all."""
+        """Remove and return the requests that have timed out by `now`; by default, all."""
         ready = [waiter for waiter in self._waiting.values() if waiter.until <= now]
         for waiter in ready:
             del self._waiting[waiter.message.request]
         return ready
 
 
-# Carried entries: a leader grants an offset, and sends the entry on in its client's name.
+# Relayed appends: the leader grants an offset, and forwards the entry on its client's behalf.
 #
-# That saves a client half a round trip, and costs a leader several times what a token does: so it
-# does it for small entries only, and for few.
+# This saves the client half a round trip, but costs the leader several times as much as a token. It
+# is therefore limited to small entries and a low rate.
 #
-# Rule `relayed-once`: an entry leaves with the first answer to its question, or never. So what was
-# answered is kept for each client as long as the epoch lasts; who finds no room any more is only
-# granted tokens. A client uses the id of a `RelayAppend` for nothing else.
+# Rule `carried-once`: an entry is relayed with the first reply to its request, or never. Each
+# client's last reply is therefore kept for the whole epoch. Once the table is full, new clients
+# only get tokens. A client uses the id of a `RelayAppend` for nothing else.
 
 _CLIENTS_MAX = 1 << 16
 
 _BYTES_S = 8 << 20
-"""So many bytes a second leave here in clients' names. A leader that did more would become the
-place through which all entries go."""
+"""Maximum bytes relayed per second, so that the leader does not become a data bottleneck."""
 
 _BURST_BYTES = _BYTES_S // 8
 
 RelayedFields = tuple[Offset, Offset, int, int]
-"""What a Carried says, but for whom and in which epoch: offset, window end, p99, permille."""
+"""The fields of a Relayed after request and epoch: offset, window end, p99, permille."""
 
 
 class RelayState:
-    """What was sent on for whom, and how much more may be, in one epoch.
+    """The last relay request of each client, and the relay rate limit, in one epoch.
 
-    The twin of `corfu/fastpath/src/sequencer/relay.rs`.
+    Python fallback for the fast path's `relay.rs`.
     """
 
     def __init__(self, now: float) -> None:
@@ -621,22 +621,22 @@ class RelayState:
         self._counted_at = now
 
     def last(self, client: Incarnation) -> tuple[int, RelayedFields | None] | None:
-        """Return a client's newest request, and what it was answered if the entry was sent on.
+        """Return the sequence of a client's latest request, and its reply if it was relayed.
 
-        Else it was not, and never will be.
+        Without a reply, the entry was not relayed and never will be.
         """
         return self._last.get(client)
 
     def has_room(self, client: Incarnation) -> bool:
-        """Tell whether a client's newest request can be noted."""
+        """Return True if there is room to record this client's latest request."""
         return len(self._last) < _CLIENTS_MAX or client in self._last
 
     def record(self, request: RequestId, relayed: RelayedFields | None) -> None:
-        """Note a client's newest request."""
+        """Record a client's latest request."""
         self._last[request.client] = request.sequence, relayed
 
     def try_consume(self, size: int, now: float) -> bool:
-        """Tell whether so many bytes may leave now, and count them."""
+        """Deduct `size` bytes from the rate limit; return False if they are not available."""
         earned = (now - self._counted_at) * _BYTES_S
         self._bytes_left = min(_BURST_BYTES, self._bytes_left + earned)
         self._counted_at = now
@@ -648,18 +648,19 @@ class RelayState:
 
 _REQUEST_BYTES = 120
 _ANSWER_BYTES = 100
-"""What a request has beside its entry, at least, and what its client gets of the leader and of each
-unit, at most. All of that is no more than three times what came in the client's name (rule
-`three-times-at-most`)."""
+"""Minimum overhead of a request, and maximum size of each reply from the leader or a unit.
+
+All replies together are at most three times the size of the request (rule `three-times-at-most`).
+"""
 
 
 class RelayHandler:
-    """Takes entries with the question for their offset. One serves one epoch, beside its desk."""
+    """Handles relayed appends in one epoch: grants a token, then sends the entry to its chain."""
 
     def __init__(
         self, token_handler: TokenHandler, layout: Layout, relay_state: RelayState
     ) -> None:
-        """Make one that grants what `token_handler` does, in the epoch of `layout`."""
+        """Create a handler that takes its tokens from `token_handler`, in the epoch of `layout`."""
         self._token_handler = token_handler
         self._layout = layout
         self._carries = relay_state
@@ -671,25 +672,25 @@ class RelayHandler:
     def handle(
         self, message: RelayAppend, sender: Address, now: float, *, paused: bool
     ) -> list[TokenReply]:
-        """Take a request; return what is to be sent, perhaps nothing yet.
+        """Handle a relay request; return the messages to send, possibly none yet.
 
         Args:
-            message: What is asked.
-            sender: Who asks.
-            now: The time.
+            message: The request.
+            sender: The client's address.
+            now: The current time.
             paused: As for `TokenHandler.handle`.
         """
         relay_state, request = self._carries, message.request
         last = relay_state.last(request.client)
         if last is not None and request.sequence < last[0]:
-            # Its client waits for it no more.
+            # The client no longer waits for this request.
             return []
         is_first = last is None or request.sequence > last[0]
         if last is not None and not is_first and last[1] is not None:
             return [TokenReply(sender, Relayed(request, self._token_handler.epoch, *last[1]))]
         may_relay = is_first and relay_state.has_room(request.client)
         if may_relay:
-            # From now on it leaves with this very answer, or never.
+            # From here on, the entry is relayed with this reply, or never.
             relay_state.record(request, None)
         reports = (message.oldest, message.write_p99_us, message.tokens_lost, message.tokens_used)
         asked = GetToken(request, message.epoch, 1, *reports)
@@ -715,7 +716,7 @@ class RelayHandler:
             sender,
             message.entry,
         )
-        # The entry first: what the client waits for longest is the answer of the last unit.
+        # Send the entry first, since the client waits longest for the last unit's reply.
         return [
             *(TokenReply(unit.address, entry) for unit in chain),
             TokenReply(sender, Relayed(request, grant.epoch, *relayed)),
