@@ -1,6 +1,7 @@
-"""A sequencer replica as a process: its folder, its core, its driver and its procedures.
+"""A sequencer replica as a process: its data folder, core, driver and background tasks.
 
-The same for production and simulator; the ports, the loop and all randomness are passed in.
+Production and the simulator run the same code. The ports, the event loop and all randomness are
+passed in.
 """
 
 from __future__ import annotations
@@ -59,7 +60,7 @@ from .state.machine import find_replica
 from .state.model import Bootstrap, MoveReplica, ReplicaState, first_state
 
 _SNAPSHOT_GATHER_S = 0.05
-"""What is applied so soon after a slot goes into the same snapshot."""
+"""Delay before a snapshot, so that slots applied shortly afterwards are included."""
 
 _SNAPSHOT_RETRY_S = 1.0
 _HAND_OVER_S = 0.5
@@ -81,12 +82,12 @@ def format_replica(
     settings: SequencerSettings,
     required: bool = False,
 ) -> None:
-    """Make an empty folder that of a replica of a new cluster; `required`: one with keys.
+    """Format an empty folder for a replica of a new cluster; `required` makes keys mandatory.
 
     Raises:
-        UsageError: The bootstrap is none that a cluster could start from, or does not list it.
+        UsageError: The bootstrap is invalid, or does not list the replica.
         CorruptionError: The folder was formatted before.
-        OSError: From the disk.
+        OSError: A disk operation failed.
     """
     bootstrap.check_member(replica, incarnation)
     identity = ReplicaIdentity(bootstrap.cluster, replica, incarnation)
@@ -106,16 +107,16 @@ def format_joining(
     *,
     required: bool = False,
 ) -> None:
-    """Make an empty folder that of a replica which is to take the place of a member.
+    """Format an empty folder for a replica that will replace one in a running cluster.
 
-    `state` and `directory` are a member's as of `slot`. The identity's incarnation must be new: it
-    is what tells this folder from all that ever voted. `required`: it lets nobody in without
-    a key, unless the directory or a leader says otherwise.
+    `state` and `directory` come from a running replica, as of `slot`. The identity's incarnation
+    must be new, because it distinguishes this folder from all that ever voted. With `required`, the
+    replica refuses requests without a key, unless the directory or a leader has other rules.
 
     Raises:
-        UsageError: The id is, or was, a member's.
+        UsageError: The id belongs to a current or former replica.
         CorruptionError: The folder was formatted before.
-        OSError: From the disk.
+        OSError: A disk operation failed.
     """
     if identity.replica in {member.id for member in (*state.replicas, *state.removed)}:
         raise UsageError(f"replica id {identity.replica} was used before: choose a new one")
@@ -132,7 +133,7 @@ def format_joining(
 
 
 class ReplicaProcess:
-    """One replica; `start` once, then `drain` or `kill` once."""
+    """One running replica. Call `start` once, and then either `drain` or `kill` once."""
 
     def __init__(
         self,
@@ -153,26 +154,25 @@ class ReplicaProcess:
         wall: Callable[[], float] | None = None,
         keys: tuple[ClusterKey, ...] = (),
     ) -> None:
-        """Make a process; nothing happens before `start`.
+        """Store the dependencies. Nothing runs until `start` is called.
 
         Args:
-            disk: Its folder.
-            worker: Runs the disk operations of the driver.
-            datagrams: Bound to the address that the members list names, or where it has moved.
-            loop: Where everything runs.
-            rng: For jitter.
-            entropy: Gives random bytes that never come again.
-            settings: Times and sizes.
-            log: Takes one line of text for the operator.
-            on_fatal: Called once when the process cannot go on; it has stopped by then.
-            advertise: Where others find it, if that is not where it listens.
-            sequencers: Where other replicas may be, if all have moved.
-            native: The compiled module, which does the plain case; None: all is Python's.
-            source_towards: Returns the host number from which this machine sends to an address;
-                None: it has one address only.
-            wall: Returns seconds since 1970, for people who look back after a restart; None:
-                nothing is kept for them.
-            keys: Its cluster keys, oldest first.
+            disk: The data folder.
+            worker: Runs the driver's disk operations.
+            datagrams: The socket, bound to the replica's listed address or to its new one.
+            loop: The event loop.
+            rng: The source of jitter.
+            entropy: Returns random bytes that never repeat.
+            settings: Timeouts and sizes.
+            log: Writes one line to the operator's log.
+            on_fatal: Called once, after the process has stopped because it cannot continue.
+            advertise: The address at which others reach it, if that is not the bound one.
+            sequencers: Further addresses of other replicas, in case all have moved.
+            native: The fast-path module; None selects the Python fallback.
+            source_towards: Returns the local IP address used to reach an address. None if the
+                machine has only one.
+            wall: Returns the Unix time, for the stored epoch history. None disables that history.
+            keys: The cluster keys, oldest first.
         """
         self._disk = disk
         self._worker = worker
@@ -200,28 +200,28 @@ class ReplicaProcess:
         self._applied = asyncio.Event()
         self._epoch_begins = asyncio.Event()
         self._past_epoch: Epoch | None = None
-        """The newest one that was written down."""
+        """The newest epoch that was saved to the epoch history."""
         self._stopped = False
 
     @property
     def core(self) -> ReplicaCore:
-        """The core, to look at; only after `start`."""
+        """The replica's core, for inspection. Available after `start`."""
         assert self._core is not None
         return self._core
 
     @property
     def keeper(self) -> KeyManager:
-        """Its keys and their rules; there from `start` on."""
+        """The replica's cluster keys and key rules. Available after `start`."""
         assert self._keeper is not None
         return self._keeper
 
     def start(self) -> None:
-        """Recover from the folder, then take part.
+        """Recover from the data folder and start serving.
 
         Raises:
-            CorruptionError: The folder is none of a replica, or damaged: it must be replaced.
-            UsageError: It cannot run with the keys that it was given, or without any.
-            OSError: From the disk.
+            CorruptionError: The folder is not a replica's, or is damaged and must be replaced.
+            UsageError: The replica cannot run with the given keys, or needs one.
+            OSError: A disk operation failed.
         """
         identity = read_identity(self._disk)
         keeper = self._keeper = KeyManager(
@@ -242,8 +242,8 @@ class ReplicaProcess:
         )
         if not restored.acceptor.votes:
             self._log(_DOUBT_TEXTS[restored.acceptor.doubt])
-        # The link has a session of its own: Paxos messages are not asks, and a reply to one
-        # must never be taken for a reply to the other.
+        # The link uses its own session, so that a reply to a Paxos message is never mistaken for a
+        # reply to one of the link's requests.
         core = self._core
         self._driver = open_endpoint(
             self._datagrams,
@@ -282,10 +282,10 @@ class ReplicaProcess:
         self._spawn(self._address_updater.announce(), "announce")
 
     async def drain(self) -> None:
-        """Stop cleanly: hand over, make durable what is under way, then end.
+        """Shut down cleanly: transfer leadership, commit pending writes, and stop.
 
-        A leader goes on until its successor has a majority, or a short time is over: so clients
-        wait for one election less than when it just vanished.
+        A leader keeps running until its successor has a majority, or a short timeout expires. That
+        saves clients the wait for an election timeout.
         """
         await self._hand_over()
         self._cancel_tasks()
@@ -303,13 +303,13 @@ class ReplicaProcess:
             await driver.sleep(_HAND_OVER_POLL_S)
 
     def kill(self) -> None:
-        """Stop at once, as a crash would."""
+        """Stop immediately, as in a crash."""
         self._stopped = True
         self._cancel_tasks()
         if self._driver is not None:
             self._driver.stop()
 
-    # What the core tells.
+    # Events from the core.
 
     def _handle_event(self, event: ReplicaEvent) -> None:
         assert self._key_handler is not None
@@ -353,12 +353,12 @@ class ReplicaProcess:
                 self._log(f"ALARM: {text}")
 
     def _note_applied(self) -> None:
-        # Perhaps a snapshot is wanted.
+        # A snapshot may be due.
         self._applied.set()
         if self.core.state.active.epoch != self._past_epoch:
             self._epoch_begins.set()
 
-    # Inside.
+    # Background tasks.
 
     def _context(self) -> TermContext:
         assert self._core is not None
@@ -379,7 +379,7 @@ class ReplicaProcess:
             self._failed(error)
 
     def _failed(self, error: BaseException) -> None:
-        # A broken invariant or a broken disk: going on could do harm.
+        # An invariant is broken or the disk has failed, so continuing could do harm.
         if not self._stopped:
             self.kill()
             self._on_fatal(error)
@@ -391,7 +391,7 @@ class ReplicaProcess:
             task.cancel()
 
     async def _save_snapshots(self) -> None:
-        """Write the snapshot file whenever the core wants it."""
+        """Write a snapshot whenever the Paxos node reports that one is due."""
         assert self._core is not None
         assert self._driver is not None
         core, driver = self._core, self._driver
@@ -399,7 +399,7 @@ class ReplicaProcess:
             self._applied.clear()
             wanted = core.paxos.snapshot_wanted()
             if wanted is None:
-                # Nothing else makes one wanted.
+                # A snapshot becomes due only when commands are applied.
                 await self._applied.wait()
                 await driver.sleep(_SNAPSHOT_GATHER_S)
                 continue
@@ -414,21 +414,21 @@ class ReplicaProcess:
                 await driver.sleep(_SNAPSHOT_RETRY_S)
 
     async def _save_past(self, wall: Callable[[], float]) -> None:
-        """Write down when each epoch began, and why."""
+        """Save the epoch history whenever a new epoch becomes active."""
         assert self._driver is not None
         core, driver = self.core, self._driver
         while True:
             await self._epoch_begins.wait()
-            # Its leader says why only when it has been activated.
+            # The leader records the reason only after the activation.
             await driver.sleep(_SNAPSHOT_GATHER_S)
             self._past_epoch = core.state.active.epoch
             self._epoch_begins.clear()
             past = core.epoch_times.export(driver.now() - wall())
-            # What cannot be written now is with the next epoch's.
+            # A failed write is made up for with the next epoch.
             await self._run_disk_operations(past_operations(past))
 
     async def _run_disk_operations(self, operations: tuple[DiskOperation, ...]) -> OSError | None:
-        """Carry out disk operations beside the journal's; return what failed."""
+        """Run disk operations alongside the journal's; return the error, or None."""
         written: asyncio.Future[OSError | None] = self._loop.create_future()
 
         def done(error: OSError | None) -> None:
@@ -439,29 +439,29 @@ class ReplicaProcess:
         return await written
 
 
-# A replica that has moved to another address: the others find it there, and tell everybody.
+# Address changes of replicas.
 #
-# Async over ports only. It says where it is; who hears that goes and looks before believing it.
-# From then on the two talk, so that a group can elect a leader though most of it has moved; and
-# whoever leads has the new address chosen for the members list, from which clients and units learn
-# it.
+# A replica that has moved announces its new address, and each receiver verifies it before using it.
+# The two can then communicate, so a cluster can elect a leader even if most replicas have moved.
+# The leader then proposes the new address for the membership list, from which clients and units
+# learn it.
 
 _VERIFY_S = 1.0
-"""How long an address may take to answer before nobody counts as being there."""
+"""Timeout of the request that checks whether a replica is at an address."""
 
 _LOST_S = 3.0
-"""A replica that has heard of no leader for so long after its start may be looked for elsewhere."""
+"""A replica that has found no leader this long after its start assumes that it may have moved."""
 
 _FINDING_S = 3.0
-"""So long a leader that has moved looks for the others before it hands over."""
+"""How long a leader that has moved looks for the other replicas before it hands over."""
 
 _AGAIN_S_MIN = 0.5
 _AGAIN_S_MAX = 10.0
-"""How long a moved replica waits before it says so again; doubles."""
+"""Bounds of the exponential backoff between announcements of a new address."""
 
 
 class AddressUpdater:
-    """What one replica does about its own address, and about others that have moved."""
+    """Announces this replica's new address, and verifies those that other replicas announce."""
 
     def __init__(
         self,
@@ -497,10 +497,10 @@ class AddressUpdater:
         self._verifying: set[ReplicaId] = set()
 
     async def announce(self) -> None:
-        """Say where this replica is, until the members list says the same."""
+        """Announce this replica's address until the membership list has it."""
         core, driver = self._core, self._driver
         if self._own is None:
-            # It listens everywhere, and all that it knows is where it is listed.
+            # The replica listens on all interfaces, so it knows only its listed address.
             await driver.sleep(_LOST_S)
             if core.paxos.leader is None:
                 self._own = self._source()
@@ -509,14 +509,15 @@ class AddressUpdater:
         while (own := self._own_entry()) is None or self._differs(own):
             is_new = core.ballot != ballot
             if is_new:
-                # Whoever leads now is to hear it at once.
+                # Announce to the new leader immediately.
                 ballot, again_s = core.ballot, _AGAIN_S_MIN
             if own is not None and core.leads:
                 if len(core.state.replicas) == 1 or is_name(own.address):
                     await self.verify_move(own)
                 elif is_new:
-                    # Whether it is still found where it was is seen from outside alone. First it
-                    # finds the others: who leads next would else have to hand over, too.
+                    # Only another replica can check whether the old address still works, so hand
+                    # over. Wait to find the others first, or the next leader would have to hand
+                    # over too.
                     await driver.sleep(_FINDING_S)
                     if core.leads and core.ballot == ballot:
                         driver.run(core.hand_over(driver.now()))
@@ -527,13 +528,13 @@ class AddressUpdater:
             again_s = min(2 * again_s, _AGAIN_S_MAX)
 
     def _others(self) -> tuple[Address, ...]:
-        """Return where other replicas may be."""
+        """Return the addresses at which other replicas may be."""
         core = self._core
         others = [each for each in core.state.replicas if each.id != core.identity.replica]
         return tuple(dict.fromkeys((*map(core.paxos.address_of, others), *self._sequencers)))
 
     def _source(self) -> Address | None:
-        """Return the address from which the others hear this replica."""
+        """Return the source address that the other replicas see for this one."""
         to = next(filter(None, map(self._driver.place, self._others())), None)
         if self._source_towards is None or to is None:
             return None
@@ -541,7 +542,7 @@ class AddressUpdater:
         return None if host is None else Address(host, self._port)
 
     def _own_entry(self) -> Replica | None:
-        """Return this replica as it should be listed; None while it is no member."""
+        """Return this replica as it should be listed; None while it is not in the cluster."""
         identity = self._core.identity
         listed = find_replica(self._core.state, identity.replica)
         if listed is None or listed.incarnation != identity.incarnation:
@@ -550,12 +551,12 @@ class AddressUpdater:
 
     def _differs(self, own: Replica) -> bool:
         listed = self._core.state.replica(own.id)
-        # Who is known by a name is looked up again: only another name is news.
+        # A listed host name is resolved again anyway, so only a new advertised address is a change.
         by_name = is_name(listed.address) and self._advertise is None
         return listed.address != own.address and not by_name
 
     async def verify_move(self, moved: Replica) -> None:
-        """Find out whether a member is where it says that it is, and no more where it was."""
+        """Verify that a replica is at its new address and not at its old one, and record that."""
         if moved.id in self._verifying:
             return
         self._verifying.add(moved.id)
@@ -574,8 +575,8 @@ class AddressUpdater:
         listed = find_replica(self._core.state, moved.id)
         if listed is None or listed.incarnation != moved.incarnation:
             return False
-        # A name is what an operator wants it to be known by. A number may be its own side of a
-        # translated address, which others do not reach.
+        # A host name is the operator's explicit choice. A numeric address may be the private side
+        # of a NAT, which others cannot reach.
         if not is_name(moved.address) and await self._replies_at(listed):
             return False
         return await self._replies_at(moved)

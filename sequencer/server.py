@@ -64,7 +64,7 @@ from .state.model import (
     encode_bootstrap,
 )
 
-# The command line of `corfu-sequencer`: what it takes, and how its words are read.
+# Command-line parsing.
 
 STATUS_CLEAN = 0
 STATUS_REFUSED = 1
@@ -105,7 +105,7 @@ In place of a replica of a running cluster:
 
 
 def parser() -> argparse.ArgumentParser:
-    """Return the parser of the command line."""
+    """Return the command-line parser."""
     top = argparse.ArgumentParser(
         prog="corfu-sequencer",
         description="One sequencer replica: takes part in granting offsets and in keeping the "
@@ -239,12 +239,12 @@ def _add_bootstrap(command: argparse.ArgumentParser) -> None:
 
 
 def _address(text: str) -> Address:
-    """Read HOST:PORT, where to listen or whom to ask."""
+    """Parse a HOST:PORT to listen on or to connect to."""
     return _read(parse_server_address, text)
 
 
 def _reachable(text: str) -> Address:
-    """Read HOST:PORT, where others are to find a server."""
+    """Parse a HOST:PORT at which other machines can reach a server."""
     return _read(parse_reachable, text)
 
 
@@ -307,7 +307,7 @@ _ASK_S = 3.0
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
-    """Run the command; returns the exit status."""
+    """Run the command, and return its exit status."""
     occupy_standard_streams()
     options = parser().parse_args(arguments)
     if options.command != "start":
@@ -319,7 +319,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
 
 
 def _ending(options: argparse.Namespace, log: ServerLog | None, work: Callable[[], int]) -> int:
-    """Return the exit status of `work`, also where it raises what it is documented to."""
+    """Run `work` and return its exit status, mapping expected exceptions to statuses."""
     try:
         return work()
     except CorruptionError as error:
@@ -360,7 +360,7 @@ def _bootstrap(options: argparse.Namespace) -> int:
     bootstrap.check()
     addresses = [at for _, at in options.replica] + [unit.address for unit in options.unit]
     if not (keys or options.open or all(map(is_loopback, addresses))):
-        # No refusal: scripts that were written before there were keys must keep working.
+        # Only warn: scripts that predate keys must keep working.
         _caution(
             "this cluster has no keys, so whoever reaches it can read and delete the log. Use "
             "--key cluster.key (see `corfu key init`), or --open if you mean that"
@@ -371,7 +371,7 @@ def _bootstrap(options: argparse.Namespace) -> int:
 
 def _format(options: argparse.Namespace) -> int:
     folder: Path = options.folder
-    # What is there might be the memory of a replica that has voted.
+    # The folder may hold the votes of a replica.
     if folder.is_dir() and any(folder.iterdir()):
         return _complain(f"{folder}: the folder is not empty", STATUS_FOLDER)
     keys = find_cluster_keys(options.key, _caution)
@@ -417,7 +417,7 @@ def _format_joining(options: argparse.Namespace, keys: tuple[ClusterKey, ...]) -
     slot, state, directory = found
     if rules_of(directory) is not None and not keys:
         raise UsageError("this cluster uses keys: add --key cluster.key")
-    # Never given twice: it is what tells this folder from all that ever voted.
+    # The incarnation must be unique, to distinguish this folder from all that ever voted.
     incarnation = Incarnation(secrets.token_bytes(16))
     identity = ReplicaIdentity(state.cluster, options.id, incarnation)
     with formatting(folder, _in_use()) as disk:
@@ -432,9 +432,9 @@ def _format_joining(options: argparse.Namespace, keys: tuple[ClusterKey, ...]) -
 async def _state_under_any(
     replicas: tuple[Address, ...], keys: tuple[ClusterKey, ...]
 ) -> tuple[Slot, ReplicaState, Directory] | None:
-    """Return `_newest_state`, under whichever cluster key the replicas accept."""
+    """Return `_newest_state`, trying each cluster key until the replicas accept one."""
     for key in reversed(keys[1:]):
-        # They may not have the newer ones yet.
+        # The replicas may not have the newer keys yet.
         with contextlib.suppress(DeniedError):
             if found := await _newest_state(replicas, key.key(Role.ADMIN)):
                 return found
@@ -444,7 +444,7 @@ async def _state_under_any(
 async def _newest_state(
     replicas: tuple[Address, ...], key: AccessKey | None
 ) -> tuple[Slot, ReplicaState, Directory] | None:
-    """Return the newest that a replica has applied; None if none answers."""
+    """Fetch the newest applied state among the replicas; return None if none replies."""
     denials: list[DeniedError] = []
     async with asking_driver(replicas, key=key) as driver:
 
@@ -486,9 +486,10 @@ def _incarnation(bootstrap: Bootstrap, id_: ReplicaId) -> Incarnation:
 
 @contextlib.contextmanager
 def _locked(folder: Path) -> Iterator[None]:
-    """Keep every other process off the folder of a replica."""
+    """Lock a replica's data folder against other processes."""
     if not (folder / IDENTITY_NAME).exists():
-        # Never made anew here: a replica that forgot its votes would make two majorities possible.
+        # Never format implicitly: a replica that forgot its votes would allow two conflicting
+        # majorities.
         raise CorruptionError(IDENTITY_NAME, "no sequencer replica was formatted in this folder")
     with locked(folder, _in_use()):
         yield
@@ -501,11 +502,11 @@ def _start(options: argparse.Namespace, log: ServerLog) -> int:
 
 
 def own_address(disk: Disk) -> Address:
-    """Return the address at which the other members expect the replica of this folder.
+    """Return the address under which the folder's replica is listed in its snapshot.
 
     Raises:
-        CorruptionError: The folder is none of a replica, or is damaged.
-        UsageError: It is no member, as far as the folder knows.
+        CorruptionError: The folder is not a replica's, or is damaged.
+        UsageError: The snapshot does not list the replica.
     """
     identity = read_identity(disk)
     _, state = read_snapshot(disk)
@@ -563,7 +564,7 @@ async def _serve(options: argparse.Namespace, log: ServerLog) -> int:
         worker.close()
         raise
     identity = process.core.identity
-    # Who waits for this line looks at its start and at the address at its end.
+    # Scripts that wait for this line match its beginning, and the address at its end.
     log.announce(
         f"ready: replica {identity.replica} of cluster {identity.cluster.hex()} "
         f"since {log.now()} at {datagrams.address}"
@@ -577,7 +578,7 @@ async def _serve(options: argparse.Namespace, log: ServerLog) -> int:
         return STATUS_CLEAN
     process.kill()
     if isinstance(failure, OSError):
-        # Never tried again: after a failed sync the system may call the lost pages clean.
+        # Never retry: after a failed fsync, the kernel may mark the lost pages as clean.
         return _complain(
             f"{options.folder}: it cannot be written: {failure}", STATUS_DISK_FAILED, log
         )

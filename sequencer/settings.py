@@ -8,143 +8,159 @@ from corfu.config import LinkSettings
 from corfu.journal.format import JournalSettings
 
 TOKENS_PER_REQUEST_MAX = 4096
-"""Most tokens in one grant; a client asks for entries that could leave at once."""
+"""Maximum tokens in one grant. A client requests only as many as it could write at once."""
 
 _IDLE_SHARE = 0.5
-"""The part of the shortest election timeout between heartbeats that everybody answers."""
+"""The idle heartbeat interval, as a fraction of the minimum election timeout."""
 
 _WAIT_SHARE = 0.55
-"""The part of what the longest one is longer by which followers of a quiet leader wait longer."""
+"""The extra wait of an idle leader's followers, as a fraction of the election timeout's range."""
 
 
 STEADY_S = 2.0
-"""A window holds what is granted in this time; see `window_offsets_steady`."""
+"""Under steady load, a window covers this many seconds; see `window_offsets_steady`."""
 
 
 class SequencerSettings(Struct, frozen=True, kw_only=True):
-    """Times and sizes of a replica; checked once, when made. Times decide how soon, never what."""
+    """Timeouts and sizes of a replica, validated on creation. Timeouts never affect safety."""
 
     heartbeat_s: float = 0.05
-    """How often the leader sends one; see `pause_s` and `extra_wait_s` for when nothing is new."""
+    """The leader's heartbeat interval. See `pause_s` and `extra_wait_s` for an idle cluster."""
 
     election_s_min: float = 0.3
     election_s_max: float = 0.6
     """An election starts after a random time in [min, max] without a leader."""
 
     accept_repeat_s: float = 0.1
-    """An Accept that is not answered is sent again after this time."""
+    """An unacknowledged Accept is retransmitted after this time."""
 
     snapshot_slots: int = 1000
-    """A snapshot is written after so many applied slots."""
+    """A snapshot is written after this many applied slots."""
 
     catchup_bytes_max: int = 256 << 10
-    """Most bytes of values in one answer to a replica that is behind."""
+    """Maximum bytes of values in one catch-up reply."""
 
     probe_s: float = 0.3
     probe_budget_s: float = 0.4
-    """Each unit is probed every `probe_s`, and seldom while nothing happens; a probe without an
-    answer ends after the budget, or sooner where units answer quickly."""
+    """Each unit is probed every `probe_s`, or less often while the cluster is idle.
+
+    An unanswered probe expires after `probe_budget_s`, or sooner if units reply quickly.
+    """
 
     unit_dead_s: float = 1.0
-    """A unit that a majority of replicas have not heard for so long is left out of the layout: it
-    may be restarted meanwhile. Where living units answer late they wait longer, up to
-    `second_dead_s`."""
+    """A unit is dropped once a majority of replicas have not heard from it for this long.
+
+    This leaves time to restart it. If live units reply late, the timeout grows up to
+    `second_dead_s`.
+    """
 
     host_dead_s: float = 0.5
-    """The same where no replica on the unit's host is heard either, nor was for so long. Where
-    units answer slowly they wait longer, up to `unit_dead_s`."""
+    """Replaces `unit_dead_s` if the replicas on the unit's host have been silent for as long.
+
+    If units reply slowly, the timeout grows up to `unit_dead_s`.
+    """
 
     second_dead_s: float = 5.0
-    """A second unit of the same chain at once is left out only after so long."""
+    """How long a unit must be silent to be dropped together with another unit of its chain."""
 
     boot_grace_s: float = 30.0
-    """Instead of `unit_dead_s`: for a unit not heard since the replica's own start, and for one
-    that could settle another's doubt. A cluster that starts after a power cut drops nobody who is
-    merely slow."""
+    """Replaces `unit_dead_s` for a unit not heard since this replica started, or needed for repair.
+
+    A unit is needed for repair if it could resolve another's doubt. A cluster that restarts after a
+    power cut then drops no unit that is merely slow.
+    """
 
     change_gap_s: float = 10.0
-    """Changes that are neither failovers nor removals (a unit joins, chains are merged) wait until
-    the epoch is so old."""
+    """Minimum age of an epoch before a non-urgent change, such as a join or a merge."""
 
     rebuild_bytes_s: float = 64e6
-    """Most bytes a second that a rebuild copies."""
+    """Maximum bytes per second that a rebuild copies."""
 
     rebuild_share: float = 0.5
-    """Most of its time that a rebuild works; it rests for the other part."""
+    """Maximum fraction of the time that a rebuild works; it pauses for the rest."""
 
     unit_silent_s: float = 1.0
-    """A unit not heard for so long counts as out of reach."""
+    """A unit that has been silent for this long counts as unreachable."""
 
     mend_s: float = 3.0
-    """So long a head may copy what it found damaged from its own chain; then the leader settles it
-    in a new epoch."""
+    """How long a head may repair damage from its chain before the leader does, in a new epoch."""
 
     seal_s: float = 1.0
-    """How long one attempt at a seal or an install may take."""
+    """Timeout of one attempt to seal a unit or install a layout."""
 
     backoff_s_min: float = 0.1
     backoff_s_max: float = 5.0
-    """Between attempts at a new epoch; doubles."""
+    """Bounds of the exponential backoff between attempts to create an epoch."""
 
     stable_s: float = 10.0
-    """An epoch served for so long sets the backoff back."""
+    """The backoff is reset once an epoch has been served for this long."""
 
     hole_sweep_s: float = 1.0
-    """The leader looks so often for holes below a tail that is so old, and fills them. What it
-    closes then is chosen, and asked of every unit: appends that come meanwhile wait."""
+    """The interval at which the leader fills holes, and their minimum age.
+
+    Each sweep sends a request to every unit and needs a Paxos round, which delays concurrent
+    appends.
+    """
 
     sample_s: float = 60.0
-    """So often the leader states the tail, if it has moved, and looks what retention deletes."""
+    """The interval at which the leader samples the tail, if it moved, and applies retention."""
 
     window_s: float = 0.1
-    """A window holds what is granted in this time, at the rate of the last seconds."""
+    """A window covers at least this many seconds of grants, at the recent rate."""
 
     window_offsets_min: int = 1024
-    """No window is shorter. Each has to be chosen, which all replicas write down: appends that come
-    meanwhile take several times as long. What is left of one in a new epoch becomes junk."""
+    """The minimum window size.
+
+    Each window needs a Paxos round with a disk write at all replicas, during which appends take
+    several times as long. The unused rest of a window becomes junk in the next epoch.
+    """
 
     window_offsets_steady: int = 8192
-    """So a window holds what is granted in `STEADY_S`, if that is no more than this: to fill what
-    an epoch has left of one is work for each unit."""
+    """A window covers `STEADY_S` seconds of grants, up to this many offsets.
+
+    The limit bounds the work of filling the unused rest of a window, which every unit must do.
+    """
 
     member_dead_s: float = 10.0
-    """A member of a group that is silent for so long loses its slots; its lease is 0.7 of this.
-    Must be the same at all replicas: a new leader waits out the leases of the one before."""
+    """Session timeout of a consumer group member, whose lease lasts 0.7 times as long.
+
+    It must be equal at all replicas, because a new leader waits out its predecessor's leases.
+    """
 
     carries: bool = True
-    """Sends small entries on that clients ask a token for (docs/protocol.md)."""
+    """Whether the leader relays small entries for clients (docs/protocol.md)."""
 
     clients_max: int = 4096
     answers_max: int = 1024
-    """Grants are remembered for so many clients, and for each so many requests."""
+    """Grants are cached for `clients_max` clients, and for `answers_max` requests of each."""
 
     waiting_max: int = 4096
-    """Most requests waiting for a window or for a confirmed tail."""
+    """Maximum number of requests that wait for a window, or for a confirmed tail."""
 
     waiting_s: float = 1.0
-    """A token request that waited so long for a window is told to come back."""
+    """A token request that has waited this long for a window is told to retry."""
 
     journal: JournalSettings = field(default_factory=lambda: JournalSettings(file_bytes=4 << 20))
     link: LinkSettings = field(default_factory=LinkSettings)
 
     @property
     def pause_s(self) -> float:
-        """The time between heartbeats that everybody answers, while nothing is new."""
+        """The heartbeat interval while the cluster is idle and all followers acknowledge."""
         return _IDLE_SHARE * self.election_s_min
 
     @property
     def extra_wait_s(self) -> float:
-        """How much longer a follower of a quiet leader waits at least, and that leader pauses.
+        """The increase of the minimum election timeout for followers of an idle leader.
 
-        At most it waits half of that less than others do. So a leader that dies in a pause is
-        missed as soon as one that pauses less, though the pause had to pass first, and as many
-        heartbeats in a row may be lost.
+        Their maximum timeout shrinks by half as much. A leader that dies during a long pause is
+        then detected as fast as with a short one, although the pause must pass first, and as many
+        consecutive heartbeats may be lost.
         """
         return _WAIT_SHARE * (self.election_s_max - self.election_s_min)
 
     @property
     def long_pause_s(self) -> float:
-        """The time between heartbeats while followers wait longer, too."""
+        """The idle heartbeat interval once all followers use the longer timeout."""
         return 2 * self.pause_s
 
     def __post_init__(self) -> None:

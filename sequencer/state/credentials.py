@@ -1,4 +1,8 @@
-"""Keys in the directory, and what each order would change there. Pure; holds no secret."""
+"""Access keys and key rules in the directory, and the planning of changes to them.
+
+An *order* is an admin's request to create, revoke or require keys. No I/O, and no secrets: the
+directory holds only the names of keys.
+"""
 
 from __future__ import annotations
 
@@ -46,7 +50,7 @@ _FIRST_LABEL = "admin"
 
 
 class CreatedKey(Struct, frozen=True):
-    """A key, its name for people, and the key that made it; None: it came with its cluster key."""
+    """An access key's name, its label, and the key that created it (None for a built-in key)."""
 
     name: KeyName
     label: str
@@ -54,9 +58,10 @@ class CreatedKey(Struct, frozen=True):
 
 
 class ChangeKeys(DirectoryCommand, frozen=True):
-    """Replace the rules of revision `based_on`, and note the `order` that this carries out.
+    """Command that replaces the key rules of revision `based_on`, and records `order` as done.
 
-    Adds the keys `made`, and removes all keys of the cluster keys `forgotten`.
+    It also adds the keys in `made`, and removes all keys derived from the cluster keys in
+    `forgotten`.
     """
 
     based_on: int
@@ -66,7 +71,7 @@ class ChangeKeys(DirectoryCommand, frozen=True):
     order: int
 
     def apply(self, directory: Directory) -> str | None:
-        """See `DirectoryCommand`."""
+        """Store the rules and keys, unless the rules have changed since `based_on`."""
         if not revision_of(directory) == self.based_on < self.rules.revision:
             return "the keys have changed meanwhile: try again"
         directory.put_number(Kind.KEY_RULES, b"revision", self.rules.revision)
@@ -84,19 +89,19 @@ class ChangeKeys(DirectoryCommand, frozen=True):
 
 
 def revision_of(directory: Directory) -> int:
-    """Return the revision of the rules; 0 while there are none."""
+    """Return the revision of the key rules; 0 if there are none yet."""
     return directory.number(Kind.KEY_RULES, b"revision")
 
 
 def rules_of(directory: Directory) -> KeyRules | None:
-    """Return the rules; None before the first order."""
+    """Return the key rules; None if there are none yet."""
     packed = directory.get(Kind.KEY_RULES, b"rules")
     return None if packed is None else schema.unpack(KeyRules, packed)
 
 
 def names_of(directory: Directory, label: str, held: Iterable[ClusterKeyId]) -> list[KeyName]:
-    """Return the keys that people call so, revoked ones too; `held`: the leader's cluster keys."""
-    # Anybody who reaches a gateway can have this asked: unpack only what may fit.
+    """Return the keys with this label, even revoked ones. `held` are the leader's cluster keys."""
+    # Any client of a gateway can trigger this, so decode only the rows that may match.
     sought, stored = schema.pack(label), directory.entries(Kind.KEY).values()
     made = (schema.unpack(CreatedKey, packed) for packed in stored if sought in packed)
     names = [key.name for key in made if key.label == label]
@@ -106,28 +111,28 @@ def names_of(directory: Directory, label: str, held: Iterable[ClusterKeyId]) -> 
 
 
 def order_id(request: RequestId) -> int:
-    """Return the number by which an order is known when it comes again."""
+    """Return the number that identifies an order when it is retransmitted."""
     return xxh3_64_intdigest(request.client + request.sequence.to_bytes(8)) or 1
 
 
 def is_done(directory: Directory, request: RequestId) -> bool:
-    """Tell if an order was carried out: rule `key-orders-count-once`."""
+    """Return True if an order was already executed: rule `key-orders-count-once`."""
     return directory.get(Kind.KEY_ORDER, order_id(request).to_bytes(8, "little")) is not None
 
 
 def number_for(order: CreateKey) -> int:
-    """Return the number of the key that an order makes: as random as its request id."""
+    """Return the number of the key that an order creates, derived from its random request id."""
     return max(order_id(order.request) % 2**32, FIRST_ADMIN_NUMBER + 1)
 
 
 class KeyInventory(Struct, frozen=True):
-    """What the servers have answered about keys.
+    """The result of polling all servers for their cluster keys and recent key use.
 
     Attributes:
-        servers: Replicas, then units.
-        spares: Those of them that nothing waits for while they are away.
-        uses: The last use of each key, and of each host without one; the most recent first.
-        watched_s: How far back that goes.
+        servers: The replicas, followed by the units.
+        spares: The servers whose absence blocks nothing.
+        uses: The last use of each key, and of each host without a key, most recent first.
+        watched_s: How many seconds back `uses` reaches.
     """
 
     servers: tuple[ServerKeys, ...] = ()
@@ -137,11 +142,14 @@ class KeyInventory(Struct, frozen=True):
 
     @property
     def keyless(self) -> tuple[KeyUse, ...]:
-        """The programs without a key."""
+        """The uses by clients that have no key."""
         return tuple(use for use in self.uses if use.name is None)
 
     def lacking(self, key: ClusterKeyId | None, *, away: bool) -> str:
-        """Return who lacks a cluster key, and what to do; `away`: who is away counts, too."""
+        """Return advice about the servers that lack a cluster key; "" if none does.
+
+        With `away`, unreachable servers count as lacking it too.
+        """
         found: dict[str, list[str]] = {}
         for each in self.servers:
             if each.presence is Presence.OLD_VERSION:
@@ -159,9 +167,9 @@ class KeyInventory(Struct, frozen=True):
 
 
 class KeyPlan:
-    """The keys as they are, changed step by step into what is to be proposed.
+    """A working copy of the keys and rules, which is edited and then proposed as a command.
 
-    A method that raises UsageError refuses the order; the plan is then dropped.
+    A method refuses an order by raising UsageError, and the plan is then discarded.
     """
 
     def __init__(
@@ -171,7 +179,7 @@ class KeyPlan:
         held: tuple[ClusterKeyId, ...],
         inventory: KeyInventory,
     ) -> None:
-        """Begin with the present `rules`; `held` are the leader's cluster keys, oldest first."""
+        """Start from the current `rules`. `held` are the leader's cluster keys, oldest first."""
         self.rules = self._before = rules
         self.steps: list[str] = []
         self.warnings: list[str] = []
@@ -186,7 +194,7 @@ class KeyPlan:
         self._keys += [CreatedKey(name, _FIRST_LABEL, None) for name in first if name not in stored]
 
     def command(self, order: RequestId | None = None) -> ChangeKeys:
-        """Return the command that carries the plan out."""
+        """Return the command that carries out the plan."""
         rules = self.rules
         known = {cluster_key_of(key.name) for key in self._keys}
         gone = sorted(id_ for id_ in known if id_ in rules.revoked and id_ not in self._held)
@@ -200,7 +208,7 @@ class KeyPlan:
         )
 
     def listed(self) -> tuple[ListedKey, ...]:
-        """Return all keys. One that has a successor under a newer cluster key reads `name@id`."""
+        """Return all keys. One superseded under a newer cluster key is labelled `name@id`."""
         uses = {use.name: use for use in self._inventory.uses}
         newest = {key.label: key for key in self._keys if self._is_accepted(key)}
         labels = {
@@ -221,7 +229,7 @@ class KeyPlan:
         )
 
     def made_by(self, order: CreateKey, requester: KeyName) -> KeyName | None:
-        """Return the key that an order has made, unless it is revoked."""
+        """Return the key that an order created, unless it has been revoked."""
         wanted = order.label, number_for(order), requester
         for key in filter(self._is_accepted, self._keys):
             if (key.label, number_of(key.name), key.maker) == wanted:
@@ -229,7 +237,7 @@ class KeyPlan:
         return None
 
     def choose_cluster_key(self) -> None:
-        """Go on to the newest cluster key that all servers have: rule `all-have-the-key`."""
+        """Switch to the newest cluster key that all servers have: rule `all-have-the-key`."""
         rules = self.rules
         # A cluster that was formatted with a key has never had a server without it.
         away = bool(rules.revision) or not rules.required
@@ -241,7 +249,7 @@ class KeyPlan:
                 return
 
     def merge(self, other: KeyRules) -> None:
-        """Keep out whom `other` keeps out, too: rules that the replicas have forgotten."""
+        """Add the restrictions of `other`, a set of rules that the replicas have lost."""
         rules = self.rules
         self.rules = KeyRules(
             max(rules.revision, other.revision),
@@ -251,7 +259,7 @@ class KeyPlan:
         )
 
     def execute(self, order: KeyOrder, requester: KeyName | None) -> None:
-        """Plan an order that came under the key `requester`."""
+        """Add an order, authenticated by the key `requester`, to the plan."""
         if not self._usable:
             raise UsageError(
                 "the leader has no key: run `corfu key init`, and restart each server with "
@@ -277,7 +285,7 @@ class KeyPlan:
             self.steps.append("from now on every server needs cluster.key to start or to join")
 
     def _is_accepted(self, key: CreatedKey) -> bool:
-        """Tell if a key is accepted before the order."""
+        """Return True if a key was valid before this plan."""
         return self._revoked.isdisjoint((key.name, cluster_key_of(key.name)))
 
     def _need_everywhere(self, key: ClusterKeyId | None, *, away: bool = False) -> None:
@@ -416,7 +424,7 @@ class KeyPlan:
 
 
 def describe(directory: Directory, name: KeyName) -> str:
-    """Return a key as the log names it."""
+    """Return a description of a key for the server log."""
     packed = directory.get(Kind.KEY, name)
     label = _unlisted(name) if packed is None else schema.unpack(CreatedKey, packed).label
     return f"the key {label} ({show_key_name(name)})"

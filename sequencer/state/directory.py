@@ -1,8 +1,8 @@
-"""The directory: what the replicas agree on beside their state, as named bytes of several kinds.
+"""The directory: a replicated key-value store for streams, groups, keys and retention.
 
-Pure. The state is small and replaced by each command; this may have megabytes, so commands change
-it in place, and each change adjusts its digest. It is empty until `OpenDirectory` is applied, which
-replicas of the first release cannot do (docs/protocol.md, "The directory").
+No I/O. `ReplicaState` is small, and each command replaces it. The directory may hold megabytes, so
+commands change it in place and update its digest incrementally. It is empty until `OpenDirectory`
+is applied, which replicas of the first release cannot do (docs/protocol.md, "The directory").
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ from corfu.types import Slot, StreamId
 
 
 class Kind(enum.IntEnum):
-    """What a row of the directory is about; on disk for ever."""
+    """The namespace of a directory row. The numbers are stored on disk and must never change."""
 
     OWN = 0
     STREAM = 1
@@ -44,7 +44,7 @@ class Kind(enum.IntEnum):
 
 
 KEYS_VERSION = 2
-"""Of the commands, once they include those about keys."""
+"""The directory version that adds the commands for keys."""
 
 _LIMITS = {
     Kind.STREAM: ("streams", STREAMS_MAX),
@@ -56,31 +56,31 @@ _LIMITS = {
 _INTERNAL_STREAMS = 8
 
 _ROW = struct.Struct("<BHI")
-"""Before each row's name and value: its kind and their lengths."""
+"""The header of a packed row: its kind, and the lengths of its name and value."""
 
 _OPENED_AT, _LAST_ID = b"opened", b"id"
 
 
 class Directory:
-    """Values by kind and name. Equal commands leave equal rows, in equal order."""
+    """Byte values by kind and name. The same commands produce the same rows in the same order."""
 
     def __init__(self) -> None:
         self._values: dict[int, dict[bytes, bytes]] = {}
         self._rows: dict[tuple[int, bytes], bytes] = {}
-        """The same, packed: a leader writes all of them out without keeping tokens waiting."""
+        """The same rows, packed, so that a leader can write them out without delaying tokens."""
         self.digest = 0
-        """The xor of xxh3_64 of each packed row."""
+        """The XOR of the xxh3_64 hashes of all packed rows."""
 
     def get(self, kind: Kind, name: bytes) -> bytes | None:
-        """Return a value; None if there is none of this name."""
+        """Return the value of a name; None if there is none."""
         return self.entries(kind).get(name)
 
     def entries(self, kind: Kind) -> Mapping[bytes, bytes]:
-        """Return the values of a kind by name, oldest name first; good until the next change."""
+        """Return all values of a kind by name, oldest first. Valid until the next change."""
         return self._values.get(kind, {})
 
     def put(self, kind: int, name: bytes, value: bytes) -> None:
-        """Add a value, or replace the one of this name."""
+        """Add or replace the value of a name."""
         row = _ROW.pack(kind, len(name), len(value)) + name + value
         before = self._rows.get((kind, name))
         self.digest ^= xxh3_64_intdigest(row) ^ (xxh3_64_intdigest(before) if before else 0)
@@ -88,63 +88,63 @@ class Directory:
         self._values.setdefault(kind, {})[name] = value
 
     def remove(self, kind: Kind, name: bytes) -> None:
-        """Remove a value, if there is one of this name."""
+        """Remove the value of a name, if it exists."""
         row = self._rows.pop((kind, name), None)
         if row is not None:
             self.digest ^= xxh3_64_intdigest(row)
             del self._values[kind][name]
 
     def number(self, kind: Kind, name: bytes) -> int:
-        """Return a value that is a u64; 0 if there is none."""
+        """Return the value of a name as a u64; 0 if there is none."""
         return int.from_bytes(self.get(kind, name) or b"", "little")
 
     def put_number(self, kind: Kind, name: bytes, number: int) -> None:
-        """Put a value that is a u64."""
+        """Store a u64 as the value of a name."""
         self.put(kind, name, number.to_bytes(8, "little"))
 
     def full(self, kind: Kind, more: int = 1, spare: int = 0) -> str | None:
-        """Return the error's text if there is no room for so many more of a kind."""
+        """Return an error text if `more` further rows would exceed the kind's limit; else None."""
         what, most = _LIMITS[kind]
         lacks_room = more and len(self.entries(kind)) + more > most + spare
         return str(LimitError(what, most)) if lacks_room else None
 
     def new_id(self) -> int:
-        """Return an id that no stream and no group has had."""
+        """Allocate an id that no stream or group has ever had."""
         id_ = self.number(Kind.OWN, _LAST_ID) + 1
         self.put_number(Kind.OWN, _LAST_ID, id_)
         return id_
 
     def stream_id(self, name: str) -> StreamId | None:
-        """Return the id of a stream; None if there is none of this name."""
+        """Return the id of a stream; None if it does not exist."""
         return StreamId(self.number(Kind.STREAM, name.encode())) or None
 
     @property
     def opened_at(self) -> Slot:
-        """The slot of its first command, and later of each further opening; 0 before that."""
+        """The slot that opened the directory, or last raised its version; 0 if not open."""
         return Slot(self.number(Kind.OWN, _OPENED_AT))
 
     @property
     def version(self) -> int:
-        """Which commands every replica must know."""
+        """The version of the command set that every replica must support."""
         return self.number(Kind.OWN, b"version")
 
     @property
     def is_open(self) -> bool:
-        """Tell if its commands may be proposed."""
+        """Whether directory commands may be proposed."""
         return bool(self.opened_at)
 
     @property
     def has_gateways(self) -> bool:
-        """Tell if the commands for gateways may be proposed."""
+        """Whether the commands for gateways may be proposed."""
         return self.version >= GATEWAYS_VERSION
 
     def names_problem(self, names: Iterable[str]) -> str | None:
-        """Return why no stream can have one of these names; None if all are good."""
+        """Return why one of these is not a valid stream name; None if all are valid."""
         of_users = (name for name in names if not (is_internal(name) and self.has_gateways))
         return next(filter(None, map(name_problem, of_users)), None)
 
     def execute(self, slot: Slot, command: DirectoryCommand) -> str | None:
-        """Apply the command chosen at `slot`; returns why it is refused, None if it is not."""
+        """Apply the command chosen at `slot`; return why it is rejected, or None."""
         if not self.is_open or (
             isinstance(command, OpenDirectory) and self.version < command.version
         ):
@@ -152,12 +152,12 @@ class Directory:
         return command.apply(self)
 
     def pack(self) -> bytes:
-        """Return all rows, one after the other."""
+        """Return all packed rows, concatenated."""
         return b"".join(self._rows.values())
 
     @classmethod
     def unpack(cls, data: bytes) -> Directory:
-        """Return what was packed, kinds of later versions included; raises WireError."""
+        """Decode packed rows, keeping kinds from later versions. Raises WireError."""
         directory, at = cls(), 0
         while at < len(data):
             name_at = at + _ROW.size
@@ -173,38 +173,38 @@ class Directory:
 
 
 class DirectoryCommand(Struct, frozen=True):
-    """A command that changes the directory and not the state; `state.KINDS` has its number."""
+    """A command that changes the directory, not the state. `model.KINDS` gives its number."""
 
     def apply(self, directory: Directory) -> str | None:
-        """Change the directory; or change nothing, and return why not. Never raises."""
+        """Change the directory, or leave it unchanged and return the reason. Never raises."""
         raise NotImplementedError
 
 
 class OpenDirectory(DirectoryCommand, frozen=True):
-    """Every replica has shown that it knows the commands of `version`."""
+    """Command that enables the commands of `version`, once every replica supports them."""
 
     version: int
 
     def apply(self, directory: Directory) -> str | None:
-        """See `DirectoryCommand`."""
+        """Raise the directory's version."""
         if self.version > directory.version:
             directory.put_number(Kind.OWN, b"version", self.version)
         return None
 
 
 class OpenKeys(OpenDirectory, frozen=True):
-    """A second opening: from here on, versions without keys stay out as the first ones did."""
+    """Command that enables keys, and locks out versions that do not support them."""
 
 
 class CreateStreams(DirectoryCommand, frozen=True):
-    """Give an id to each of these names that has none: to all of them, or to none."""
+    """Command that assigns an id to each name that has none, atomically."""
 
     names: tuple[str, ...]
 
     def apply(self, directory: Directory) -> str | None:
-        """See `DirectoryCommand`."""
+        """Create the missing streams, unless a name is invalid or the directory is full."""
         new = [name for name in dict.fromkeys(self.names) if directory.stream_id(name) is None]
-        # A directory that users have filled still has room for the streams of gateways.
+        # The gateways' streams still fit when users have filled the directory.
         spare = _INTERNAL_STREAMS if all(map(is_internal, new)) else 0
         refusal = directory.names_problem(new) or directory.full(Kind.STREAM, len(new), spare)
         if refusal is None:

@@ -1,6 +1,7 @@
-"""What the directory keeps for Kafka gateways: their group, the shapes of streams, and cells.
+"""Directory data for Kafka gateways: their consumer group, stream shapes, and cells.
 
-Pure. Each command may come late or twice. The bytes are in docs/formats.md.
+A *shape* is a stream's partitioning and compaction setting. A *cell* is a small, versioned value.
+No I/O. Every command tolerates being applied late or twice. The encodings are in docs/formats.md.
 """
 
 from __future__ import annotations
@@ -30,10 +31,10 @@ _RESHAPED = b"reshaped"
 
 
 class OpenGateways(OpenDirectory, frozen=True):
-    """A third opening. It makes the gateways' stream and group, even in a full directory."""
+    """Command that enables gateways and creates their stream and group, even if limits are hit."""
 
     def apply(self, directory: Directory) -> str | None:
-        """See `DirectoryCommand`."""
+        """Create the gateways' stream and group if needed, and raise the version."""
         if directory.stream_id(COMMANDS_STREAM) is None:
             notes = StreamId(directory.new_id())
             directory.put_number(Kind.STREAM, COMMANDS_STREAM.encode(), notes)
@@ -42,7 +43,7 @@ class OpenGateways(OpenDirectory, frozen=True):
 
 
 def shape_of(directory: Directory, name: str) -> Shape | None:
-    """Return the shape of a stream; None if no gateway has given it one."""
+    """Return the shape of a stream; None if no gateway has set one."""
     row = directory.get(Kind.SHAPE, name.encode())
     if row is None:
         return None
@@ -52,23 +53,23 @@ def shape_of(directory: Directory, name: str) -> Shape | None:
 
 
 def reshaped(directory: Directory) -> int:
-    """Return how often a stream that was there has got other partitions or another hash."""
+    """Return how often an existing stream's partition count or key hash has changed."""
     return directory.number(Kind.OWN, _RESHAPED)
 
 
 class ChangeShapes(DirectoryCommand, frozen=True):
-    """What `ShapeStreams` asks for: for all of these streams, or for none."""
+    """Command for `ShapeStreams`: sets the shapes of several streams atomically."""
 
     streams: tuple[ShapedStream, ...]
 
     def problem(self) -> str | None:
-        """Return what is wrong with it, whatever the directory holds."""
+        """Return why the command is invalid regardless of the directory; None if it is valid."""
         if not all(1 <= each.shape.partitions <= PARTITIONS_MAX for each in self.streams):
             return f"a stream has 1 to {PARTITIONS_MAX} partitions"
         return next(filter(None, (name_problem(each.name) for each in self.streams)), None)
 
     def apply(self, directory: Directory) -> str | None:
-        """See `DirectoryCommand`."""
+        """Store each shape that is at least as new as the stored one, creating its stream."""
         shapes, changes = {}, 0
         for each in self.streams:
             old, new = shape_of(directory, each.name), each.shape
@@ -93,24 +94,24 @@ class ChangeShapes(DirectoryCommand, frozen=True):
 
 
 def cell_of(directory: Directory, name: str) -> Cell | None:
-    """Return a cell; None if there is none of this name."""
+    """Return the cell of this name; None if there is none."""
     row = directory.get(Kind.CELL, name.encode())
     return None if row is None else Cell(name, int.from_bytes(row[:8], "little"), row[8:])
 
 
 class ChangeCell(DirectoryCommand, frozen=True):
-    """What `RaiseCell` asks for."""
+    """Command for `RaiseCell`: replaces a cell if the new one has a higher number."""
 
     cell: Cell
 
     def problem(self) -> str | None:
-        """Return what is wrong with it, whatever the directory holds."""
+        """Return why the command is invalid regardless of the directory; None if it is valid."""
         if len(self.cell.value) > CELL_BYTES_MAX:
             return f"a cell holds at most {CELL_BYTES_MAX:,} bytes"
         return name_problem(self.cell.name, "cell")
 
     def apply(self, directory: Directory) -> str | None:
-        """See `DirectoryCommand`."""
+        """Store the cell, unless the stored one has the same or a higher number."""
         old, new = cell_of(directory, self.cell.name), self.cell
         if refusal := self.problem() or directory.full(Kind.CELL, int(old is None)):
             return refusal

@@ -1,7 +1,7 @@
-"""Groups as the replicas keep them: runs with member, fence and cursor, and what changes them.
+"""The replicated state of consumer groups: ranges of hash slots, with owner, fence and cursor.
 
-Pure. Every change of a run is a compare-and-set on its fence, slot by slot, so one that comes late
-or again changes nothing. The bytes are in docs/formats.md.
+No I/O. Every change is a compare-and-set on the fence (a fencing token) of each slot, so a late or
+duplicate command changes nothing. The encodings are in docs/formats.md.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ _U32_END = 1 << 32
 _HEAD = struct.Struct("<QQ")
 _OWNED = struct.Struct("<HHQQQI")
 PACKED_RANGE = struct.Struct("<HHQQI")
-"""A run in a command: first, end, fence, and the cursor's offset and index."""
+"""A slot range in a command: first, end, fence, and the cursor's offset and index."""
 
 _RANGE_COUNT, _FENCE_FLOOR, _ROUND, _REPLICA = b"runs", b"fence", b"round", b"replica"
 
@@ -49,7 +49,7 @@ MALFORMED = "no group has such slots, streams or cursors"
 
 
 class OwnedRange(NamedTuple):
-    """A run as it is stored."""
+    """A stored range of hash slots `[first, end)`, with its owner, fence and cursor."""
 
     first: int
     end: int
@@ -58,12 +58,12 @@ class OwnedRange(NamedTuple):
     cursor: Position
 
     def to_message(self) -> RangeCursor:
-        """Return it as messages have it."""
+        """Return the range in the form that messages use, without its owner."""
         return RangeCursor(self.first, self.end, self.fence, self.cursor)
 
 
 def are_valid_ranges(ranges: Iterable[RangeCursor]) -> bool:
-    """Tell if runs ascend without overlap, within the slots, with cursors that can be stored."""
+    """Return True if ranges ascend without overlap, and their slots and cursors are in bounds."""
     reached = 0
     for first, end, _, (offset, index) in ranges:
         if not reached <= first < end <= GROUP_SLOTS or offset > OFFSET_MAX or index >= _U32_END:
@@ -73,7 +73,7 @@ def are_valid_ranges(ranges: Iterable[RangeCursor]) -> bool:
 
 
 def find_group(directory: Directory, name: str) -> tuple[GroupId, tuple[StreamId, ...]] | None:
-    """Return the id and the streams of a group; None if there is none of this name."""
+    """Return the id and the streams of a group; None if it does not exist."""
     row = directory.get(Kind.GROUP, name.encode())
     if row is None:
         return None
@@ -82,7 +82,7 @@ def find_group(directory: Directory, name: str) -> tuple[GroupId, tuple[StreamId
 
 
 def packed_ranges(directory: Directory, group: GroupId) -> bytes | None:
-    """Return what `RangeTable.unpack` takes; None if there is no such group."""
+    """Return a group's row for `RangeTable.unpack`; None if the group does not exist."""
     return directory.get(Kind.RANGES, _key(group)) if group < _U32_END else None
 
 
@@ -91,7 +91,7 @@ def _key(group: GroupId) -> bytes:
 
 
 def room_for_ranges(directory: Directory) -> int:
-    """Return how many more runs there may be; hand-overs, never refused, can bring it below 0."""
+    """Return how many more ranges are allowed. Hand-overs, never refused, can make it negative."""
     return SLOT_RANGES_MAX - directory.number(Kind.OWN, _RANGE_COUNT)
 
 
@@ -103,7 +103,7 @@ def _count_ranges(directory: Directory, more: int) -> None:
 
 
 def leasing_ballot(directory: Directory) -> Ballot:
-    """Return the highest ballot of any `ChangeRanges` that was applied."""
+    """Return the highest ballot of any applied `ChangeRanges`."""
     replica = ReplicaId(directory.number(Kind.OWN, _REPLICA))
     return Ballot(directory.number(Kind.OWN, _ROUND), replica)
 
@@ -112,17 +112,17 @@ _FIRST = attrgetter("first")
 
 
 class RangeTable(Struct):
-    """The runs of one group: ascending, without a gap, no two neighbours alike."""
+    """The slot ranges of one group: ascending, without gaps, and with equal neighbours merged."""
 
     fence: int
-    """The highest that it has given out."""
+    """The highest fence that the group has issued."""
     nonce: int
-    """Of its last reset."""
+    """The nonce of the group's last reset."""
     ranges: list[OwnedRange]
 
     @classmethod
     def unpack(cls, row: bytes) -> RangeTable:
-        """Return what `store` has put into the directory."""
+        """Decode a row that `store` wrote."""
         fence, nonce = _HEAD.unpack_from(row)
         ranges = [
             OwnedRange(first, end, member, own, Position(offset, index))
@@ -132,12 +132,12 @@ class RangeTable(Struct):
 
     @classmethod
     def load(cls, directory: Directory, group: GroupId) -> RangeTable | None:
-        """Return the runs of a group; None if there is no such group."""
+        """Return the table of a group; None if the group does not exist."""
         row = packed_ranges(directory, group)
         return None if row is None else cls.unpack(row)
 
     def store(self, directory: Directory, group: GroupId) -> None:
-        """Put it into the directory, and keep the count of all runs."""
+        """Write the table to the directory, and update the total count of ranges."""
         before = packed_ranges(directory, group)
         had = 0 if before is None else (len(before) - _HEAD.size) // _OWNED.size
         _count_ranges(directory, len(self.ranges) - had)
@@ -145,11 +145,11 @@ class RangeTable(Struct):
         directory.put(Kind.RANGES, _key(group), _HEAD.pack(self.fence, self.nonce) + b"".join(rows))
 
     def change(self, first: int, end: int, changed: Callable[[OwnedRange], OwnedRange]) -> None:
-        """Change the slots `[first, end)`: split runs at both ends, join those that are alike."""
+        """Apply `changed` to the slots `[first, end)`, splitting and merging ranges as needed."""
         ranges = self.ranges
         at = bisect_right(ranges, first, key=_FIRST) - 1
         if ranges[at].first == first and ranges[at].end == end:
-            # The usual case, hundreds of times in a command for which tokens wait.
+            # The common case. It runs hundreds of times per command, while token requests wait.
             ranges[at] = changed(ranges[at])
             self._join(at + 1)
             self._join(at)
@@ -172,7 +172,7 @@ class RangeTable(Struct):
         ranges[low:high] = parts
 
     def _join(self, at: int) -> None:
-        """Join a run to the one before it, if they are alike."""
+        """Merge a range with its predecessor if owner, fence and cursor are equal."""
         ranges = self.ranges
         if 0 < at < len(ranges) and ranges[at - 1][2:] == ranges[at][2:]:
             ranges[at - 1] = ranges[at - 1]._replace(end=ranges.pop(at).end)
@@ -186,7 +186,10 @@ def _extend(ranges: list[OwnedRange], slots: OwnedRange) -> None:
 
 
 class RangeUpdate(Struct, frozen=True):
-    """Cursors of one member's slots, packed as `PACKED_RANGE`; with an `new_owner` the slots go to it."""
+    """New cursors for some of one member's slots, and optionally a new owner for them.
+
+    `ranges` is a sequence of `PACKED_RANGE` records.
+    """
 
     group: GroupId
     member: MemberId
@@ -201,14 +204,14 @@ class RangeUpdate(Struct, frozen=True):
         new_owner: MemberId | None,
         ranges: Iterable[RangeCursor],
     ) -> RangeUpdate:
-        """Make one of sound runs."""
+        """Build an update from valid ranges."""
         packed = [
             PACKED_RANGE.pack(first, end, fence, *cursor) for first, end, fence, cursor in ranges
         ]
         return cls(group, member, new_owner, b"".join(packed))
 
     def unpack_ranges(self) -> list[RangeCursor]:
-        """Return its runs; none if they are not sound."""
+        """Return the update's ranges; an empty list if they are invalid."""
         if len(self.ranges) % PACKED_RANGE.size:
             return []
         ranges = [
@@ -218,16 +221,16 @@ class RangeUpdate(Struct, frozen=True):
         return ranges if are_valid_ranges(ranges) else []
 
     def applies_to(self, reported: RangeCursor, slots: OwnedRange) -> bool:
-        """Tell if what is stated of a run counts (rule `fence-decides`).
+        """Return True if a reported range may change a stored one (rule `fence-decides`).
 
-        A group's fences come from one counter, and an answer tells a member all its runs. So who
-        knows a fence has seen every change of its slots up to that one: it may state runs that
-        have met under the highest of their fences, and so make them one.
+        A group's fences come from one counter, and each heartbeat reply lists all of a member's
+        ranges. A member that knows a fence has therefore seen every change of its slots up to that
+        fence. It may report adjacent ranges under the highest of their fences, which merges them.
         """
         return slots.member == self.member and slots.fence <= reported.fence
 
     def apply_to(self, table: RangeTable) -> None:
-        """Change the slots for which it holds."""
+        """Apply the update to the slots whose owner and fence match."""
         highest = table.fence
 
         def changed(reported: RangeCursor, slots: OwnedRange) -> OwnedRange:
@@ -251,11 +254,11 @@ class ChangeRanges(DirectoryCommand, frozen=True):
     updates: tuple[RangeUpdate, ...]
 
     def apply(self, directory: Directory) -> str | None:
-        """See `DirectoryCommand`."""
+        """Apply all updates, unless a later leader has already issued such a command."""
         leasing = leasing_ballot(directory)
         if self.ballot < leasing:
-            # A vote that its next leader never saw can be found, and chosen, by the one after. It
-            # must not take slots from a member whose lease has been renewed in between.
+            # A vote that the next leader never saw can be recovered, and chosen, by the one after
+            # it. It must not take slots from a member whose lease was renewed in between.
             return "a later leader has given leases"
         if self.ballot > leasing:
             directory.put_number(Kind.OWN, _ROUND, self.ballot.round)
@@ -269,7 +272,8 @@ class ChangeRanges(DirectoryCommand, frozen=True):
             tables[update.group] = table
             before = list(table.ranges)
             update.apply_to(table)
-            # Cursors are stated again; slots that were let go of would stand still.
+            # At the limit, drop only cursor updates, which members repeat. A dropped hand-over
+            # would leave released slots stalled.
             if update.new_owner is None and len(table.ranges) - len(before) > max(0, room):
                 table.ranges = before
             room -= len(table.ranges) - len(before)
@@ -279,14 +283,14 @@ class ChangeRanges(DirectoryCommand, frozen=True):
 
 
 class CreateGroup(DirectoryCommand, frozen=True):
-    """Make a group, as one run of nobody's, unless there is one of this name."""
+    """Command that creates a group with one unowned range, unless the name already exists."""
 
     name: str
     streams: tuple[StreamId, ...]
     start: Position
 
     def apply(self, directory: Directory) -> str | None:
-        """See `DirectoryCommand`."""
+        """Create the group, unless it exists, is invalid or exceeds a limit."""
         if find_group(directory, self.name) is not None:
             return None
         fit = 0 < len(self.streams) <= GROUP_STREAMS_MAX and max(self.streams) < _U32_END
@@ -303,10 +307,11 @@ class CreateGroup(DirectoryCommand, frozen=True):
 def add_group(
     directory: Directory, name: str, streams: tuple[StreamId, ...], start: Position
 ) -> None:
-    """Put a new group into the directory."""
+    """Add a new group to the directory."""
     group = GroupId(directory.new_id())
     directory.put(Kind.GROUP, name.encode(), struct.pack(f"<{1 + len(streams)}I", group, *streams))
-    # Above those of all removed groups: a sink may still know the fences of one of this name.
+    # Start above the fences of all removed groups: a sink may remember those of an earlier group
+    # with this name.
     fence = directory.number(Kind.OWN, _FENCE_FLOOR)
     RangeTable(fence, 0, [OwnedRange(0, GROUP_SLOTS, NO_MEMBER, fence, start)]).store(
         directory, group
@@ -314,7 +319,7 @@ def add_group(
 
 
 class ResetRanges(DirectoryCommand, frozen=True):
-    """What `ResetGroup` asks for: the one command by which a cursor can fall."""
+    """Command for `ResetGroup`, and the only one that can move a cursor backwards."""
 
     group: GroupId
     to: RangeCursor
@@ -322,7 +327,7 @@ class ResetRanges(DirectoryCommand, frozen=True):
     nonce: int
 
     def apply(self, directory: Directory) -> str | None:
-        """See `DirectoryCommand`."""
+        """Set the cursors and raise the fence, unless the request's fence is stale."""
         table, to = RangeTable.load(directory, self.group), self.to
         if table is None:
             return NO_GROUP
@@ -336,7 +341,8 @@ class ResetRanges(DirectoryCommand, frozen=True):
         def changed(slots: OwnedRange) -> OwnedRange:
             if self.forward_only and slots.cursor >= to.cursor:
                 return slots
-            # The member stays: it may hand out records until it hears of this, so nobody else may.
+            # Keep the owner. It may deliver records until it learns of the reset, so no other
+            # member may.
             return slots._replace(fence=table.fence, cursor=to.cursor)
 
         before = len(table.ranges)
@@ -349,13 +355,13 @@ class ResetRanges(DirectoryCommand, frozen=True):
 
 
 class DeleteGroup(DirectoryCommand, frozen=True):
-    """Forget a group, unless a member owns any of its slots."""
+    """Command that removes a group, unless a member owns any of its slots."""
 
     name: str
     group: GroupId
 
     def apply(self, directory: Directory) -> str | None:
-        """See `DirectoryCommand`."""
+        """Remove the group, and remember its highest fence."""
         found, table = find_group(directory, self.name), RangeTable.load(directory, self.group)
         if found is None or table is None or found[0] != self.group:
             return None

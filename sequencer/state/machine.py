@@ -1,8 +1,8 @@
-"""The replicated state machine: what each command does to the state.
+"""The replicated state machine: the effect of each command on the state.
 
-Pure: `apply` is a function of (state, command) alone, so replicas that applied the same commands
-hold equal states. First come the rules for replicas, then those for layouts (`propose` and
-`activate`), then those for goals, and at the end `apply`, which has a case for each command.
+`apply` is a pure function of (state, command), so replicas that applied the same commands hold
+equal states. The file has the rules for membership, then for layouts (`propose` and `activate`),
+then for goals, and finally `apply`, with one case per command.
 """
 
 from __future__ import annotations
@@ -43,14 +43,14 @@ from .model import (
     rejected,
 )
 
-# Who the replicas are, and where: each change is a command that Paxos chooses.
+# Membership: the set of replicas and their addresses change only through Paxos commands.
 #
-# Pure. What the change means for votes, terms and slots stands with those: `roles`, `election`.
-# Source: Lamport, Malkhi, Zhou, Reconfiguring a State Machine (2010), section 2: the members are
-# part of the state, and those as of a slot choose the next one.
+# The effect of a change on votes, terms and slots is handled in `paxos/`. Source: Lamport, Malkhi,
+# Zhou, Reconfiguring a State Machine (2010), section 2: the membership is part of the state, and
+# the replicas as of one slot choose the next.
 
 REMOVED_MAX = 64
-"""Most replaced replicas that are remembered; they are told that they are members no more."""
+"""Maximum number of replaced replicas that are remembered, to tell them of their removal."""
 
 
 def replace_replica(
@@ -82,19 +82,19 @@ def move_replica(state: ReplicaState, command: MoveReplica) -> tuple[ReplicaStat
 
 
 def find_replica(state: ReplicaState, id_: ReplicaId) -> Replica | None:
-    """Return the member of this id; None if there is none."""
+    """Return the replica with this id; None if the cluster has none."""
     return next((replica for replica in state.replicas if replica.id == id_), None)
 
 
 def replacement_problem(state: ReplicaState, old: ReplicaId, new: Replica) -> str | None:
-    """Return why `new` cannot take the place of the member `old`; None if it can."""
+    """Return why `new` cannot replace the replica `old`; None if it can."""
     if find_replica(state, old) is None:
         return f"replica {old} is no member"
     if len(state.replicas) == 1:
-        # When it steps down nobody is left who could tell the new one what was chosen.
+        # Once it stepped down, no replica would be left to tell the new one what was chosen.
         return "the only replica cannot be replaced"
-    # A new id and a new incarnation: no vote, ballot or message of one that left, or was formatted
-    # anew, is ever taken for one of the new member's.
+    # Require a new id and a new incarnation, so that no vote, ballot or message of a removed or
+    # reformatted replica is ever mistaken for the new replica's.
     known = (*state.replicas, *state.removed)
     if any(new.id == replica.id or new.incarnation == replica.incarnation for replica in known):
         return f"replica id {new.id}, or its incarnation, was used before: format it anew"
@@ -104,7 +104,7 @@ def replacement_problem(state: ReplicaState, old: ReplicaId, new: Replica) -> st
 
 
 def _cancelled(state: ReplicaState, new: Replica) -> str | None:
-    """Return why a change is refused: its goal was cancelled meanwhile. None if it was not."""
+    """Return a rejection reason if the replacement's goal has been cancelled; else None."""
     stated = [record.status for record in state.goals if record.goal.replica == new]
     if stated and all(status is GoalStatus.CANCELLED for status in stated):
         return f"replica {new.id} is not to become a member any more"
@@ -112,30 +112,30 @@ def _cancelled(state: ReplicaState, new: Replica) -> str | None:
 
 
 def is_published(state: ReplicaState, new: Replica) -> bool:
-    """Tell if a replica is a member, and the active layout tells clients and units so."""
+    """Return True if a replica is in the cluster, and the active layout lists it too."""
     return is_listed(state.replicas, new) and is_listed(state.active.replicas, new)
 
 
 def is_listed(replicas: Iterable[Replica], one: Replica | None) -> bool:
-    """Tell if a replica is among these, wherever it is by now."""
+    """Return True if `one` is among `replicas`, comparing id and incarnation but not address."""
     return one is not None and any(
         (each.id, each.incarnation) == (one.id, one.incarnation) for each in replicas
     )
 
 
-# Which layout may follow which: the rules behind ProposeLayout and ActivateLayout.
+# Layout succession: the rules for ProposeLayout and ActivateLayout.
 #
-# Pure. The rules keep three things true. An epoch number never has two layouts. Every offset below
-# T stays with units that hold all that was acknowledged at it. And no unit that left comes back
-# with what it held. Source: Vertical Paxos and CORFU's auxiliary (NSDI 2012, section 2.2)
-# reconfigure in the same way, by sealing the old configuration before the next one is used.
+# They maintain three invariants. An epoch number never has two layouts. Every offset below T stays
+# on units that hold whatever was acknowledged at it. A unit that has left never returns with its
+# old data. Source: Vertical Paxos and CORFU's auxiliary (NSDI 2012, section 2.2) reconfigure in the
+# same way, by sealing the old configuration before the next one is used.
 
 UnitKey = tuple[UnitId, Incarnation]
 
 
 def propose(state: ReplicaState, command: ProposeLayout) -> tuple[ReplicaState, ApplyResult]:
-    """Apply ProposeLayout: the new intent, or why it is none. Replaces a pending intent."""
-    # A layout computed from a stale state must not pass because a number happens to fit.
+    """Apply ProposeLayout: validate the layout and make it the intent, replacing a pending one."""
+    # A layout computed from a stale state must not pass because a number happens to match.
     if command.based_on != state.active.epoch:
         return rejected(state, f"epoch {command.based_on} is not active")
     if command.last_epoch != state.last_epoch:
@@ -159,20 +159,21 @@ def propose(state: ReplicaState, command: ProposeLayout) -> tuple[ReplicaState, 
 
 
 def successor(state: ReplicaState, command: ProposeLayout) -> Layout:
-    """Return the layout that the command asks for, valid or not."""
+    """Return the layout that the command describes, without validating it."""
     # T: no token at or above it was granted, and none will be before the activation, because
-    # ReserveOffsets is rejected while an intent is pending. So a replaced intent keeps its T.
+    # ReserveOffsets is rejected while an intent is pending. A replacement intent has the same T.
     first = state.reserved_until
     assert state.intent is None or state.intent.layout.first_offset == first
     segments: list[Segment] = []
     for old, chains in zip(state.active.segments, command.chains_below, strict=False):
-        # The old bounds: an offset's chain is found by its segment, so moving a bound would move
-        # data. The open segment closes at T, not at the tail: tokens up to T may be out.
+        # Keep the old bounds: an offset's chain is found through its segment, so moving a bound
+        # would move data. The open segment closes at T, not at the tail, since tokens up to T may
+        # have been granted.
         segments.append(Segment(old.start, first if old.end is None else old.end, chains))
     segments.append(Segment(first, None, command.open_chains))
     return Layout(
         cluster=state.cluster,
-        # Numbered here and not by the proposer, intents included: no epoch has two layouts.
+        # The state machine numbers epochs, including intents, so that none has two layouts.
         epoch=Epoch(state.last_epoch + 1),
         first_offset=first,
         leader=command.leader,
@@ -192,7 +193,7 @@ def _first(*lists: list[str]) -> str | None:
 
 
 def _unit_problems(state: ReplicaState, command: ProposeLayout) -> list[str]:
-    """Return which units may not stand in the new layout."""
+    """Return a problem for each unit that must not be in the new layout."""
     found: list[str] = []
     old = {(u.id, u.incarnation) for u in state.active.units}
     registered = {(u.id, u.incarnation) for u in state.registered}
@@ -200,7 +201,7 @@ def _unit_problems(state: ReplicaState, command: ProposeLayout) -> list[str]:
     gone_ids = {*command.abandoned, *command.conflicted}
     for unit in command.units:
         key = (unit.id, unit.incarnation)
-        # A unit that left may hold a value that lost: with its data it never returns.
+        # A unit that has left may hold a value that lost, so it never returns with its data.
         if key in left:
             found.append(f"unit {unit.id}: this incarnation left the layout")
         elif key not in old and key not in registered:
@@ -211,13 +212,13 @@ def _unit_problems(state: ReplicaState, command: ProposeLayout) -> list[str]:
 
 
 def _below_problems(state: ReplicaState, command: ProposeLayout) -> list[str]:
-    """Return what is wrong with the chains of the offsets below T."""
+    """Return the problems with the chains of the offsets below T."""
     found: list[str] = []
     if len(command.chains_below) != len(state.active.segments):
         return ["the segments below T are not those of the active layout"]
     for old, chains in zip(state.active.segments, command.chains_below, strict=True):
         end = state.reserved_until if old.end is None else old.end
-        # As many chains as before: an offset's chain is its remainder by their number.
+        # The number of chains is fixed, since an offset's chain is the offset modulo that number.
         if len(chains) != len(old.chains):
             found.append(f"the segment at {old.start} changes its number of chains")
             continue
@@ -236,26 +237,26 @@ def _chain_problem(
     index: int,
     after: tuple[UnitId, ...],
 ) -> str | None:
-    """Return why `after` may not follow chain `index` of the segment, closed now, `bounds`."""
+    """Return why `after` cannot replace chain `index` of the closed segment `bounds`."""
     before = bounds.chains[index]
     if not after:
-        # What a chain of abandoned units held is LOST; else some unit must keep it. An empty
-        # chain stays empty.
+        # The entries of a chain of abandoned units are LOST. Otherwise some unit must keep them. An
+        # empty chain stays empty.
         given_up = all(id_ in command.abandoned for id_ in before)
         return None if given_up else f"the chain {before} would lose all its units"
     old_keys = _keys(before, state.active.units)
     new_keys = _keys(after, command.units)
     if new_keys is None or old_keys is None:
         return f"the chain {after} names a unit that is not listed"
-    # Survivors first and in the old order: what a unit holds, every unit before it in the chain
-    # holds durably. So the first survivor holds all that was acknowledged, and reading at the
-    # last one of them never shows what the others lack.
+    # Survivors come first, in their old order. Whatever a unit holds, every earlier unit of the
+    # chain holds durably. The first survivor therefore holds everything that was acknowledged, and
+    # a read at the last one never returns a value that the others lack.
     kept = [key for key in new_keys if key in old_keys]
     if not kept or new_keys[: len(kept)] != kept:
         return f"the chain {after} keeps no leading part of {before}"
     if [key for key in old_keys if key in kept] != kept:
         return f"the chain {after} changes the order of {before}"
-    # New ones at the end only, and only with everything there: the last unit answers readers.
+    # New units join only at the end, and only when fully rebuilt, since the last unit serves reads.
     for unit, incarnation in new_keys[len(kept) :]:
         if not is_rebuilt(state, (unit, incarnation), bounds, index):
             return f"unit {unit} is not rebuilt"
@@ -270,7 +271,7 @@ def _keys(chain: tuple[UnitId, ...], units: tuple[Unit, ...]) -> list[UnitKey] |
 
 
 def is_rebuilt(state: ReplicaState, key: UnitKey, bounds: Segment, index: int) -> bool:
-    """Tell whether a unit holds all that chain `index` has in the closed segment `bounds`."""
+    """Return True if a unit holds all entries of chain `index` in the closed segment `bounds`."""
     assert bounds.end is not None
     place = (*key, len(bounds.chains), index)
     return any(
@@ -282,9 +283,9 @@ def is_rebuilt(state: ReplicaState, key: UnitKey, bounds: Segment, index: int) -
 
 
 def _open_problems(state: ReplicaState, command: ProposeLayout) -> list[str]:
-    """Return what is wrong with the chains from T on."""
+    """Return the problems with the chains from T on."""
     shortest = state.active.min_replicas
-    # Nothing is acknowledged by fewer units than were asked for.
+    # No entry may be acknowledged with fewer copies than configured.
     return [
         f"the open chain {chain} has fewer than {shortest} units"
         for chain in command.open_chains
@@ -299,9 +300,9 @@ def activate(state: ReplicaState, command: ActivateLayout) -> tuple[ReplicaState
         return rejected(state, f"the intent of epoch {command.epoch} is not pending")
     layout = intent.layout
     sealed = {(unit.unit, unit.incarnation) for unit in command.sealed}
-    # Every write must pass all units of its chain, so no write of an older epoch can complete on
-    # a chain of the new layout of which one unit is sealed; all are, so that each also serves.
-    # Below closed_until nothing can change any more, and no seal is needed.
+    # Every write passes through all units of its chain, so one sealed unit prevents writes of older
+    # epochs from completing there. All units are sealed, so that each can serve the new epoch.
+    # Below closed_until nothing can change, and no seal is needed.
     for unit in layout.chain_units(state.closed_until):
         if (unit.id, unit.incarnation) not in sealed:
             return rejected(state, f"unit {unit.id} is not sealed")
@@ -311,7 +312,7 @@ def activate(state: ReplicaState, command: ActivateLayout) -> tuple[ReplicaState
 
 
 def _first_window_allowed(layout: Layout, until: Offset) -> bool:
-    # Offsets without a chain could never be filled, and closed_until would stand at them.
+    # Offsets without a chain could never be filled, and closed_until would be stuck at them.
     if not layout.open_segment.chains:
         return until == layout.first_offset
     first = layout.first_offset
@@ -332,8 +333,8 @@ def _activated(
             sealed_for.append(SealedFor(unit.id, unit.incarnation, epoch))
     no_bound = {*intent.abandoned, *intent.conflicted}
     left = tuple(
-        # Below closed_until every unit of the chain holds the same, this one too; above, it may
-        # hold values that lose. What a Conflict or an abandon left behind counts nowhere.
+        # Below closed_until, this unit holds the same values as the rest of its chain. Above, it
+        # may hold values that lose. After a Conflict or an abandonment, none of its data counts.
         LeftUnit(u.id, u.incarnation, None if u.id in no_bound else state.closed_until)
         for u in state.active.units
         if (u.id, u.incarnation) not in listed
@@ -352,7 +353,7 @@ def _activated(
 
 
 def _still_needed(state: ReplicaState, layout: Layout) -> tuple[Rebuilt, ...]:
-    """Return the rebuilds whose unit is in the layout and not yet in the rebuilt chains."""
+    """Return the rebuild records whose unit is in the layout, but not yet in the rebuilt chain."""
     listed = {(unit.id, unit.incarnation) for unit in layout.units}
     return tuple(
         done
@@ -369,16 +370,16 @@ def _still_needed(state: ReplicaState, layout: Layout) -> tuple[Rebuilt, ...]:
     )
 
 
-# Goals in the replicated state: which may be stated, when one is reached, what cancelling undoes.
+# Goals: which may be submitted, when one is reached, and what cancelling it undoes.
 #
-# Pure. A goal never changes a layout by itself: `planning` looks at what is wanted here, and
-# proposes layouts that `propose` accepts, goal or no goal.
+# A goal never changes a layout by itself. `units/planner.py` reads the goals and proposes layouts,
+# which `propose` validates without regard to goals.
 
 ENDED_KEPT = 32
-"""So many goals that have ended are kept, for commands that are given again."""
+"""Number of ended goals that are kept, to answer repeated commands."""
 
 GOALS_MAX = 256
-"""Most goals under way at once."""
+"""Maximum number of active goals."""
 
 _DRAINS = (GoalKind.DRAIN_UNIT, GoalKind.REPLACE_UNIT)
 _COUNTS: dict[GoalKind, tuple[int, int]] = {
@@ -387,16 +388,16 @@ _COUNTS: dict[GoalKind, tuple[int, int]] = {
     GoalKind.ADD_CHAIN: (1, 64),
     GoalKind.ABANDON_CHAIN: (1, 64),
 }
-"""Least and most units that a goal of each kind names."""
+"""The minimum and maximum number of units that a goal of each kind names."""
 
 
 def goal_record(state: ReplicaState, id_: GoalId) -> GoalRecord | None:
-    """Return what is known of a goal."""
+    """Return the record of a goal; None if it is unknown."""
     return next((record for record in state.goals if record.goal.id == id_), None)
 
 
 def active_goals(state: ReplicaState, *kinds: GoalKind) -> tuple[Goal, ...]:
-    """Return the goals under way, of these kinds, in the order in which they were stated."""
+    """Return the active goals of these kinds, in order of submission."""
     return tuple(
         record.goal
         for record in state.goals
@@ -424,7 +425,7 @@ def add_goal(state: ReplicaState, command: AddGoal) -> tuple[ReplicaState, Apply
 
 
 def _conflict(state: ReplicaState, goal: Goal) -> str | None:
-    """Return why the goal does not go together with those under way."""
+    """Return why the goal conflicts with an active one; None if it does not."""
     active = [record.goal for record in state.goals if record.status is GoalStatus.ACTIVE]
     if len(active) >= GOALS_MAX:
         return "too many goals are under way"
@@ -439,7 +440,7 @@ def _conflict(state: ReplicaState, goal: Goal) -> str | None:
 
 
 def _goal_problem(state: ReplicaState, goal: Goal) -> str | None:
-    """Return why the goal is none that the state allows."""
+    """Return why the goal is invalid in this state; None if it is valid."""
     if goal.kind is GoalKind.REPLACE_REPLICA:
         if goal.units or goal.replica is None:
             return "it names units, or no replica"
@@ -483,14 +484,14 @@ def _abandon_problem(state: ReplicaState, gone: tuple[UnitId, ...]) -> str | Non
         if id_ not in listed:
             return f"unit {id_} stands in no chain"
     chains = (chain for segment in state.active.segments for chain in segment.chains)
-    # A unit that is merely dead is left out by itself, and nothing is lost.
+    # A unit that is merely dead is dropped automatically, without loss of data.
     if not any(chain and {*chain} <= {*gone} for chain in chains):
         return "no chain is made of nothing but these units"
     return None
 
 
 def end_goal(state: ReplicaState, command: EndGoal) -> tuple[ReplicaState, ApplyResult]:
-    """Apply EndGoal: note that a goal is reached, or cancel it."""
+    """Apply EndGoal: mark a goal as done, or cancel it."""
     record = goal_record(state, command.id)
     if record is None:
         return rejected(state, "there is no such goal")
@@ -517,11 +518,11 @@ def cancel_problem(state: ReplicaState, record: GoalRecord) -> str | None:
     """Return why a goal cannot be cancelled; None if it can."""
     goal, intent = record.goal, state.intent
     if goal.kind in _DRAINS:
-        # Also when it is done: that is how a drained unit may be used again.
+        # A completed drain can be cancelled too, which makes the unit usable again.
         return None if goal.units[0] in state.drained else f"unit {goal.units[0]} is not drained"
     if record.status is not GoalStatus.ACTIVE:
         return "it is done"
-    # An intent is never withdrawn: the layout that the goal led to may still be activated.
+    # An intent is never withdrawn, so a layout that the goal led to may still be activated.
     pending = [state.active] if intent is None else [state.active, intent.layout]
     if goal.kind is GoalKind.ADD_CHAIN:
         if any(len(each.open_segment.chains) >= state.wanted_chains for each in pending):
@@ -535,7 +536,7 @@ def cancel_problem(state: ReplicaState, record: GoalRecord) -> str | None:
 
 
 def reached(state: ReplicaState, goal: Goal) -> bool:
-    """Tell whether a goal is reached in the active layout."""
+    """Return True if the active layout satisfies a goal."""
     listed = {unit.id for unit in state.active.units}
     match goal.kind:
         case GoalKind.DRAIN_UNIT | GoalKind.REPLACE_UNIT:
@@ -549,9 +550,10 @@ def reached(state: ReplicaState, goal: Goal) -> bool:
 
 
 def still_holds(state: ReplicaState, goal: Goal) -> bool:
-    """Tell whether what a goal brought about, which is done, is still so.
+    """Return True if the effect of a completed goal still holds.
 
-    Then the same command again has nothing to do: it may be the first one's, which was interrupted.
+    Repeating its command then has nothing to do; the repeat may follow an interrupted first
+    attempt.
     """
     listed = {unit.id for unit in state.active.units}
     registered = {unit.id for unit in state.registered}
@@ -569,13 +571,13 @@ def still_holds(state: ReplicaState, goal: Goal) -> bool:
 def _ended(
     state: ReplicaState, record: GoalRecord, status: GoalStatus, detail: str
 ) -> ReplicaState:
-    """Return the state with the goal ended, and without the oldest of many that have ended."""
+    """Return the state with the goal ended, keeping at most `ENDED_KEPT` ended goals."""
     goals = [each for each in state.goals if each is not record]
     goals.append(GoalRecord(record.goal, status, detail))
     ended = [
         each
         for each in goals
-        # What drains a unit stays as long as it does, or nobody could undo it.
+        # A drain's record stays while its unit is drained, or the drain could not be undone.
         if each.status is not GoalStatus.ACTIVE and not _is_needed(state, each)
     ]
     dropped = ended[: max(0, len(ended) - ENDED_KEPT)]
@@ -589,13 +591,13 @@ def _is_needed(state: ReplicaState, record: GoalRecord) -> bool:
     )
 
 
-# What planning asks.
+# Queries for the planner.
 
 
 def abandoned_units(state: ReplicaState, answering: frozenset[UnitId]) -> tuple[UnitId, ...]:
-    """Return the units of the active layout that are given up by an operator's word.
+    """Return the units of the active layout that an operator has abandoned.
 
-    One that answers after all is not gone, whatever the operator said.
+    A unit that still replies is excluded, whatever the operator requested.
     """
     return tuple(
         sorted(
@@ -614,10 +616,10 @@ def _still_listed(state: ReplicaState, goal: Goal) -> set[UnitId]:
 
 
 def replacements(state: ReplicaState) -> dict[UnitId, UnitId]:
-    """Return for each unit that is being replaced the spare that is to take its place.
+    """Return the designated spare for each unit that is being replaced.
 
-    One that stands in the layout has that place by now, or another one by need; and one that has
-    left again is waited for no more: then any spare will do.
+    A spare that is already in the layout is omitted: it has that place, or was needed for another.
+    So is a spare that has left again, in which case any spare will do.
     """
     registered = {unit.id for unit in state.registered}
     listed = {unit.id for unit in state.active.units}
@@ -629,10 +631,10 @@ def replacements(state: ReplicaState) -> dict[UnitId, UnitId]:
 
 
 LOST_RANGES_MAX = 10_000
-"""Most separate ranges of lost offsets; a disk that lost more is better abandoned."""
+"""Maximum number of lost offset ranges. A disk that lost more should be abandoned."""
 
 REGISTERED_MAX = 1_000
-"""Most units known besides those of the layout."""
+"""Maximum number of registered units outside the layout."""
 
 
 def apply(state: ReplicaState, command: StateCommand) -> tuple[ReplicaState, ApplyResult]:  # noqa: C901 - one case each
@@ -669,15 +671,15 @@ def apply(state: ReplicaState, command: StateCommand) -> tuple[ReplicaState, App
 
 
 def _reserve(state: ReplicaState, command: ReserveOffsets) -> tuple[ReplicaState, ApplyResult]:
-    # While an intent is pending reserved_until stands still: it is the T of the coming epoch,
-    # and an offset reserved above it would be granted twice, once in each epoch.
+    # While an intent is pending, reserved_until must not move. It is the T of the coming epoch, and
+    # an offset reserved above it would be granted twice, once in each epoch.
     if state.intent is not None:
         return rejected(state, "a new layout is pending")
-    # Epoch 0 was never activated: nobody may grant in it.
+    # Epoch 0 was never activated, so no tokens may be granted in it.
     if not state.active.epoch or command.epoch != state.active.epoch:
         return rejected(state, f"epoch {command.epoch} is not active")
-    # The ballot, not the replica: the same replica in a later term, or restarted, has forgotten
-    # what it granted, and must make an epoch of its own first.
+    # Compare the ballot, not the replica. In a later term, or after a restart, the same replica has
+    # forgotten its grants and must create a new epoch first.
     if command.ballot != state.active.leader.ballot:
         return rejected(state, "another ballot leads the active epoch")
     if not state.active.open_segment.chains:
@@ -693,8 +695,8 @@ def _window_allowed(reserved_until: Offset, until: Offset) -> bool:
 
 
 def _close(state: ReplicaState, command: CloseUntil) -> tuple[ReplicaState, ApplyResult]:
-    # The answers behind it came from the tail units of one activated epoch. That epoch must
-    # still be the active one: its chains are those for which the claim was found true.
+    # The command rests on replies from the tail units of one activated epoch. That epoch must still
+    # be active, because the claim was verified only for its chains.
     if not state.active.epoch or command.epoch != state.active.epoch:
         return rejected(state, f"epoch {command.epoch} is not active")
     if command.until > state.reserved_until:
@@ -705,7 +707,7 @@ def _close(state: ReplicaState, command: CloseUntil) -> tuple[ReplicaState, Appl
 
 def _trim(state: ReplicaState, command: RaiseTrimMark) -> tuple[ReplicaState, ApplyResult]:
     # Never above closed_until: an undecided offset that one unit trimmed could still be decided,
-    # and shown, by another.
+    # and served, by another.
     mark = max(state.trim_mark, min(command.mark, state.closed_until))
     lost = tuple(Range(max(r.start, mark), r.end) for r in state.lost if r.end > mark)
     return replace(state, trim_mark=mark, lost=lost), ACCEPTED
@@ -716,10 +718,10 @@ def _register(state: ReplicaState, command: RegisterUnit) -> tuple[ReplicaState,
     key = (unit.id, unit.incarnation)
     if key in {(u.id, u.incarnation) for u in state.active.units}:
         return rejected(state, "it is in the active layout")
-    # An incarnation that left may hold values that lost: it returns only as a new one.
+    # An incarnation that has left may hold values that lost, so the unit returns only as a new one.
     if key in {(gone.unit, gone.incarnation) for gone in state.left}:
         return rejected(state, "this incarnation left the layout")
-    # A unit has one folder: what registered under its id before is gone.
+    # A unit has one folder, so an earlier registration with its id is obsolete.
     others = tuple(u for u in state.registered if u.id != unit.id)
     if len(others) >= REGISTERED_MAX:
         return rejected(state, "too many registered units")
@@ -741,7 +743,7 @@ def _declare_lost(state: ReplicaState, command: DeclareLost) -> tuple[ReplicaSta
 
 
 def join_ranges(ranges: list[Range]) -> tuple[Range, ...]:
-    """Return the union of `ranges`: ascending, and neither overlapping nor touching."""
+    """Return the union of `ranges`: ascending, and neither overlapping nor adjacent."""
     joined: list[Range] = []
     for found in sorted(ranges):
         if joined and found.start <= joined[-1].end:
@@ -759,7 +761,7 @@ def _record_rebuilt(
     key = (command.unit, command.incarnation)
     if key not in {(u.id, u.incarnation) for u in state.active.units}:
         return rejected(state, "this incarnation is not in the active layout")
-    # Above closed_until the copied chain still changes: what was copied may miss a value.
+    # Above closed_until the source chain can still change, so the copy may miss a value.
     if not command.start < command.end <= state.closed_until:
         return rejected(state, "closed_until has not reached the segment's end")
     if not 0 <= command.chain < command.chains:

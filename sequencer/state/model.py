@@ -1,4 +1,7 @@
-"""The state that the replicas agree on, from the bootstrap on. Values; `machine` changes them."""
+"""The replicated state, its commands, their encodings, and the bootstrap of a new cluster.
+
+These are immutable values; `machine.py` applies the commands.
+"""
 
 from __future__ import annotations
 
@@ -40,14 +43,14 @@ from .groups import ChangeRanges, CreateGroup, DeleteGroup, ResetRanges
 from .retention import ChangeRetention, RecordTailSample
 
 HISTORY_MAX = 64
-"""Most past layouts that are kept."""
+"""Maximum number of past layouts that are kept."""
 
 HISTORY_BYTES_MAX = 128 << 10
-"""Most bytes that they take, encoded: a state, and an answer with all of them, fit one message."""
+"""Maximum encoded size of the past layouts, so that a state or a history fits one message."""
 
 
 class Intent(Struct, frozen=True):
-    """A layout chosen by Paxos and not yet activated: known to nobody but the replicas."""
+    """A layout that Paxos has chosen but that is not yet activated. Only replicas see it."""
 
     layout: Layout
     abandoned: tuple[UnitId, ...]
@@ -55,7 +58,7 @@ class Intent(Struct, frozen=True):
 
 
 class SealedFor(Struct, frozen=True):
-    """The epoch for which ActivateLayout last said that this unit was sealed."""
+    """The last epoch for which an ActivateLayout recorded this unit as sealed."""
 
     unit: UnitId
     incarnation: Incarnation
@@ -63,7 +66,7 @@ class SealedFor(Struct, frozen=True):
 
 
 class LeftUnit(Struct, frozen=True):
-    """A unit that left the layout; its records below `bound` count. None: none do."""
+    """A unit that has left the layout. Its records below `bound` are valid; with None, none are."""
 
     unit: UnitId
     incarnation: Incarnation
@@ -71,7 +74,7 @@ class LeftUnit(Struct, frozen=True):
 
 
 class Rebuilt(Struct, frozen=True):
-    """A unit holds all that chain number `chain`, of `chains`, has in `[start, end)`."""
+    """Record that a unit holds all entries in `[start, end)` of chain `chain` of `chains`."""
 
     unit: UnitId
     incarnation: Incarnation
@@ -82,32 +85,31 @@ class Rebuilt(Struct, frozen=True):
 
 
 class ReplicaState(Struct, frozen=True):
-    """All that the replicas agree on.
+    """The state that all replicas agree on, apart from the directory.
 
     Attributes:
-        cluster: Whose it is.
-        formatted: Digest of the state at slot 0, with this field 0.
-        replicas: The members of the group.
-        removed: The last replicas that others have replaced; none comes back.
-        registered: Units that announced themselves and never stood in an activated layout.
-        active: The active layout. At epoch 0 it is what the cluster was formatted with: the base
-            of the first epoch, never served.
+        cluster: The cluster id.
+        formatted: Digest of the state at slot 0, computed with this field set to 0.
+        replicas: The current membership.
+        removed: The most recently replaced replicas, which can never return.
+        registered: Units that have registered but were never in an activated layout.
+        active: The active layout. At epoch 0 it is the bootstrap layout, which is the base of the
+            first epoch and is never served.
         intent: The pending layout, if any.
-        last_epoch: Highest epoch number given, intents included.
-        reserved_until: No token at or above was ever granted.
-        closed_until: Every offset below is decided on its whole chain.
-        trim_mark: Lowest offset that no prefix trim has reached; at most closed_until.
-        lost: Single offsets declared lost, ascending, apart, at or above the trim mark.
-        sealed_for: For each unit of the active layout that was ever sealed.
-        left: Units that stood in an activated layout and do no more.
-        rebuilt: What was rebuilt for chains that their unit does not yet stand in; also how far
-            each rebuild has come.
-        wanted_chains: How many chains the open segment is to have.
-        wanted_replicas: How many units each chain is to have.
-        history: The layouts that were active before, ascending, the newest of them; for people.
-        goals: What operators asked for: what is under way, and what ended last.
-        drained: Units that are not to be used, whatever their incarnation: a unit that left comes
-            back by itself as a new one, and must not be taken again.
+        last_epoch: The highest epoch number assigned, including intents.
+        reserved_until: No token at or above this offset was ever granted.
+        closed_until: Every offset below this one is decided on its whole chain.
+        trim_mark: The lowest offset that no prefix trim has reached; at most closed_until.
+        lost: The offset ranges declared lost: ascending, disjoint, at or above the trim mark.
+        sealed_for: The last sealed epoch of each unit of the active layout that was ever sealed.
+        left: Units that were in an activated layout and no longer are.
+        rebuilt: The progress of rebuilds, for chains that the unit has not yet joined.
+        wanted_chains: The desired number of chains in the open segment.
+        wanted_replicas: The desired number of units per chain.
+        history: The most recent earlier layouts, in ascending order, kept for operators.
+        goals: The operators' active goals, and those that ended most recently.
+        drained: Units that must not be used, in any incarnation. A unit that has left returns
+            automatically as a new incarnation, and must not be picked again.
     """
 
     cluster: ClusterId
@@ -132,40 +134,40 @@ class ReplicaState(Struct, frozen=True):
     drained: tuple[UnitId, ...]
 
     def digest(self) -> int:
-        """Return xxh3_64 of the canonical encoding: equal states, equal digest."""
+        """Return the xxh3_64 hash of the canonical encoding. Equal states have equal digests."""
         return xxhash.xxh3_64_intdigest(schema.pack(self))
 
     @property
     def activated(self) -> Layout | None:
         """The newest activated layout; None before the first activation.
 
-        Never the intent, and never the layout of epoch 0: no unit was sealed for those.
+        This is never the intent or the layout of epoch 0, since no unit was sealed for those.
         """
         return self.active if self.active.epoch else None
 
     def replica(self, id_: ReplicaId) -> Replica:
-        """Return the member of this id; raises KeyError."""
+        """Return the replica with this id. Raises KeyError if there is none."""
         for member in self.replicas:
             if member.id == id_:
                 return member
         raise KeyError(id_)
 
     def listed(self, unit: Unit) -> Unit | None:
-        """Return what the active layout has of exactly this unit; None if it is not there."""
+        """Return the active layout's entry for this unit and incarnation; None if absent."""
         for known in self.active.units:
             if (known.id, known.incarnation) == (unit.id, unit.incarnation):
                 return known
         return None
 
     def sealed_epoch(self, unit: UnitId, incarnation: Incarnation) -> Epoch:
-        """Return the epoch that a unit of the active layout was last sealed for; 0: none."""
+        """Return the epoch for which a unit of the active layout was last sealed; 0 if never."""
         for sealed in self.sealed_for:
             if (sealed.unit, sealed.incarnation) == (unit, incarnation):
                 return sealed.epoch
         return Epoch(0)
 
     def left_unit(self, unit: UnitId, incarnation: Incarnation) -> LeftUnit | None:
-        """Return what is kept of a unit that left; None if this incarnation never did."""
+        """Return the record of a unit that has left; None if this incarnation has not."""
         for gone in self.left:
             if (gone.unit, gone.incarnation) == (unit, incarnation):
                 return gone
@@ -173,7 +175,7 @@ class ReplicaState(Struct, frozen=True):
 
 
 class ApplyResult(Struct, frozen=True):
-    """What applying a command did. A rejected command changed nothing."""
+    """The result of applying a command. A rejected command changes nothing."""
 
     accepted: bool
     reason: str = ""
@@ -183,7 +185,7 @@ ACCEPTED = ApplyResult(accepted=True)
 
 
 def first_state(active: Layout) -> ReplicaState:
-    """Return the state at slot 0: what the group is formatted with, as the layout of epoch 0."""
+    """Return the state at slot 0, given the bootstrap layout of epoch 0."""
     state = ReplicaState(
         cluster=active.cluster,
         formatted=0,
@@ -210,7 +212,7 @@ def first_state(active: Layout) -> ReplicaState:
 
 
 def past_layouts(state: ReplicaState) -> tuple[Layout, ...]:
-    """Return the history once the active layout is past, too; the oldest give way."""
+    """Return the history with the active layout added, dropping the oldest beyond the limits."""
     # The layout of epoch 0 was never activated.
     known = (*state.history, *((state.active,) if state.active.epoch else ()))
     kept: list[Layout] = []
@@ -224,22 +226,22 @@ def past_layouts(state: ReplicaState) -> tuple[Layout, ...]:
 
 
 def rejected(state: ReplicaState, reason: str) -> tuple[ReplicaState, ApplyResult]:
-    """Return the state unchanged, and why."""
+    """Return the unchanged state, and a rejection with this reason."""
     return state, ApplyResult(accepted=False, reason=reason)
 
 
-# Commands of the replicated state machine: what the replicas agree on, one slot each.
+# Commands of the replicated state machine, one per Paxos slot.
 #
-# Every command is absolute or a compare-and-set, so applying one twice is harmless; only its
-# applied result counts. The numbers in the table are on disk for ever.
+# Every command is absolute or a compare-and-set, so applying one twice is harmless, and only its
+# applied result counts. The numbers in `KINDS` are stored on disk and must never change.
 
 
 class Noop(Struct, frozen=True):
-    """Fills a slot that nobody's value may stand in, and opens a leader's term."""
+    """Command that does nothing. It fills a gap in the Paxos log, or opens a leader's term."""
 
 
 class ReserveOffsets(Struct, frozen=True):
-    """Let the active epoch's leader grant offsets below `until`."""
+    """Command that lets the active epoch's leader grant the offsets below `until`."""
 
     epoch: Epoch
     ballot: Ballot
@@ -247,19 +249,19 @@ class ReserveOffsets(Struct, frozen=True):
 
 
 class ProposeLayout(Struct, frozen=True):
-    """State the intent to make a new epoch. Epoch number and T are given by the state machine.
+    """Command that records the intent to create an epoch, whose number and T the state assigns.
 
     Attributes:
-        based_on: The active epoch that it was computed from.
-        last_epoch: The highest epoch number given when it was computed, intents included.
-        leader: Who proposes it and will grant tokens in it.
+        based_on: The active epoch from which the layout was computed.
+        last_epoch: The highest epoch number assigned at that time, including intents.
+        leader: The proposer, which will grant tokens in the epoch.
         units: The units of the new layout.
-        chains_below: The new chains of each segment of the active layout, in order, for the
-            offsets below T. As many chains in each as there are.
-        open_chains: The chains from T on; () if appends are to be refused.
-        abandoned: Units whose disks are gone, by the operator's word. A chain of nothing but
-            such units may become empty: all its offsets are LOST.
-        conflicted: Units left out after a Conflict: nothing they hold may ever count.
+        chains_below: The new chains of each segment of the active layout, in order, for the offsets
+            below T. Each segment keeps its number of chains.
+        open_chains: The chains from T on; empty if appends must be refused.
+        abandoned: Units whose disks an operator has declared gone. A chain of only such units may
+            become empty, and all its offsets are then LOST.
+        conflicted: Units dropped after a Conflict, whose data must never be used.
     """
 
     based_on: Epoch
@@ -273,16 +275,17 @@ class ProposeLayout(Struct, frozen=True):
 
 
 class SealedUnit(Struct, frozen=True):
-    """A unit that answered the seal of an epoch."""
+    """A unit that acknowledged the seal of an epoch."""
 
     unit: UnitId
     incarnation: Incarnation
 
 
 class ActivateLayout(Struct, frozen=True):
-    """Make the pending intent of `epoch` the active layout, with its first window.
+    """Command that makes the pending intent of `epoch` the active layout.
 
-    `window_until` is the end of `[T, ...)`; T itself, so no window, without an open chain.
+    It also reserves the first window, `[T, window_until)`, which is empty if there is no open
+    chain.
     """
 
     epoch: Epoch
@@ -291,36 +294,36 @@ class ActivateLayout(Struct, frozen=True):
 
 
 class CloseUntil(Struct, frozen=True):
-    """Every offset below `until` is decided on its whole chain of the active epoch `epoch`."""
+    """Command recording that all offsets below `until` are decided on their chains in `epoch`."""
 
     epoch: Epoch
     until: Offset
 
 
 class RaiseTrimMark(Struct, frozen=True):
-    """Raise the trim mark to `mark`, at most to closed_until."""
+    """Command that raises the trim mark to `mark`, but at most to closed_until."""
 
     mark: Offset
 
 
 class RegisterUnit(Struct, frozen=True):
-    """Make a unit known, so that a later layout may use it; or note its new address."""
+    """Command that registers a unit for use in later layouts, or records its new address."""
 
     unit: Unit
 
 
 class DeclareLost(Struct, frozen=True):
-    """No unit of the chain, in the active epoch, has a sound copy of the offsets in `ranges`."""
+    """Command recording that no unit, in the active epoch, has an intact copy of `ranges`."""
 
     epoch: Epoch
     ranges: tuple[Range, ...]
 
 
 class RecordRebuilt(Struct, frozen=True):
-    """The unit holds all that a chain has in `[start, end)`, compared with units of the chain.
+    """Command recording that a unit holds, and has verified, a chain's entries in `[start, end)`.
 
-    The chain is number `chain` of the `chains` of a closed segment. Ranges that touch are joined:
-    so this is also how far a rebuild has come, for the next leader.
+    The chain has the index `chain` among the `chains` chains of a closed segment. Adjacent ranges
+    are merged, so the record also gives the next leader the progress of a rebuild.
     """
 
     epoch: Epoch
@@ -333,13 +336,13 @@ class RecordRebuilt(Struct, frozen=True):
 
 
 class AddGoal(Struct, frozen=True):
-    """State a goal. One whose id is known already changes nothing."""
+    """Command that submits a goal. It changes nothing if the goal's id is already known."""
 
     goal: Goal
 
 
 class EndGoal(Struct, frozen=True):
-    """A goal is `done`, as the state shows; else it is cancelled, and what it changed is undone."""
+    """Command that marks a reached goal as `done`, or else cancels it and undoes its effects."""
 
     id: GoalId
     done: bool
@@ -355,7 +358,7 @@ class ReplaceReplica(Struct, frozen=True):
 
 
 class MoveReplica(Struct, frozen=True):
-    """The member (`replica`, `incarnation`) is found at `address` from now on."""
+    """Command that changes the address of the replica (`replica`, `incarnation`)."""
 
     replica: ReplicaId
     incarnation: Incarnation
@@ -414,17 +417,17 @@ _OPENINGS = frozenset(kind for kind, command in KINDS.items() if issubclass(comm
 
 
 def encode(command: Command) -> bytes:
-    """Return the Paxos value of a command: its kind, a byte, then its canonical CBOR."""
+    """Return the Paxos value of a command: one byte for its kind, then its canonical CBOR."""
     return bytes((KIND_OF[type(command)],)) + schema.pack(command)
 
 
 def changes_membership(value: bytes) -> bool:
-    """Tell whether a Paxos value, once applied, may change who the members are, or where."""
+    """Return True if applying a Paxos value may change the replicas or their addresses."""
     return bool(value) and value[0] in _OF_MEMBERS
 
 
 def opens_directory(value: bytes) -> bool:
-    """Tell whether a Paxos value is the first one that old replicas do not know."""
+    """Return True if a Paxos value opens a directory version, which old replicas do not know."""
     return bool(value) and value[0] in _OPENINGS
 
 
@@ -440,10 +443,10 @@ def decode(value: bytes) -> Command:
     return schema.unpack(kind, value[1:])
 
 
-# The image: state and directory as of one slot, as a file has them and as they are sent.
+# The image: the state and the directory as of one slot, as stored on disk and sent to replicas.
 #
-# Once the directory is open the state never travels without it: who took the one without the
-# other would go on with other streams than the rest.
+# Once the directory is open, the state is never transferred without it. A replica that installed
+# only one of them would continue with other streams than the rest.
 
 _IMAGE_MAGIC, _IMAGE_VERSION = b"CORFUDIR", 1
 _IMAGE_HEAD = struct.Struct("<8sHQ")
@@ -451,14 +454,14 @@ _IMAGE_BODY = struct.Struct("<QI")
 
 
 def encode_image(slot: Slot, state: ReplicaState, directory: Directory) -> bytes:
-    """Return the image, with one digest over all three."""
+    """Return the image of a slot, state and directory, under one digest."""
     packed = schema.pack(state)
     body = _IMAGE_BODY.pack(slot, len(packed)) + packed + directory.pack()
     return _IMAGE_HEAD.pack(_IMAGE_MAGIC, _IMAGE_VERSION, xxhash.xxh3_64_intdigest(body)) + body
 
 
 def decode_image(data: bytes) -> tuple[Slot, ReplicaState, Directory]:
-    """Return what an image holds; raises WireError."""
+    """Return the slot, state and directory of an image. Raises WireError."""
     state_at = _IMAGE_HEAD.size + _IMAGE_BODY.size
     if len(data) < state_at or not data.startswith(_IMAGE_MAGIC):
         raise WireError("byte 0 on: not a directory")
@@ -472,13 +475,13 @@ def decode_image(data: bytes) -> tuple[Slot, ReplicaState, Directory]:
     return Slot(slot), state, Directory.unpack(data[state_at + state_bytes :])
 
 
-# The bootstrap: what all replicas of a new cluster are formatted with, and its JSON form.
+# The bootstrap of a new cluster, and its JSON form.
 
 REPLICA_COUNTS = (1, 3, 5)
 
 
 class Bootstrap(Struct, frozen=True):
-    """What all replicas of a new cluster are formatted with: who takes part, and the chains."""
+    """The initial configuration with which all replicas of a new cluster are formatted."""
 
     cluster: ClusterId
     replicas: tuple[Replica, ...]
@@ -490,7 +493,7 @@ class Bootstrap(Struct, frozen=True):
     """Whether the cluster requires keys from its start."""
 
     def layout(self) -> Layout:
-        """Return the layout of epoch 0: the base of the first epoch, never served."""
+        """Return the layout of epoch 0, which is the base of the first epoch and never served."""
         return Layout(
             cluster=self.cluster,
             epoch=Epoch(0),
@@ -504,13 +507,13 @@ class Bootstrap(Struct, frozen=True):
         )
 
     def check_member(self, replica: ReplicaId, incarnation: Incarnation) -> None:
-        """Raise UsageError unless a cluster can start from this and it lists the replica."""
+        """Raise UsageError unless the bootstrap is valid and lists the replica."""
         self.check()
         if not any(m.id == replica and m.incarnation == incarnation for m in self.replicas):
             raise UsageError(f"bootstrap: it does not list replica {replica} ({incarnation.hex()})")
 
     def check(self) -> None:
-        """Raise UsageError unless a cluster can start from this."""
+        """Raise UsageError unless a cluster can start from this bootstrap."""
         ids = [replica.id for replica in self.replicas]
         if len(ids) not in REPLICA_COUNTS or len(set(ids)) != len(ids):
             raise UsageError(f"bootstrap: 1, 3 or 5 replicas with different ids, not {ids}")
@@ -535,10 +538,11 @@ def bootstrap_of(
     sync: SyncMode,
     min_replicas: int,
 ) -> Bootstrap:
-    """Return the bootstrap of a new cluster: the same one from the same arguments, anywhere.
+    """Return the bootstrap of a new cluster, which depends only on the arguments.
 
-    So it does not matter whether it is made once or on each machine. The incarnations of replicas
-    are made of all the rest, where those of units are random: another cluster has others.
+    It can therefore be generated once, or separately on each machine. The replicas' incarnations
+    are derived from all other fields, which include the units' random incarnations, so they differ
+    between clusters.
     """
     nameless = Bootstrap(
         cluster=cluster,
@@ -582,10 +586,10 @@ def encode_bootstrap(bootstrap: Bootstrap) -> str:
 
 
 def decode_bootstrap(text: str) -> Bootstrap:
-    """Return the bootstrap of a JSON text.
+    """Parse a bootstrap from JSON text.
 
     Raises:
-        UsageError: It is no JSON of this shape, or no cluster can start from it.
+        UsageError: The text is not JSON of the expected shape, or no cluster can start from it.
     """
     try:
         parsed = cast("dict[str, Any]", json.loads(text))

@@ -1,7 +1,8 @@
-"""How old the log is at each offset, and how much of it is to be kept.
+"""The retention policy, and the age of the log at each offset.
 
-Pure. Age is counted on the cluster's own clock: milliseconds that a replica has seen pass, added up
-in the directory. It may stand still and never jumps, so an entry is at least as old as is said.
+No I/O. Ages are measured on the *cluster clock*: milliseconds that replicas have observed passing,
+summed in the directory. That clock may pause but never jumps, so an entry is always at least as old
+as reported.
 """
 
 from __future__ import annotations
@@ -17,42 +18,45 @@ from corfu.types import Offset
 from .directory import Directory, DirectoryCommand, Kind
 
 SAMPLES_MAX = 1024
-"""With more, old ones are thinned out: over a year, an age comes out at most 3 % too low."""
+"""Beyond this, old samples are thinned. Over a year, ages are at most 3 % too low."""
 
 STEP_S_MAX = 2.0
-"""Most time counted between two looks at the clock. A replica looks with each heartbeat: after a
-longer pause it has slept, or its clock has jumped."""
+"""Maximum time counted between two clock readings.
+
+A replica reads the clock with each heartbeat. A longer gap means that it was suspended, or that its
+clock jumped.
+"""
 
 _RECENT_S, _RECENT_MAX = 0.5, 1200
-"""How often a replica notes the tail in its own memory, and how many such notes it keeps."""
+"""The interval and number of the tail samples that a replica keeps in memory only."""
 
 _SAMPLE = struct.Struct("<QQ")
 _RETENTION = struct.Struct("<QQQ")
 _CLOCK, _SAMPLES, _KEEP = b"clock", b"samples", b"keep"
 
 Sample = tuple[int, Offset]
-"""A time on the cluster's clock, and an offset below which all was written by then."""
+"""A time on the cluster clock, and an offset below which everything was written by then."""
 
 
 def recorded_ms(directory: Directory) -> int:
-    """Return the cluster's clock, as it was last stated."""
+    """Return the last recorded value of the cluster clock."""
     return directory.number(Kind.RETENTION, _CLOCK)
 
 
 def samples_of(directory: Directory) -> list[Sample]:
-    """Return the samples; they ascend in time and in offset."""
+    """Return the tail samples, ascending in both time and offset."""
     return list(_SAMPLE.iter_unpack(directory.get(Kind.RETENTION, _SAMPLES) or b""))
 
 
 def retention_of(directory: Directory) -> Retention:
-    """Return what is to be kept."""
+    """Return the current retention policy."""
     return Retention(
         *_RETENTION.unpack(directory.get(Kind.RETENTION, _KEEP) or bytes(_RETENTION.size))
     )
 
 
 def retention_problem(directory: Directory, retention: Retention) -> str | None:
-    """Return why the log cannot have this retention: rule `compacted-or-retention`."""
+    """Return why this policy is not allowed (rule `compacted-or-retention`); else None."""
     compacted = directory.entries(Kind.COMPACTED)
     if not (compacted and retention.trims):
         return None
@@ -64,12 +68,12 @@ def retention_problem(directory: Directory, retention: Retention) -> str | None:
 
 
 class ChangeRetention(DirectoryCommand, frozen=True):
-    """Put the next revision in the place of the present one: a late command undoes no later one."""
+    """Command that sets the next revision of the policy; a late one cannot undo a newer one."""
 
     retention: Retention
 
     def apply(self, directory: Directory) -> str | None:
-        """See `DirectoryCommand`."""
+        """Store the policy, unless its revision is stale or a stream is compacted."""
         new, present = self.retention, retention_of(directory)
         if new != present and new.revision != present.revision + 1:
             return "somebody else has just changed the retention: see corfu retention show"
@@ -82,9 +86,9 @@ class ChangeRetention(DirectoryCommand, frozen=True):
 
 
 class RecordTailSample(DirectoryCommand, frozen=True):
-    """The clock has gone on from `before_ms` to `now_ms`, and all below `tail` is written.
+    """Command that advances the cluster clock and records that all below `tail` is written.
 
-    Samples up to `trim_mark` are needed no more.
+    The clock moves from `before_ms` to `now_ms`. Samples up to `trim_mark` are dropped.
     """
 
     before_ms: int
@@ -93,8 +97,8 @@ class RecordTailSample(DirectoryCommand, frozen=True):
     trim_mark: Offset
 
     def apply(self, directory: Directory) -> str | None:
-        """See `DirectoryCommand`."""
-        # Else the same time would be counted twice, by two leaders.
+        """Advance the clock and add the sample, unless the clock has moved since `before_ms`."""
+        # Otherwise two leaders could count the same time twice.
         if not recorded_ms(directory) == self.before_ms < self.now_ms:
             return f"the clock stands at {recorded_ms(directory)}"
         samples = [each for each in samples_of(directory) if each[1] > self.trim_mark]
@@ -107,9 +111,9 @@ class RecordTailSample(DirectoryCommand, frozen=True):
         return None
 
     def _least_useful(self, samples: list[Sample]) -> int:
-        """Return the sample that leaves the shortest gap, for its age.
+        """Return the index of the sample whose removal leaves the smallest gap for its age.
 
-        Its entries then count as written at the next one: younger, never older.
+        Its entries then count as written at the next sample: younger, never older.
         """
 
         def gap(at: int) -> int:
@@ -120,10 +124,10 @@ class RecordTailSample(DirectoryCommand, frozen=True):
 
 
 class OffsetAges:
-    """One replica's reading of the cluster's clock.
+    """The ages of offsets, from one replica's reading of the cluster clock.
 
-    It counts on from when it applied the last statement, which was made before that. Followers
-    do so too, so that a failover loses next to no time.
+    The reading counts on from the moment when the replica applied the last sample, which was taken
+    before that. Followers count too, so a failover loses almost no time.
     """
 
     def __init__(self, directory: Directory, now: float) -> None:
@@ -135,7 +139,7 @@ class OffsetAges:
         self._recent: deque[tuple[float, Offset]] = deque(maxlen=_RECENT_MAX)
 
     def advance(self, directory: Directory, tail: Offset, now: float) -> None:
-        """Count the time since the last look, and note an offset that the tail has reached."""
+        """Count the time since the last call, and record an offset that the tail has reached."""
         self._awake_s += min(max(now - self._advanced_at, 0.0), STEP_S_MAX)
         self._advanced_at = now
         if recorded_ms(directory) != self._recorded_ms:
@@ -147,12 +151,12 @@ class OffsetAges:
 
     @property
     def unrecorded_s(self) -> float:
-        """How long ago the clock was stated, at least."""
+        """A lower bound on the time since the cluster clock was last recorded."""
         return self._awake_s - self._applied_s
 
     @property
     def recorded_tail(self) -> Offset:
-        """The offset of the newest sample; 0 if there is none."""
+        """The offset of the newest recorded sample; 0 if there is none."""
         return self._samples[-1][1] if self._samples else Offset(0)
 
     @property
@@ -160,21 +164,21 @@ class OffsetAges:
         return self._recorded_ms + int(self.unrecorded_s * 1000)
 
     def sample_command(self, tail: Offset, trim_mark: Offset) -> RecordTailSample:
-        """Return the command that says that all below `tail` is written by now."""
+        """Return the command that records that all offsets below `tail` are written by now."""
         return RecordTailSample(self._recorded_ms, self._now_ms, tail, trim_mark)
 
     def older_than(self, age_s: int) -> Offset:
-        """Return an offset below which all was written at least so long ago."""
+        """Return an offset below which every entry is at least `age_s` seconds old."""
         at = bisect_right(self._samples, self._now_ms - age_s * 1000, key=itemgetter(0))
         return self._samples[at - 1][1] if at else Offset(0)
 
     def recorded_age_s(self, offset: Offset) -> float:
-        """Return how old an entry is by the samples, which alone retention goes by."""
+        """Return an entry's age by the recorded samples, which are all that retention uses."""
         at = bisect_right(self._samples, offset, key=itemgetter(1))
         return (self._now_ms - self._samples[at][0]) / 1000 if at < len(self._samples) else 0.0
 
     def age_s(self, offset: Offset) -> float:
-        """Return how long ago, at least, the tail passed an offset; 0 if it has not."""
+        """Return a lower bound on the time since the tail passed an offset; 0 if it has not."""
         at = bisect_right(self._recent, offset, key=itemgetter(1))
         noted_s = self._awake_s - self._recent[at][0] if at < len(self._recent) else 0.0
         return max(noted_s, self.recorded_age_s(offset))
