@@ -240,7 +240,7 @@ def _check_size(record: NewRecord) -> None:
     size, over = len(record.data or b""), EntrySize((record,)).entry_bytes - ENTRY_BYTES_MAX
     if over > 0:
         raise UsageError(
-            f"a record of {size} bytes exceeds the limit of {size - over} for this key and headers"
+            f"with its key and headers, a record of {size} bytes exceeds the limit of {size - over}"
         )
 
 

@@ -189,7 +189,7 @@ class GetGroup(GroupMessage, frozen=True):
 class RangeStatus(Struct, frozen=True):
     """A slot range, its owner, and its lag behind the tail."""
 
-    run: RangeCursor
+    slots: RangeCursor
     member: MemberId
     lag_offsets: int
     lag_ms: int

@@ -190,8 +190,8 @@ def _group_json(info: GroupIs) -> dict[str, object]:
     ]
     runs = [
         {
-            **each.run._asdict(),
-            "cursor": str(each.run.cursor),
+            **each.slots._asdict(),
+            "cursor": str(each.slots.cursor),
             "member": _member_id(each.member),
             "lag_offsets": each.lag_offsets,
             "lag_s": each.lag_ms / 1000,
@@ -299,7 +299,7 @@ def reset(name: str, to: _ResetTarget, **given: Any) -> None:
         return info, await _cursor_for(groups.log, info, to)
 
     info, cursor = options.run(plan)
-    lowest, highest = info.summary.cursor, max(each.run.cursor for each in info.ranges)
+    lowest, highest = info.summary.cursor, max(each.slots.cursor for each in info.ranges)
     effects = [f"records from there up to {highest} are redelivered"] if cursor < highest else []
     if lowest < cursor:
         effects.append(f"records from {lowest} up to there are skipped")
@@ -329,7 +329,7 @@ async def _skipped(log: LogClient, info: GroupIs, position: Position) -> tuple[i
         slots = [record.slot async for record in log.scan(position, end, streams=streams)]
     if not slots:
         raise CommandError(f"{position} is not a record of {' or '.join(streams)}", Status.NO)
-    cursor = next(each.run.cursor for each in info.ranges if slots[0] < each.run.end)
+    cursor = next(each.slots.cursor for each in info.ranges if slots[0] < each.slots.end)
     count = 0
     if cursor < end:
         async with aclosing(log.scan(cursor, end, streams=streams)) as records:

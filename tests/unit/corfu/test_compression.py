@@ -315,7 +315,7 @@ def test_invalid_dictionary_is_a_usage_error(bad: bytes) -> None:
     ],
 )
 def test_invalid_compression_settings_are_refused(settings: dict[str, object]) -> None:
-    with pytest.raises(ValueError, match=r"is|level|dictionary"):
+    with pytest.raises(ValueError, match=r"is|level|bytes_min|dictionary"):
         Compression(**settings)  # type: ignore[arg-type]
 
 

@@ -110,7 +110,7 @@ def test_keys_beyond_the_room_of_one_entry_go_into_several_but_not_those_of_two_
         a, b = await created(log, "ab")
         keys = [b"%1000d" % n for n in range(150)]
         records = [a.record(b"", key=key) for key in keys]
-        with pytest.raises(UsageError, match="only 65 of these 151 fit"):
+        with pytest.raises(UsageError, match="holds only 65 of these 151"):
             await log.append_many([*records, b.record(b"")])
         assert await log.tail() == 0
         assert len({each.offset for each in await a.append_many(records)}) == 3

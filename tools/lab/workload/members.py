@@ -168,7 +168,8 @@ class GroupAdminClient:
         if not isinstance(state, GroupIs):
             return None
         runs = tuple(
-            (each.run.first, each.run.fence, place_of(each.run.cursor)) for each in state.ranges
+            (each.slots.first, each.slots.fence, place_of(each.slots.cursor))
+            for each in state.ranges
         )
         self._recorder.save(Cursors(invoked, self._recorder.now(), self.NAME, group, runs))
         return state
