@@ -54,7 +54,7 @@ BATCH_TRANSACTIONAL, BATCH_COPY, BATCH_JOINS = 1, 2, 4
 
 _FORM = 1
 _GROUP_SLOTS = SLOTS // 64
-_PLAIN = struct.Struct(">BBHQ")
+_SUMMARY = struct.Struct(">BBHQ")
 _RUN = struct.Struct(">II")
 _COLUMN = struct.Struct(">BI")
 _BATCH = struct.Struct(">IHIQHQIIqqhiBQ")
@@ -81,7 +81,7 @@ _WIDTHS = [
 ]
 """Bytes per record for each combination of key, header and time columns in an entry."""
 
-_FIXED_BYTES = _PLAIN.size + 1 + (len(_Column) - 1) * _COLUMN.size + 2
+_FIXED_BYTES = _SUMMARY.size + 1 + (len(_Column) - 1) * _COLUMN.size + 2
 """The size of the summary, the codec, all column headers but BATCHES, and one shared slot."""
 
 Headers = tuple[tuple[str, bytes | None], ...]
@@ -303,8 +303,8 @@ def _encode(
     slots = [label.slot for label in labels]
     # If all slots are equal, store only one.
     slots = slots[:1] if len({*slots}) == 1 else slots
-    length = _PLAIN.size + _RUN.size * len(listed)
-    summary = _PLAIN.pack(_FORM, len(listed), length, _slot_groups(slots))
+    length = _SUMMARY.size + _RUN.size * len(listed)
+    summary = _SUMMARY.pack(_FORM, len(listed), length, _slot_groups(slots))
     every = [
         (_Column.RUNS, b"" if listed else b"".join(runs)),
         (_Column.SLOTS, b"" if slots == [0] else struct.pack(f">{len(slots)}H", *slots)),
@@ -356,16 +356,16 @@ def summary_of(headers: bytes) -> Summary:
     Raises:
         WireError: The summary is malformed, or from a newer version.
     """
-    if len(headers) < _PLAIN.size:
+    if len(headers) < _SUMMARY.size:
         raise WireError(f"entry headers of {len(headers)} bytes")
-    form, count, length, slots = _PLAIN.unpack_from(headers)
+    form, count, length, slots = _SUMMARY.unpack_from(headers)
     if form != _FORM:
         raise WireError(f"entry headers of form {form}, which a later version has made")
-    if not _PLAIN.size + _RUN.size * count <= length < len(headers) or count > RUNS_MAX:
+    if not _SUMMARY.size + _RUN.size * count <= length < len(headers) or count > RUNS_MAX:
         raise WireError("entry headers whose beginning is malformed")
     if not count:
         return Summary(None, slots)
-    return Summary(_runs(headers[_PLAIN.size : _PLAIN.size + _RUN.size * count]), slots)
+    return Summary(_runs(headers[_SUMMARY.size : _SUMMARY.size + _RUN.size * count]), slots)
 
 
 def columns_of(headers: bytes) -> Compressed:
@@ -422,7 +422,7 @@ def batch_labels(headers: bytes) -> list[BatchLabel]:
     if not headers:
         return []
     at = int.from_bytes(headers[2:4])
-    if headers[0] != _FORM or not _PLAIN.size <= at < len(headers):
+    if headers[0] != _FORM or not _SUMMARY.size <= at < len(headers):
         raise WireError("entry headers whose beginning is malformed, or of a later form")
     if headers[at] != CODEC_NONE:
         return []

@@ -402,12 +402,14 @@ class Member:
             ("corfu.error", text.decode(errors="ignore").encode()),
         )
         try:
-            letter = stream.record(record.data, key=record.key, headers=(*record.headers, *origin))
+            dead_record = stream.record(
+                record.data, key=record.key, headers=(*record.headers, *origin)
+            )
         except UsageError:
             # The added headers make the record too large. Send only them: they include its
             # position.
-            letter = stream.record(None, headers=origin)
-        await stream.append_many([letter])
+            dead_record = stream.record(None, headers=origin)
+        await stream.append_many([dead_record])
 
 
 class NotAwaitedError(UsageError):
