@@ -1,24 +1,24 @@
-//! The records of Kafka's batches. The twin of that part of `corfu/batches.py`, which has their
-//! bytes.
+//! Encoding and decoding of the records in a Kafka record batch. The Python fallback and the byte
+//! layout are in `corfu/batches.py`.
 
 const HEADERS_MAX: usize = 1 << 22;
 
-/// A name, which need not be UTF-8, and a value that may be null.
+/// A record header: a name, which need not be UTF-8, and a nullable value.
 pub type Header<'a> = (&'a [u8], Option<&'a [u8]>);
 
 /// A record of a batch.
 pub struct Record<'a> {
-    /// What it is about.
+    /// The record key, if any.
     pub key: Option<&'a [u8]>,
-    /// None: it is null.
+    /// The record value; None if it is null.
     pub data: Option<&'a [u8]>,
-    /// Names and values, in order.
+    /// The headers, in order.
     pub headers: &'a [Header<'a>],
-    /// Milliseconds since 1970.
+    /// Timestamp in Unix milliseconds.
     pub time_ms: i64,
 }
 
-/// Hands records to `take`; None unless every byte and every record is accounted for.
+/// Calls `take` for each record. Returns None unless the bytes hold exactly `count` valid records.
 pub fn decode_records(
     mut rest: &[u8],
     count: u32,
@@ -69,7 +69,7 @@ fn take_bytes<'a>(rest: &mut &'a [u8]) -> Option<Option<&'a [u8]>> {
     }
 }
 
-/// Writes the record of this number in its batch; `body` is room to work in.
+/// Appends the record with index `number` in its batch to `out`. `body` is a scratch buffer.
 pub fn encode_record(
     record: &Record<'_>,
     number: i64,

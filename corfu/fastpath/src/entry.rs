@@ -1,16 +1,16 @@
-//! Where an entry's records lie. The twin of `decode_entry` in `corfu/entry.py`, which says what an
-//! entry is.
+//! Locates the records of an entry. Mirrors `decode_entry` in `corfu/entry.py`, which defines the
+//! entry format.
 
 use crate::link::frame::Fields;
 
-/// The largest entry.
+/// Maximum size of an entry.
 pub const ENTRY_BYTES_MAX: usize = 1 << 20;
 
 const HEAD_BYTES: usize = 20;
 const LENGTH_BYTES: usize = 4;
 
-/// Returns an entry's timestamp, where each of its records begins, and where the last one ends; none
-/// if it is no plain entry of this format, every byte accounted for.
+/// Returns an entry's timestamp and its record boundaries: the start of each record, then the end
+/// of the last. Returns None unless the bytes are exactly one uncompressed entry of this version.
 pub fn records(entry: &[u8]) -> Option<(u64, Vec<u32>)> {
     let (head, rest) = entry.split_at_checked(HEAD_BYTES)?;
     let mut head = Fields(head);
@@ -21,7 +21,7 @@ pub fn records(entry: &[u8]) -> Option<(u64, Vec<u32>)> {
         return None;
     }
     let (_, rest) = rest.split_at_checked(headers.into())?;
-    // The count is checked against the bytes there are before anything of its size is made.
+    // Check the count against the available bytes before allocating for it.
     let (lengths, _) = rest.split_at_checked(count * LENGTH_BYTES)?;
     let mut at = HEAD_BYTES + usize::from(headers) + lengths.len();
     let mut places = Vec::with_capacity(count + 1);

@@ -1,5 +1,5 @@
-//! What the headers of an entry say of its records. The twin of `corfu/labels.py`, which has their
-//! bytes.
+//! Record labels (stream, key, headers, time), which are stored as columns in an entry's headers.
+//! The Python fallback and the byte layout are in `corfu/labels.py`.
 
 use twox_hash::XxHash3_64;
 
@@ -10,10 +10,10 @@ const FORM: u8 = 1;
 const SUMMARY_BYTES: usize = 12;
 const RUN_BYTES: usize = 8;
 
-/// The beginning, the codec, the heads of all columns, and one slot for all records.
+/// Size of the summary, the codec byte, all column headers, and one slot shared by all records.
 const FIXED_BYTES: usize = SUMMARY_BYTES + 1 + 6 * 5 + 2;
 
-/// The length of a key or value that is not there, which is not the same as an empty one.
+/// The length that marks a null key or value, as opposed to an empty one.
 const NULL: u32 = u32::MAX;
 
 const LABELLED: u8 = 1;
@@ -31,18 +31,18 @@ enum Column {
     Nulls,
 }
 
-/// A name, and a value that may be null.
+/// A record header: a name and a nullable value.
 pub type Header<'a> = (&'a str, Option<&'a [u8]>);
 
-/// How a stream's keys get their slots; by one of Kafka's hashes, for so many partitions.
+/// How a stream maps record keys to hash slots. Kafka's hashes carry the partition count.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Shape {
-    /// As in any stream.
+    /// The default hash of streams.
     #[default]
     Native,
-    /// As Java's producer does.
+    /// The hash of Kafka's Java producer.
     Murmur2(u16),
-    /// As librdkafka does.
+    /// The hash of librdkafka.
     Crc32(u16),
 }
 
@@ -58,7 +58,7 @@ impl Shape {
     }
 }
 
-/// Returns MurmurHash2 of 32 bits, with Kafka's seed.
+/// Returns the 32-bit MurmurHash2 with Kafka's seed.
 fn murmur2(key: &[u8]) -> u32 {
     let times = |number: u32| number.wrapping_mul(0x5BD1_E995);
     let (words, rest) = key.as_chunks();
@@ -74,25 +74,25 @@ fn murmur2(key: &[u8]) -> u32 {
     state ^ (state >> 15)
 }
 
-/// What is said of one record; by default, that it is of no stream.
+/// The metadata of one record. The default is a record that belongs to no stream.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Label<'a> {
-    /// Which one it belongs to; 0: none.
+    /// The stream id; 0 for no stream.
     pub stream: u32,
-    /// That of its stream, until it is pushed: only the key's slot is kept.
+    /// The stream's shape. `Labels::push` keeps only the resulting slot.
     pub shape: Shape,
-    /// What it is about.
+    /// The record key, if any.
     pub key: Option<&'a [u8]>,
-    /// Names and values, as `push_header` writes them.
+    /// The record headers, as encoded by `push_header`.
     pub headers: &'a [u8],
-    /// Microseconds since 1970, if it is not when its entry is packed.
+    /// Timestamp in Unix microseconds; None to use the time at which the entry is packed.
     pub time_us: Option<i64>,
-    /// It has no data, which is not the same as empty data.
+    /// True if the record's data is null, as opposed to empty.
     pub is_null: bool,
 }
 
 impl Label<'_> {
-    /// Returns which columns a record of a stream needs; see `frame_bytes`.
+    /// Returns the bit set of the columns that this record needs; see `frame_bytes`.
     pub fn columns(&self) -> u8 {
         let bit = |is_set, bit| if is_set { bit } else { 0 };
         LABELLED
@@ -101,25 +101,25 @@ impl Label<'_> {
             | bit(self.time_us.is_some(), TIMED)
     }
 
-    /// Returns what it takes in them, beside what every record does.
+    /// Returns the bytes that this label adds to the columns, beyond the fixed cost per record.
     pub fn bytes(&self) -> usize {
         self.key.map_or(0, <[u8]>::len) + self.headers.len() + 4 * usize::from(self.is_null)
     }
 }
 
-/// Returns the slot of a key: the same for everybody, for ever.
+/// Returns the hash slot of a record key. The mapping is permanent and the same in all clients.
 pub fn slot_of(key: &[u8]) -> u16 {
     (XxHash3_64::oneshot(key) % u64::from(SLOTS)) as u16
 }
 
-/// Returns how long an entry's headers are at most, without the `bytes` of its labels.
+/// Returns an upper bound for the size of an entry's headers, excluding each `Label::bytes`.
 pub fn frame_bytes(columns: u8, count: usize, runs: usize) -> usize {
     let width = |bit, bytes| if columns & bit == 0 { 0 } else { bytes };
     let each = width(KEYED, 6) + width(HEADED, 4) + width(TIMED, 8);
     width(LABELLED, FIXED_BYTES + each * count + RUN_BYTES * runs)
 }
 
-/// Adds a header to those of a record; None if it cannot fit an entry.
+/// Appends one encoded header to `headers`. Returns None if it is too long for an entry.
 pub fn push_header(headers: &mut Vec<u8>, name: &str, value: Option<&[u8]>) -> Option<()> {
     let length = value.map(|value| u16::try_from(value.len())).transpose().ok()?;
     headers.extend(u16::try_from(name.len()).ok()?.to_be_bytes());
@@ -129,7 +129,7 @@ pub fn push_header(headers: &mut Vec<u8>, name: &str, value: Option<&[u8]>) -> O
     Some(())
 }
 
-/// A label without its key and its headers. A `slot` of `SLOTS` is none.
+/// The fixed-size fields of a label. A `slot` equal to `SLOTS` means no slot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Row {
     stream: u32,
@@ -140,7 +140,7 @@ struct Row {
     time_us: Option<i64>,
 }
 
-/// The labels of records, in their order.
+/// The labels of a sequence of records.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Labels {
     rows: Vec<Row>,
@@ -149,7 +149,7 @@ pub struct Labels {
 }
 
 impl Labels {
-    /// Adds one behind the others.
+    /// Appends a label.
     #[inline]
     pub fn push(&mut self, label: &Label<'_>) {
         self.rows.push(Row {
@@ -168,27 +168,27 @@ impl Labels {
         }
     }
 
-    /// Adds those of records of no stream, until there are so many.
+    /// Appends default labels until there are `count`.
     #[inline]
     pub fn fill(&mut self, count: usize) {
         (self.rows.len()..count).for_each(|_| self.push(&Label::default()));
     }
 
-    /// Makes room for as many more as others are.
+    /// Reserves space for as many more labels as `others` has.
     pub fn reserve_as(&mut self, others: &Labels) {
         self.rows.reserve(others.rows.len());
         self.keys.reserve(others.keys.len());
         self.headers.reserve(others.headers.len());
     }
 
-    /// Adds others behind these.
+    /// Appends all labels of `others`.
     pub fn extend(&mut self, others: &Labels) {
         self.rows.extend_from_slice(&others.rows);
         self.keys.extend_from_slice(&others.keys);
         self.headers.extend_from_slice(&others.headers);
     }
 
-    /// Iterates over them, in order.
+    /// Iterates over the labels in order.
     pub fn iter(&self) -> impl Iterator<Item = Label<'_>> {
         let (mut keys, mut headers) = (&self.keys[..], &self.headers[..]);
         self.rows.iter().map(move |row| Label {
@@ -201,7 +201,7 @@ impl Labels {
         })
     }
 
-    /// Writes the headers of their entry; `slot` and `now_us` are for those that have none.
+    /// Writes the entry's headers. `slot` and `now_us` apply to records without a key or a time.
     pub fn encode(&self, columns: u8, slot: u16, now_us: i64, out: &mut Vec<u8>) {
         let rows = self.rows.iter();
         let runs = self.rows.chunk_by(|one, next| one.stream == next.stream);
@@ -213,7 +213,7 @@ impl Labels {
         out.extend(((SUMMARY_BYTES + RUN_BYTES * listed.len()) as u16).to_be_bytes());
         out.extend(groups.to_be_bytes());
         out.extend(listed.as_flattened().iter().flat_map(|number| number.to_be_bytes()));
-        // No codec.
+        // The columns are not compressed.
         out.push(0);
         let unlisted = unlisted.as_flattened().iter().map(|number| number.to_be_bytes());
         column(out, Column::Runs, unlisted, &[]);
@@ -237,14 +237,14 @@ impl Labels {
     }
 }
 
-/// Returns only the first, where all are the same.
+/// Yields only the first item if all items are equal, and otherwise all of them.
 fn one_for_all<T: PartialEq>(all: impl Iterator<Item = T> + Clone) -> impl Iterator<Item = T> {
     let first = all.clone().next();
     let are_same = all.clone().all(|each| Some(each) == first);
     all.take(if are_same { 1 } else { usize::MAX })
 }
 
-/// Writes a column of numbers and of what follows them; an empty one is left out.
+/// Writes a column that consists of `numbers` followed by `rest`. An empty column is omitted.
 fn column<const N: usize>(
     out: &mut Vec<u8>,
     column: Column,
@@ -261,7 +261,7 @@ fn column<const N: usize>(
     }
 }
 
-/// Takes a value of a length, which may say that it is null; None if it is cut short.
+/// Splits off a value of the given length, which may be `NULL`. Returns None if it is truncated.
 fn take_value<'a>(rest: &mut &'a [u8], length: u32) -> Option<Option<&'a [u8]>> {
     if length == NULL { Some(None) } else { rest.split_off(..length as usize).map(Some) }
 }
@@ -270,7 +270,7 @@ fn take<const N: usize>(rest: &mut &[u8]) -> Option<[u8; N]> {
     rest.split_off(..N)?.try_into().ok()
 }
 
-/// Returns the names and values of a record's headers; None if they are malformed.
+/// Decodes the headers of a record. Returns None if they are malformed.
 pub fn header_pairs(mut headers: &[u8]) -> Option<Vec<Header<'_>>> {
     let mut pairs = Vec::new();
     while !headers.is_empty() {
@@ -282,8 +282,8 @@ pub fn header_pairs(mut headers: &[u8]) -> Option<Vec<Header<'_>>> {
     Some(pairs)
 }
 
-/// Returns the slot and the label of each of an entry's records; None if the columns are malformed,
-/// or do not fit the `runs` and slot `groups` that stand before them.
+/// Returns the slot and the label of each record of an entry. Returns None if the columns are
+/// malformed or contradict the `runs` and slot `groups` of the entry's summary.
 pub fn decode(
     runs: Option<Vec<(u32, u32)>>,
     groups: u64,
@@ -339,7 +339,7 @@ fn numbers<const N: usize>(column: &[u8]) -> Option<&[[u8; N]]> {
     rest.is_empty().then_some(numbers)
 }
 
-/// Returns a number for each record; one that stands alone is that of all.
+/// Yields one number per record. A column with a single number applies to all records.
 fn for_each<const N: usize>(column: &[u8], count: usize) -> Option<impl Iterator<Item = [u8; N]>> {
     let numbers = numbers(column).filter(|numbers| [1, count].contains(&numbers.len()))?;
     Some(numbers.iter().copied().cycle())

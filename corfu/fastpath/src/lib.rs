@@ -1,7 +1,14 @@
-//! The compiled path for the plain case; `corfu/fastpath/__init__.py` loads it.
+//! The Rust fast path of corfu-log, loaded by `corfu/fastpath/__init__.py`.
 //!
-//! Each file has a twin in Python with the same names and the same rules. Logic is free of clocks,
-//! randomness and system calls, and knows nothing of Python: that is in `python`.
+//! It handles the most common messages of each process without calling Python. Anything unusual is
+//! left to the Python fallback, which follows the same rules.
+//!
+//! - `link`: sockets, encryption, frames and message encodings.
+//! - `client`, `sequencer`, `unit`: the `FastPathHandler` of each kind of process, and its state.
+//! - `entry`, `labels`, `batches`: the formats of entries and of Kafka record batches.
+//! - `python`: the PyO3 bindings. No other module knows about Python.
+//!
+//! The protocol logic uses no clock, randomness or system call, so the simulator can run it.
 
 pub mod batches;
 pub mod client;

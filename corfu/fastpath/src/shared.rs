@@ -1,4 +1,4 @@
-//! Parts of a process that Python's handlers and a compiled role work on by turns.
+//! State that both the Python handlers and a fast-path handler use, one at a time.
 
 use std::io;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -7,28 +7,28 @@ use crate::link::frame::Request;
 use crate::link::handler::{FastPathHandler, Message};
 use crate::link::outbox::Outbox;
 
-/// One part, held by the object that Python sees and by each role that works on it.
+/// A value shared between its Python wrapper object and the fast-path handlers that use it.
 ///
-/// Both run on one thread, one after the other, so nobody ever waits here; the lock is there because
-/// Python may let go of an object on any thread.
+/// All of them run on one thread, so the lock is never contended. It is needed because Python may
+/// drop an object on any thread.
 #[derive(Debug, Default)]
 pub struct Shared<T>(Arc<Mutex<T>>);
 
 impl<T> Shared<T> {
-    /// Shares a part.
+    /// Wraps a value.
     pub fn new(value: T) -> Self {
         Self(Arc::new(Mutex::new(value)))
     }
 
-    /// Does something with the part. What it does must not come back to the same part.
+    /// Calls `step` with exclusive access to the value. `step` must not access this `Shared` again.
     ///
     /// # Panics
-    /// If it does, or if something panicked here before: what that left is not to be trusted.
+    /// On reentry, or if an earlier call panicked and may have left the value inconsistent.
     pub fn with<R>(&self, step: impl FnOnce(&mut T) -> R) -> R {
         step(&mut self.0.try_lock().expect("the value is neither in use nor poisoned by a panic"))
     }
 
-    /// Takes the part out, whatever a panic has left of it.
+    /// Replaces the value and returns the old one, even after a panic.
     pub fn replace(&self, fresh: impl FnOnce(&T) -> T) -> T {
         let mut value = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let fresh = fresh(&value);

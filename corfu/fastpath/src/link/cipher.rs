@@ -1,7 +1,8 @@
-//! The seal: the one way in and out of an endpoint that has a key. The twin of `corfu/link/cipher.py`.
+//! Encryption and authentication of all datagrams of an endpoint that has a key. The Python
+//! fallback is `corfu/link/cipher.py`.
 //!
-//! What is unusual is only noted as news, for `corfu/link/handshake.py`. Frames are encrypted and
-//! decrypted where they lie.
+//! Handshakes and failures are only reported as events, which `corfu/link/handshake.py` handles.
+//! Frames are encrypted and decrypted in place.
 
 use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
 use std::mem;
@@ -20,16 +21,16 @@ use crate::link::sessions::{
 };
 use crate::planted::planted;
 
-// The version, 1, and the direction. Notes go from guard to guard: greetings and their answers.
+// The version (1) and the direction. Control messages carry handshakes and their replies.
 const TO_SERVER: u8 = 0x10;
 const TO_CLIENT: u8 = 0x11;
 const CONTROL: u8 = 0x12;
 
-// Roles, as in `corfu/keys.py`.
+// Key roles, as in `corfu/keys.py`.
 const READER: u8 = 1;
 const SERVER: u8 = 4;
 
-// A kind of frame, and what probes may be about, as in `corfu/link/transfer.py`.
+// The refusal frame kind and the subjects of probes, as in `corfu/link/transfer.py`.
 const REFUSAL: u8 = 242;
 const HANDSHAKE: u8 = 0;
 const QUESTION: u8 = 254;
@@ -37,54 +38,55 @@ const COOKIE: u8 = 255;
 
 const CONTROL_BYTES: usize = 29;
 
-/// Where keys are required, a longer plain datagram is not even refused.
+/// If keys are required, a longer plaintext datagram is dropped without a refusal.
 const PLAINTEXT_BYTES_MAX: usize = 256;
 
-/// RFC 9001, 6.6: so many may be sealed under one key of AES-GCM.
+/// Maximum number of datagrams under one AES-GCM key (RFC 9001, 6.6).
 const SESSION_DATAGRAMS: u32 = 1 << 23;
 const SESSIONS_MAX: usize = 16_384;
 
-/// How often the secret of the passes is drawn anew. The one before counts, too.
+/// Rotation period of the cookie secret. The previous secret stays valid too.
 const SECRET_S: f64 = 60.0;
 const COOKIE_RENEW_S: f64 = 20.0;
 const COOKIE_USE_S: f64 = 55.0;
 
-/// So many tags outside known sessions are tried in `TRIES_S` without a right pass, and with one.
+/// Maximum decryption attempts for unknown sessions per `TRIES_S`. Datagrams with and without a
+/// valid cookie have separate budgets.
 const TRIES_MAX: u32 = 1000;
 const TRIES_S: f64 = 0.1;
 
 const EVENTS_MAX: usize = 16_384;
 
-/// What was unusual.
+/// The kinds of events that the handshaker must handle.
 #[derive(Clone, Copy)]
 pub enum EventKind {
-    /// These frames cannot leave before the peer has given a pass.
+    /// The frames in the event cannot be sent until the peer has issued a cookie.
     NoCookie,
-    /// The peer's pass is getting old.
+    /// The cookie from the peer expires soon.
     Renew,
-    /// This note came.
+    /// The control message in the event was received.
     ControlReceived,
-    /// A datagram of this session had a wrong pass, or a revoked key.
+    /// A datagram of the session in the event had a wrong cookie or a revoked key.
     WrongCookie,
-    /// A counter of this session came twice: a copy, or its sender is a clone.
+    /// A counter of the session in the event was repeated: a replay, or a cloned sender.
     Replayed,
-    /// The frame with this header takes a higher role.
+    /// The frame whose header is in the event requires a higher role.
     LacksRole,
-    /// A plain datagram that begins with these bytes was not taken.
+    /// The plaintext datagram in the event was rejected.
     Plaintext,
 }
 
-/// Fills a buffer with bytes that nobody else has.
+/// Fills a buffer with unpredictable bytes.
 pub type Entropy = Box<dyn FnMut(&mut [u8]) + Send>;
 
-/// What the guard learns.
+/// The events and statistics that the cipher collects for the handshaker.
 #[derive(Default)]
 pub struct Reports {
-    /// What happened, the peer, a key name or nothing, and bytes as `EventKind` says.
+    /// Pending events: kind, peer, key name (possibly empty), and data as described by the kind.
     pub events: Vec<(EventKind, SocketAddr, Vec<u8>, Vec<u8>)>,
-    /// How many datagrams or frames were dropped, by reason.
+    /// The number of dropped datagrams or frames, by reason.
     pub drops: BTreeMap<&'static str, u64>,
-    /// Which key, or none, was last heard from where and when, to about a second.
+    /// When each key (None for plaintext) was last seen from each address, to about a second.
     pub last_seen: BoundedMap<(Option<KeyName>, SocketAddr), f64>,
 }
 
@@ -114,7 +116,7 @@ impl Reports {
     }
 }
 
-/// The keys of a program or a server, and where sessions come from.
+/// The keys of a client or server, from which sessions are derived.
 pub struct Keys {
     client_key: Option<(KeyName, [u8; 32])>,
     cluster: [u8; 8],
@@ -124,7 +126,7 @@ pub struct Keys {
 }
 
 impl Keys {
-    /// Tells whether these 9 bytes name a key that can be computed here.
+    /// Returns true if this process holds or can derive the named key.
     pub fn knows_key(&self, name: &KeyName) -> bool {
         match &self.client_key {
             Some((own, _)) => own == name,
@@ -132,7 +134,7 @@ impl Keys {
         }
     }
 
-    /// Tells whether a key is known and not revoked.
+    /// Returns true if the key is known and not revoked.
     pub fn is_valid_key(&self, name: &KeyName) -> bool {
         self.knows_key(name)
             && !self.revoked.contains(&name[..])
@@ -181,7 +183,7 @@ impl Keys {
     }
 }
 
-/// The session with a server, and the pass that it gave.
+/// The outgoing session with a server, and the cookie that the server issued.
 struct Route {
     session: SendSession,
     cookie: u32,
@@ -189,11 +191,12 @@ struct Route {
     until: f64,
 }
 
-/// Seals what leaves and opens what arrives, once `set_client_key` or `set_server_keys` has given it keys.
+/// Encrypts outgoing and decrypts incoming datagrams. It needs keys from `set_client_key` or
+/// `set_server_keys`.
 pub struct DatagramCipher {
-    /// Its keys.
+    /// The keys of this process.
     pub keys: Keys,
-    /// What the guard learns.
+    /// Events and statistics for the handshaker.
     pub reports: Reports,
     roles: [u8; 256],
     answers: [bool; 256],
@@ -213,8 +216,8 @@ pub struct DatagramCipher {
 }
 
 impl DatagramCipher {
-    /// Makes one without keys. For each kind `roles` has the least role that may send it (0: nobody
-    /// may), and `answers` whether it answers a request.
+    /// Creates a cipher without keys. For each message kind, `roles` has the lowest role that may
+    /// send it (0 if none may), and `answers` is true if it is a reply.
     pub fn new(roles: [u8; 256], answers: [bool; 256], entropy: Entropy) -> Self {
         let (cluster_keys, revoked) = Default::default();
         Self {
@@ -238,14 +241,15 @@ impl DatagramCipher {
         }
     }
 
-    // What the guard says and asks.
+    // The interface for the handshaker.
 
-    /// Makes it a program's, with this key.
+    /// Configures the cipher for a client with this access key.
     pub fn set_client_key(&mut self, name: KeyName, key: [u8; 32]) {
         self.keys.client_key = Some((name, key));
     }
 
-    /// Makes it a server's, with these cluster keys. `revoked`: key names, and ids of cluster keys.
+    /// Configures the cipher for a server with these cluster keys. `revoked` holds key names and
+    /// ids of cluster keys.
     pub fn set_server_keys(
         &mut self,
         cluster: [u8; 8],
@@ -261,18 +265,19 @@ impl DatagramCipher {
         self.routes.retain(|route| self.keys.is_valid_key(&route.session.session_id.name));
     }
 
-    /// Seals nothing from now on: this is a forked child.
+    /// Stops all encryption. A forked child calls this so that it cannot reuse a nonce.
     pub fn close(&mut self) {
         self.closed = true;
     }
 
-    /// Returns the pass that this process gives to an address.
+    /// Returns the cookie that this process issues to an address.
     pub fn cookie_for(&mut self, peer: SocketAddr, now: f64) -> u32 {
         self.rotate_if_due(now);
         self.cookie(peer, self.newest)
     }
 
-    /// Speaks to a server under this key, with the pass that it gave when it was asked.
+    /// Sets the key and cookie for requests to a server. The cookie's lifetime starts at
+    /// `asked_at`.
     pub fn set_route(&mut self, to: SocketAddr, name: KeyName, cookie: u32, asked_at: f64) {
         let session = match self.routes.remove(&to) {
             Some(route) if route.session.session_id.name == name => route.session,
@@ -282,19 +287,19 @@ impl DatagramCipher {
         self.routes.put(to, Route { session, cookie, renew_at, until });
     }
 
-    /// Returns the session with a server and its pass.
+    /// Returns the session and cookie used for a server.
     pub fn route(&mut self, to: SocketAddr) -> Option<([u8; 8], u32)> {
         self.routes.get(&to).map(|route| (route.session.session_id.session, route.cookie))
     }
 
-    /// Goes on in a new session with a server, with the same pass.
+    /// Makes the next datagram to a server start a new session, with the same cookie.
     pub fn end_session(&mut self, to: SocketAddr) {
         if let Some(route) = self.routes.get(&to) {
             route.session.counter = SESSION_DATAGRAMS;
         }
     }
 
-    /// Forgets the session with a server and its pass; None: those of all.
+    /// Drops the session and cookie for a server, or for all servers if `to` is None.
     pub fn forget_route(&mut self, to: Option<SocketAddr>) {
         match to {
             Some(to) => drop(self.routes.remove(&to)),
@@ -302,22 +307,23 @@ impl DatagramCipher {
         }
     }
 
-    /// Tells whether a request came under a reader's key.
+    /// Returns true if the request was sent under a reader key.
     pub fn is_from_reader(&self, head: &Head) -> bool {
         let name: KeyName = Fields(&head.request.client).array();
         name[4] == READER && self.keys.knows_key(&name)
     }
 
-    // The way out.
+    // Sending.
 
-    /// Returns what may leave of these datagrams of frames, each under the key that is due.
+    /// Encrypts the frames of each datagram under the appropriate key. Returns the datagrams to
+    /// send.
     pub fn encrypt(&mut self, datagrams: Vec<Datagram>, now: f64) -> Vec<Datagram> {
         let mut outgoing = Vec::with_capacity(datagrams.len());
         if self.closed {
             return outgoing;
         }
-        // Drawn after it is settled what leaves: copies of this process seal the same bytes, or
-        // under another nonce.
+        // The salt is drawn after the content is fixed, so clones of this process either encrypt
+        // the same bytes or use different nonces.
         let salt = self.keys.random_bytes();
         for Datagram { to, mut data, .. } in datagrams {
             while !data.is_empty() {
@@ -333,7 +339,8 @@ impl DatagramCipher {
         outgoing
     }
 
-    /// Returns a note under a key, revoked or not; None if that is unknown, or after `close`.
+    /// Encrypts a control message under a key, even a revoked one. Returns None if the key is
+    /// unknown or the cipher is closed.
     pub fn encrypt_control(
         &mut self,
         name: KeyName,
@@ -385,7 +392,8 @@ impl DatagramCipher {
         Some(run)
     }
 
-    /// Returns to which program's key the first frames go, if to any, and where they end.
+    /// Finds the leading frames that go out under the same key. Returns the client's key name if
+    /// they are replies to a client, and their length.
     fn first_run(&self, datagram: &[u8]) -> (Option<KeyName>, usize) {
         if self.keys.client_key.is_some() {
             return (None, datagram.len());
@@ -402,16 +410,17 @@ impl DatagramCipher {
         let is_reply = match kind {
             ..LINK_KINDS_MIN => self.answers[usize::from(kind)],
             _ if matches!(frame[HEADER_BYTES], HANDSHAKE | COOKIE) => true,
-            // A Forward has its client's request id, too, but came from a server.
+            // A `Forward` also carries its client's request id, but it came from a server.
             FRAGMENT_ACK => self.roles[usize::from(frame[HEADER_BYTES])] < SERVER,
             _ => self.answers[usize::from(frame[HEADER_BYTES])],
         };
         (is_reply && self.keys.knows_key(&name) && name[4] < SERVER).then_some(name)
     }
 
-    // The way in.
+    // Receiving.
 
-    /// Opens the datagrams that the kernel has joined; notes for each where its frames that count lie.
+    /// Decrypts a buffer of coalesced datagrams in place. Appends the range of each datagram's
+    /// accepted frames to `decrypted`.
     pub fn decrypt(
         &mut self,
         data: &mut [u8],
@@ -430,7 +439,7 @@ impl DatagramCipher {
         let (mut at, is_client) = (0, self.keys.client_key.is_some());
         while let Some(head) = CipherHeader::read(&data[at..]) {
             let datagram = &mut data[at..at + head.length];
-            // A program can compute both directions of its key: each side opens only one.
+            // A client can derive both directions of its key, so each side accepts only one.
             let frames = match head.direction {
                 TO_SERVER if !is_client => self.decrypt_request(datagram, &head, sender, now),
                 TO_CLIENT if is_client || planted("answer-believed-from-a-program") => {
@@ -499,7 +508,7 @@ impl DatagramCipher {
             let cipher = self.try_unknown(datagram, head, true, now)?;
             self.has_room(session_id, now).then(|| ReceiveSession::new(cipher, from))?
         };
-        // It is kept for as long as this pass counts.
+        // The session is kept for as long as this cookie is valid.
         session.from = from;
         accept(&mut self.reports, &mut session, head, now);
         self.sessions.insert(*session_id, session);
@@ -512,8 +521,8 @@ impl DatagramCipher {
         {
             return true;
         }
-        // To forget a session would let its copies in. So the passes end early, and the sessions
-        // with them; at most once a second.
+        // Evicting a session would allow replays of its datagrams. Instead, expire the cookies
+        // early, and the sessions with them, at most once a second.
         self.reports.drop("sessions");
         if now >= self.rotate_at - SECRET_S + 1.0 {
             self.rotate_secret();
@@ -522,7 +531,7 @@ impl DatagramCipher {
         false
     }
 
-    /// Answers need neither pass nor window: they count by their request id.
+    /// Decrypts a reply. It needs no cookie or replay window, because its request id is matched.
     fn decrypt_reply(&mut self, datagram: &mut [u8], head: &CipherHeader, now: f64) -> Option<()> {
         if let Some(cipher) = self.reply_ciphers.get(&head.session_id) {
             return self.reports.decrypt(cipher, datagram);
@@ -552,7 +561,7 @@ impl DatagramCipher {
         }
     }
 
-    /// Decrypts a datagram of an unknown session and returns its key, unless too many were tried lately.
+    /// Decrypts a datagram of an unknown session and returns the session's cipher. Rate-limited.
     fn try_unknown(
         &mut self,
         datagram: &mut [u8],
@@ -581,7 +590,7 @@ impl DatagramCipher {
         &mut self.tries
     }
 
-    /// Keeps the frames that may come under this key; returns their bytes.
+    /// Keeps only the frames that this key may send. Returns their total length.
     fn filter_frames(&mut self, plaintext: &mut [u8], name: &KeyName, sender: SocketAddr) -> usize {
         let (role, is_client) = (name[4], self.keys.client_key.is_some());
         retain_frames(plaintext, |frame| {
@@ -615,7 +624,7 @@ impl DatagramCipher {
         if (self.required && !planted("plain-taken-after-require")) || for_handshaker {
             self.reports.drop("plain");
             let tries = &mut self.tries(now)[0];
-            // Only from the first tenth of the tries, which leaves the rest to greetings.
+            // Use only the first tenth of the attempt budget, which leaves the rest for handshakes.
             if (HEADER_BYTES..=PLAINTEXT_BYTES_MAX).contains(&data.len()) && *tries < TRIES_MAX / 10
             {
                 *tries += 1;
@@ -626,7 +635,8 @@ impl DatagramCipher {
         retain_frames(data, |frame| {
             let (kind, requester) = kind_and_requester(frame);
             if self.roles[usize::from(kind)] < SERVER {
-                // Cores believe the key name in a program's request.
+                // Servers trust the key name in a client's request id, so plaintext must not use
+                // one.
                 if kind < LINK_KINDS_MIN && self.keys.knows_key(&requester) {
                     self.reports.drop("name");
                     return false;
@@ -639,9 +649,9 @@ impl DatagramCipher {
         })
     }
 
-    // Passes.
+    // Cookies.
 
-    /// Draws the secrets that are due: both, if the process stood still for so long.
+    /// Rotates the cookie secret if it is due, twice if the process was paused for that long.
     fn rotate_if_due(&mut self, now: f64) {
         if now >= self.rotate_at + SECRET_S {
             self.rotate_secret();
@@ -654,7 +664,7 @@ impl DatagramCipher {
     }
 
     fn rotate_secret(&mut self) {
-        // A session that was not heard under the newest secret has no pass that counts after this.
+        // A session not seen under the newest secret has no valid cookie after this rotation.
         self.previous_sessions = mem::take(&mut self.sessions);
         if planted("session-forgotten-before-its-pass") {
             self.previous_sessions.clear();
@@ -664,7 +674,7 @@ impl DatagramCipher {
         self.secrets[self.newest as usize] = Some(secret);
     }
 
-    /// Its lowest bit tells which of the two secrets it is made with.
+    /// Computes the cookie for an address. Its lowest bit identifies the secret that was used.
     fn cookie(&self, peer: SocketAddr, which: u32) -> u32 {
         let secret = self.secrets[which as usize].as_ref().expect("drawn by `keep_time`");
         let digest = hmac::sign(secret, format!("{} {}", peer.ip(), peer.port()).as_bytes());
@@ -676,7 +686,7 @@ impl DatagramCipher {
     }
 }
 
-/// Decrypts a datagram of a known session, unless it has come before.
+/// Decrypts a datagram of a known session, unless it is a replay.
 fn decrypt_once(
     reports: &mut Reports,
     session: &mut ReceiveSession,
@@ -700,7 +710,7 @@ fn decrypt_once(
     None
 }
 
-/// Notes a datagram that counts.
+/// Records an authenticated datagram in the replay window and the last-seen table.
 fn accept(reports: &mut Reports, session: &mut ReceiveSession, head: &CipherHeader, now: f64) {
     session.window.put(head.counter);
     if now >= session.record_seen_at {
@@ -714,17 +724,17 @@ fn payload_of(datagram: &mut [u8]) -> &mut [u8] {
     &mut datagram[HEAD_BYTES..end]
 }
 
-/// Returns a frame's kind, and the key name in its request id.
+/// Returns a frame's kind and the key name in its request id.
 fn kind_and_requester(frame: &[u8]) -> (u8, KeyName) {
     (frame[3], Fields(&frame[28..]).array())
 }
 
-/// Returns how many of these bytes belong to the first frame. The decoder judges whether it is sound.
+/// Returns the length of the first frame. The frame decoder validates it later.
 fn frame_bytes(frames: &[u8]) -> usize {
     (Fields(&frames[12..]).u32() as usize).saturating_add(HEADER_BYTES).min(frames.len())
 }
 
-/// Moves the frames that are kept to the beginning; returns their bytes.
+/// Moves the frames that `keeps` accepts to the front. Returns their total length.
 fn retain_frames(plaintext: &mut [u8], mut keeps: impl FnMut(&[u8]) -> bool) -> usize {
     let (mut at, mut kept) = (0, 0);
     while at + HEADER_BYTES <= plaintext.len() {

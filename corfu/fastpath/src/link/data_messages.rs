@@ -1,5 +1,5 @@
-//! Bodies of what each append needs. The twin of `corfu/codec.py`: what that refuses is not
-//! read here either.
+//! Encodings of the data messages that appends and reads use. Mirrors `corfu/codec.py`: a body that
+//! it rejects is rejected here too.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -8,60 +8,61 @@ use crate::link::handler::Message;
 use crate::link::outbox::Outbox;
 use crate::unit::recent_streams::Filter;
 
-/// The kind of a Write.
+/// Message kind of `Write`.
 pub const WRITE: u8 = 1;
 
-/// The kind of a Forward.
+/// Message kind of `Forward`.
 pub const FORWARD: u8 = 2;
 
-/// The kind of a Read.
+/// Message kind of `Read`.
 pub const READ: u8 = 9;
 
-/// The kind of a Spread: a Write that its client sends to the later units itself.
+/// Message kind of `FanOutWrite`: a write whose client also sends the entry to the other units.
 pub const FAN_OUT_WRITE: u8 = 15;
 
-/// The kind of an Offer, which goes to those.
+/// Message kind of `Offer`: the copy of a fan-out write that goes to each unit after the head.
 pub const OFFER: u8 = 16;
 
-/// The kind of a Stored.
+/// Message kind of `Stored`.
 pub const STORED: u8 = 17;
 
-/// The kind of a Deliver: a Spread or an Offer that the leader sends in its client's name.
+/// Message kind of `Deliver`: a fan-out write or offer that the leader relays for a client.
 pub const DELIVER: u8 = 20;
 
-/// The kind of a ReadFiltered.
+/// Message kind of `ReadFiltered`.
 pub const READ_FILTERED: u8 = 21;
 
-/// Most streams that it names.
+/// Maximum number of streams in a `ReadFiltered`.
 const FILTER_STREAMS_MAX: usize = 64;
 
-/// Its flag for heads alone.
+/// Flag of `ReadFiltered` that asks for entry heads, without the records.
 const READ_HEADS: u32 = 1;
 
-/// The kind of an Entries.
+/// Message kind of `Entries`.
 pub const ENTRIES: u8 = 11;
 
-/// The kind of a Durable.
+/// Message kind of `Durable`.
 pub const DURABLE: u8 = 14;
 
-/// The kind of a Written.
+/// Message kind of `Written`.
 pub const WRITTEN: u8 = 3;
 
-/// Offsets are at most this.
+/// The largest valid offset.
 pub const OFFSET_MAX: u64 = (1 << 63) - 1;
 
 const ID_BYTES: usize = 16;
 
-/// Bytes of one entry in a Durable.
+/// Size of one entry in a `Durable`.
 const DURABLE_ENTRY_BYTES: usize = 24;
 
-/// Most entries in one.
+/// Maximum number of entries in a `Durable`.
 pub const NOTICE_ENTRIES_MAX: usize = 40;
 
-/// A message up to this size leaves in one burst, unacknowledged; Python transfers larger ones.
+/// Maximum size of a message that is sent as one unacknowledged burst of fragments. Python sends
+/// larger ones as acknowledged transfers.
 pub const BURST_BYTES_MAX: usize = 64 << 10;
 
-/// Returns an address as it stands in a body: family (4 or 6), port, then 4 or 16 bytes.
+/// Encodes an address: family (4 or 6), port, then 4 or 16 bytes of host.
 pub fn pack_address(address: SocketAddr) -> Vec<u8> {
     let mut packed = vec![if address.is_ipv4() { 4 } else { 6 }];
     packed.extend_from_slice(&address.port().to_be_bytes());
@@ -72,7 +73,7 @@ pub fn pack_address(address: SocketAddr) -> Vec<u8> {
     packed
 }
 
-/// Reads the address at the beginning of a part of a body; returns it and what follows.
+/// Decodes the address at the start of `part`. Returns it and the remaining bytes.
 pub fn take_address(part: &[u8]) -> Option<(SocketAddr, &[u8])> {
     let (front, rest) = part.split_at_checked(3)?;
     let mut front = Fields(front);
@@ -85,21 +86,22 @@ pub fn take_address(part: &[u8]) -> Option<(SocketAddr, &[u8])> {
     Some((SocketAddr::new(host, port), rest))
 }
 
-/// An entry on its way from a client to the head, or by itself or the leader to all units.
+/// The body of a `Write`, `FanOutWrite`, `Offer` or `Deliver`: an entry to store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Write<'a> {
-    /// Who waits for it.
+    /// The client that waits for the reply.
     pub client: SocketAddr,
-    /// Its id.
+    /// The entry id.
     pub entry_id: [u8; 16],
-    /// What the token says of the window.
+    /// The end of the window from which the token was granted.
     pub window_end: u64,
-    /// Its bytes.
+    /// The encoded entry.
     pub entry: &'a [u8],
 }
 
 impl<'a> Write<'a> {
-    /// Reads a body, also that of a Deliver, which names the client; none if it is none.
+    /// Decodes the body, or returns None if it is malformed. Only a `Deliver` names the client; for
+    /// the other kinds it is the sender.
     pub fn read(message: &Message<'a>) -> Option<Self> {
         let (head, rest) = message.body.split_at_checked(ID_BYTES + 8)?;
         let mut fields = Fields(head);
@@ -112,30 +114,31 @@ impl<'a> Write<'a> {
     }
 }
 
-/// The question what a chain holds in a range.
+/// A request for the values that a chain holds in a range of offsets.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Read {
-    /// Its id.
+    /// The request id.
     pub request: Request,
-    /// The epoch of who asks.
+    /// The reader's epoch.
     pub epoch: u64,
-    /// The first offset.
+    /// The start of the range.
     pub offset: u64,
-    /// Where the range ends.
+    /// The end of the range, exclusive.
     pub end: u64,
-    /// Bytes of entries that are wanted.
+    /// Maximum bytes of entries to return.
     pub bytes_max: u32,
-    /// So long it may wait for a first value.
+    /// How long the unit may wait for the first value.
     pub wait_ms: u32,
 }
 
 impl Read {
-    /// Reads a body; none if it is none.
+    /// Decodes the body of a `Read`, or returns None if it is malformed.
     pub fn of(message: &Message<'_>) -> Option<Self> {
         Self::of_parts(message.head, message.body.try_into().ok()?)
     }
 
-    /// Reads the body of a ReadFiltered; none if it is none, or has flags that are Python's.
+    /// Decodes the body of a `ReadFiltered`. Returns None if it is malformed or has flags that only
+    /// Python supports.
     pub fn filtered(message: &Message<'_>) -> Option<(Self, Filter)> {
         let (read, rest) = message.body.split_first_chunk()?;
         let (fixed, streams) = rest.split_at_checked(14)?;
@@ -158,21 +161,21 @@ impl Read {
     }
 }
 
-/// An entry on its way down the chain.
+/// An entry that a unit forwards to the next unit of the chain.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Forward<'a> {
-    /// Its id.
+    /// The entry id.
     pub entry_id: [u8; 16],
-    /// Every unit above holds it durably.
+    /// True if the entry is durable at every upstream unit.
     pub durable_above: bool,
-    /// Who waits for it.
+    /// The client that waits for the reply.
     pub client: SocketAddr,
-    /// Its bytes.
+    /// The encoded entry.
     pub entry: &'a [u8],
 }
 
 impl<'a> Forward<'a> {
-    /// Reads a body; none if it is none.
+    /// Decodes the body, or returns None if it is malformed.
     pub fn read(message: &Message<'a>) -> Option<Self> {
         let (head, rest) = message.body.split_at_checked(ID_BYTES + 1)?;
         let mut fields = Fields(head);
@@ -181,7 +184,7 @@ impl<'a> Forward<'a> {
         (durable <= 1).then_some(Self { entry_id, durable_above: durable == 1, client, entry })
     }
 
-    /// Lets it leave with the request, the epoch and the offset of `head`.
+    /// Sends this message with the request id, epoch and offset of `head`.
     pub fn send(&self, to: SocketAddr, head: &Head, out: &mut Outbox) {
         let (durable, client) = ([self.durable_above.into()], pack_address(self.client));
         let parts = [&self.entry_id[..], &durable, &client, self.entry];
@@ -189,20 +192,20 @@ impl<'a> Forward<'a> {
     }
 }
 
-/// Lets a Written leave with the request, the epoch and the offset of `head`.
+/// Sends a `Written` with the request id, epoch and offset of `head`.
 pub fn send_written(to: SocketAddr, head: &Head, entry_id: &[u8; 16], out: &mut Outbox) {
     out.send(to, &Head { kind: WRITTEN, ..*head }, &[entry_id]);
 }
 
-/// Lets a Stored of a unit leave with the request, the epoch and the offset of `head`.
+/// Sends a `Stored` for `unit` with the request id, epoch and offset of `head`.
 pub fn send_stored(to: SocketAddr, head: &Head, entry_id: &[u8; 16], unit: u64, out: &mut Outbox) {
     out.send(to, &Head { kind: STORED, ..*head }, &[entry_id, &unit.to_be_bytes()]);
 }
 
-/// The offset and the id of an entry that is durable at a unit and at all above it.
+/// The offset and id of an entry that is durable at a unit and at all upstream units.
 pub type DurableEntry = (u64, [u8; 16]);
 
-/// Reads the body of a Durable; none if it is none.
+/// Decodes the body of a `Durable`, or returns None if it is malformed.
 pub fn read_durable(message: &Message<'_>) -> Option<Vec<DurableEntry>> {
     let rows = message.body.chunks_exact(DURABLE_ENTRY_BYTES);
     if !rows.remainder().is_empty() || !(1..=NOTICE_ENTRIES_MAX).contains(&rows.len()) {
@@ -217,7 +220,7 @@ pub fn read_durable(message: &Message<'_>) -> Option<Vec<DurableEntry>> {
     (first && entries.iter().all(|each| each.0 <= OFFSET_MAX)).then_some(entries)
 }
 
-/// Lets a Durable leave with the request and the epoch of `head`.
+/// Sends a `Durable` with the request id and epoch of `head`.
 pub fn send_durable(to: SocketAddr, head: &Head, entries: &[DurableEntry], out: &mut Outbox) {
     debug_assert!((1..=NOTICE_ENTRIES_MAX).contains(&entries.len()));
     let row = |(offset, entry_id): &DurableEntry| [&offset.to_be_bytes()[..], entry_id].concat();
@@ -230,7 +233,7 @@ mod tests {
     use super::*;
     use crate::link::frame;
 
-    /// Returns what a function sends, as its receiver gets it.
+    /// Returns the header and body of the message that `send` sends.
     fn sent(send: impl FnOnce(&mut Outbox)) -> (Head, Vec<u8>) {
         let mut out = Outbox::new([1; 8], 1200);
         send(&mut out);

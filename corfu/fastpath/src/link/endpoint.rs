@@ -1,7 +1,8 @@
-//! The one way in: opens datagrams, takes them apart, joins fragments, and lets a role do what is plain.
+//! The receive path: decrypts datagrams, splits them into frames, reassembles fragments and
+//! dispatches messages to a fast-path handler.
 //!
-//! Messages are taken in the order in which they came. One that is not plain is handed out whole,
-//! and nothing goes on before the caller asks for the next.
+//! Messages are processed in arrival order. A message that the handler declines is returned to the
+//! caller, and processing pauses until the caller asks for the next one.
 
 use std::borrow::Cow;
 use std::collections::VecDeque;
@@ -17,13 +18,13 @@ use crate::link::reassembly::Reassembler;
 use crate::shared::Shared;
 use crate::unit::fills::FILL;
 
-/// From here on kinds are the link's own (`corfu/link/transfer.py`).
+/// The first message kind that is reserved for the link layer (`corfu/link/transfer.py`).
 pub const LINK_KINDS_MIN: u8 = 240;
 
-/// Buffers kept for the next datagrams.
+/// Maximum number of receive buffers kept for reuse.
 const SPARE_MAX: usize = 64;
 
-/// Bytes of a buffer: no datagram is longer, nor several that the kernel has joined.
+/// Size of a receive buffer. It fits any datagram, or several that the kernel has coalesced.
 pub const BUFFER_BYTES: usize = 65_536;
 
 struct Received {
@@ -34,26 +35,26 @@ struct Received {
     sender: SocketAddr,
 }
 
-/// Frames that are to be taken by Python.
+/// Frames that the fast path did not handle and that Python must process.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Unhandled {
-    /// One or more frames, as they came, or whatever follows a frame that is none. Of a message that
-    /// was joined, its body alone.
+    /// One or more frames as received, or the remainder of a datagram from an invalid frame on. For
+    /// a reassembled message, only its body.
     data: Vec<u8>,
-    /// If this is one whole message, and was checked: of its last frame.
+    /// The header of the last frame, if this is one complete and verified message.
     pub head: Option<Head>,
-    /// Who sent them.
+    /// The sender's address.
     pub sender: SocketAddr,
 }
 
 impl Unhandled {
-    /// Returns head and body, if this is one whole message.
+    /// Returns the header and body if this is one complete message.
     pub fn message(&self) -> Option<(Head, &[u8])> {
         let start = |head: Head| if head.fragments > 1 { 0 } else { frame::HEADER_BYTES };
         self.head.map(|head| (head, &self.data[start(head)..]))
     }
 
-    /// Returns the frames; a joined body as the one frame that it could have been.
+    /// Returns the frames. A reassembled body is encoded as a single frame.
     pub fn frames(&self) -> Cow<'_, [u8]> {
         match self.head.filter(|head| head.fragments > 1) {
             Some(head) => single_frame(&head, &self.data).into(),
@@ -62,39 +63,39 @@ impl Unhandled {
     }
 }
 
-/// What was done without Python.
+/// Traffic counters of the fast path.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Counters {
-    /// Datagrams that arrived, all of them.
+    /// All datagrams received.
     pub datagrams: u64,
-    /// Their bytes.
+    /// Bytes of those datagrams.
     pub bytes: u64,
-    /// Frames that Python has not seen.
+    /// Frames consumed without Python.
     pub frames: u64,
-    /// Messages that the role has taken.
+    /// Messages that the handler has handled.
     pub messages: u64,
 }
 
-/// One socket's worth of datagrams on their way to a role, and its answers.
+/// The fast path of one socket: its received datagrams and its outgoing messages.
 pub struct Endpoint {
-    /// The cluster; None: not known yet, and all is Python's.
+    /// The cluster id. While it is None, all frames go to Python.
     pub cluster: Option<[u8; 8]>,
-    /// What leaves next.
+    /// Messages waiting to be sent.
     pub outbox: Outbox,
-    /// What was done so far.
+    /// Traffic counters.
     pub counters: Counters,
-    /// Bodies under way.
+    /// Partly received messages.
     pub reassembler: Reassembler,
-    /// Sees all that arrives first; None: this process has no key.
+    /// Decrypts all received datagrams; None if this process has no key.
     pub cipher: Option<Shared<DatagramCipher>>,
     inbox: VecDeque<Received>,
-    /// Where the seal has found more frames in the first buffer.
+    /// The ranges of decrypted frames that remain in the first buffer of `inbox`.
     decrypted: VecDeque<Range<usize>>,
     spare: Vec<Vec<u8>>,
 }
 
 impl Endpoint {
-    /// Makes one that has received nothing.
+    /// Creates an endpoint with empty queues.
     pub fn new(
         cluster: Option<[u8; 8]>,
         datagram_bytes_max: usize,
@@ -112,7 +113,7 @@ impl Endpoint {
         }
     }
 
-    /// Takes a datagram; `next` looks at it.
+    /// Queues a copy of a received datagram for `next`.
     pub fn receive(&mut self, datagram: &[u8], sender: SocketAddr) {
         let mut data = self.buffer();
         let length = datagram.len().min(data.len());
@@ -125,34 +126,35 @@ impl Endpoint {
         self.spare.pop().unwrap_or_else(|| vec![0; BUFFER_BYTES])
     }
 
-    /// Takes a buffer with a datagram of `length` bytes in it.
+    /// Queues a buffer that holds a received datagram of `length` bytes.
     pub fn receive_buffer(&mut self, data: Vec<u8>, length: usize, sender: SocketAddr) {
         self.counters.datagrams += 1;
         self.counters.bytes += length as u64;
         self.inbox.push_back(Received { data, length, position: 0, is_new: true, sender });
     }
 
-    /// Takes a buffer back.
+    /// Returns a buffer to the pool.
     pub fn recycle(&mut self, data: Vec<u8>) {
         if self.spare.len() < SPARE_MAX {
             self.spare.push(data);
         }
     }
 
-    /// Forgets what has arrived.
+    /// Discards all queued datagrams.
     pub fn clear(&mut self) {
         self.inbox.clear();
         self.decrypted.clear();
     }
 
-    /// Tells whether the seal has something for its guard.
+    /// Returns true if the cipher has events for the handshaker.
     pub fn has_cipher_events(&self) -> bool {
         self.cipher
             .as_ref()
             .is_some_and(|cipher| cipher.with(|cipher| !cipher.reports.events.is_empty()))
     }
 
-    /// Lets the role do what is plain; returns what comes next and is not, None at the end.
+    /// Dispatches queued messages to `handler` until one needs Python, and returns that one.
+    /// Returns None when the queue is empty.
     pub fn next(
         &mut self,
         mut handler: Option<&mut dyn FastPathHandler>,
@@ -178,7 +180,7 @@ impl Endpoint {
             }
             let frame = match frame::take(remaining) {
                 Ok((frame, _)) if self.cluster == Some(frame.head.cluster) => frame,
-                // Python says what is wrong with it, and counts it.
+                // Python diagnoses and counts the invalid frame.
                 _ => {
                     received.position = received.length;
                     return Some(Unhandled { data: remaining.to_vec(), head: None, sender });
@@ -241,7 +243,7 @@ fn dispatch(
     now: f64,
     out: &mut Outbox,
 ) -> bool {
-    // A reader's Fill means less than it says, which the guard sees to.
+    // A `Fill` under a reader key has restricted effects, which Python enforces.
     let cipher = cipher.filter(|_| message.head.kind == FILL);
     !cipher.is_some_and(|cipher| cipher.with(|cipher| cipher.is_from_reader(message.head)))
         && handler.as_mut().is_some_and(|handler| handler.handle(message, now, out))
@@ -261,7 +263,7 @@ mod tests {
 
     const CLUSTER: [u8; 8] = [4; 8];
 
-    /// Answers kind 1 with its body, and leaves all else.
+    /// Echoes messages of kind 1 and declines all others.
     struct Echo;
 
     impl FastPathHandler for Echo {

@@ -1,45 +1,45 @@
-//! Frames: a fixed header, a digest and a payload. The twin of `corfu/codec.py`.
+//! Frames: a fixed header, a digest and a payload. Mirrors `corfu/codec.py`.
 
 use twox_hash::XxHash3_64;
 
-/// What every frame begins with.
+/// The first two bytes of every frame.
 pub const MAGIC: u16 = 0xC0F0;
 const VERSION: u8 = 2;
 
-/// Bytes of a header without its digest.
+/// Size of a header without its digest.
 const HEAD_BYTES: usize = 68;
 
-/// Bytes of a header, digest included.
+/// Size of a header, including its digest.
 pub const HEADER_BYTES: usize = HEAD_BYTES + 8;
 
-/// The largest body of any message.
+/// Maximum size of a message body.
 pub const BODY_BYTES_MAX: u32 = (1 << 20) + (64 << 10);
 
-/// Names one request: who asked, and its how-manieth.
+/// A request id.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct Request {
-    /// The incarnation of who asked.
+    /// The incarnation of the requesting process.
     pub client: [u8; 16],
-    /// Counts its requests.
+    /// The request's sequence number within that incarnation.
     pub sequence: u64,
 }
 
-/// What a header says, but for the length of the payload.
+/// The fields of a frame header, except the payload length.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Head {
-    /// The message's kind.
+    /// The message kind.
     pub kind: u8,
-    /// Flags of a transfer; 0 for all else.
+    /// Transfer flags; 0 outside transfers.
     pub flags: u16,
-    /// Which fragment of the body this is.
+    /// The index of this fragment.
     pub fragment: u16,
-    /// How many there are.
+    /// The number of fragments in the message.
     pub fragments: u16,
     /// The length of the whole body.
     pub total: u32,
-    /// The cluster's id; zeros if the sender has yet to learn it.
+    /// The cluster id; zeros if the sender does not know it yet.
     pub cluster: [u8; 8],
-    /// The request's id.
+    /// The request id.
     pub request: Request,
     /// The epoch; 0 if the message has none.
     pub epoch: u64,
@@ -47,32 +47,32 @@ pub struct Head {
     pub offset: u64,
 }
 
-/// A frame that was checked, in the datagram that it came in.
+/// A verified frame, borrowed from its datagram.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Frame<'a> {
-    /// Its header.
+    /// The decoded header.
     pub head: Head,
-    /// The body, or a fragment of it.
+    /// The message body, or a fragment of it.
     pub payload: &'a [u8],
-    /// All of it, as it came.
+    /// The whole frame as received.
     pub bytes: &'a [u8],
 }
 
-/// Why the rest of a datagram is dropped.
+/// The reason for dropping the rest of a datagram.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fault {
-    /// It ends within a header.
+    /// The datagram ends within a header.
     Short,
-    /// It is none of ours, or of another version.
+    /// The frame belongs to another protocol or version.
     Foreign,
-    /// Its lengths or its fragment contradict each other.
+    /// The lengths or fragment numbers are inconsistent.
     Malformed,
-    /// Its digest is wrong.
+    /// The digest does not match.
     Digest,
 }
 
 impl Fault {
-    /// The name under which it is counted.
+    /// Returns the name of the drop counter for this fault.
     pub fn name(self) -> &'static str {
         match self {
             Fault::Short => "short",
@@ -83,7 +83,7 @@ impl Fault {
     }
 }
 
-/// Takes the first frame off a datagram that is not empty; returns it and what follows.
+/// Decodes the first frame of a non-empty datagram. Returns it and the remaining bytes.
 pub fn take(datagram: &[u8]) -> Result<(Frame<'_>, &[u8]), Fault> {
     let mut head = Fields(datagram.get(..HEADER_BYTES).ok_or(Fault::Short)?);
     let (magic, version, kind) = (head.u16(), head.u8(), head.u8());
@@ -140,38 +140,38 @@ pub fn put(out: &mut Vec<u8>, head: &Head, parts: &[&[u8]]) {
     last.copy_from_slice(&digest(fields, payload).to_be_bytes());
 }
 
-/// Seeding with the header's digest binds both without copying the payload once more.
+/// Hashes the payload with the header's hash as the seed, which covers both without a copy.
 fn digest(head: &[u8], payload: &[u8]) -> u64 {
     XxHash3_64::oneshot_with_seed(XxHash3_64::oneshot(head), payload)
 }
 
-/// Reads big-endian fields one after the other. Panics beyond the end: check the length first.
+/// A cursor that reads big-endian fields. It panics past the end, so check the length first.
 pub struct Fields<'a>(pub &'a [u8]);
 
 impl Fields<'_> {
-    /// Returns the next bytes.
+    /// Reads `N` bytes.
     pub fn array<const N: usize>(&mut self) -> [u8; N] {
         let (found, rest) = self.0.split_first_chunk::<N>().expect("a length that was checked");
         self.0 = rest;
         *found
     }
 
-    /// Returns the next byte.
+    /// Reads one byte.
     pub fn u8(&mut self) -> u8 {
         self.array::<1>()[0]
     }
 
-    /// Returns the next 2 bytes.
+    /// Reads a 16-bit integer.
     pub fn u16(&mut self) -> u16 {
         u16::from_be_bytes(self.array())
     }
 
-    /// Returns the next 4 bytes.
+    /// Reads a 32-bit integer.
     pub fn u32(&mut self) -> u32 {
         u32::from_be_bytes(self.array())
     }
 
-    /// Returns the next 8 bytes.
+    /// Reads a 64-bit integer.
     pub fn u64(&mut self) -> u64 {
         u64::from_be_bytes(self.array())
     }

@@ -1,30 +1,31 @@
-//! What the receiver of a burst says when fragments of it are lost: a FragmentAck without a transfer.
-//! The twin of what `corfu/link/transfer.py` does for bursts.
+//! Gap reports: the `FragmentAck` with which a receiver lists the lost fragments of a burst.
+//! Mirrors the burst handling in `corfu/link/transfer.py`.
 
 use crate::link::frame::Head;
 
-/// The kind of the frame that says it.
+/// Message kind of `FragmentAck`.
 pub const FRAGMENT_ACK: u8 = 240;
 
-/// Some fragments are here, not all.
+/// Ack status: some fragments have arrived, but not all.
 const PARTIAL: u8 = 1;
 
 const FIELDS_BYTES: usize = 12;
 
-/// Fragments that one ack can speak of: it is no longer than what anybody may be sent.
+/// Maximum number of fragments that one ack covers. This keeps the ack short enough to be sent to
+/// an unproven address.
 const COVERED_MAX: usize = 8 * 140;
 
-/// What is missing of a message of that kind.
+/// The missing fragments of a message.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Gaps {
-    /// The message's kind.
+    /// The message kind.
     pub kind: u8,
-    /// The numbers of the fragments, ascending.
+    /// The indices of the missing fragments, ascending.
     pub missing: Vec<u16>,
 }
 
-/// Returns the frame's header and payload that tell the sender of `about` what has arrived; `trigger`
-/// is the fragment whose arrival caused this.
+/// Returns the header and payload of an ack that lists the received fragments of the message
+/// `about`. `trigger` is the fragment whose arrival caused the ack.
 pub fn encode(about: &Head, received: &[bool], trigger: u16) -> (Head, Vec<u8>) {
     let base = received.iter().position(|here| !here).unwrap_or(received.len());
     let covered = &received[base..received.len().min(base + COVERED_MAX)];
@@ -39,7 +40,7 @@ pub fn encode(about: &Head, received: &[bool], trigger: u16) -> (Head, Vec<u8>) 
     (Head { kind: FRAGMENT_ACK, flags: 0, ..*about }, payload)
 }
 
-/// Reads such a payload; None if it is another one, which is Python's.
+/// Decodes a gap report. Returns None for any other ack, which Python handles.
 pub fn read(payload: &[u8]) -> Option<Gaps> {
     let (fields, bits) = payload.split_at_checked(FIELDS_BYTES)?;
     let field = |at: usize| u16::from_be_bytes([fields[at], fields[at + 1]]);

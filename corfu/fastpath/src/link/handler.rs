@@ -1,4 +1,4 @@
-//! What an endpoint does by itself: one role for each kind of process.
+//! The interface between an endpoint and the fast-path handler of a process.
 
 use std::io;
 use std::net::SocketAddr;
@@ -6,39 +6,40 @@ use std::net::SocketAddr;
 use crate::link::frame::{Head, Request};
 use crate::link::outbox::Outbox;
 
-/// A whole message: its digest was checked, its fragments joined, and it is of this cluster.
+/// A complete message for this cluster, with its digest verified and its fragments reassembled.
 #[derive(Clone, Copy, Debug)]
 pub struct Message<'a> {
-    /// Its kind, request, epoch and offset.
+    /// The header: kind, request id, epoch and offset.
     pub head: &'a Head,
-    /// Its body, which may hold anything.
+    /// The body, which has not been validated.
     pub body: &'a [u8],
-    /// Who sent it.
+    /// The sender's address.
     pub sender: SocketAddr,
 }
 
-/// Does the plain case of what a process does.
+/// Handles the common messages of one kind of process without Python.
 pub trait FastPathHandler {
-    /// Does what a message asks for and puts the answers into `out`, or returns false and has
-    /// changed nothing: then the case is not plain, and Python does it whole.
+    /// Handles a message and queues any replies in `out`. Returns false, without changing any
+    /// state, if Python must handle the message.
     fn handle(&mut self, message: &Message<'_>, now: f64, out: &mut Outbox) -> bool;
 
-    /// Begins to make durable what was taken, if it may, and lets leave what needs no more.
+    /// Starts a commit of the stored data if possible, and sends the messages that are ready.
     fn commit(&mut self, _now: f64, _out: &mut Outbox) -> io::Result<()> {
         Ok(())
     }
 
-    /// Lets leave what had to wait for a commit that it has begun.
+    /// Reports that a commit started by this handler is durable, and sends the messages that waited
+    /// for it.
     fn committed(&mut self, _now: f64, _out: &mut Outbox) {}
 
-    /// Tells whether Python has something to do after what was taken.
+    /// Returns true if the handled messages left follow-up work for Python.
     fn needs_python(&self) -> bool {
         false
     }
 
-    /// Notes that so many bytes of a burst with that request were lost, and sent again just now.
+    /// Reports that `_size` bytes of a request's burst were lost and have just been retransmitted.
     fn lost(&mut self, _request: &Request, _size: usize, _now: f64) {}
 
-    /// Lets leave what had to wait, as for a commit, and need not any more.
+    /// Sends the deferred messages that are now ready, such as those whose commit is done.
     fn release(&mut self, _now: f64, _out: &mut Outbox) {}
 }

@@ -1,4 +1,4 @@
-//! Messages on their way out, packed into datagrams. The twin of `corfu/link/peers.py`.
+//! Packs outgoing messages into datagrams. Mirrors `corfu/link/peers.py`.
 
 use std::collections::VecDeque;
 use std::net::SocketAddr;
@@ -9,14 +9,14 @@ use crate::link::gaps::Gaps;
 use crate::link::proven::ProvenAddresses;
 use crate::link::sessions::Envelope;
 
-/// So many datagrams are looked through for one to the same peer that has room.
+/// Number of queued datagrams to search for one to the same peer that has room.
 const LOOK_BACK: usize = 64;
 
-/// Bursts of several fragments that are kept, the newest ones: what is lost of them is sent again when
-/// the receiver says so, and nobody has to wait until the whole message is.
+/// Maximum bytes of recent multi-fragment bursts to retain. Lost fragments are retransmitted when
+/// the receiver reports them, which avoids waiting for the whole message to be resent.
 const RETAINED_BYTES_MAX: usize = 4 << 20;
 
-/// A burst, and how many of its fragments may be sent again: as many as it has.
+/// A sent burst. In total, as many fragments may be retransmitted as it has.
 #[derive(Debug)]
 struct RetainedBurst {
     to: SocketAddr,
@@ -25,24 +25,24 @@ struct RetainedBurst {
     retransmits_left: u16,
 }
 
-/// What leaves as one piece.
+/// An outgoing UDP datagram.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Datagram {
-    /// Where to.
+    /// The destination.
     pub to: SocketAddr,
     /// One or more frames.
     pub data: Vec<u8>,
-    /// What stands around them once they are sealed.
+    /// The cipher header and tag, once the frames are encrypted.
     pub envelope: Option<Envelope>,
 }
 
 impl Datagram {
-    /// Makes one that leaves as it is.
+    /// Creates an unencrypted datagram.
     pub fn new(to: SocketAddr, data: Vec<u8>) -> Self {
         Self { to, data, envelope: None }
     }
 
-    /// Returns all that leaves, in its order.
+    /// Returns the parts of the datagram in wire order.
     pub fn parts(&self) -> [&[u8]; 3] {
         match &self.envelope {
             Some((head, tag)) => [head, &self.data, tag],
@@ -50,26 +50,26 @@ impl Datagram {
         }
     }
 
-    /// Returns how many bytes that is.
+    /// Returns the size on the wire.
     pub fn size(&self) -> usize {
         self.parts().iter().map(|part| part.len()).sum()
     }
 }
 
-/// What leaves next, per peer in the order in which it was put here.
+/// The queue of outgoing datagrams. It preserves the order of messages to each peer.
 #[derive(Debug)]
 pub struct Outbox {
-    /// Stamped on every message from now on.
+    /// The cluster id to put in every frame.
     pub cluster: [u8; 8],
-    /// Counts frames since the start.
+    /// Total frames queued.
     pub frames: u64,
-    /// Those of them that were sent again.
+    /// How many of those frames were retransmissions.
     pub retransmits: u64,
-    /// And the datagrams that were taken from here.
+    /// Total datagrams taken from the queue.
     pub datagrams: u64,
-    /// And their bytes.
+    /// Bytes of those datagrams.
     pub bytes: u64,
-    /// Who may get long answers.
+    /// The addresses that may receive long replies.
     pub proven: ProvenAddresses,
     datagram_bytes_max: usize,
     queued: Vec<Datagram>,
@@ -78,7 +78,7 @@ pub struct Outbox {
 }
 
 impl Outbox {
-    /// Makes an empty one.
+    /// Creates an empty outbox.
     pub fn new(cluster: [u8; 8], datagram_bytes_max: usize) -> Self {
         assert!(datagram_bytes_max > HEADER_BYTES);
         Self {
@@ -95,8 +95,8 @@ impl Outbox {
         }
     }
 
-    /// Lets a message leave, in fragments if it is too long for a datagram. Of `head` the kind, the
-    /// request, the epoch and the offset count.
+    /// Queues a message, fragmented if it exceeds one datagram. Only the kind, request id, epoch
+    /// and offset of `head` are used.
     pub fn send(&mut self, to: SocketAddr, head: &Head, parts: &[&[u8]]) {
         let total: usize = parts.iter().map(|part| part.len()).sum();
         let mut head = Head {
@@ -128,8 +128,8 @@ impl Outbox {
         if length > 0 {
             self.put(to, &head, &slices, length);
         }
-        // Within one machine only a full buffer loses anything, and a long burst then becomes a
-        // transfer: to keep it is not worth the copy.
+        // On loopback only a full socket buffer causes loss, and a long burst is then resent as a
+        // transfer. Retaining it is not worth the copy.
         if total > BURST_BYTES_MAX && to.ip().is_loopback() {
             return;
         }
@@ -141,8 +141,8 @@ impl Outbox {
         }
     }
 
-    /// Lets leave again what the receiver of a burst lacks, whose request, epoch and offset are those of
-    /// `about`; returns its bytes, None if no such burst is kept here.
+    /// Retransmits the missing fragments of the burst with the request id, epoch and offset of
+    /// `about`. Returns the bytes queued, or None if the burst is not retained.
     pub fn send_missing(&mut self, to: SocketAddr, about: &Head, gaps: &Gaps) -> Option<usize> {
         let matches = |retained: &RetainedBurst| {
             let Head { kind, request, epoch, offset, .. } = retained.head;
@@ -166,19 +166,19 @@ impl Outbox {
         Some(size)
     }
 
-    /// Returns and forgets what is to leave.
+    /// Removes and returns the queued datagrams.
     pub fn take(&mut self) -> Vec<Datagram> {
         self.datagrams += self.queued.len() as u64;
         self.bytes += self.size() as u64;
         std::mem::take(&mut self.queued)
     }
 
-    /// Returns how many bytes are to leave.
+    /// Returns the number of queued bytes.
     pub fn size(&self) -> usize {
         self.queued.iter().map(|datagram| datagram.data.len()).sum()
     }
 
-    /// Tells whether nothing is to leave.
+    /// Returns true if nothing is queued.
     pub fn is_empty(&self) -> bool {
         self.queued.is_empty()
     }

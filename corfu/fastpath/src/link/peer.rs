@@ -1,54 +1,56 @@
-//! What is known of one peer: round trips and the window. The twin of `corfu/link/peers.py`, but for
-//! repetitions: what would be repeated goes to Python.
+//! Round-trip estimation and congestion control for one peer. Mirrors `corfu/link/peers.py`, except
+//! that requests which need retransmission are handed over to Python.
 
 use std::net::SocketAddr;
 
-/// What the window grows by while one window of bytes is answered. To a peer that is far away it
-/// doubles until it has once been halved.
+/// Growth of the window per window of acknowledged bytes. For a far peer the window doubles instead
+/// (slow start), until it is first halved.
 const WINDOW_STEP_BYTES: usize = 64 << 10;
 
-/// A window stays as it is while round trips are so much longer than the shortest one. What is sent
-/// waits in some queue then: more of it would wait longer, and keep others waiting. Only for peers that
-/// are far away: on one machine each would stop at another size, and the least one would be slow.
+/// The window stops growing while the mean round trip exceeds the shortest by this much. That
+/// indicates queueing, and sending more would delay this and other traffic. It applies only to far
+/// peers: on one machine each window would stop at a different size, and the smallest would be
+/// slow.
 const QUEUE_S_MAX: f64 = 0.1;
 
-/// So long the shortest round trip counts: the path may have become a longer one.
+/// How long the shortest round trip stays valid, since the route may become longer.
 const SHORTEST_S: f64 = 10.0;
 
-/// A peer is far away if no round trip was ever shorter. Nearer ones are on the same machine or
-/// beside it: what takes longer there is not lost but late, and sent again would make them later.
+/// A peer is far if all its round trips were longer than this. Near peers are on the same machine
+/// or network. There a slow reply is late rather than lost, and retransmitting would delay it
+/// further.
 const FAR_S: f64 = 0.005;
 
-/// The least timeout for peers that are far away; for others it is a setting.
+/// Minimum timeout for far peers. For near peers it is a setting.
 const FAR_TIMEOUT_S_MIN: f64 = 0.01;
 
-/// One lost byte for so many that were answered does not halve the window: a path that is full drops
-/// more, and one that is only bad would never be used.
+/// One lost byte per this many acknowledged bytes does not halve the window. A congested path loses
+/// more than that, and a merely lossy path would otherwise be unusable.
 const LOST_SHARE: usize = 50;
 
-/// So much may be lost at once without that.
+/// Maximum bytes that may be lost at once without halving the window.
 const SPARE_BYTES_MAX: usize = 16 << 10;
 
 const BACKOFF_MAX: u32 = 8;
 
-/// Sizes and times of a link: what `LinkSettings` says of them.
+/// The timeouts and window sizes of Python's `LinkSettings`.
 #[derive(Clone, Copy, Debug)]
 pub struct LinkSettings {
-    /// How long to wait for an answer before the first round trip was measured.
+    /// The timeout before the first round trip has been measured.
     pub retransmit_s_initial: f64,
-    /// How long at least, later, for peers that are near.
+    /// Minimum timeout for near peers.
     pub retransmit_s_min: f64,
-    /// How long at most.
+    /// Maximum timeout.
     pub retransmit_s_max: f64,
-    /// Bytes that may be in flight to one peer, at first.
+    /// Initial limit on the bytes in flight to one peer.
     pub window_bytes_initial: usize,
-    /// However many answers fail to come.
+    /// Minimum window.
     pub window_bytes_min: usize,
-    /// However well all goes.
+    /// Maximum window.
     pub window_bytes_max: usize,
 }
 
-/// State towards one address.
+/// The round-trip estimate and congestion window for one address.
 #[derive(Debug)]
 pub struct Peer {
     settings: LinkSettings,
@@ -71,7 +73,7 @@ pub struct Peer {
 }
 
 impl Peer {
-    /// Makes one of which nothing is known.
+    /// Creates a peer without round-trip samples.
     pub fn new(settings: LinkSettings) -> Self {
         Self {
             settings,
@@ -94,36 +96,36 @@ impl Peer {
         }
     }
 
-    /// Takes it for near from the first on if that address is this very machine's: one that has much
-    /// to do makes its own processes look far away.
+    /// Marks the peer as near if its address is a loopback address. On a busy machine, round trips
+    /// alone would make local processes look far.
     pub fn set_address(&mut self, address: SocketAddr) {
         if address.ip().is_loopback() {
             self.nearest = 0.0;
         }
     }
 
-    /// Tells whether nothing is in flight to it.
+    /// Returns true if no bytes are in flight.
     pub fn is_idle(&self) -> bool {
         self.in_flight == 0
     }
 
-    /// Tells whether so many more bytes may be in flight; something always may.
+    /// Returns true if the window has room for `size` more bytes. An empty window admits any size.
     pub fn fits(&self, size: usize) -> bool {
         self.in_flight == 0 || self.in_flight + size <= self.window
     }
 
-    /// Counts bytes as in flight; returns the how-manieth request this is.
+    /// Counts `size` bytes as in flight, and returns the request's send number.
     pub fn on_send(&mut self, size: usize) -> u64 {
         self.in_flight += size;
         self.sent += 1;
         self.sent
     }
 
-    /// Takes the answer to the request of that number, which was sent once.
+    /// Records the reply to the request with send number `number`, which was sent only once.
     pub fn answered(&mut self, number: u64, size: usize, sent_at: f64, now: f64) {
         self.sample(now - sent_at, now);
         self.spare = SPARE_BYTES_MAX.min(self.spare + size / LOST_SHARE);
-        // A window that is not used proves nothing and does not grow (RFC 7661).
+        // An underused window does not grow (RFC 7661).
         if 2 * self.in_flight > self.window && !self.is_queueing() {
             let doubles = self.is_far() && self.window < self.slow_start_threshold;
             let step = if doubles { size } else { (WINDOW_STEP_BYTES * size / self.window).max(1) };
@@ -138,52 +140,53 @@ impl Peer {
         self.is_far() && self.mean.is_some_and(|mean| mean > self.shortest + QUEUE_S_MAX)
     }
 
-    /// Tells whether no round trip was ever short.
+    /// Returns true if no round trip was as short as `FAR_S`.
     pub fn is_far(&self) -> bool {
         self.nearest > FAR_S
     }
 
-    /// Counts bytes as out of flight whose request Python goes on with.
+    /// Removes from flight the bytes of a request that is handed over to Python.
     pub fn on_abandon(&mut self, size: usize) {
         self.in_flight -= size;
     }
 
-    /// Tells whether the peer works on what was sent before the request of that number.
+    /// Returns true if the peer is still working on requests sent before `number`.
     ///
-    /// It has answered something lately, and nothing that was sent later: then it has yet to come to
-    /// this one, most likely, and to send that again would make it slower still.
+    /// It has replied recently, but to no later request. So it has probably not reached this one
+    /// yet, and a retransmission would only slow it further.
     pub fn is_behind(&self, number: u64, now: f64) -> bool {
         number > self.answered && now - self.answered_at < self.timeout
     }
 
-    /// Returns how long to wait for an answer. One timeout of a peer far away does not make it longer:
-    /// something was lost.
+    /// Returns the current timeout, including backoff. A far peer's first timeout causes no
+    /// backoff, because it most likely means a lost packet.
     pub fn interval(&self) -> f64 {
         let doublings = self.backoff.saturating_sub(self.is_far().into());
         (self.timeout * f64::from(1 << doublings)).min(self.settings.retransmit_s_max)
     }
 
-    /// Notes that the answer to so many bytes did not come in time.
+    /// Records the timeout of a request of `size` bytes.
     pub fn timed_out(&mut self, size: usize, now: f64) {
         if now >= self.overdue_at + self.timeout {
             self.overdue_at = now;
-            // It lasts until the next sample: else, after round trips have grown, nothing could ever
-            // be sampled (RFC 6298, 5.5 to 5.7).
+            // The backoff lasts until the next sample. Otherwise no sample could be taken after the
+            // round trip has grown (RFC 6298, 5.5 to 5.7).
             self.backoff = (self.backoff + 1).min(BACKOFF_MAX);
         }
-        // The first timeout is only a guess: all that it can tell is that the path is longer.
+        // The initial timeout is only a guess, so its expiry indicates a long path rather than
+        // loss.
         if self.mean.is_some() {
             self.lost(size, now);
         }
     }
 
-    /// Notes that the peer said in time which bytes did not arrive: trips are as they were.
+    /// Records a timely gap report for `size` bytes. The round trip is unchanged, so backoff ends.
     pub fn on_nack(&mut self, size: usize, now: f64) {
         self.backoff = 0;
         self.lost(size, now);
     }
 
-    /// Notes bytes that did not arrive; if they are many, the window halves, once for all.
+    /// Records lost bytes. Heavy loss halves the window, at most once per timeout.
     pub fn lost(&mut self, size: usize, now: f64) {
         let many = size > self.spare;
         self.spare = self.spare.saturating_sub(size);
@@ -210,7 +213,7 @@ impl Peer {
         self.nearest = self.nearest.min(round_trip_s);
         let near = settings.retransmit_s_min;
         let least = if self.is_far() { near.min(FAR_TIMEOUT_S_MIN) } else { near };
-        // However even round trips are, the next one may take a little longer.
+        // Keep a margin even if round trips do not vary.
         self.timeout =
             (mean + (4.0 * self.variance).max(mean / 4.0)).clamp(least, settings.retransmit_s_max);
         self.backoff = 0;
@@ -230,7 +233,7 @@ pub(crate) mod tests {
         window_bytes_max: 200_000,
     };
 
-    /// Has so many bytes sent and answered after `took` seconds, while as many more are in flight.
+    /// Sends a request of `size` bytes and records its reply after `took` seconds.
     fn answer(peer: &mut Peer, size: usize, took: f64, now: f64) {
         let number = peer.on_send(size);
         peer.answered(number, size, now - took, now);
@@ -264,7 +267,7 @@ pub(crate) mod tests {
         let window = peer.window;
         answer(&mut peer, 10_000, 0.14, 3.0);
         assert_eq!(peer.window, window);
-        // The path has become a longer one.
+        // The route has become longer.
         answer(&mut peer, 10_000, 0.14, 13.0);
         assert_eq!(peer.window, window + 10_000);
     }
@@ -288,7 +291,7 @@ pub(crate) mod tests {
         peer.timed_out(20_000, 2.0);
         peer.timed_out(20_000, 2.05);
         assert_eq!((peer.window, peer.interval()), (50_000, 0.1875));
-        // Something may have been lost before; twice in a row, and trips have become longer.
+        // One timeout may be a loss. Two in a row mean that the round trip has grown.
         peer.timed_out(20_000, 2.5);
         assert_eq!(peer.interval(), 0.375);
         peer.on_nack(10, 2.6);

@@ -1,24 +1,25 @@
-//! Who has shown of late that it hears this process. Nobody else gets a long answer from here: that
-//! one is Python's, which asks for a proof first (`corfu/link/peers.py`).
+//! Address validation, which prevents traffic amplification. The fast path sends long replies only
+//! to addresses that have recently proved that they receive our datagrams. Other requests go to
+//! Python, which asks for a proof first (`corfu/link/peers.py`).
 
 use std::collections::HashMap;
 use std::net::SocketAddr;
 
 use crate::link::frame::HEADER_BYTES;
 
-/// An answer up to this length leaves to anybody, as at `corfu/link/peers.py`. Less a probe: others
-/// may follow it, and with them one.
+/// Maximum size of a reply to an unproven address. This is the limit of `corfu/link/peers.py` minus
+/// the size of a probe, because further replies may follow, and a probe with them.
 const ANSWER_BYTES_MAX: usize = 2 * HEADER_BYTES - 5;
 
-/// Addresses remembered; beyond it those are forgotten whose time is over, or all.
+/// Maximum number of addresses. At the limit the expired ones are dropped, or all if none is.
 const PROVEN_MAX: usize = 16_384;
 
-/// Addresses, and until when their proofs count here.
+/// The proven addresses, each with the time at which its proof expires.
 #[derive(Debug, Default)]
 pub struct ProvenAddresses(HashMap<SocketAddr, f64>);
 
 impl ProvenAddresses {
-    /// Notes a proof.
+    /// Records a proof that is valid until `until`.
     pub fn put(&mut self, address: SocketAddr, until: f64, now: f64) {
         if self.0.len() >= PROVEN_MAX && !self.0.contains_key(&address) {
             self.0.retain(|_, until| now < *until);
@@ -29,14 +30,13 @@ impl ProvenAddresses {
         self.0.insert(address, until);
     }
 
-    /// Tells whether messages whose bodies have these lengths may leave as the answer to a request
-    /// from that address.
+    /// Returns true if a reply that consists of bodies of these lengths may be sent to `to`.
     pub fn allows(&self, to: SocketAddr, bodies: impl Iterator<Item = usize>, now: f64) -> bool {
         let size: usize = bodies.map(|body| HEADER_BYTES + body).sum();
         size <= ANSWER_BYTES_MAX || self.has(to, now)
     }
 
-    /// Tells whether an address has a proof that counts.
+    /// Returns true if the address has an unexpired proof.
     pub fn has(&self, address: SocketAddr, now: f64) -> bool {
         self.0.get(&address).is_some_and(|until| now < *until)
     }

@@ -1,5 +1,5 @@
-//! Joins the fragments of a burst, within bounds of bytes and time. The twin of
-//! `corfu/link/transfer.py`, without the transfers, which Python does.
+//! Reassembles the fragments of bursts, with bounded memory and time. Mirrors
+//! `corfu/link/transfer.py`, except for acknowledged transfers, which only Python handles.
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::net::SocketAddr;
@@ -7,13 +7,14 @@ use std::net::SocketAddr;
 use crate::link::frame::{Frame, Head, Request};
 use crate::link::gaps;
 
-/// What an incomplete body costs beside its bytes, for the bound on all of them.
+/// Overhead charged for each incomplete body against the memory limit.
 const PARTIAL_BYTES_MIN: usize = 512;
 
-/// Bursts remembered that were whole lately: of one that was sent twice a rest comes later.
+/// Number of recently completed bursts to remember. If a burst was sent twice, some of its
+/// fragments arrive after it is complete.
 const JOINED_MAX: usize = 16;
 
-/// What a fragment belongs to: rule `fragments-unmixed`.
+/// Identifies the message that a fragment belongs to: rule `fragments-unmixed`.
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
 struct Key {
     sender: SocketAddr,
@@ -30,9 +31,9 @@ impl Key {
     }
 }
 
-/// A body of which not all fragments are here.
+/// A partly received message body.
 struct Partial {
-    // As far as the highest fragment: what comes in order is written once.
+    // Extends only to the highest fragment, so fragments that arrive in order are written once.
     body: Vec<u8>,
     total: usize,
     received: Vec<bool>,
@@ -40,11 +41,11 @@ struct Partial {
     chunk: usize,
     last: usize,
     highest: usize,
-    // The last fragment was not here already.
+    // The most recent fragment was not a duplicate.
     fresh: bool,
-    // Its sender was told what it lacks: what comes from now on is not in order.
+    // Gaps were reported to the sender, so later fragments are expected out of order.
     gaps_reported: bool,
-    // It came out of order before: what it lacks may still be on its way.
+    // Fragments were reordered before any report, so the missing ones may still be in flight.
     reordered: bool,
     touched_at: f64,
     tick: u64,
@@ -73,14 +74,14 @@ impl Partial {
         self.total + self.received.len() + PARTIAL_BYTES_MIN
     }
 
-    /// Stores a fragment; false if it contradicts the others.
+    /// Stores a fragment. Returns false if it is inconsistent with the others.
     fn take(&mut self, frame: &Frame<'_>) -> bool {
         let (length, total) = (frame.payload.len(), self.total);
         let (index, last) = (usize::from(frame.head.fragment), self.received.len() - 1);
         if frame.head.total as usize != total || frame.head.fragments as usize != last + 1 {
             return false;
         }
-        // Every fragment but the last has one length; the last has what is left.
+        // All fragments have the same length except the last, which holds the remainder.
         let chunk = if index < last { length } else { self.chunk };
         let rest = if index < last { self.last } else { length };
         if length == 0 || (index < last && self.chunk != 0 && self.chunk != length) {
@@ -111,26 +112,27 @@ impl Partial {
     }
 }
 
-/// Bodies under way from all senders.
+/// The partly received messages of all senders.
 pub struct Reassembler {
-    /// Fragments that were no use, for they contradicted others.
+    /// Number of fragments dropped because they were inconsistent with others.
     pub inconsistent: u64,
-    /// Bodies given up for want of room or time.
+    /// Number of bodies evicted by the memory or time limit.
     pub evicted: u64,
     bytes_max: usize,
     s_max: f64,
     bytes: usize,
     ticks: u64,
     partials: HashMap<Key, Partial>,
-    // In the order of their last fragment: the first one is the next to go.
+    // Ordered by the arrival of the latest fragment. The first is the next to be evicted.
     by_age: BTreeMap<u64, Key>,
-    // The burst of each sender's last fragment, if it lacks something and nobody was told.
+    // The burst of each sender's latest fragment, if it has gaps that were not reported yet.
     newest: HashMap<SocketAddr, Key>,
     joined: VecDeque<Key>,
 }
 
 impl Reassembler {
-    /// Starts empty; holds so many bytes, and each body so many seconds after its last fragment.
+    /// Creates a reassembler that holds up to `bytes_max` bytes, and keeps each body for `s_max`
+    /// seconds after its latest fragment.
     pub fn new(bytes_max: usize, s_max: f64) -> Self {
         let (partials, by_age) = (HashMap::new(), BTreeMap::new());
         let (newest, joined) = (HashMap::new(), VecDeque::with_capacity(JOINED_MAX));
@@ -149,17 +151,18 @@ impl Reassembler {
         }
     }
 
-    /// Bytes of bodies that are not complete.
+    /// Returns the memory charged for incomplete bodies.
     pub fn bytes(&self) -> usize {
         self.bytes
     }
 
-    /// Takes a fragment; returns the body that it completes.
+    /// Adds a fragment. Returns the body if it is now complete.
     pub fn add(&mut self, frame: &Frame<'_>, sender: SocketAddr, now: f64) -> Option<Vec<u8>> {
         let key = Key::new(&frame.head, sender);
         let mut partial = match self.remove(&key) {
             Some(partial) => partial,
-            // Nobody waits for more of it. What is sent again as a whole begins with its first fragment.
+            // Do not report gaps for late fragments of a completed burst. A retransmission of the
+            // whole burst starts with fragment 0.
             None => Partial {
                 reordered: frame.head.fragment > 0 && self.joined.contains(&key),
                 ..Partial::new(&frame.head)
@@ -167,7 +170,7 @@ impl Reassembler {
         };
         if !partial.take(frame) {
             self.inconsistent += 1;
-            // One that holds nothing yet is of no use; the others were here first.
+            // Discard a body that is still empty. Otherwise the earlier fragments win.
             if usize::from(partial.missing) == partial.received.len() {
                 return None;
             }
@@ -187,14 +190,14 @@ impl Reassembler {
         None
     }
 
-    /// Says what a burst lacks after this fragment of it, once nothing is to follow that would fill
-    /// the gaps: a header and a payload for its sender.
+    /// Returns a gap report for the burst of `frame` if no further fragment is expected to fill its
+    /// gaps.
     pub fn gaps(&mut self, frame: &Frame<'_>, sender: SocketAddr) -> Option<(Head, Vec<u8>)> {
         let key = Key::new(&frame.head, sender);
         let partial = self.partials.get_mut(&key).filter(|partial| !partial.reordered)?;
         let received = &partial.received;
         let rest = received.get(usize::from(frame.head.fragment)..)?;
-        // What is here already comes again with all of the burst, and the others follow.
+        // A duplicate means that the whole burst is being retransmitted, so more will follow.
         let follows = !partial.fresh && rest.len() > 1;
         if follows || rest.contains(&false) {
             self.newest.insert(sender, key);
@@ -204,9 +207,9 @@ impl Reassembler {
         Some(gaps::encode(&frame.head, received, frame.head.fragment))
     }
 
-    /// Says what the sender's last burst lacks, if this header is of another message.
+    /// Returns a gap report for the sender's previous burst if `head` belongs to another message.
     ///
-    /// It was sent later: what has not arrived by now is lost, most likely.
+    /// That message was sent later, so the fragments that are still missing are most likely lost.
     pub fn superseded(&mut self, head: &Head, sender: SocketAddr) -> Option<(Head, Vec<u8>)> {
         if self.newest.is_empty() {
             return None;
@@ -216,11 +219,11 @@ impl Reassembler {
         let Key { kind, request, epoch, offset, .. } = key;
         let partial = self.partials.get_mut(&key).filter(|partial| !partial.reordered)?;
         partial.gaps_reported = true;
-        // All of it was sent, so all that is not here is missing, up to the end.
+        // The whole burst was sent, so every absent fragment is missing, up to the last.
         Some(gaps::encode(&Head { kind, request, epoch, offset, ..*head }, &partial.received, 0))
     }
 
-    /// Gives up what has had no fragment for too long.
+    /// Evicts the bodies that have received no fragment for too long.
     pub fn expire(&mut self, now: f64) {
         while let Some((_, key)) = self.by_age.first_key_value() {
             if now - self.partials[key].touched_at <= self.s_max {
@@ -313,7 +316,7 @@ mod tests {
         let missing = |acks: &(Head, Vec<u8>)| gaps::read(&acks.1).unwrap().missing;
         assert_eq!(acks.iter().map(missing).collect::<Vec<_>>(), [[1, 3]]);
         assert_eq!(reassembler.superseded(&other, peer(2)), None);
-        // Of what was sent again, the last one is lost.
+        // The last of the retransmitted fragments is lost.
         assert_eq!(add(&mut reassembler, &datagrams[1], 0.0), None);
         assert_eq!(reassembler.gaps(&frames[1], peer(2)), None);
         assert_eq!(reassembler.superseded(&frames[1].head, peer(2)), None);

@@ -1,4 +1,4 @@
-//! What the seal is made of: derived keys, sessions, the window against copies, and bounded tables.
+//! Building blocks of the cipher: key derivation, sessions, the replay window and a bounded map.
 
 use std::collections::{BTreeMap, HashMap};
 use std::hash::{Hash, Hasher};
@@ -12,19 +12,19 @@ use crate::planted::planted;
 
 const MAGIC: [u8; 2] = [0xC0, 0xF5];
 
-/// Bytes before the frames of a sealed datagram.
+/// Size of the header of an encrypted datagram.
 pub const HEAD_BYTES: usize = 36;
-/// Bytes after them.
+/// Size of the authentication tag that follows the frames.
 pub const TAG_BYTES: usize = 16;
-/// So much longer is a sealed datagram than its frames.
+/// The bytes that encryption adds to a datagram.
 pub const CIPHER_OVERHEAD_BYTES: usize = HEAD_BYTES + TAG_BYTES;
 
 const WINDOW: u64 = 8192;
 
-/// Of each table whose oldest row can be forgotten without harm.
+/// Capacity of a `BoundedMap`. It is used only where evicting the oldest item is harmless.
 const CACHED_MAX: usize = 4096;
 
-/// The cluster key's id, the role, and the key's number.
+/// The name of an access key: the cluster key's id, the role and the key's number.
 pub type KeyName = [u8; 9];
 
 /// Returns HKDF-SHA256 of a secret, as `corfu.keys.derive` does.
@@ -38,38 +38,39 @@ pub fn derive(secret: &[u8], label: &[u8], fields: [&[u8]; 2]) -> [u8; 32] {
     derived
 }
 
-/// Names a session.
+/// Identifies a session.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub struct SessionId {
-    /// Under which key it is.
+    /// The key from which the session is derived.
     pub name: KeyName,
-    /// What its sender has drawn.
+    /// Random bytes chosen by the sender.
     pub session: [u8; 8],
 }
 
 impl Hash for SessionId {
-    /// One number takes a hasher much less time than two rows of bytes.
+    /// Hashes only the random bytes, as one integer, which is much faster than two byte arrays.
     fn hash<H: Hasher>(&self, state: &mut H) {
         state.write_u64(u64::from_ne_bytes(self.session));
     }
 }
 
-/// What a sealed datagram says in the clear, but for the salt.
+/// The cleartext header of an encrypted datagram, without the salt.
 pub struct CipherHeader {
     /// The version and the direction.
     pub direction: u8,
-    /// Of the whole datagram.
+    /// The length of the whole datagram.
     pub length: usize,
-    /// Its session.
+    /// The session that encrypted the datagram.
     pub session_id: SessionId,
-    /// What the receiver gave to the sender's address.
+    /// The cookie that the receiver issued to the sender's address.
     pub cookie: u32,
-    /// Its number in the session.
+    /// The datagram's number within the session.
     pub counter: u32,
 }
 
 impl CipherHeader {
-    /// Reads that of the first datagram; None if these bytes do not begin with a whole one.
+    /// Decodes the header of the first datagram. Returns None unless `data` starts with a whole
+    /// one.
     pub fn read(data: &[u8]) -> Option<Self> {
         let mut fields = Fields(data.get(..HEAD_BYTES)?.strip_prefix(&MAGIC)?);
         let (direction, length) = (fields.u8(), usize::from(fields.u16()));
@@ -80,48 +81,48 @@ impl CipherHeader {
     }
 }
 
-/// What leaves before and after encrypted frames, which thus need not be copied.
+/// The header and tag around encrypted frames. They are separate so the frames need no copy.
 pub type Envelope = ([u8; HEAD_BYTES], [u8; TAG_BYTES]);
 
 /// AES-256-GCM under the key of one session.
 pub struct SessionCipher(Box<LessSafeKey>);
 
 impl SessionCipher {
-    /// Derives it from a key.
+    /// Derives the session's key from an access key.
     pub fn new(key: &[u8], direction: u8, session: &[u8; 8]) -> Self {
         let derived = derive(key, b"corfu session", [&[direction], session]);
         let key = UnboundKey::new(&AES_256_GCM, &derived).expect("a key of 32 bytes");
         Self(Box::new(LessSafeKey::new(key)))
     }
 
-    /// Decrypts a whole datagram in its place; false if its tag is wrong.
+    /// Decrypts a whole datagram in place. Returns false if the tag is wrong.
     pub fn decrypt(&self, datagram: &mut [u8]) -> bool {
         let (head, rest) = datagram.split_at_mut(HEAD_BYTES);
         self.0.open_in_place(nonce(head), Aad::from(&head), rest).is_ok()
     }
 }
 
-/// Salt, counter, two zeros.
+/// Returns the nonce: salt, counter and two zero bytes.
 fn nonce(head: &[u8]) -> Nonce {
     let mut nonce = [0; NONCE_LEN];
     nonce[..10].copy_from_slice(&head[26..]);
     Nonce::assume_unique_for_key(nonce)
 }
 
-/// An own session.
+/// An outgoing session.
 pub struct SendSession {
     /// The version and the direction.
     pub direction: u8,
-    /// Its name.
+    /// The session's id.
     pub session_id: SessionId,
-    /// Its key.
+    /// The session's cipher.
     pub cipher: SessionCipher,
-    /// Of the next datagram.
+    /// The counter of the next datagram.
     pub counter: u32,
 }
 
 impl SendSession {
-    /// Encrypts frames in their place.
+    /// Encrypts frames in place, and returns the header and tag.
     pub fn encrypt(&mut self, cookie: u32, salt: [u8; 6], plaintext: &mut [u8]) -> Envelope {
         let length = u16::try_from(plaintext.len() + CIPHER_OVERHEAD_BYTES)
             .expect("no more than a datagram");
@@ -143,31 +144,31 @@ impl SendSession {
     }
 }
 
-/// A peer's session.
+/// An incoming session.
 pub struct ReceiveSession {
-    /// Its key.
+    /// The session's cipher.
     pub cipher: SessionCipher,
-    /// An address and a pass that were found to fit each other.
+    /// The sender's address and the cookie that was verified for it.
     pub from: (SocketAddr, u32),
-    /// Which counters have come.
+    /// The counters that were received.
     pub window: ReplayWindow,
-    /// From when on it is noted as heard again.
+    /// The earliest time for the next update of the last-seen table.
     pub record_seen_at: f64,
-    /// From when on a copy is news again.
+    /// The earliest time for the next replay event.
     pub report_replay_at: f64,
 }
 
 impl ReceiveSession {
-    /// Makes one of which nothing has come.
+    /// Creates a session with an empty replay window.
     pub fn new(cipher: SessionCipher, from: (SocketAddr, u32)) -> Self {
         let (record_seen_at, report_replay_at) = (f64::NEG_INFINITY, f64::NEG_INFINITY);
         Self { cipher, from, window: ReplayWindow::default(), record_seen_at, report_replay_at }
     }
 }
 
-/// Which of the newest counters have come: a ring of bits.
+/// A ring of bits that records which of the most recent counters were received.
 pub struct ReplayWindow {
-    /// Above the highest one.
+    /// One more than the highest counter received.
     end: u64,
     seen: Box<[u64; WINDOW as usize / 64]>,
 }
@@ -179,14 +180,14 @@ impl Default for ReplayWindow {
 }
 
 impl ReplayWindow {
-    /// Tells whether a counter has certainly not come yet.
+    /// Returns true if the counter has certainly not been received before.
     pub fn is_fresh(&self, counter: u32) -> bool {
         let counter = u64::from(counter);
         let (word, bit) = place(counter);
         counter >= self.end || (self.end - counter <= WINDOW && self.seen[word] & bit == 0)
     }
 
-    /// Notes a counter that it lacks.
+    /// Marks a fresh counter as received.
     pub fn put(&mut self, counter: u32) {
         let counter = u64::from(counter);
         for (word, bit) in (self.end..counter).take(WINDOW as usize).map(place) {
@@ -204,7 +205,7 @@ fn place(counter: u64) -> (usize, u64) {
     ((counter % WINDOW / 64) as usize, 1 << (counter % 64))
 }
 
-/// A table that forgets its oldest row when it is full.
+/// A map that evicts its oldest item when it is full.
 pub struct BoundedMap<K, V> {
     rows: HashMap<K, (u64, V)>,
     order: BTreeMap<u64, K>,
@@ -217,12 +218,12 @@ impl<K, V> Default for BoundedMap<K, V> {
 }
 
 impl<K: Copy + Eq + Hash, V> BoundedMap<K, V> {
-    /// Returns a row.
+    /// Returns the value for a key.
     pub fn get(&mut self, key: &K) -> Option<&mut V> {
         self.rows.get_mut(key).map(|(_, value)| value)
     }
 
-    /// Makes this the newest row.
+    /// Inserts a value as the newest item.
     pub fn put(&mut self, key: K, value: V) -> &mut V {
         self.remove(&key);
         if self.rows.len() >= CACHED_MAX
@@ -235,20 +236,20 @@ impl<K: Copy + Eq + Hash, V> BoundedMap<K, V> {
         &mut self.rows.entry(key).or_insert((number, value)).1
     }
 
-    /// Takes a row out.
+    /// Removes a key and returns its value.
     pub fn remove(&mut self, key: &K) -> Option<V> {
         let (number, value) = self.rows.remove(key)?;
         self.order.remove(&number);
         Some(value)
     }
 
-    /// Forgets all rows but these.
+    /// Keeps only the values that `keeps` accepts.
     pub fn retain(&mut self, keeps: impl Fn(&V) -> bool) {
         self.rows.retain(|_, (_, value)| keeps(value));
         self.order.retain(|_, key| self.rows.contains_key(key));
     }
 
-    /// Goes through the rows, the oldest first.
+    /// Iterates over the items, oldest first.
     pub fn iter(&self) -> impl Iterator<Item = (&K, &V)> {
         self.order.values().map(|key| (key, &self.rows[key].1))
     }

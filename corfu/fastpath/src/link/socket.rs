@@ -1,9 +1,8 @@
-//! System calls of a UDP socket that somebody else opened and closes: many datagrams in each.
+//! Batched system calls on a UDP socket that the caller opens and closes.
 //!
-//! Linux cuts one buffer into datagrams of equal length (UDP_SEGMENT) and joins what arrives
-//! (UDP_GRO). Each send says its own length of pieces, so nobody has to remember what was said
-//! last. Nothing that happens to a datagram is an error: it is counted, and the link repeats what
-//! matters.
+//! Linux can split one buffer into datagrams of equal length (UDP_SEGMENT) and coalesce received
+//! ones (UDP_GRO). Each send specifies its own segment length, so the socket has no such state.
+//! Failures are counted, never returned, because the link retransmits what matters.
 
 use std::collections::HashMap;
 use std::io::{Error, ErrorKind};
@@ -14,26 +13,27 @@ use std::os::fd::RawFd;
 use crate::link::endpoint::{BUFFER_BYTES, Endpoint};
 use crate::link::outbox::Datagram;
 
-/// What every kernel with UDP_SEGMENT takes (UDP_MAX_SEGMENTS before Linux 6.9).
+/// The segment count that every kernel with UDP_SEGMENT accepts (UDP_MAX_SEGMENTS before Linux
+/// 6.9).
 const RUN_DATAGRAMS_MAX: usize = 64;
 const RUN_BYTES_MAX: usize = 65_000;
 const DATAGRAM_BYTES_MAX: usize = 65_507;
 
-/// Where the system has not cut a run, so many datagrams leave alone before that is tried again: a
-/// path may become wider.
+/// After segmentation fails for an address, this many datagrams are sent singly before it is tried
+/// again, since the path MTU may grow.
 const UNSEGMENTED_DATAGRAMS: usize = 10_000;
 const UNSEGMENTED_PEERS_MAX: usize = 1024;
 
-/// A turn ends after so many buffers or bytes: timers and commits must have theirs.
+/// Limits on the buffers and bytes of one `receive`, so that timers and commits are not starved.
 const TURN_BUFFERS: usize = 64;
 const TURN_BYTES: usize = 1 << 20;
 const CALL_BUFFERS: usize = 16;
 
-/// While datagrams come one by one, a call for one costs less than a call for many. So often one
-/// looks for more all the same.
+/// When datagrams arrive one at a time, `recvfrom` is cheaper than `recvmmsg`. A batched receive is
+/// tried again after this many single ones.
 const SINGLE_RECEIVES: u8 = 8;
 
-/// What happened to datagrams at the socket; names as in `corfu.runtime.udp.UdpCounters`.
+/// Socket counters, named as in `corfu.runtime.udp.UdpCounters`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[allow(missing_docs)]
 pub struct Counters {
@@ -46,27 +46,27 @@ pub struct Counters {
     pub blocked: u64,
 }
 
-/// A bound socket that never blocks. It must be open while it is used.
+/// A bound, non-blocking socket. The descriptor must stay open while this is in use.
 pub struct Socket {
-    /// What happened so far.
+    /// Socket counters.
     pub counters: Counters,
-    /// Whether many datagrams may leave in one system call.
+    /// True if several datagrams may be sent in one system call.
     pub segments: bool,
-    /// But not to these addresses, for so many datagrams.
+    /// Addresses for which segmentation is suspended, with the number of datagrams remaining.
     unsegmented: HashMap<SocketAddr, usize>,
     descriptor: RawFd,
-    /// So many turns may still take one datagram each.
+    /// The number of single-datagram receives before the next batched one.
     single_receives: u8,
 }
 
 impl Socket {
-    /// Uses an open socket.
+    /// Wraps an open socket.
     pub fn new(descriptor: RawFd, segments: bool) -> Self {
         let (counters, unsegmented) = (Counters::default(), HashMap::new());
         Self { counters, segments, unsegmented, descriptor, single_receives: 0 }
     }
 
-    /// Hands what has arrived to an endpoint, as much as a turn may take.
+    /// Receives pending datagrams into an endpoint, up to the limits of one call.
     pub fn receive(&mut self, endpoint: &mut Endpoint) {
         if self.single_receives > 0 {
             self.single_receives -= 1;
@@ -89,10 +89,10 @@ impl Socket {
 
     fn receive_one(&mut self, endpoint: &mut Endpoint) {
         let mut data = endpoint.buffer();
-        // SAFETY: plain data, for which zeros are good.
+        // SAFETY: all zeros is a valid value of this C struct.
         let mut sender: libc::sockaddr_storage = unsafe { mem::zeroed() };
         let mut sender_length = size_of::<libc::sockaddr_storage>() as libc::socklen_t;
-        // SAFETY: the buffer has the length that is said, and there is room for an address.
+        // SAFETY: the buffer and the address storage have the lengths that are passed.
         let got = unsafe {
             let at = data.as_mut_ptr().cast();
             let from = (&raw mut sender).cast();
@@ -117,7 +117,7 @@ impl Socket {
             iov_base: data[index].as_mut_ptr().cast(),
             iov_len: BUFFER_BYTES,
         });
-        // SAFETY: all of these are plain data, for which zeros are good.
+        // SAFETY: all zeros is a valid value of these C structs.
         let mut senders: [libc::sockaddr_storage; CALL_BUFFERS] = unsafe { mem::zeroed() };
         let mut messages: [libc::mmsghdr; CALL_BUFFERS] = unsafe { mem::zeroed() };
         for (index, message) in messages.iter_mut().enumerate() {
@@ -126,8 +126,8 @@ impl Socket {
             message.msg_hdr.msg_iov = &raw mut iovecs[index];
             message.msg_hdr.msg_iovlen = 1;
         }
-        // SAFETY: each message points to a buffer of the length it says, and to room for an address;
-        // all of them live until the call has returned.
+        // SAFETY: each message points to a buffer of its stated length and to address storage, all
+        // of which outlive the call.
         let got = unsafe {
             let row = messages.as_mut_ptr();
             let flags = libc::MSG_DONTWAIT as _;
@@ -151,7 +151,7 @@ impl Socket {
         (count, bytes)
     }
 
-    /// Sends datagrams in their order, neighbours that may leave together in one call.
+    /// Sends datagrams in order. Consecutive ones share a system call where possible.
     pub fn send(&mut self, datagrams: &[Datagram]) {
         let mut rest = datagrams;
         while !rest.is_empty() {
@@ -163,7 +163,7 @@ impl Socket {
         }
     }
 
-    /// Tells whether the next datagram to an address is to leave alone.
+    /// Returns true if segmentation is suspended for the address, and counts one datagram.
     fn must_send_singly(&mut self, to: SocketAddr) -> bool {
         if self.unsegmented.is_empty() {
             return false;
@@ -201,15 +201,15 @@ impl Socket {
     }
 }
 
-/// Tells whether the system takes these datagrams one by one only: mostly, for a path that is
-/// narrower than they are.
+/// Returns true if the error means that segmentation failed, usually because the datagrams exceed
+/// the path MTU.
 fn cannot_segment(error: &Error) -> bool {
     let codes = [libc::EINVAL, libc::EIO, libc::EMSGSIZE];
     error.raw_os_error().is_some_and(|code| codes.contains(&code))
 }
 
-/// Returns how many datagrams at the beginning may leave together: to one address, of one length,
-/// only the last one shorter.
+/// Returns how many leading datagrams can share a system call. They must have the same address and
+/// length, except that the last may be shorter.
 fn run(datagrams: &[Datagram]) -> usize {
     let first = &datagrams[0];
     let segment = first.size();
@@ -230,7 +230,7 @@ fn run(datagrams: &[Datagram]) -> usize {
     count
 }
 
-/// Room for the one control message, aligned as the kernel wants it.
+/// Storage for one control message, aligned as the kernel requires.
 #[repr(C, align(8))]
 struct Control([u8; 32]);
 
@@ -245,7 +245,7 @@ fn send_message(descriptor: RawFd, run: &[Datagram]) -> Result<(), Error> {
     }
     let (mut to, length) = raw_address(run[0].to);
     let mut control = Control([0; 32]);
-    // SAFETY: plain data, for which zeros are good.
+    // SAFETY: all zeros is a valid value of this C struct.
     let mut message: libc::msghdr = unsafe { mem::zeroed() };
     message.msg_name = (&raw mut to).cast();
     message.msg_namelen = length;
@@ -254,7 +254,7 @@ fn send_message(descriptor: RawFd, run: &[Datagram]) -> Result<(), Error> {
     if run.len() > 1 {
         let segment = run[0].size() as u16;
         message.msg_control = (&raw mut control).cast();
-        // SAFETY: the control message of 2 bytes has room in the 32 that the header names.
+        // SAFETY: a control message with 2 bytes of data fits in the 32 bytes of `control`.
         unsafe {
             message.msg_controllen = libc::CMSG_SPACE(size_of::<u16>() as u32) as _;
             let head = libc::CMSG_FIRSTHDR(&raw const message);
@@ -264,8 +264,8 @@ fn send_message(descriptor: RawFd, run: &[Datagram]) -> Result<(), Error> {
             libc::CMSG_DATA(head).cast::<u16>().write_unaligned(segment);
         }
     }
-    // SAFETY: the message points to the datagrams, an address and a control message that live
-    // until the call has returned; the kernel only reads them.
+    // SAFETY: the datagrams, the address and the control message outlive the call, and the kernel
+    // only reads them.
     let sent = unsafe { libc::sendmsg(descriptor, &raw const message, libc::MSG_DONTWAIT) };
     if sent < 0 { Err(Error::last_os_error()) } else { Ok(()) }
 }
@@ -274,7 +274,7 @@ fn address(raw: &libc::sockaddr_storage) -> Option<SocketAddr> {
     let at = &raw const *raw;
     match i32::from(raw.ss_family) {
         libc::AF_INET => {
-            // SAFETY: the family says what it is, and the storage is long enough for either.
+            // SAFETY: the family identifies the type, and the storage is large enough for either.
             let found = unsafe { &*at.cast::<libc::sockaddr_in>() };
             let host = Ipv4Addr::from(u32::from_be(found.sin_addr.s_addr));
             Some(SocketAddr::V4(SocketAddrV4::new(host, u16::from_be(found.sin_port))))
@@ -290,12 +290,12 @@ fn address(raw: &libc::sockaddr_storage) -> Option<SocketAddr> {
 }
 
 fn raw_address(to: SocketAddr) -> (libc::sockaddr_storage, libc::socklen_t) {
-    // SAFETY: plain data, for which zeros are good.
+    // SAFETY: all zeros is a valid value of this C struct.
     let mut raw: libc::sockaddr_storage = unsafe { mem::zeroed() };
     let at = &raw mut raw;
     match to {
         SocketAddr::V4(to) => {
-            // SAFETY: the storage is long enough and aligned for every address.
+            // SAFETY: the storage is large enough and aligned for every address type.
             let target = unsafe { &mut *at.cast::<libc::sockaddr_in>() };
             target.sin_family = libc::AF_INET as _;
             target.sin_port = to.port().to_be();
@@ -359,9 +359,9 @@ mod tests {
     fn failed_segmentation_is_suspended_for_that_address() {
         let [own, peer, other] = [(); 3].map(|()| UdpSocket::bind("127.0.0.1:0").unwrap());
         let [to, elsewhere] = [&peer, &other].map(|each| each.local_addr().unwrap());
-        // Without check sums the kernel refuses to cut (EINVAL).
+        // Without checksums the kernel refuses segmentation (EINVAL).
         let without_sums = |on: libc::c_int| {
-            // SAFETY: the option is a number, which lives until the call has returned.
+            // SAFETY: the option value is an integer that outlives the call.
             let result = unsafe {
                 let (at, length) = ((&raw const on).cast(), size_of::<libc::c_int>() as _);
                 let (level, option) = (libc::SOL_SOCKET, libc::SO_NO_CHECK);
@@ -381,7 +381,7 @@ mod tests {
             sender.counters.calls - before
         };
         assert_eq!((calls(elsewhere, 10), calls(to, 10)), (1, 10));
-        // Once those are spent the kernel is tried again.
+        // After those datagrams, segmentation is tried again.
         assert_eq!(
             (calls(to, UNSEGMENTED_DATAGRAMS - 10), calls(to, 10)),
             (UNSEGMENTED_DATAGRAMS as u64 - 10, 1)

@@ -1,5 +1,4 @@
-//! What a client and the leader say to each other about tokens: the twins of `GetToken` and `Grant`
-//! in `corfu/messages/sequencer.py`.
+//! Encodings of the token messages `GetToken` and `Grant` of `corfu/messages/sequencer.py`.
 
 use std::net::SocketAddr;
 
@@ -7,33 +6,34 @@ use crate::link::frame::{Fields, Head, Request};
 use crate::link::outbox::Outbox;
 
 const GET_TOKEN: u8 = 64;
-/// The kind of a Grant.
+/// Message kind of `Grant`.
 pub const GRANT: u8 = 65;
 
-/// Offsets are not above it.
+/// The largest valid offset.
 const OFFSET_MAX: u64 = i64::MAX as u64;
 
-/// Client to leader: `count` tokens of `epoch`, for complete entries that could leave now.
+/// Client to leader: a request for `count` tokens, for complete entries that are ready to send.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct GetToken {
-    /// Names it.
+    /// The request id.
     pub request: Request,
-    /// In which the tokens are to be used.
+    /// The epoch in which the tokens will be used.
     pub epoch: u64,
-    /// How many.
+    /// The number of tokens.
     pub count: u64,
-    /// The lowest sequence the client still waits for: older answers may be forgotten.
+    /// The lowest sequence number that the client still waits for. The leader may drop older
+    /// grants.
     pub oldest: u64,
-    /// The p99 of its write times since its last request; 0: none.
+    /// The client's p99 write latency since its last request; 0 if there is no report.
     pub write_p99_us: u64,
-    /// How many of its tokens ended as junk.
+    /// How many of `tokens_used` ended as junk.
     pub tokens_lost: u64,
-    /// Of how many.
+    /// The number of tokens that this report covers.
     pub tokens_used: u64,
 }
 
 impl GetToken {
-    /// Reads a message; None: it is another one, or none at all.
+    /// Decodes the message. Returns None if it has another kind or is malformed.
     pub fn read(head: &Head, body: &[u8]) -> Option<Self> {
         if head.kind != GET_TOKEN || head.offset != 0 || body.len() != 5 * 8 {
             return None;
@@ -50,7 +50,7 @@ impl GetToken {
         })
     }
 
-    /// Lets it leave.
+    /// Sends this message.
     pub fn send(&self, to: SocketAddr, out: &mut Outbox) {
         let (request, epoch) = (self.request, self.epoch);
         let head = Head { kind: GET_TOKEN, request, epoch, ..Head::default() };
@@ -63,24 +63,24 @@ impl GetToken {
 /// Leader to client: offsets `[offset, offset + count)`, granted once, for `epoch` only.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Grant {
-    /// What it answers.
+    /// The id of the request that this answers.
     pub request: Request,
-    /// In which the tokens are to be used.
+    /// The epoch in which the tokens are valid.
     pub epoch: u64,
-    /// The first offset.
+    /// The first granted offset.
     pub offset: u64,
-    /// How many.
+    /// The number of offsets granted.
     pub count: u64,
-    /// Nothing at or above it is granted yet.
+    /// The end of the leader's window. No offset at or above it has been granted.
     pub window_end: u64,
-    /// The slowest p99 of write times that was reported of late.
+    /// The highest p99 write latency that clients reported recently.
     pub write_p99_us: u64,
-    /// How many of a thousand tokens ended as junk.
+    /// Tokens that ended as junk, per thousand.
     pub lost_permille: u64,
 }
 
 impl Grant {
-    /// Reads a message; None: it is another one, or none at all.
+    /// Decodes the message. Returns None if it has another kind or is malformed.
     pub fn read(head: &Head, body: &[u8]) -> Option<Self> {
         if head.kind != GRANT || body.len() != 4 * 8 {
             return None;
@@ -98,7 +98,7 @@ impl Grant {
         (found.offset.max(found.window_end) <= OFFSET_MAX).then_some(found)
     }
 
-    /// Lets it leave.
+    /// Sends this message.
     pub fn send(&self, to: SocketAddr, out: &mut Outbox) {
         let (request, epoch, offset) = (self.request, self.epoch, self.offset);
         let head = Head { kind: GRANT, request, epoch, offset, ..Head::default() };
