@@ -1,9 +1,9 @@
-//! What a client does when nothing is odd: pack what is queued, get a token for each entry, write it
-//! to the head of its chain, hear from the tail unit that it stands. The twin of
-//! `corfu/client/append.py`, `tokens.py` and `write.py` as far as that goes.
+//! The client's fast path for appends: pack queued records into entries, get a token for each,
+//! write it to the head of its chain, and wait for the tail unit's `Written`. Mirrors the common
+//! case of `append.py`, `tokens.py` and `write.py` in `corfu/client/`.
 //!
-//! Nothing is ever sent twice here. What is not answered in time, or oddly, is handed over whole to
-//! the procedures in Python, which go on from there.
+//! This module never resends a request. After a timeout or an unexpected reply, it hands the entry
+//! over to Python, which continues from the same state.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::net::SocketAddr;
@@ -21,47 +21,48 @@ use crate::sequencer::relay::{RELAYED, RelayAppend};
 
 const OFFSET_MAX: u64 = (1 << 63) - 1;
 
-/// So many full entries leave together, at least, while a program goes on submitting: each turn of
-/// the event loop costs as much as some records.
+/// While a program keeps submitting, at least this many full entries are sent together, because
+/// each iteration of the event loop costs as much as several records.
 const READY_ENTRIES: usize = 4;
 
-/// After so many lone records in a row the next one is taken for one more of them.
+/// After this many consecutive single-record entries, the next record is sent without batching.
 const SINGLE_RECORDS_MIN: u8 = 3;
 
-/// A Write is waited for once more for each so many bytes: shorter ones may have measured the trip.
+/// A write gets one extra timeout interval per this many bytes, because the round trip may have
+/// been measured with smaller ones.
 const INTERVAL_BYTES: usize = 256 << 10;
 
-/// What of `ClientSettings` counts here.
+/// The fields of `ClientSettings` that the fast path uses.
 #[derive(Clone, Copy, Debug)]
 pub struct Settings {
-    /// One entry without verdict at a time.
+    /// True if only one entry may be in flight at a time.
     pub ordered: bool,
-    /// An entry is closed at this size.
+    /// The size at which an entry is complete.
     pub entry_bytes_target: usize,
-    /// Most entries in flight.
+    /// Maximum number of entries in flight.
     pub entries_in_flight_max: usize,
-    /// No entry is made while so many bytes of them are in flight.
+    /// No new entry is created while this many bytes are in flight.
     pub bytes_in_flight_max: usize,
-    /// Most entries that share a request for tokens.
+    /// Maximum number of entries that share a token request.
     pub tokens_per_request_max: usize,
-    /// How long a lone record waits for company when nothing is in flight.
+    /// How long a record waits for more records when nothing is in flight.
     pub linger_s: f64,
-    /// The longest that queued records wait for an entry in flight to end and make room.
+    /// Maximum time that queued records wait for an entry in flight to complete.
     pub gather_s: f64,
-    /// Bytes of records, queued and in flight, from which on a program waits.
+    /// The bytes of queued and in-flight records at which a program must wait.
     pub queue_bytes_max: usize,
 }
 
-/// What is known of the cluster.
+/// The client's view of the cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct View {
     /// The epoch.
     pub epoch: u64,
-    /// Who grants tokens; None, and nothing new is begun: not known.
+    /// The leader's address. While it is None, no new append starts.
     pub leader: Option<SocketAddr>,
-    /// Where the open segment begins.
+    /// The first offset of the open segment.
     pub start: u64,
-    /// The head of each of its chains, at least one.
+    /// The head unit of each chain of the open segment. Never empty.
     pub heads: Vec<SocketAddr>,
 }
 
@@ -70,51 +71,51 @@ pub struct View {
 pub struct Token {
     /// The offset.
     pub offset: u64,
-    /// The end of the window it came from.
+    /// The end of the window from which the token was granted.
     pub window_end: u64,
 }
 
-/// An entry that stands in the log.
+/// An entry that was appended successfully.
 #[derive(Debug, PartialEq)]
 pub struct Appended<C> {
-    /// Where.
+    /// The entry's offset.
     pub offset: u64,
-    /// How many bytes its records have.
+    /// The total size of its records.
     pub bytes: usize,
-    /// Its calls, in order.
+    /// The calls that it contains, in order.
     pub calls: Vec<Packed<C>>,
 }
 
-/// Entries that Python is to go on with: those of one request, or one that nothing was asked for.
+/// Entries that Python must continue with: those of one request, or some with no request in flight.
 #[derive(Debug, PartialEq)]
 pub struct Handover<C> {
-    /// The epoch of the request, and of the token.
+    /// The epoch of the request and of the token.
     pub epoch: u64,
-    /// The request that is under way. With a token it is a Write: then the entry may be in the log.
+    /// The sequence number of the request in flight. With a token the request is a `Write`, so the
+    /// entry may already be in the log.
     pub request: Option<u64>,
-    /// The token; None: the request, if any, is for one for each entry.
+    /// The token. If it is None, any request in flight asks for one token per entry.
     pub token: Option<Token>,
-    /// If an entry left with the request for its token: the first offset that it may have got, and
-    /// whether a unit has answered. Then it may be in the log.
+    /// For a relayed entry, the lowest offset that it may have been assigned, and whether any unit
+    /// has replied. Such an entry may already be in the log.
     pub relayed: Option<(u64, bool)>,
     /// The entries, in order.
     pub entries: Vec<Entry<C>>,
 }
 
-/// What an entry waits for.
+/// The reply that a request is waiting for.
 #[derive(Debug)]
 enum Step<C> {
-    /// A token for each of these, and the numbers that their Writes will have.
+    /// A grant for these entries. Each comes with the sequence number of its future `Write`.
     Token(Vec<(u64, Entry<C>)>),
-    /// The answer to its Write, which goes to the head of its chain. `granted_at` is when it got its
-    /// token.
+    /// The reply to a `Write` to the head of a chain. `granted_at` is when the token arrived.
     Write { to: SocketAddr, token: Token, granted_at: f64, entry: Entry<C> },
-    /// To hear that it stands: it goes to the leader, which sends it on.
+    /// The replies of the leader and the units to a relayed append.
     Relay(PendingRelay<C>),
 }
 
 impl<C> Step<C> {
-    /// Returns when the first of its calls is given up.
+    /// Returns the earliest deadline of the calls in this step.
     fn expires_at(&self) -> f64 {
         match self {
             Step::Token(entries) => {
@@ -124,7 +125,7 @@ impl<C> Step<C> {
         }
     }
 
-    /// Returns how many bytes count for the window of its peer.
+    /// Returns the bytes that count against the peer's congestion window.
     fn size(&self) -> usize {
         match self {
             Step::Token(_) | Step::Relay(_) => 0,
@@ -133,19 +134,19 @@ impl<C> Step<C> {
     }
 }
 
-/// A request.
+/// A request that has no reply yet.
 #[derive(Debug)]
 struct PendingRequest<C> {
     epoch: u64,
-    /// Its place among those that have left to this peer; 0: it waits for the window.
+    /// The peer's send number for this request; 0 while it waits for room in the window.
     number: u64,
     sent_at: f64,
-    /// When it is looked at if it has no answer.
+    /// When to check this request for a timeout.
     due: f64,
     step: Step<C>,
 }
 
-/// The head of one or more chains, and the Writes that wait for its window to have room.
+/// The head unit of one or more chains, and the writes that wait for room in its window.
 #[derive(Debug)]
 struct Unit {
     address: SocketAddr,
@@ -153,18 +154,19 @@ struct Unit {
     waiting: VecDeque<u64>,
 }
 
-/// The plain path of one client's appends; `C` is whoever waits for a call's verdict.
+/// The fast path for one client's appends. `C` identifies the caller that waits for a result.
 #[derive(Debug)]
 pub struct Client<C> {
-    /// Calls that are in no entry yet.
+    /// Calls that are not in an entry yet.
     pub queue: Queue<C>,
-    /// Whether earlier calls wait for their tokens in Python: no entry is made, for it could pass them.
+    /// True while earlier calls wait for tokens in Python. No entry is created then, because it
+    /// could overtake them.
     pub is_behind: bool,
-    /// Entries and their bytes that Python has in flight: both share the same bounds.
+    /// The entries and bytes that Python has in flight. They count against the same limits.
     pub python_load: (usize, usize),
-    /// How long writes take.
+    /// Write latency statistics.
     pub statistics: WriteStatistics,
-    /// How a small entry goes to the leader with the question for its offset; None: it does not pay.
+    /// The route for relaying small entries through the leader; None if relaying has no benefit.
     pub relay_route: Option<RelayRoute>,
     settings: Settings,
     link: LinkSettings,
@@ -177,18 +179,18 @@ pub struct Client<C> {
     complete: Vec<Entry<C>>,
     requests_in_flight: BTreeMap<u64, PendingRequest<C>>,
     unsent: Vec<GetToken>,
-    /// A unit's window has room again, and Writes may wait for that.
+    /// True if a unit's window has gained room that waiting writes may use.
     freed: bool,
     entries: usize,
     bytes: usize,
-    /// So many entries in a row had one record, and left when nothing was in flight.
+    /// The number of consecutive single-record entries that were sent with nothing else in flight.
     single_records: u8,
-    /// No request is due earlier.
+    /// A lower bound for the `due` time of all requests.
     due: f64,
     write_times: (u64, u64),
-    /// No offset below it will be granted any more.
+    /// A lower bound for the log's tail: no lower offset will be granted again.
     tail: u64,
-    /// The last entry that has gone by `relay_route`: late answers to it are nobody's.
+    /// The sequence number of the last completed relay. Late replies to it are ignored.
     relayed: u64,
     appended: Vec<Appended<C>>,
     handed_over: Vec<Handover<C>>,
@@ -196,7 +198,7 @@ pub struct Client<C> {
 }
 
 impl<C> Client<C> {
-    /// Makes one with nothing queued, whose requests will begin with `session`.
+    /// Creates an idle client whose request ids start with `session`.
     pub fn new(settings: Settings, link: LinkSettings, session: [u8; 16]) -> Self {
         Self {
             queue: Queue::new(settings.ordered),
@@ -229,17 +231,17 @@ impl<C> Client<C> {
         }
     }
 
-    /// Makes one with the same settings, which knows nothing.
+    /// Returns a new, idle client with the same settings.
     pub fn fresh(&self) -> Self {
         Self::new(self.settings, self.link, self.session)
     }
 
-    /// Returns how many entries are in flight, and their bytes.
+    /// Returns the number of entries in flight and their total size.
     pub fn in_flight(&self) -> (usize, usize) {
         (self.entries, self.bytes)
     }
 
-    /// Returns how long what is queued waits for company.
+    /// Returns how long queued records should wait for more records to batch with.
     pub fn batch_delay_s(&self) -> f64 {
         if self.queue.packed() >= self.settings.entry_bytes_target {
             0.0
@@ -250,8 +252,8 @@ impl<C> Client<C> {
         }
     }
 
-    /// Tells whether what is queued need not wait for the end of the turn, in which others might
-    /// join it: the program appends one record after the other.
+    /// Returns true if the queued record should be sent at once rather than at the end of the event
+    /// loop iteration, because the program appends one record at a time.
     pub fn is_alone(&self) -> bool {
         let idle = self.entries + self.python_load.0 == 0;
         idle && self.single_records >= SINGLE_RECORDS_MIN
@@ -259,22 +261,22 @@ impl<C> Client<C> {
             && self.settings.linger_s <= 0.0
     }
 
-    /// Tells whether a program may go on submitting: few bytes have no verdict yet, and no full
-    /// entries are ready to leave that could.
+    /// Returns true if a program may keep submitting without yielding: the queue is below its
+    /// limit, and too few full entries are ready to be sent.
     pub fn accepts_more(&self) -> bool {
         let unsettled = self.queue.packed() + self.bytes + self.python_load.1;
         let ready = self.queue.packed() / self.settings.entry_bytes_target;
         unsettled < self.settings.queue_bytes_max && (ready < READY_ENTRIES || !self.has_room())
     }
 
-    /// Returns what the leader said last of all writers: 99 % of writes take no longer than so many
-    /// microseconds, and so many of 1,000 tokens are lost.
+    /// Returns the leader's latest statistics over all writers: the p99 write latency in
+    /// microseconds, and the lost tokens per thousand.
     pub fn write_times(&self) -> (u64, u64) {
         self.write_times
     }
 
-    /// Takes what is known of the cluster now. In another epoch old tokens are Python's (rule
-    /// `token-in-its-epoch`); what has left before may still be answered.
+    /// Updates the view of the cluster. On an epoch change, unsent writes are handed over with
+    /// their tokens (rule `token-in-its-epoch`). Requests already sent may still get replies.
     pub fn update_cluster(&mut self, view: Option<View>) {
         let epoch = |view: &Option<View>| view.as_ref().map(|view| view.epoch);
         if epoch(&view) != epoch(&self.view) {
@@ -301,21 +303,22 @@ impl<C> Client<C> {
         self.view = view;
     }
 
-    /// Takes ids for entries, and numbers for requests: all that are left from before are dropped.
+    /// Replaces the supply of entry ids and request sequence numbers.
     ///
-    /// Two of an entry's requests have a number each.
+    /// Each entry needs two sequence numbers: one for its token request and one for its write.
     pub fn refill(&mut self, ids: Vec<[u8; 16]>, requests: std::ops::Range<u64>) {
         self.ids = ids;
         self.requests = requests;
     }
 
-    /// Drops the numbers that are left. The leader forgets its answers below the oldest request that
-    /// a client says it has under way, so none may be used once Python has taken a later one.
+    /// Discards the unused sequence numbers. The leader drops its cached grants below the oldest
+    /// request that a client reports as in flight, so none may be used after Python has used a
+    /// later one.
     pub fn drop_requests(&mut self) {
         self.requests = 0..0;
     }
 
-    /// Returns the first request for tokens under way.
+    /// Returns the sequence number of the oldest token request in flight.
     pub fn oldest(&self) -> Option<u64> {
         let mut requests_in_flight = self.requests_in_flight.iter();
         requests_in_flight
@@ -323,33 +326,33 @@ impl<C> Client<C> {
             .map(|(request, _)| *request)
     }
 
-    /// Tells whether a small entry that is alone goes to the leader now.
+    /// Returns true if a small entry would be relayed now, provided that no other is in flight.
     pub fn relays(&self) -> bool {
         let (relay_route, view) = (self.relay_route.as_ref(), self.view.as_ref());
         relay_route.zip(view).is_some_and(|(relay_route, view)| relay_route.accepts(view.epoch, 0))
     }
 
-    /// Tells whether the leader is known to be near.
+    /// Returns true if the leader is known to be near.
     pub fn is_near(&self) -> bool {
         !self.leader.is_far()
     }
 
-    /// Notes that offsets below this one were granted.
+    /// Records that all offsets below `tail` have been granted.
     pub fn observe_tail(&mut self, tail: u64) {
         self.tail = self.tail.max(tail);
     }
 
-    /// Takes a complete entry, past the queue: `pump` is to follow at once.
+    /// Adds a complete entry, bypassing the queue. The caller must call `pump` next.
     pub fn put_entry(&mut self, entry: Entry<C>) {
         self.entries += 1;
         self.bytes += entry.size();
         self.complete.push(entry);
     }
 
-    /// Makes entries of all that may leave now, and asks for a token for each; `release` lets the
-    /// requests leave. `oldest` is the first request for tokens that Python has under way.
+    /// Packs queued calls into entries as far as the limits allow, and prepares their token
+    /// requests, which `release` sends. `oldest` is Python's oldest token request in flight.
     ///
-    /// Returns false if ids ran out before: take more, and call it again.
+    /// Returns false if ids ran out. Call `refill`, and then this again.
     pub fn pump(&mut self, now: f64, timestamp_us: u64, oldest: Option<u64>) -> bool {
         if self.requests.end - self.requests.start < 2 * self.complete.len() as u64 {
             return false;
@@ -359,8 +362,8 @@ impl<C> Client<C> {
         done
     }
 
-    /// Tells whether `release` has something to let leave: requests for tokens, or Writes that waited
-    /// for others which were handed over.
+    /// Returns true if `release` has something to send: token requests, or writes that were blocked
+    /// by writes that have since been handed over.
     pub fn has_unsent(&self) -> bool {
         !self.unsent.is_empty()
             || self.freed && self.units.iter().any(|unit| !unit.waiting.is_empty())
@@ -368,7 +371,7 @@ impl<C> Client<C> {
 
     fn make_entries(&mut self, timestamp_us: u64) -> bool {
         while !self.is_behind && self.knows_leader() && !self.queue.is_empty() && self.has_room() {
-            // A request for its token, and one to write it.
+            // Each entry needs one sequence number for its token request and one for its write.
             let needed = 2 * (self.complete.len() as u64 + 1);
             if self.requests.end - self.requests.start < needed {
                 return false;
@@ -395,7 +398,7 @@ impl<C> Client<C> {
                 entries.map(|entry| (take_one(&mut self.requests), entry)).collect();
             let oldest = [self.oldest(), python_oldest, Some(request)].into_iter().flatten().min();
             let (write_p99_us, used) = self.statistics.take();
-            // No token is lost here: what is filled before it is written, Python finds out.
+            // The fast path reports no lost tokens. Python detects offsets that were filled first.
             self.unsent.push(GetToken {
                 request: Request { client: self.session, sequence: request },
                 epoch,
@@ -426,13 +429,13 @@ impl<C> Client<C> {
         }
     }
 
-    /// Returns when `tick` has something to do; None: never.
+    /// Returns when `tick` must be called next, or None if nothing is pending.
     pub fn deadline(&self) -> Option<f64> {
         let due = self.due.min(self.queue.deadline());
         due.is_finite().then_some(due)
     }
 
-    /// Hands over what had no answer in time, and the queue if a call in it is to be given up.
+    /// Hands over the requests that timed out, and the whole queue if a queued call has expired.
     pub fn tick(&mut self, now: f64) {
         if self.queue.is_due(now) {
             self.hand_over_calls();
@@ -467,12 +470,12 @@ impl<C> Client<C> {
         }
     }
 
-    /// Hands over what is queued.
+    /// Hands over all queued calls.
     pub fn hand_over_calls(&mut self) {
         self.calls_handed_over.append(&mut self.queue.take_all());
     }
 
-    /// Hands over all that is queued and in flight.
+    /// Hands over everything that is queued or in flight.
     pub fn hand_over_all(&mut self) {
         self.hand_over_entries();
         self.hand_over_calls();
@@ -483,17 +486,17 @@ impl<C> Client<C> {
         std::mem::take(&mut self.appended)
     }
 
-    /// Tells whether `take_appended` has something.
+    /// Returns true if `take_appended` would return an entry.
     pub fn has_appended(&self) -> bool {
         !self.appended.is_empty()
     }
 
-    /// Tells whether `take_handed_over` has something.
+    /// Returns true if `take_handed_over` would return anything.
     pub fn has_handed_over(&self) -> bool {
         !(self.handed_over.is_empty() && self.calls_handed_over.is_empty())
     }
 
-    /// Returns what Python is to go on with: entries, and queued calls that come after them.
+    /// Returns the work for Python to continue: entries, and the queued calls that follow them.
     pub fn take_handed_over(&mut self) -> (Vec<Handover<C>>, VecDeque<Call<C>>) {
         (std::mem::take(&mut self.handed_over), std::mem::take(&mut self.calls_handed_over))
     }
@@ -510,8 +513,9 @@ impl<C> Client<C> {
                 && self.bytes + self.python_load.1 < self.settings.bytes_in_flight_max
     }
 
-    /// Writes each entry at its offset, or hands over those that got none: a chain may take no
-    /// appends, and all if the answer is not what was asked for.
+    /// Writes each entry at its granted offset. Entries without a token are handed over, which
+    /// happens when a chain accepts no appends. If the grant does not match the request, all are
+    /// handed over.
     fn on_grant(&mut self, grant: &Grant, now: f64, out: &mut Outbox) {
         let request = grant.request.sequence;
         let Some(pending) = self.requests_in_flight.remove(&request) else { return };
@@ -548,19 +552,20 @@ impl<C> Client<C> {
         }
     }
 
-    /// Returns the head of an offset's chain, among `units`; None if the token is not good now.
+    /// Returns the index in `units` of the head of an offset's chain, or None if the token is not
+    /// valid in the current view.
     fn head_of(&self, epoch: u64, offset: u64) -> Option<usize> {
         let view = self.view.as_ref().filter(|view| view.epoch == epoch && view.start <= offset)?;
-        // The chain is that of the absolute offset, as in `Segment.chain_of`.
+        // The absolute offset selects the chain, as in `Segment.chain_of`.
         let head = view.heads[(offset % view.heads.len() as u64) as usize];
         self.units.iter().position(|unit| unit.address == head)
     }
 
-    /// Lets leave what the window of a unit has room for.
+    /// Sends a unit's waiting writes while its window has room.
     fn send_writes(&mut self, unit: usize, now: f64, out: &mut Outbox) {
         let Unit { peer, waiting, .. } = &mut self.units[unit];
         while let Some(sequence) = waiting.front().copied() {
-            // If it is not there, it was handed over meanwhile.
+            // A missing request has been handed over in the meantime.
             if let Some(pending) = self.requests_in_flight.get_mut(&sequence) {
                 let Step::Write { to, token, entry, .. } = &pending.step else { return };
                 if !peer.fits(entry.size()) {
@@ -589,7 +594,7 @@ impl<C> Client<C> {
         }
     }
 
-    /// Notes that an entry stands on every unit of its chain.
+    /// Completes an entry that is stored on every unit of its chain.
     fn on_written(&mut self, request: u64, now: f64, out: &mut Outbox) {
         let Some(pending) = self.requests_in_flight.remove(&request) else { return };
         let Step::Write { to, token, granted_at, entry } = pending.step else { return };
@@ -610,7 +615,7 @@ impl<C> Client<C> {
         self.appended.push(Appended { offset, bytes, calls: entry.calls });
     }
 
-    /// Takes an answer to an entry that went to the leader, from that or a unit.
+    /// Processes a reply to a relayed append, from the leader or a unit.
     fn on_relay_reply(&mut self, message: &Message<'_>, now: f64) {
         let (head, request) = (message.head, message.head.request.sequence);
         let Some(pending) = self.requests_in_flight.get_mut(&request) else { return };
@@ -655,7 +660,7 @@ impl<C> Client<C> {
         }
     }
 
-    /// Hands over an entry that the leader has not sent on, and never will, with its token.
+    /// Hands over, with its token, an entry that the leader did not relay and never will.
     fn not_relayed(&mut self, request: u64, grant: &Grant, now: f64) {
         let Some(pending) = self.requests_in_flight.remove(&request) else { return };
         let Step::Relay(PendingRelay { entry, .. }) = pending.step else { return };
@@ -665,15 +670,15 @@ impl<C> Client<C> {
         self.hand_over_unsent(pending.epoch, Some(token), vec![entry]);
     }
 
-    /// Tells whether a message only says more of an entry that went to the leader, and stands.
+    /// Returns true if the message is a late reply to the last completed relay.
     fn is_late(&self, head: &Head) -> bool {
         head.request == Request { client: self.session, sequence: self.relayed }
             && matches!(head.kind, RELAYED | STORED)
     }
 
-    /// Hands over a request: it was answered oddly, or not in time, or may not leave any more.
+    /// Hands over a request that got an unexpected reply, timed out, or may no longer be sent.
     ///
-    /// Of an odd answer nothing is kept: Python asks again, and judges the answer that it gets.
+    /// An unexpected reply is discarded. Python repeats the request and evaluates the new reply.
     fn give_up(&mut self, request: u64) {
         if let Some(pending) = self.requests_in_flight.remove(&request) {
             self.hand_over(request, pending);
@@ -704,7 +709,7 @@ impl<C> Client<C> {
         self.push_handover(Handover { epoch: pending.epoch, request, token, relayed, entries });
     }
 
-    /// Hands over entries of which nothing has left.
+    /// Hands over entries that have no request in flight.
     fn hand_over_unsent(&mut self, epoch: u64, token: Option<Token>, entries: Vec<Entry<C>>) {
         self.push_handover(Handover { epoch, request: None, token, relayed: None, entries });
     }
@@ -714,12 +719,12 @@ impl<C> Client<C> {
         self.bytes -= handed_over.entries.iter().map(Entry::size).sum::<usize>();
         self.handed_over.push(handed_over);
         if self.settings.ordered {
-            // What was called later waits for its verdict, and Python knows that first.
+            // Later calls must wait for this entry's outcome, which only Python will learn.
             self.hand_over_calls();
         }
     }
 
-    /// Hands over all that is in flight.
+    /// Hands over all entries in flight.
     fn hand_over_entries(&mut self) {
         for (request, pending) in std::mem::take(&mut self.requests_in_flight) {
             self.hand_over(request, pending);
@@ -773,7 +778,7 @@ impl<C> FastPathHandler for Client<C> {
         let Some(pending) = pending.filter(|_| request.client == self.session) else { return };
         if let Some(peer) = peer_of(&mut self.leader, &mut self.units, &pending.step) {
             peer.on_nack(size, now);
-            // The answer needs what was missing, and cannot come before.
+            // The reply cannot arrive before the retransmitted fragments do, so restart the timer.
             pending.sent_at = now;
             pending.due = pending.step.expires_at().min(now + peer.interval());
             self.due = self.due.min(pending.due);
@@ -799,7 +804,7 @@ impl<C> FastPathHandler for Client<C> {
     }
 }
 
-/// Returns what is known of the peer that takes this step.
+/// Returns the peer whose reply this step is waiting for.
 fn peer_of<'a, C>(
     leader: &'a mut Peer,
     units: &'a mut [Unit],
@@ -807,7 +812,7 @@ fn peer_of<'a, C>(
 ) -> Option<&'a mut Peer> {
     match step {
         Step::Token(_) => Some(leader),
-        // Once the leader has answered, units are waited for.
+        // After the leader's reply, only the units' replies are outstanding.
         Step::Relay(relay) => relay.leader_replied_at.is_none().then_some(leader),
         Step::Write { to, .. } => {
             units.iter_mut().find(|unit| unit.address == *to).map(|unit| &mut unit.peer)
@@ -895,7 +900,7 @@ mod tests {
             self.client.queue.put(Call { caller, deadline: 40.0, collecting: false, records });
         }
 
-        /// Makes entries of what may leave, and returns all that has left since the last time.
+        /// Pumps the client, and returns the requests sent since the last call.
         fn pump(&mut self) -> Vec<SentRequest> {
             assert!(self.client.pump(self.now, 7, None));
             self.client.release(self.now, &mut self.out);
@@ -931,8 +936,8 @@ mod tests {
                 .collect()
         }
 
-        /// What was handed over: the request's number, whether there is a token, and the callers;
-        /// then the callers that were queued.
+        /// Returns each handover as (sequence number, has a token, callers), and the queued
+        /// callers.
         fn handed_over(&mut self) -> (Vec<(Option<u64>, bool, String)>, String) {
             let (entries, calls) = self.client.take_handed_over();
             let callers = |entries: &[Entry<char>]| {
@@ -971,7 +976,7 @@ mod tests {
         assert_eq!(world.client.statistics.take(), (2000, 1));
         assert_eq!(world.client.in_flight(), (0, 0));
         assert_eq!(world.client.write_times(), (77, 3));
-        // An answer that comes twice is nobody's.
+        // A duplicate reply is declined.
         assert!(!world.take(&write.written()) && !world.take(&asked[0].grant(7)));
     }
 
@@ -1003,7 +1008,7 @@ mod tests {
         let asked = world.pump();
         let counts: Vec<_> = asked.iter().map(|each| each.body[7]).collect();
         assert_eq!(counts, [3, 3, 2]);
-        // The first request is the oldest of all that follow.
+        // Every request names the first one as the oldest.
         assert!(asked.iter().all(|each| each.body[15] == asked[0].head.request.sequence as u8));
         assert_eq!(world.client.in_flight().0, 8);
         world.take(&asked[1].grant(20));
@@ -1023,7 +1028,7 @@ mod tests {
         for caller in 'a'..='f' {
             world.put(caller, 40_000);
         }
-        // The limit on bytes is 100,000: 3 entries.
+        // The limit of 100,000 bytes admits 3 entries.
         let asked = world.pump();
         world.client.settings.bytes_in_flight_max = 1_000_000;
         let more = world.pump();
@@ -1087,7 +1092,7 @@ mod tests {
         let expected = [(requests[0], false, "ab".into()), (requests[1], true, "c".into())];
         assert_eq!(world.handed_over(), (expected.to_vec(), String::new()));
         assert_eq!((world.client.in_flight(), world.client.deadline()), ((0, 0), None));
-        // What comes now is for Python.
+        // Late replies now go to Python.
         assert!(!world.take(&write.written()) && !world.take(&asked[0].grant(1)));
     }
 
@@ -1185,10 +1190,10 @@ mod tests {
         let heads = vec![address(11), address(12)];
         world.client.update_cluster(Some(View { heads, ..view(2) }));
         assert!(!world.client.has_handed_over());
-        // What has left may have been written before the epoch ended.
+        // A write that was already sent may have succeeded before the epoch ended.
         world.take(&writes[0].written());
         assert_eq!(world.appended().len(), 1);
-        // Rule `token-in-its-epoch`: Python has it filled.
+        // Rule `token-in-its-epoch`: Python fills these offsets.
         world.take(&asked[1].grant(3));
         assert!(world.sent().is_empty());
         let expected = ["d", "e", "f"].map(|callers| (None, true, callers.into()));
@@ -1283,7 +1288,7 @@ mod tests {
         assert!(world.client.accepts_more());
         world.put('b', 100);
         assert!(!world.client.accepts_more());
-        // They cannot leave: there is nothing to wait for.
+        // The entries cannot be sent anyway, so yielding would not help.
         world.client.python_load = (8, 0);
         assert!(world.client.accepts_more());
         world.client.python_load = (8, 1000);

@@ -1,38 +1,39 @@
-//! From records to entries: what is queued, and entries once they are made. The twin of
-//! `corfu/client/packing.py`, and of `encode_entry` in `corfu/entry.py`.
+//! The queue of calls, and their packing into entries. Mirrors `corfu/client/packing.py` and
+//! `encode_entry` in `corfu/entry.py`.
 //!
-//! `C` is whoever waits for a call's verdict.
+//! `C` identifies the caller that waits for a call's result.
 
 use std::collections::{BTreeMap, VecDeque};
 
 use crate::labels::{Label, Labels, frame_bytes, slot_of};
 use crate::link::frame::Fields;
 
-/// Bytes of an entry before its records' lengths.
+/// Size of an entry's fixed header.
 pub const ENTRY_HEAD_BYTES: usize = 20;
 
 const LENGTH_BYTES: usize = 4;
 const FORMAT_VERSION: u8 = 1;
 
-/// A submitted record is given up so much sooner than it was told to be, at most.
+/// A submitted record may share the deadline of a call that expires up to this much earlier.
 const SHARED_DEADLINE_S: f64 = 0.05;
 
-/// Among so many of the last calls a submitted record looks for one of its stream.
+/// Number of recent calls that a submitted record searches for one of its own stream.
 const LOOK_BACK_CALLS: usize = 16;
 
-/// The room that records take in an entry. No entry here is long enough for too many headers.
+/// The space that some records need in an entry. Entries on the fast path are too small to exceed
+/// the size limit of entry headers.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct EntrySize {
     packed: usize,
     count: usize,
     runs: usize,
     columns: u8,
-    /// That of the last record.
+    /// The stream of the last record.
     stream: u32,
 }
 
 impl EntrySize {
-    /// Returns it with one more record.
+    /// Returns the size with one more record.
     #[inline]
     pub fn with(self, record: &[u8], label: Option<&Label<'_>>) -> Self {
         let (stream, columns, bytes) =
@@ -42,7 +43,7 @@ impl EntrySize {
         self.join(Self { packed, count: 1, runs, columns, stream })
     }
 
-    /// Returns how long an entry of them is, at most.
+    /// Returns an upper bound for the size of an entry with these records.
     pub fn entry_bytes(self) -> usize {
         ENTRY_HEAD_BYTES + self.packed + frame_bytes(self.columns, self.count, self.runs)
     }
@@ -57,24 +58,24 @@ impl EntrySize {
         }
     }
 
-    /// Returns the stream of all of them; None: they have none, or several.
+    /// Returns the stream of the records, or None if they have none or several.
     fn only_stream(self) -> Option<u32> {
         (self.runs == 1 && self.stream != 0).then_some(self.stream)
     }
 }
 
-/// Records as they stand in an entry: first how long each is, then all of them.
+/// Records in the layout of an entry: all lengths, then all data.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Records {
     lengths: Vec<u8>,
     data: Vec<u8>,
-    /// As far as the last record of a stream.
+    /// The labels up to the last record that belongs to a stream.
     labels: Labels,
     size: EntrySize,
 }
 
 impl Records {
-    /// Adds one behind the others; it has a label if it is of a stream.
+    /// Appends a record. It has a label if it belongs to a stream.
     pub fn push(&mut self, record: &[u8], label: Option<&Label<'_>>) {
         self.push_counted(record, label, self.size.with(record, label));
     }
@@ -90,22 +91,22 @@ impl Records {
         self.data.extend_from_slice(record);
     }
 
-    /// Returns how many there are.
+    /// Returns the number of records.
     pub fn count(&self) -> usize {
         self.size.count
     }
 
-    /// Returns how many bytes they have.
+    /// Returns the total size of the records' data.
     pub fn bytes(&self) -> usize {
         self.data.len()
     }
 
-    /// Returns how many bytes they take in an entry, their keys and headers included.
+    /// Returns the space that the records need in an entry, including keys and headers.
     pub fn packed(&self) -> usize {
         self.size.packed
     }
 
-    /// Iterates over them, in order.
+    /// Iterates over the records in order.
     pub fn iter(&self) -> impl Iterator<Item = &[u8]> {
         let (mut lengths, mut rest) = (Fields(&self.lengths), &self.data[..]);
         (0..self.count()).map(move |_| {
@@ -115,7 +116,7 @@ impl Records {
         })
     }
 
-    /// Iterates over them with their labels.
+    /// Iterates over the records with their labels.
     pub fn labelled(&self) -> impl Iterator<Item = (&[u8], Label<'_>)> {
         self.iter().zip(self.labels.iter().chain(std::iter::repeat(Label::default())))
     }
@@ -137,45 +138,45 @@ impl Records {
     }
 }
 
-/// What was handed in together and stands together in one entry.
+/// Records that were submitted together and must stay together in one entry.
 #[derive(Debug, PartialEq)]
 pub struct Call<C> {
-    /// Who waits for its verdict.
+    /// The caller that waits for the result.
     pub caller: C,
-    /// When it is given up.
+    /// When the call times out.
     pub deadline: f64,
-    /// Whether it takes more records, while it is the last one queued.
+    /// True if further submitted records may join this call while it is queued.
     pub collecting: bool,
-    /// Its records.
+    /// The records.
     pub records: Records,
 }
 
-/// A call whose records have gone into an entry.
+/// A call whose records have been packed into an entry.
 #[derive(Debug, PartialEq)]
 pub struct Packed<C> {
-    /// Who waits for its verdict.
+    /// The caller that waits for the result.
     pub caller: C,
-    /// When it is given up.
+    /// When the call times out.
     pub deadline: f64,
-    /// How many records of the entry are its own.
+    /// The number of the entry's records that belong to this call.
     pub count: usize,
 }
 
 /// A complete entry. No record is ever added: rule `complete-before-token`.
 #[derive(Debug, PartialEq)]
 pub struct Entry<C> {
-    /// Its id, which no other has.
+    /// The unique entry id.
     pub id: [u8; 16],
-    /// Its calls, in order.
+    /// The calls that it contains, in order.
     pub calls: Vec<Packed<C>>,
-    /// Its head: format, number of records, time; then its headers.
+    /// The fixed header (format, record count, timestamp), followed by the entry headers.
     pub head: Vec<u8>,
     /// The records of all calls.
     pub records: Records,
 }
 
 impl<C> Entry<C> {
-    /// Makes an entry of calls, at least one.
+    /// Packs one or more calls into an entry.
     pub fn new(calls: Vec<Call<C>>, id: [u8; 16], timestamp_us: u64) -> Self {
         let mut packed = Vec::with_capacity(calls.len());
         let mut records = Records::default();
@@ -208,7 +209,8 @@ impl<C> Entry<C> {
         Self { id, calls: packed, head, records }
     }
 
-    /// Takes one that has its bytes already; `places` are what `entry::records` says of them.
+    /// Wraps an entry that is already encoded. `places` are its record boundaries, as returned by
+    /// `entry::records`.
     pub fn ready(body: &[u8], places: &[u32], id: [u8; 16], caller: C, deadline: f64) -> Self {
         let count = places.len() - 1;
         let (front, data) = body.split_at(places[0] as usize);
@@ -219,80 +221,81 @@ impl<C> Entry<C> {
         Self { id, calls: vec![Packed { caller, deadline, count }], head: head.into(), records }
     }
 
-    /// Returns when the first of its calls is given up.
+    /// Returns the earliest deadline of the entry's calls.
     pub fn deadline(&self) -> f64 {
         self.calls.iter().map(|call| call.deadline).fold(f64::INFINITY, f64::min)
     }
 
-    /// Returns the entry's bytes, in pieces.
+    /// Returns the encoded entry in three parts.
     pub fn parts(&self) -> [&[u8]; 3] {
         [&self.head, &self.records.lengths, &self.records.data]
     }
 
-    /// Returns how many bytes those are.
+    /// Returns the size of the encoded entry.
     pub fn size(&self) -> usize {
         self.head.len() + self.records.lengths.len() + self.records.bytes()
     }
 }
 
-/// Calls that are in no entry yet, in order.
+/// The calls that are not in an entry yet, in order.
 ///
-/// While more than an entry's worth waits, a call of one stream may pass those of other streams. It
-/// never passes a call of its own stream, of no stream or of several.
+/// While more than one entry's worth is queued, a call of one stream may overtake calls of other
+/// streams. It never overtakes a call of its own stream, of no stream or of several streams.
 #[derive(Debug)]
 pub struct Queue<C> {
     calls: VecDeque<Call<C>>,
     packed: usize,
-    /// No call is given up earlier.
+    /// A lower bound for the deadlines of all calls.
     deadline: f64,
     ordered: bool,
-    /// So many of the first calls were sorted: each is once, so none is passed for ever.
+    /// The number of leading calls that are already sorted. Each call is sorted only once, so none
+    /// can be overtaken forever.
     sorted: usize,
 }
 
 impl<C> Queue<C> {
-    /// Makes an empty one; `ordered`: no call passes another.
+    /// Creates an empty queue. If `ordered` is true, no call overtakes another.
     pub fn new(ordered: bool) -> Self {
         Self { calls: VecDeque::new(), packed: 0, deadline: f64::INFINITY, ordered, sorted: 0 }
     }
 
-    /// Returns how many bytes the queued records take in entries.
+    /// Returns the space that the queued records need in entries.
     pub fn packed(&self) -> usize {
         self.packed
     }
 
-    /// Returns how many calls are queued.
+    /// Returns the number of queued calls.
     pub fn calls(&self) -> usize {
         self.calls.len()
     }
 
-    /// Tells whether nothing is queued.
+    /// Returns true if nothing is queued.
     pub fn is_empty(&self) -> bool {
         self.calls.is_empty()
     }
 
-    /// Returns when to ask `is_due`; infinity: never.
+    /// Returns when to call `is_due` next; infinity if the queue is empty.
     pub fn deadline(&self) -> f64 {
         if self.calls.is_empty() { f64::INFINITY } else { self.deadline }
     }
 
-    /// Tells whether a call is to be given up.
+    /// Returns true if a queued call has expired.
     pub fn is_due(&mut self, now: f64) -> bool {
         if self.deadline() > now {
             return false;
         }
-        // It may have been that of a call which has left.
+        // The bound may come from a call that is no longer queued.
         let deadlines = self.calls.iter().map(|call| call.deadline);
         self.deadline = deadlines.fold(f64::INFINITY, f64::min);
         self.deadline <= now
     }
 
-    /// Queues a call behind all others.
+    /// Appends a call to the queue.
     pub fn put(&mut self, mut call: Call<C>) {
         if call.collecting
             && let Some(last) = self.calls.back()
         {
-            // It will get about as long, and to grow step by step would copy it all again.
+            // The new call will grow to about the same size, and reserving avoids repeated copies.
             call.records.reserve_as(&last.records);
         }
         self.packed += call.records.packed();
@@ -300,11 +303,11 @@ impl<C> Queue<C> {
         self.calls.push_back(call);
     }
 
-    /// Adds a record to the call that collects, and returns who waits for that and how many records
-    /// it had before; None if no call may take it.
+    /// Adds a record to a collecting call. Returns that call's caller and the record's index in it,
+    /// or None if no call can accept the record.
     ///
-    /// That is the last one which the record may not pass. It has to have room and about the same
-    /// deadline and, where calls may be sorted, to be of the same stream.
+    /// The candidate is the last call that the record may not overtake. It must have room, nearly
+    /// the same deadline and, if calls may be reordered, the same stream.
     #[inline]
     pub fn submit(
         &mut self,
@@ -337,7 +340,7 @@ impl<C> Queue<C> {
         !self.ordered && self.packed > bytes_target
     }
 
-    /// Brings the calls of each stream together, where the first of them stands.
+    /// Groups the calls of each stream at the position of the stream's first call.
     fn sort(&mut self) {
         let calls = self.calls.make_contiguous();
         for segment in calls.split_mut(|call| call.records.size.only_stream().is_none()) {
@@ -350,9 +353,9 @@ impl<C> Queue<C> {
         self.sorted = calls.len();
     }
 
-    /// Returns the calls of the next entry, in order; none if nothing is queued.
+    /// Removes and returns the calls of the next entry, in order.
     ///
-    /// Whole calls up to `bytes_target`; a larger one goes alone.
+    /// It takes whole calls up to `bytes_target`. A larger call gets an entry of its own.
     pub fn take(&mut self, bytes_target: usize) -> Vec<Call<C>> {
         let mut taken = Vec::new();
         let mut size = EntrySize::default();
@@ -369,13 +372,13 @@ impl<C> Queue<C> {
         taken
     }
 
-    /// Takes out every call, in order.
+    /// Removes and returns all calls, in order.
     pub fn take_all(&mut self) -> VecDeque<Call<C>> {
         (self.packed, self.sorted) = (0, 0);
         std::mem::take(&mut self.calls)
     }
 
-    /// Takes out the first call that `matches` names.
+    /// Removes and returns the first call whose caller `matches` accepts.
     pub fn withdraw(&mut self, matches: impl Fn(&C) -> bool) -> Option<Call<C>> {
         let place = self.calls.iter().position(|call| matches(&call.caller))?;
         let call = self.calls.remove(place)?;

@@ -1,5 +1,6 @@
-//! A client's entry on its way with the question for its offset. The twin of `corfu/client/relay.py`
-//! as far as nothing is lost, and nobody says anything odd: the rest is Python's.
+//! The client's side of a relayed append, in which the entry travels with its token request and the
+//! leader sends it to the units. Mirrors `corfu/client/relay.py`, which also handles losses and
+//! unexpected replies.
 
 use crate::client::append::Token;
 use crate::client::packing::Entry;
@@ -7,92 +8,94 @@ use crate::link::data_messages::{OFFSET_MAX, STORED};
 use crate::link::frame::{Fields, Head};
 use crate::sequencer::relay::{RELAYED, Relayed};
 
-/// Longer entries are written by their client (`corfu/client/fan_out.py`).
+/// Maximum size of a relayed entry. The client writes larger ones itself (`corfu/client/write.py`).
 const ENTRY_BYTES_MAX: usize = 8 << 10;
 
-/// So often in a row all units may keep silent, as in `corfu/client/relay.py`.
+/// Relaying stops after this many consecutive relays to which no unit replied, as in
+/// `corfu/client/relay.py`.
 const SILENT_RELAYS_MAX: u8 = 2;
 
-/// Whether, in one epoch, small entries go this way, and how long their answers take.
+/// The chains that relayed appends go to in one epoch, and the latency of their replies.
 #[derive(Clone, Debug)]
 pub struct RelayRoute {
     /// The epoch.
     pub epoch: u64,
-    /// The units of each chain of the open segment, by their ids.
+    /// The unit ids of each chain of the open segment.
     pub chains: Vec<Vec<u64>>,
-    /// How long a trip takes to the unit that is farthest away.
+    /// The round-trip time to the farthest unit.
     pub max_rtt_s: f64,
-    /// How long after the leader's answer the last unit's comes.
+    /// The smoothed delay between the leader's reply and the last unit's.
     delay_s: f64,
-    /// How much that varies.
+    /// The mean deviation of that delay.
     variance_s: f64,
     silent_relays: u8,
 }
 
 impl RelayRoute {
-    /// Makes one of which only the distance is known.
+    /// Creates a route whose delay is initially estimated from `max_rtt_s`.
     pub fn new(epoch: u64, chains: Vec<Vec<u64>>, max_rtt_s: f64) -> Self {
         let (delay_s, variance_s) = (max_rtt_s, max_rtt_s / 4.0);
         Self { epoch, chains, max_rtt_s, delay_s, variance_s, silent_relays: 0 }
     }
 
-    /// Tells whether an entry of this size may go this way.
+    /// Returns true if an entry of this size may be relayed in this epoch.
     pub fn accepts(&self, epoch: u64, size: usize) -> bool {
         epoch == self.epoch && size <= ENTRY_BYTES_MAX && self.silent_relays < SILENT_RELAYS_MAX
     }
 
-    /// Returns how long after the leader's answer the units' are waited for.
+    /// Returns how long to wait for the units' replies after the leader's.
     pub fn ack_timeout_s(&self) -> f64 {
         self.delay_s + 4.0 * self.variance_s
     }
 
-    /// Takes how late the last unit's answer was: as for round trips (RFC 6298, section 2).
+    /// Records the delay of the last unit's reply, smoothed as in RFC 6298, section 2.
     pub fn answered(&mut self, delay_s: f64) {
         self.silent_relays = 0;
         self.variance_s += ((delay_s - self.delay_s).abs() - self.variance_s) / 4.0;
         self.delay_s += (delay_s - self.delay_s) / 8.0;
     }
 
-    /// Notes that some answer did not come in time, or none of them.
+    /// Records that replies were missing. `any_ack` is true if at least one unit replied.
     pub fn timed_out(&mut self, any_ack: bool) {
         self.silent_relays = if any_ack { 0 } else { self.silent_relays + 1 };
-        // Lost, or late: no more patience than a trip takes, or each loss would add to it.
+        // The reply was lost or late. Cap the margin at one round trip, or every loss would raise
+        // it.
         self.variance_s = (2.0 * self.variance_s).min(self.max_rtt_s / 4.0);
     }
 }
 
-/// What has become of an entry.
+/// The state of a relayed append after a reply.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RelayProgress {
-    /// More is to be waited for.
+    /// More replies are needed.
     Pending,
-    /// The leader has answered just now: the units' answers are on their way, too.
+    /// The leader has just replied, so the units' replies should follow.
     Sent,
-    /// All units of its chain have it on disk.
+    /// All units of the chain have the entry on disk.
     Stored,
-    /// Something else was said.
+    /// The reply was unexpected.
     Unexpected,
 }
 
-/// One entry, and what was heard of it.
+/// A relayed entry in flight, and the replies received so far.
 #[derive(Debug)]
 pub struct PendingRelay<C> {
     /// The entry.
     pub entry: Entry<C>,
-    /// The first offset that it may get.
+    /// The lowest offset that the entry may be assigned.
     pub first: u64,
-    /// Its token, as soon as anybody has named it.
+    /// The token, once any reply has named it.
     pub token: Option<Token>,
-    /// When the leader's answer came.
+    /// When the leader's reply arrived.
     pub leader_replied_at: Option<f64>,
-    /// What the leader said of the writes of all clients.
+    /// The leader's write statistics: p99 latency in microseconds, and lost tokens per thousand.
     pub write_times: Option<(u64, u64)>,
-    /// Which units have it on disk.
+    /// The ids of the units that have the entry on disk.
     pub stored: Vec<u64>,
 }
 
 impl<C> PendingRelay<C> {
-    /// Makes one that has yet to leave.
+    /// Creates the state for an entry that has not been sent yet.
     pub fn new(entry: Entry<C>, first: u64) -> Self {
         Self {
             entry,
@@ -104,7 +107,7 @@ impl<C> PendingRelay<C> {
         }
     }
 
-    /// Takes an answer to it, of an epoch that is its own.
+    /// Processes a reply from the leader or a unit. A reply from another epoch is unexpected.
     pub fn on_reply(
         &mut self,
         relay_route: &RelayRoute,
@@ -151,7 +154,8 @@ impl<C> PendingRelay<C> {
         }
     }
 
-    /// Rule `stored-by-all`: by all units of the token's own layout.
+    /// Returns true if all units of the chain in the token's layout have the entry: rule
+    /// `stored-by-all`.
     fn is_complete(&self, relay_route: &RelayRoute, offset: u64) -> bool {
         let chain = &relay_route.chains[(offset % relay_route.chains.len() as u64) as usize];
         chain.iter().all(|unit| self.stored.contains(unit))

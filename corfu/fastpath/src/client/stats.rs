@@ -1,46 +1,46 @@
-//! What a client counts of the entries that it appends: the twin of `ThroughputCounter` in `corfu/stats.py`, which
-//! puts both together.
+//! Throughput and latency counters for a client's appends. Mirrors `ThroughputCounter` in
+//! `corfu/stats.py`, which adds these counts to its own.
 
 use std::collections::{BTreeMap, VecDeque};
 
-/// A rate is that of the last one to two such spans.
+/// Length of an interval. Rates cover the last one to two intervals.
 const INTERVAL_S: f64 = 5.0;
 
-/// So many are looked back for latencies: the last minute.
+/// Number of intervals kept, so latencies cover the last minute.
 const INTERVALS: usize = 12;
 
-/// So many binary digits of a time are kept: a minute has some thousand different ones then, all of
-/// which are looked at when somebody asks.
+/// Significant bits kept of each latency. This limits a minute to a few thousand distinct values,
+/// all of which a query must scan.
 const DIGITS: u32 = 6;
 
-/// What was done in one span of `INTERVAL_S` seconds.
+/// The appends of one interval of `INTERVAL_S` seconds.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Interval {
-    /// Its number.
+    /// The interval's start time divided by `INTERVAL_S`.
     pub number: u64,
-    /// Records that were appended.
+    /// The number of records appended.
     pub records: u64,
-    /// Their bytes.
+    /// The total size of those records.
     pub bytes: u64,
-    /// How long entries took, in microseconds, and how often each time came.
+    /// Histogram of entry latencies: microseconds to count.
     pub times: BTreeMap<u64, u64>,
 }
 
-/// Entries that were appended.
+/// Totals and recent intervals of appended entries.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ThroughputCounter {
-    /// How many.
+    /// Total number of entries.
     pub entries: u64,
-    /// Their records.
+    /// Total number of records.
     pub records: u64,
-    /// The bytes of those.
+    /// Total size of the records.
     pub bytes: u64,
-    /// What the last minute was like.
+    /// The intervals of the last minute.
     pub intervals: VecDeque<Interval>,
 }
 
 impl ThroughputCounter {
-    /// Counts an entry; the first of its calls began at `began`.
+    /// Counts an entry whose first call started at `began`.
     pub fn add(&mut self, now: f64, began: f64, records: u64, bytes: u64) {
         self.entries += 1;
         self.records += records;
@@ -59,7 +59,7 @@ impl ThroughputCounter {
     }
 }
 
-/// Returns a time to within 3 %, never a shorter one.
+/// Rounds a latency up by at most about 3 %.
 fn rounded(time_us: u64) -> u64 {
     let dropped = (u64::BITS - time_us.leading_zeros()).saturating_sub(DIGITS);
     time_us | ((1 << dropped) - 1)

@@ -1,4 +1,4 @@
-//! A client that wants nothing but tokens: what `corfu bench tokens` measures a leader with.
+//! A load generator that only requests tokens. `corfu bench tokens` uses it to measure a leader.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -8,20 +8,20 @@ use crate::link::handler::{FastPathHandler, Message};
 use crate::link::outbox::Outbox;
 use crate::link::token_messages::{GetToken, Grant};
 
-/// A request under way.
+/// A request in flight.
 #[derive(Clone, Copy, Debug)]
 struct PendingRequest {
     begun_ns: u64,
     sent_ns: u64,
 }
 
-/// Keeps requests under way: each answer makes the next one.
+/// Keeps a fixed number of token requests in flight: each grant triggers the next request.
 pub struct TokenRequester<C> {
-    /// Who is asked, and in which epoch; None: nobody, for now.
+    /// The leader and epoch to request tokens from; None while paused.
     pub leader_epoch: Option<(SocketAddr, u64)>,
-    /// How long each answer took that has come since this was last emptied.
+    /// The latency of each request answered since this was last emptied.
     pub latencies_ns: Vec<u64>,
-    /// How many requests were sent again.
+    /// The number of retransmitted requests.
     pub retransmits: u64,
     session: [u8; 16],
     sequence: u64,
@@ -32,8 +32,9 @@ pub struct TokenRequester<C> {
 }
 
 impl<C: Fn() -> u64> TokenRequester<C> {
-    /// Makes one that keeps `in_flight_max` requests under way, and repeats each that waits too long.
-    /// `clock` returns nanoseconds: an endpoint's time is too coarse for a benchmark.
+    /// Creates a requester that keeps `in_flight_max` requests in flight and retransmits each after
+    /// `repeat_ns`. `clock` returns nanoseconds, because the endpoint's time is too coarse for a
+    /// benchmark.
     pub fn new(session: [u8; 16], in_flight_max: usize, repeat_ns: u64, clock: C) -> Self {
         Self {
             leader_epoch: None,
@@ -48,19 +49,19 @@ impl<C: Fn() -> u64> TokenRequester<C> {
         }
     }
 
-    /// Returns how many requests are under way.
+    /// Returns the number of requests in flight.
     pub fn in_flight(&self) -> usize {
         self.pending.len()
     }
 
-    /// Gives up what has waited for longer than `budget_ns`; returns how many that were.
+    /// Drops the requests older than `budget_ns`, and returns their number.
     pub fn expire(&mut self, budget_ns: u64) -> usize {
         let (now_ns, before) = ((self.clock)(), self.pending.len());
         self.pending.retain(|_, pending| now_ns - pending.begun_ns <= budget_ns);
         before - self.pending.len()
     }
 
-    /// Gives up one request; false: it was not under way.
+    /// Drops one request. Returns false if it was not in flight.
     pub fn cancel(&mut self, sequence: u64) -> bool {
         self.pending.remove(&sequence).is_some()
     }
@@ -80,12 +81,12 @@ impl<C: Fn() -> u64> TokenRequester<C> {
 }
 
 impl<C: Fn() -> u64> FastPathHandler for TokenRequester<C> {
-    /// Takes a grant, and asks anew.
+    /// Records a grant and sends the next request.
     fn handle(&mut self, message: &Message<'_>, _now: f64, out: &mut Outbox) -> bool {
         let Some(grant) = Grant::read(message.head, message.body) else {
             return false;
         };
-        // Else it is another answer to a request that had one, or was given up.
+        // Ignore duplicate grants, and grants for dropped requests.
         if grant.request.client == self.session
             && let Some(pending) = self.pending.remove(&grant.request.sequence)
         {
@@ -96,7 +97,7 @@ impl<C: Fn() -> u64> FastPathHandler for TokenRequester<C> {
         true
     }
 
-    /// Asks until enough is under way, and again for what has waited too long.
+    /// Retransmits overdue requests, and sends new ones until `in_flight_max` are in flight.
     fn release(&mut self, _now: f64, out: &mut Outbox) {
         let Some(leader_epoch) = self.leader_epoch else { return };
         let now_ns = (self.clock)();
@@ -129,7 +130,7 @@ mod tests {
         SocketAddr::from(([127, 0, 0, 1], 9))
     }
 
-    /// Returns the requests that leave: how-manieth, and the oldest that it waits for.
+    /// Returns the sent requests as (sequence number, oldest request in flight).
     fn pending(out: &mut Outbox) -> Vec<(u64, u64)> {
         let mut found = Vec::new();
         for datagram in out.take() {

@@ -1,17 +1,17 @@
-//! How long writes take, as a client reports it. The twin of `WriteStatistics` in
+//! The write latency that a client reports to the leader. Mirrors `WriteStatistics` in
 //! `corfu/client/tokens.py`.
 
 use std::collections::VecDeque;
 
 const SAMPLES_MAX: usize = 256;
 
-/// So many new writes change what is reported.
+/// The percentiles are recomputed after this many new samples.
 const FRESH_MIN: usize = 32;
 
-/// The newest writes, and what was last said of them.
+/// Recent write latencies and their last computed percentiles.
 #[derive(Debug, Default)]
 pub struct WriteStatistics {
-    /// The median of the newest writes, as of the last report; 0 before there is one.
+    /// The median latency as of the last report; 0 before the first.
     pub median_s: f64,
     samples: VecDeque<f64>,
     fresh: usize,
@@ -20,7 +20,7 @@ pub struct WriteStatistics {
 }
 
 impl WriteStatistics {
-    /// Notes a write that ended in an entry.
+    /// Records the latency of a successful write.
     pub fn add(&mut self, write_s: f64) {
         if self.samples.len() == SAMPLES_MAX {
             self.samples.pop_front();
@@ -30,8 +30,8 @@ impl WriteStatistics {
         self.used += 1;
     }
 
-    /// Returns how long 99 % of the newest writes took at most, in microseconds, and how many tokens
-    /// were used since the last time.
+    /// Returns the p99 latency of recent writes in microseconds, and the number of tokens used
+    /// since the last call.
     pub fn take(&mut self) -> (u64, u64) {
         if self.fresh >= FRESH_MIN || (self.fresh > 0 && self.p99_us == 0) {
             let mut times: Vec<f64> = self.samples.iter().copied().collect();

@@ -1,7 +1,7 @@
-//! When offsets were granted, roughly: samples of the tail, from which the age of a hole follows.
-//! The twin of `sequencer/handlers/tokens.py`.
+//! Samples of the tail over time, from which readers estimate the age of a hole. The Python
+//! fallback is in `sequencer/handlers/tokens.py`.
 
-/// Most samples kept, and told in one answer.
+/// Maximum number of samples kept, and returned in one reply.
 pub const SAMPLES_MAX: usize = 256;
 
 const APART_S: f64 = 0.01;
@@ -20,9 +20,9 @@ impl Default for GrantTimes {
 }
 
 impl GrantTimes {
-    /// Notes the tail before a grant: what lies at or above it is granted from now on.
+    /// Records the tail just before a grant. Offsets at or above it are granted at `now` or later.
     pub fn record(&mut self, tail: u64, now: f64) {
-        // The earlier of two samples that are close is kept: ages are rather too high.
+        // Of two close samples the earlier is kept, so ages are overestimated, never under.
         if self.samples.last().is_some_and(|&(at, last)| tail <= last || now - at < self.apart_s) {
             return;
         }
@@ -32,11 +32,11 @@ impl GrantTimes {
         }
     }
 
-    /// Keeps at most half of the samples, evenly apart in time.
+    /// Thins the samples to at most half the limit, evenly spaced in time.
     fn thin(&mut self) {
         while self.samples.len() > SAMPLES_MAX / 2 {
             self.apart_s *= 2.0;
-            // The first one stays: all below it is older than this leader can tell.
+            // The first sample stays, because this leader cannot date the offsets below it.
             let mut last = self.samples[0].0;
             let mut is_first = true;
             self.samples.retain(|&(at, _)| {
@@ -49,17 +49,17 @@ impl GrantTimes {
         }
     }
 
-    /// Forgets what tells only of offsets that are closed.
+    /// Drops the samples that cover only closed offsets.
     pub fn forget_below(&mut self, closed_until: u64) {
         let closed = self.samples.iter().take_while(|sample| sample.1 <= closed_until).count();
-        // The last of them tells when the offsets above it were granted.
+        // Keep the last of them, which dates the offsets above it.
         self.samples.drain(..closed.saturating_sub(1));
         if self.samples.len() <= SAMPLES_MAX / 4 {
             self.apart_s = APART_S.max(self.apart_s / 2.0);
         }
     }
 
-    /// Returns the samples: each tail, and how many milliseconds ago it was that.
+    /// Returns each sample as (tail, age in milliseconds).
     pub fn samples(&self, now: f64) -> Vec<(u64, u64)> {
         let ago_ms = |at: f64| ((now - at) * 1000.0).round_ties_even() as u64;
         self.samples.iter().map(|&(at, tail)| (tail, ago_ms(at))).collect()

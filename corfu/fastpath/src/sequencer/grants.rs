@@ -1,7 +1,7 @@
-//! What was granted in one epoch, and to whom. The twin of `sequencer/handlers/tokens.py`.
+//! The tokens granted in one epoch. The Python fallback is in `sequencer/handlers/tokens.py`.
 //!
-//! It answers the plain requests by itself: those that `TokenHandler.ask` (`sequencer/handlers/tokens.py`) would
-//! answer at once, and after which nothing has to be reserved.
+//! As a fast-path handler, `Grants` answers the requests that `TokenHandler` would grant at once
+//! and that do not make a new reservation necessary.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -15,24 +15,25 @@ use crate::sequencer::relay::{RelayAppend, Relayer};
 use crate::sequencer::write_reports::WriteReports;
 use crate::shared::Shared;
 
-/// Most tokens in one grant (`sequencer/settings.py`).
+/// Maximum number of tokens in one grant (`sequencer/settings.py`).
 const TOKENS_PER_REQUEST_MAX: u64 = 4096;
 
-/// Largest window that is reserved at once (`corfu/config.py`).
+/// Maximum size of a window reserved at once (`corfu/config.py`).
 const WINDOW_OFFSETS_MAX: u64 = 1 << 20;
 
-/// A window holds what is granted in this time, but for long ones: see `sequencer/settings.py`.
+/// A window covers this many seconds of grants, up to `Settings::window_offsets_steady` offsets
+/// (`sequencer/settings.py`).
 const STEADY_S: f64 = 2.0;
 
 const RATE_WEIGHT: f64 = 0.3;
 const RATE_PERIOD_S: f64 = 0.1;
 
-/// The answers kept for one client; requests below `floor` are too old.
+/// The cached grants of one client. Requests below `floor` are too old to be answered.
 #[derive(Debug, Default)]
 struct Client {
     floor: u64,
     answers: BTreeMap<u64, Grant>,
-    /// When it asked last: its key in `Clients::by_last_use`.
+    /// The logical time of the client's last request: its key in `Clients::by_last_use`.
     last_used: u64,
 }
 
@@ -51,7 +52,7 @@ impl Client {
     }
 }
 
-/// The clients that are remembered: those that asked last.
+/// A least-recently-used cache of clients.
 #[derive(Debug, Default)]
 struct Clients {
     known: HashMap<[u8; 16], Client>,
@@ -60,15 +61,16 @@ struct Clients {
 }
 
 impl Clients {
-    /// Returns a client, which is the last to be forgotten now; the first one is, beyond `most`.
+    /// Returns a client and marks it as most recently used. Adding one beyond `most` evicts the
+    /// least recently used.
     fn get(&mut self, incarnation: [u8; 16], most: usize) -> &mut Client {
         let last_used = self.known.get(&incarnation).map(|client| client.last_used);
         if last_used != Some(self.last_used) {
             if let Some(last_used) = last_used {
                 self.by_last_use.remove(&last_used);
             } else if self.known.len() >= most
-                // A client forgotten here may be granted twice for one request. The second grant
-                // has offsets of its own: it is a hole, never two owners of one offset.
+                // An evicted client may get two grants for one request. The second has its own
+                // offsets, so it leaves a hole, but never gives one offset two owners.
                 && let Some((_, first)) = self.by_last_use.pop_first()
             {
                 self.known.remove(&first);
@@ -82,7 +84,7 @@ impl Clients {
     }
 }
 
-/// How many offsets a second are granted of late.
+/// The smoothed grant rate in offsets per second.
 #[derive(Clone, Copy, Debug, Default)]
 struct Rate {
     offsets_s: f64,
@@ -101,35 +103,35 @@ impl Rate {
     }
 }
 
-/// What of `SequencerSettings` counts here.
+/// The fields of `SequencerSettings` that the fast path uses.
 #[derive(Clone, Copy, Debug)]
 pub struct Settings {
-    /// A window holds what is granted in this time.
+    /// A window covers at least this many seconds of grants.
     pub window_s: f64,
-    /// And at least so much, at first.
+    /// The initial minimum size of a window.
     pub window_offsets_min: u64,
-    /// It holds what is granted in `STEADY_S`, if that is no more than this.
+    /// The size up to which a window grows to cover `STEADY_S` seconds of grants.
     pub window_offsets_steady: u64,
-    /// Grants are remembered for so many clients.
+    /// Maximum number of clients with cached grants.
     pub clients_max: usize,
-    /// And for each so many requests.
+    /// Maximum number of cached grants per client.
     pub answers_max: usize,
 }
 
-/// Each offset is granted once, in ascending order; each request has one answer.
+/// Grants each offset once, in ascending order. A repeated request gets the same grant.
 #[derive(Debug)]
 pub struct Grants {
-    /// The only epoch in which these grants are good.
+    /// The only epoch in which these grants are valid.
     pub epoch: u64,
     /// The first offset not yet granted.
     pub next: u64,
-    /// Nothing at or above it is granted.
+    /// The end of the reserved window. No offset at or above it is granted.
     pub window_end: u64,
-    /// A longer window is on its way.
+    /// True while a reservation that extends the window is in progress.
     pub reserving: bool,
-    /// No window is to be shorter, however low the rate.
+    /// The minimum size of a window, regardless of the rate.
     pub window_min: u64,
-    /// How entries are sent on with their grant; None: all that is asked for that is Python's.
+    /// Relays entries along with their grants. If it is None, Python handles all relay requests.
     pub relayer: Option<Relayer>,
     settings: Settings,
     reports: Shared<WriteReports>,
@@ -139,7 +141,7 @@ pub struct Grants {
 }
 
 impl Grants {
-    /// Makes one that has granted nothing yet.
+    /// Creates the state for an epoch whose first offset is `first`.
     pub fn new(
         epoch: u64,
         first: u64,
@@ -163,17 +165,18 @@ impl Grants {
         }
     }
 
-    /// Returns what a request was answered, as long as that is kept.
+    /// Returns the grant for a request if it is still cached.
     pub fn cached_grant(&mut self, request: Request) -> Option<Grant> {
         self.client(request).answers.get(&request.sequence).copied()
     }
 
-    /// Tells whether a request is so old that its answer, if there was one, is not kept.
+    /// Returns true if a request is so old that its grant, if it had one, has been dropped.
     pub fn is_forgotten(&mut self, request: Request) -> bool {
         request.sequence < self.client(request).floor
     }
 
-    /// Takes what a new request says of its client's writes, and of the answers it still needs.
+    /// Records a new request's write statistics, and drops the grants that its client no longer
+    /// needs.
     pub fn record_request(&mut self, token_request: &GetToken, now: f64) {
         self.reports.with(|reports| {
             reports.add(
@@ -187,12 +190,12 @@ impl Grants {
             .prune(token_request.oldest.min(token_request.request.sequence));
     }
 
-    /// Tells whether the window has so many offsets left.
+    /// Returns true if the window has `count` offsets left.
     pub fn has_room(&self, count: u64) -> bool {
         self.next.saturating_add(count) <= self.window_end || planted("granted-beyond-the-window")
     }
 
-    /// Grants the next offsets, for which there must be room.
+    /// Grants the next `count` offsets. The window must have room for them.
     pub fn grant(&mut self, request: Request, count: u64, now: f64) -> Grant {
         assert!(self.has_room(count));
         let first = self.next;
@@ -214,7 +217,7 @@ impl Grants {
         granted
     }
 
-    /// Grants the next offsets to nobody, ever; there must be room for them.
+    /// Skips the next `count` offsets, which are never granted. The window must have room for them.
     pub fn skip(&mut self, count: u64, now: f64) {
         assert!(self.has_room(count));
         let first = self.next;
@@ -223,7 +226,7 @@ impl Grants {
         self.rate.count(count, now);
     }
 
-    /// Returns how many offsets a window should have, at the rate of late.
+    /// Returns the window size that suits the recent grant rate.
     pub fn window(&mut self, now: f64) -> u64 {
         self.rate.count(0, now);
         self.window_at(self.rate)
@@ -253,7 +256,7 @@ impl Grants {
         self.clients.get(request.client, self.settings.clients_max)
     }
 
-    /// Tells whether more has to be reserved once `count` more are granted.
+    /// Returns true if granting `count` more offsets would make a new reservation necessary.
     fn needs_reservation(&self, count: u64, now: f64) -> bool {
         let mut rate = self.rate;
         rate.count(count, now);
@@ -263,7 +266,7 @@ impl Grants {
 }
 
 impl Grants {
-    /// Takes an entry with the question for its offset: see `RelayHandler` in `sequencer/handlers/tokens.py`.
+    /// Handles a relayed append; see `RelayHandler` in `sequencer/handlers/tokens.py`.
     fn handle_relay(
         &mut self,
         append: &RelayAppend<'_>,
@@ -278,7 +281,7 @@ impl Grants {
             return false;
         };
         match relayer.state.with(|state| state.last(&request.client)) {
-            // Its client waits for it no more.
+            // The client no longer waits for this request.
             Some((last, _)) if request.sequence < last => return true,
             Some((last, relayed)) if request.sequence == last => {
                 if let Some(relayed) = relayed {
@@ -308,7 +311,8 @@ impl Grants {
 }
 
 impl FastPathHandler for Grants {
-    /// Answers a request for tokens, if nothing else has to be done for it. Nobody may wait.
+    /// Answers a token request that needs no other action. The caller must ensure that no request
+    /// is waiting in Python.
     fn handle(&mut self, message: &Message<'_>, now: f64, out: &mut Outbox) -> bool {
         if let Some(append) = RelayAppend::read(message.head, message.body) {
             return self.handle_relay(&append, message, now, out);
@@ -342,7 +346,7 @@ impl FastPathHandler for Grants {
                 self.grant(request, token_request.count, now)
             }
         };
-        // As `TokenHandler.reserve` does after each request.
+        // Update the rate, as `TokenHandler.reserve` does after each request.
         if !self.reserving {
             self.rate.count(0, now);
         }
@@ -375,7 +379,7 @@ mod tests {
         GetToken { request, epoch: 3, count, ..GetToken::default() }
     }
 
-    /// Has a request taken; returns the grant, None if it was not plain.
+    /// Handles a request and returns its grant, or None if the fast path declined it.
     fn ask(at: &mut Grants, token_request: GetToken, now: f64) -> Option<Grant> {
         let (peer, mut out) = (SocketAddr::from(([127, 0, 0, 1], 1)), Outbox::new([1; 8], 1200));
         token_request.send(peer, &mut out);

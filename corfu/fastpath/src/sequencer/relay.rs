@@ -1,5 +1,6 @@
-//! What a leader has sent on with its grant, and how much more it may. The twin of `RelayState` in
-//! `sequencer/handlers/tokens.py`, which says why.
+//! The leader's side of a relayed append: it grants an offset and sends the entry to the units
+//! itself. Mirrors `RelayState` and `RelayHandler` in `sequencer/handlers/tokens.py`, which explain
+//! the limits.
 
 use std::collections::HashMap;
 use std::net::SocketAddr;
@@ -12,13 +13,14 @@ use crate::link::token_messages::{GetToken, Grant};
 use crate::shared::Shared;
 
 const RELAY_APPEND: u8 = 18;
-/// The kind of a Carried.
+/// Message kind of `Relayed`.
 pub const RELAYED: u8 = 19;
 
-/// An entry goes to one of so many offsets from the first that it may get (`corfu/messages/data.py`).
+/// An entry is relayed only to an offset less than this far above `RelayAppend::first`
+/// (`corfu/messages/data.py`).
 const RELAY_OFFSETS_MAX: u64 = 1024;
 
-/// Answers are kept for so many clients.
+/// Maximum number of clients whose last reply is cached.
 const CLIENTS_MAX: usize = 1 << 16;
 
 const BYTES_S: f64 = (8 << 20) as f64;
@@ -27,24 +29,24 @@ const BURST_BYTES: f64 = BYTES_S / 8.0;
 const REQUEST_BYTES: usize = 120;
 const REPLY_BYTES: usize = 100;
 
-/// Longer entries are Python's: what takes them on might not leave in one burst.
+/// Larger entries go to Python, because their `Deliver` might not fit in one burst.
 const ENTRY_BYTES_MAX: usize = 32 << 10;
 
-/// A token for this entry, please, and send it on in my name.
+/// Client to leader: a request to grant a token and relay the entry to its chain.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RelayAppend<'a> {
-    /// What is asked and reported beside it.
+    /// The token request and write statistics that come with the entry.
     pub token_request: GetToken,
-    /// The first offset that it may get.
+    /// The lowest offset that the entry may be assigned.
     pub first: u64,
-    /// Its id.
+    /// The entry id.
     pub entry_id: [u8; 16],
-    /// Its bytes.
+    /// The encoded entry.
     pub entry: &'a [u8],
 }
 
 impl<'a> RelayAppend<'a> {
-    /// Reads a message; None: it is another one, or none at all.
+    /// Decodes the message. Returns None if it has another kind or is malformed.
     pub fn read(head: &Head, body: &'a [u8]) -> Option<Self> {
         let (front, entry) = body.split_at_checked(4 * 8 + 16)?;
         if head.kind != RELAY_APPEND || head.offset > OFFSET_MAX {
@@ -63,7 +65,7 @@ impl<'a> RelayAppend<'a> {
         Some(Self { token_request, first: head.offset, entry_id: fields.array(), entry })
     }
 
-    /// Lets one leave whose entry comes in parts.
+    /// Sends a `RelayAppend` whose entry is given in three parts.
     pub fn send(
         to: SocketAddr,
         token_request: &GetToken,
@@ -81,10 +83,10 @@ impl<'a> RelayAppend<'a> {
     }
 }
 
-/// The answer to one that was sent on: where the entry is going.
+/// Leader to client: the offset to which the entry was relayed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Relayed {
-    /// Its offset.
+    /// The granted offset.
     pub offset: u64,
     /// As in a `Grant`.
     pub window_end: u64,
@@ -95,7 +97,7 @@ pub struct Relayed {
 }
 
 impl Relayed {
-    /// Reads a message; None: it is another one, or none at all.
+    /// Decodes the message. Returns None if it has another kind or is malformed.
     pub fn read(head: &Head, body: &[u8]) -> Option<Self> {
         if head.kind != RELAYED || body.len() != 3 * 8 {
             return None;
@@ -110,7 +112,7 @@ impl Relayed {
         (found.offset.max(found.window_end) <= OFFSET_MAX).then_some(found)
     }
 
-    /// Lets it leave.
+    /// Sends this message.
     pub fn send(&self, to: SocketAddr, request: Request, epoch: u64, out: &mut Outbox) {
         let head = Head { kind: RELAYED, request, epoch, offset: self.offset, ..Head::default() };
         let fields = [self.window_end, self.write_p99_us, self.lost_permille];
@@ -118,10 +120,11 @@ impl Relayed {
     }
 }
 
-/// The newest request of a client; without an answer, its entry was not sent and never will be.
+/// The sequence number of a client's latest relay request, and the reply. Without a reply, the
+/// entry was not relayed and never will be.
 type Last = (u64, Option<Relayed>);
 
-/// What was carried for whom in one epoch.
+/// The latest relay of each client in one epoch, and a token bucket that limits relayed bytes.
 #[derive(Debug)]
 pub struct RelayState {
     last: HashMap<[u8; 16], Last>,
@@ -130,22 +133,22 @@ pub struct RelayState {
 }
 
 impl RelayState {
-    /// Makes one that has carried nothing yet.
+    /// Creates the state with no clients and a full bucket.
     pub fn new(now: f64) -> Self {
         Self { last: HashMap::new(), bytes_left: BURST_BYTES, counted_at: now }
     }
 
-    /// Returns a client's newest request, and its answer if the entry was sent on.
+    /// Returns a client's latest request, with its reply if the entry was relayed.
     pub fn last(&self, client: &[u8; 16]) -> Option<Last> {
         self.last.get(client).copied()
     }
 
-    /// Tells whether a client's newest request can be noted.
+    /// Returns true if a request of this client can be recorded.
     pub fn has_room(&self, client: &[u8; 16]) -> bool {
         self.last.len() < CLIENTS_MAX || self.last.contains_key(client)
     }
 
-    /// Notes a client's newest request.
+    /// Records a client's latest request.
     pub fn record(&mut self, request: Request, relayed: Option<Relayed>) {
         self.last.insert(request.client, (request.sequence, relayed));
     }
@@ -154,7 +157,7 @@ impl RelayState {
         BURST_BYTES.min(self.bytes_left + (now - self.counted_at) * BYTES_S)
     }
 
-    /// Tells whether so many bytes may leave now, and counts them.
+    /// Takes `size` bytes from the token bucket. Returns false, taking nothing, if it has too few.
     pub fn try_consume(&mut self, size: usize, now: f64) -> bool {
         (self.bytes_left, self.counted_at) = (self.bytes_left(now), now);
         let fits = size as f64 <= self.bytes_left;
@@ -165,10 +168,10 @@ impl RelayState {
     }
 }
 
-/// Whom entries are sent to in an epoch.
+/// Relays entries to the chains of one epoch.
 #[derive(Debug)]
 pub struct Relayer {
-    /// What was sent on.
+    /// The latest relays and the rate limit, shared with Python.
     pub state: Shared<RelayState>,
     /// The units of each chain of the open segment, head first.
     pub chains: Vec<Vec<SocketAddr>>,
@@ -180,7 +183,7 @@ impl Relayer {
         &self.chains[(offset % self.chains.len() as u64) as usize]
     }
 
-    /// Tells whether an entry may be sent on to an offset that it would get.
+    /// Returns true if the entry may be relayed to `offset`, the next offset to be granted.
     pub fn may_send(&self, append: &RelayAppend<'_>, offset: u64, now: f64) -> bool {
         let (size, units) = (append.entry.len(), self.chain_of(offset).len());
         (append.first..append.first + RELAY_OFFSETS_MAX).contains(&offset)
@@ -193,7 +196,7 @@ impl Relayer {
             })
     }
 
-    /// Sends an entry to all units of its chain, and then the answer to its client.
+    /// Sends the entry to all units of its chain, and then the reply to the client.
     pub fn send(
         &self,
         append: &RelayAppend<'_>,

@@ -1,4 +1,5 @@
-//! What clients report of their writes. The twin of `sequencer/handlers/tokens.py`.
+//! Aggregation of the write statistics that clients report. The Python fallback is in
+//! `sequencer/handlers/tokens.py`.
 
 use std::collections::VecDeque;
 
@@ -6,18 +7,19 @@ const KEPT_S: f64 = 10.0;
 const SLOW_MAX: usize = 256;
 const USED_HALVED_AT: u128 = 20_000;
 
-/// What clients report of their writes: how slow, and how many tokens ended as junk.
+/// The highest recent p99 write latency, and the share of tokens that ended as junk.
 #[derive(Debug, Default)]
 pub struct WriteReports {
-    /// Falling: what is followed by something slower can never be the slowest again.
+    /// A sliding-window maximum, in descending order: a report that is followed by a slower one can
+    /// never be the maximum again.
     slow: VecDeque<(f64, u64)>,
-    /// Wider than what is added: a client may say anything.
+    /// Wider than the reported values, which are untrusted and could overflow 64 bits.
     used: u128,
     lost: u128,
 }
 
 impl WriteReports {
-    /// Takes the report that a token request carries.
+    /// Records the report in a token request.
     pub fn add(&mut self, write_p99_us: u64, tokens_lost: u64, tokens_used: u64, now: f64) {
         if write_p99_us > 0 {
             while self.slow.back().is_some_and(|last| last.1 <= write_p99_us) {
@@ -36,7 +38,8 @@ impl WriteReports {
         }
     }
 
-    /// Returns the slowest p99 that was reported in the last seconds: a reader waits for all.
+    /// Returns the highest p99 of the last `KEPT_S` seconds. Readers must wait for the slowest
+    /// writer.
     pub fn p99_us(&mut self, now: f64) -> u64 {
         while self.slow.front().is_some_and(|first| now - first.0 > KEPT_S) {
             self.slow.pop_front();
@@ -44,7 +47,7 @@ impl WriteReports {
         self.slow.front().map_or(0, |first| first.1)
     }
 
-    /// Returns how many of a thousand tokens were lost to junk, of the last ten thousand.
+    /// Returns the tokens that ended as junk per thousand, over roughly the last ten thousand.
     pub fn lost_permille(&self) -> u64 {
         (1000 * self.lost).checked_div(self.used).unwrap_or(0) as u64
     }
