@@ -1,43 +1,43 @@
-//! A unit's place in the open segment, and what is plain there.
+//! A unit's position in its chain, and the offsets that the fast path may handle there.
 
 use std::net::SocketAddr;
 
 use crate::planted::planted;
 
-/// A unit's place in the open segment, while all that may stand there is plain: it serves this
-/// epoch, is not in doubt about what it holds, and has a spare journal file left.
+/// A unit's position in the open segment. It is set only while the fast path may run: the unit
+/// serves this epoch, is not in doubt about its data, and has a spare journal file.
 #[derive(Clone, Copy, Debug)]
 pub struct ChainPosition {
     /// The unit's id.
     pub unit: u64,
-    /// The epoch, sealed and served.
+    /// The epoch that the unit is sealed at and serves.
     pub epoch: u64,
-    /// The least offset that is plain to store at: older ones may be trimmed, lost or decided. The
-    /// greatest there is while nothing may be stored.
+    /// The lowest offset at which the fast path may store. Lower ones may be trimmed, lost or
+    /// decided. It is the maximum offset while nothing may be stored.
     pub start: u64,
-    /// The least offset that is plain to read: older ones may be trimmed, lost or of a segment that
-    /// was closed.
+    /// The lowest offset that the fast path may read. Lower ones may be trimmed, lost or in a
+    /// closed segment.
     pub readable_from: u64,
-    /// Below this every offset was decided: what lacks there is damaged.
+    /// Every offset below this is decided, so a missing value there means damage.
     pub closed_until: u64,
-    /// What is older was trimmed: each answer to a Read tells it.
+    /// Offsets below this are trimmed. Every reply to a read reports it.
     pub trim_mark: u64,
-    /// The commit that the last record went with that was no entry.
+    /// The commit of the latest journal record that was not an entry.
     pub other_commit: i64,
-    /// T: what is older changes by fills alone.
+    /// The epoch's first offset, T. Only fills may change lower offsets.
     pub first_offset: u64,
-    /// Every `step`-th offset is of the unit's chain.
+    /// The number of chains: every `step`-th offset belongs to this one.
     pub step: u64,
-    /// What the offsets of the chain leave when they are divided by `step`.
+    /// The remainder of this chain's offsets modulo `step`.
     pub residue: u64,
-    /// The unit before in the chain; none at the head.
+    /// The previous unit in the chain; None at the head.
     pub previous: Option<SocketAddr>,
-    /// The unit after; none at the tail unit.
+    /// The next unit in the chain; None at the tail unit.
     pub next: Option<SocketAddr>,
 }
 
 impl ChainPosition {
-    /// Tells whether something may be stored at an offset.
+    /// Returns true if the offset belongs to this chain and the fast path may store at it.
     pub fn holds(&self, offset: u64) -> bool {
         (offset >= self.start || planted("stored-below-a-mark"))
             && offset % self.step == self.residue

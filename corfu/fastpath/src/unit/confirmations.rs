@@ -1,38 +1,39 @@
-//! What a unit will say once a commit is done. The twin of `storage_units/memory.py`.
+//! Confirmations that a unit must send once a commit is done. The Python fallback is in
+//! `storage_units/memory.py`.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
 use crate::link::frame::Request;
 
-/// That an entry is durable at a unit and at all above it.
+/// A pending message that an entry is durable at this unit and at all upstream units.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Confirmation {
-    /// Who is told.
+    /// The recipient.
     pub to: SocketAddr,
-    /// The epoch that stored it.
+    /// The epoch in which the entry was stored.
     pub epoch: u64,
-    /// Where it lies.
+    /// The entry's offset.
     pub offset: u64,
-    /// Which entry.
+    /// The entry id.
     pub entry_id: [u8; 16],
-    /// Of the client that is told, by the tail unit; none: the next unit is told.
+    /// The client's request id if the recipient is the client; None if it is the next unit.
     pub request: Option<Request>,
 }
 
-/// What waits to be confirmation, by the commit that it waits for.
+/// Pending confirmations, grouped by the commit that they wait for.
 #[derive(Debug, Default)]
 pub struct Confirmations {
     waiting: BTreeMap<i64, Vec<Confirmation>>,
 }
 
 impl Confirmations {
-    /// Owes something until more commits than `commit` are done.
+    /// Defers a confirmation until more than `commit` commits are done.
     pub fn put(&mut self, commit: i64, confirmation: Confirmation) {
         self.waiting.entry(commit).or_default().push(confirmation);
     }
 
-    /// Takes out what waits for commits that are done, in their order.
+    /// Removes and returns the confirmations whose commits are done, in commit order.
     pub fn take(&mut self, done: i64) -> Vec<Confirmation> {
         let mut found = Vec::new();
         while let Some(first) = self.waiting.first_entry() {

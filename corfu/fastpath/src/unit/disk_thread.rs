@@ -1,5 +1,5 @@
-//! A thread that writes batches and waits for the disk. It touches nothing else: whoever gave it a
-//! batch is told by an event, and goes on then.
+//! A thread that writes and syncs journal batches. It touches no other state, and signals each
+//! completed batch through a socket that the event loop watches.
 
 use std::fs::File;
 use std::io::{self, ErrorKind, Read, Write};
@@ -12,24 +12,24 @@ use std::sync::{Arc, Mutex};
 use std::thread::{self, JoinHandle};
 use std::time::Instant;
 
-/// What is to be written and synced.
+/// Data to write and sync.
 pub struct Batch {
-    /// Where.
+    /// The file to write to.
     pub file: Arc<File>,
-    /// From here on.
+    /// The position in the file.
     pub position: u64,
-    /// All of it.
+    /// The bytes to write.
     pub data: Vec<u8>,
 }
 
-/// Commits are counted by how many microseconds they took: up to the first, the second, ..., longer.
-/// The twin of `COMMIT_BOUNDS_US` in `corfu/runtime/committer.py`.
+/// Inclusive upper bounds of the commit latency histogram, in microseconds. A last bucket counts
+/// longer commits. Must equal `COMMIT_BOUNDS_US` in `corfu/runtime/committer.py`.
 const BOUNDS_US: [u64; 13] = [
     100, 200, 500, 1_000, 2_000, 5_000, 10_000, 20_000, 50_000, 100_000, 200_000, 500_000,
     1_000_000,
 ];
 
-/// How long batches took. Only the thread writes here.
+/// Latency statistics of batches. Only the disk thread updates them.
 #[derive(Default)]
 struct Times {
     smoothed_us: AtomicU64,
@@ -50,21 +50,21 @@ impl Times {
 
 type Failure = Arc<Mutex<Option<io::Error>>>;
 
-/// Gives batches to the thread.
+/// A handle for submitting batches to the thread.
 #[derive(Clone)]
 pub struct Batches(Sender<Option<Batch>>);
 
 impl Batches {
-    /// Lets the thread carry this out after all that it was given before.
+    /// Queues a batch behind all earlier ones.
     pub fn submit(&self, batch: Batch) -> io::Result<()> {
         let ended = |_| io::Error::other("the thread that works on the disk has ended");
         self.0.send(Some(batch)).map_err(ended)
     }
 }
 
-/// The thread, and how to hear of it.
+/// The disk thread and its completion signal.
 pub struct DiskThread {
-    /// What it is given.
+    /// The handle for submitting batches.
     pub batches: Batches,
     events: UnixStream,
     failure: Failure,
@@ -73,7 +73,7 @@ pub struct DiskThread {
 }
 
 impl DiskThread {
-    /// Starts it.
+    /// Starts the thread.
     pub fn start() -> io::Result<Self> {
         let (sender, batches) = channel();
         let (events, notifier) = UnixStream::pair()?;
@@ -89,24 +89,24 @@ impl DiskThread {
         Ok(Self { batches: Batches(sender), events, failure, times, thread })
     }
 
-    /// Can be read when a batch has ended.
+    /// Returns a descriptor that becomes readable when a batch has finished.
     pub fn descriptor(&self) -> RawFd {
         self.events.as_raw_fd()
     }
 
-    /// Returns how many microseconds a batch took lately, on the average; 0 before the first.
+    /// Returns the smoothed batch latency in microseconds; 0 before the first batch.
     pub fn took_us(&self) -> u64 {
         self.times.smoothed_us.load(Ordering::Relaxed)
     }
 
-    /// Returns how many microseconds all batches took, and how many took up to each bound.
+    /// Returns the total latency of all batches in microseconds, and the histogram's counts.
     pub fn times(&self) -> (u64, Vec<u64>) {
         let counts = self.times.counts.iter().map(|count| count.load(Ordering::Relaxed));
         (self.times.total_us.load(Ordering::Relaxed), counts.collect())
     }
 
-    /// Returns whether a batch has become durable since the last call; an error if one has not, and
-    /// what the disk holds is unknown.
+    /// Returns true if a batch has become durable since the last call. An error means that a batch
+    /// failed and the state of the disk is unknown.
     pub fn ended(&self) -> io::Result<bool> {
         match (&self.events).read(&mut [0]) {
             Ok(0) => {
@@ -124,9 +124,9 @@ impl DiskThread {
         }
     }
 
-    /// Carries out what was given so far, then ends the thread; waits for that.
+    /// Finishes the queued batches, then stops and joins the thread.
     pub fn close(&self) {
-        // It has ended already if this is not taken.
+        // The send fails only if the thread has already stopped.
         let _ = self.batches.0.send(None);
         if let Some(thread) =
             self.thread.lock().expect("no thread panics while holding this lock").take()
@@ -136,8 +136,9 @@ impl DiskThread {
     }
 }
 
-/// Ends with the first failure: nothing may be written behind what may be lost. After a failed sync
-/// the system may call the lost pages clean, so nothing is tried again either.
+/// The thread's main loop. It stops at the first failure, because nothing may be written after data
+/// that may be lost. It does not retry, because after a failed sync the kernel may mark the lost
+/// pages clean.
 fn work(
     batches: &Receiver<Option<Batch>>,
     mut notifier: UnixStream,
@@ -153,7 +154,7 @@ fn work(
         }
         times.add(began.elapsed().as_micros() as u64);
         if notifier.write_all(&[0]).is_err() {
-            // Nobody wants to know any more.
+            // The other end of the socket was closed.
             return;
         }
     }

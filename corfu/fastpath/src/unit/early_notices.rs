@@ -1,16 +1,17 @@
-//! Notices that came before their entries. The twin of `storage_units/memory.py`.
+//! Durability notices that arrived before their entries. The Python fallback is in
+//! `storage_units/memory.py`.
 
 use crate::unit::ordered_map::OrderedMap;
 
-/// So many are kept; the oldest gives way.
+/// Maximum number of notices. The oldest is evicted first.
 const EARLY_NOTICES_MAX: usize = 4096;
 
-/// Which entries are durable above, though they have yet to arrive.
+/// The ids of entries that are durable upstream but have not arrived here yet, by offset.
 #[derive(Debug, Default)]
 pub struct EarlyNotices(OrderedMap<[u8; 16]>);
 
 impl EarlyNotices {
-    /// Notes that the entry of this id at an offset is durable above.
+    /// Records that this entry is durable upstream.
     pub fn put(&mut self, offset: u64, entry_id: [u8; 16]) {
         self.0.set(offset, entry_id);
         if self.0.len() > EARLY_NOTICES_MAX {
@@ -18,12 +19,12 @@ impl EarlyNotices {
         }
     }
 
-    /// Tells whether the notice of an entry came before it.
+    /// Returns true if there is a notice for this entry.
     pub fn has(&self, offset: u64, entry_id: &[u8; 16]) -> bool {
         self.0.get(offset) == Some(entry_id)
     }
 
-    /// Tells the same, once.
+    /// Removes the notice for this entry. Returns true if there was one.
     pub fn take(&mut self, offset: u64, entry_id: &[u8; 16]) -> bool {
         let found = self.has(offset, entry_id);
         if found {
@@ -32,7 +33,7 @@ impl EarlyNotices {
         found
     }
 
-    /// Forgets all of them.
+    /// Removes all notices.
     pub fn clear(&mut self) {
         self.0 = OrderedMap::default();
     }

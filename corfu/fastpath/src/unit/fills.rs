@@ -1,6 +1,7 @@
-//! The lists of a sweep over offsets that are all held: the plain case of `storage_units/fills.py`.
+//! Fills of ranges in which every offset already holds an entry: the common case of
+//! `storage_units/fills.py`.
 //!
-//! With one offset among them that is empty, junk, damaged, tentative or lost, a list is Python's.
+//! Python handles any range with an offset that is empty, junk, damaged, tentative or lost.
 
 use std::net::SocketAddr;
 
@@ -11,34 +12,34 @@ use crate::link::outbox::Outbox;
 use crate::unit::index::{DATA, OffsetIndex, STATE_MASK};
 use crate::unit::recent::Memory;
 
-/// The kind of a Fill.
+/// Message kind of `Fill`.
 pub const FILL: u8 = 5;
 
-/// The kind of a FillList.
+/// Message kind of `FillList`.
 pub const FILL_LIST: u8 = 6;
 
 const FILLED: u8 = 7;
 
-/// Most held offsets of one list.
+/// Maximum number of entries in one list.
 const HELD_MAX: u64 = 1024;
 
-/// The list's end, and how many runs of junk and held offsets it has.
+/// Size of a list's fixed fields: its end, and its counts of junk runs and of entries.
 const LIST_BYTES: usize = 12;
 
-/// A held offset, its state, and the entry's id and digest.
+/// Size of one listed entry: offset, state, id and digest.
 const HELD_BYTES: usize = 33;
 
-/// What a chain holds in a range, offset by offset, on its way to who asked.
+/// The list of a chain's values in a range. It travels down the chain and then to the requester.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FillList {
-    /// Who asked.
+    /// The requester's address.
     pub client: SocketAddr,
-    /// Where the list ends, which may be before the end that was asked for.
+    /// The end of the listed range, which may be lower than the requested end.
     pub end: u64,
     list: Vec<u8>,
 }
 
-/// Reads a Fill that is to settle a range; returns the end of the range.
+/// Decodes an unconditional `Fill` and returns the end of its range. Returns None for any other.
 pub fn read_fill(message: &Message<'_>) -> Option<u64> {
     let body: &[u8; 9] = message.body.try_into().ok()?;
     let mut fields = Fields(body);
@@ -47,8 +48,8 @@ pub fn read_fill(message: &Message<'_>) -> Option<u64> {
 }
 
 impl FillList {
-    /// Lists every `step`-th offset in `[start, end)`, up to as many as one list may look at; none if
-    /// one of them is not held, or its name not known.
+    /// Lists every `step`-th offset in `[start, end)`, up to the size limit. Returns None if one of
+    /// them holds no entry or the entry's name is not cached.
     pub fn of_held(
         index: &OffsetIndex,
         memory: &Memory,
@@ -69,7 +70,8 @@ impl FillList {
         Some(Self { client, end, list })
     }
 
-    /// Reads one that names exactly what is held here, too, at offsets for which `here` is true.
+    /// Decodes a list. Returns None unless `here` accepts all its offsets and this unit stores
+    /// exactly the listed entries.
     pub fn read_same(
         index: &OffsetIndex,
         memory: &Memory,
@@ -79,7 +81,7 @@ impl FillList {
         let (client, list) = take_address(message.body)?;
         let (front, rows) = list.split_at_checked(LIST_BYTES)?;
         let mut front = Fields(front);
-        // With runs of junk, which are counted first, the number is too great.
+        // This reads both 16-bit counts as one number, so any junk run exceeds `HELD_MAX`.
         let (end, count) = (front.u64(), u64::from(front.u32()));
         let whole = rows.len() as u64 == count * HELD_BYTES as u64;
         if count > HELD_MAX || !whole || message.head.offset >= end || end > OFFSET_MAX {
@@ -98,13 +100,13 @@ impl FillList {
         Some(Self { client, end, list: list.to_vec() })
     }
 
-    /// Tells whether it may be passed on now: long ones not to everybody who asks.
+    /// Returns true if the list may be sent now. A long reply requires a proven address.
     pub fn may_send(&self, next: Option<SocketAddr>, now: f64, out: &Outbox) -> bool {
         next.is_some() || out.proven.allows(self.client, [self.list.len()].into_iter(), now)
     }
 
-    /// Sends it to the next unit, or to who asked, with the request, the epoch and the offset of
-    /// `head`.
+    /// Sends the list to the next unit, or else to the requester, with the request id, epoch and
+    /// offset of `head`.
     pub fn send_downstream(&self, next: Option<SocketAddr>, head: &Head, out: &mut Outbox) {
         match next {
             None => out.send(self.client, &Head { kind: FILLED, ..*head }, &[&self.list]),
@@ -116,7 +118,8 @@ impl FillList {
     }
 }
 
-/// Returns what a list says of an offset whose entry is held.
+/// Returns the state, id and digest to list for an offset, or None unless it holds an entry whose
+/// name is cached.
 fn held(index: &OffsetIndex, memory: &Memory, offset: u64) -> Option<[u8; HELD_BYTES - 8]> {
     if index.get(offset) & STATE_MASK != DATA {
         return None;
@@ -148,7 +151,7 @@ mod tests {
         "10.0.9.1:5000".parse().unwrap()
     }
 
-    /// Returns a list as the next unit gets it.
+    /// Returns a list as the next unit receives it.
     fn sent(list: &FillList, offset: u64) -> (Head, Vec<u8>) {
         let mut out = Outbox::new([1; 8], 60_000);
         list.send_downstream(

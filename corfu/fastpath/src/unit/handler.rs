@@ -1,6 +1,5 @@
-//! What a storage unit does by itself: the plain case of `storage_units/writes.py`,
-//! `storage_units/fills.py` and `storage_units/reads.py`. Every case that is left out here is
-//! Python's.
+//! The fast-path handler of a storage unit: the common cases of `writes.py`, `fills.py` and
+//! `reads.py` in `storage_units/`. Python handles all other cases.
 
 use std::collections::VecDeque;
 use std::io;
@@ -30,40 +29,40 @@ use crate::unit::store::{Store, Unconfirmed, stored};
 use crate::unit::tail::JournalTail;
 use crate::unit::tentative::ConfirmTo;
 
-/// The id of junk.
+/// The entry id that marks junk.
 const JUNK_ID: [u8; 16] = [0; 16];
 
-/// So far a token or a forward may raise the end of the window at once.
+/// The most by which one token or `Forward` may advance the end of the window.
 const WINDOW_OFFSETS_MAX: u64 = 1 << 20;
 
-/// The unit's own requests are counted from here; Python counts its own from 1.
+/// The first sequence number for the fast path's own requests. Python's start at 1.
 const OWN_REQUESTS: u64 = 1 << 63;
 
-/// Most answers that wait for their commit; the next ones are Python's.
+/// Maximum number of messages that wait for a commit. Beyond it, requests go to Python.
 const WAITING_MAX: usize = 65_536;
 
-/// What of a unit's settings counts here.
+/// The unit settings that the fast path uses.
 #[derive(Clone, Copy, Debug)]
 pub struct Settings {
-    /// Entries are forwarded before their own commit.
+    /// True if entries are forwarded before their local commit.
     pub parallel_persist: bool,
-    /// Entries may come from their clients at later units, too.
+    /// True if the unit accepts fan-out writes, in which entries bypass the upstream units.
     pub offers: bool,
-    /// Entries admitted and not yet durable; above it Python refuses them.
+    /// Maximum bytes of entries that are accepted but not yet durable. Python refuses any more.
     pub backlog_bytes_max: u64,
-    /// Most offsets that one fill looks at.
+    /// Maximum number of offsets that one fill scans.
     pub fill_offsets_max: u64,
-    /// Most offsets that one Read looks at.
+    /// Maximum number of offsets that one read scans.
     pub read_offsets_max: u64,
-    /// Most Reads that are held until a value comes.
+    /// Maximum number of parked reads.
     pub parked_max: usize,
-    /// Longest that one is held, whatever it asks for.
+    /// Maximum time that a read stays parked, whatever it requests.
     pub park_s_max: f64,
-    /// Begins the ids of this process's own requests.
+    /// The prefix of this process's own request ids.
     pub session: [u8; 16],
 }
 
-/// An entry that belongs here, and who waits for it.
+/// A received entry that belongs on this unit, and the client that waits for it.
 #[derive(Clone)]
 struct IncomingEntry {
     head: Head,
@@ -72,8 +71,8 @@ struct IncomingEntry {
 }
 
 impl IncomingEntry {
-    /// Takes an entry that may stand here. It came in one burst, and is sent on in one, however
-    /// long: rule `long-burst-first`.
+    /// Validates a received entry. It arrived in one burst and is forwarded in one, regardless of
+    /// its size: rule `long-burst-first`.
     fn admit(
         chain_position: &ChainPosition,
         head: &Head,
@@ -91,7 +90,7 @@ impl IncomingEntry {
         ConfirmTo { request: self.head.request, client: self.client, next: chain_position.next }
     }
 
-    /// Sends the entry to the next unit, or the answer to the client.
+    /// Forwards the entry to the next unit or, at the tail unit, replies to the client.
     fn send_downstream(&self, next: Option<SocketAddr>, durable_above: bool, out: &mut Outbox) {
         let (entry_id, client) = (self.stored.name.entry_id, self.client);
         match next {
@@ -104,34 +103,34 @@ impl IncomingEntry {
     }
 }
 
-/// A journal file for which a commit is the next batch, and no more.
+/// A journal file whose commits the fast path may start, because each is just the next batch.
 pub struct JournalFile {
-    /// The file's serial.
+    /// The file's serial number.
     pub serial: u64,
-    /// Takes a batch for a position.
+    /// Starts the commit of a batch.
     pub begin: BeginCommit,
 }
 
-/// Begins to make a batch durable.
+/// Starts to write and sync a batch at a position.
 pub type BeginCommit = Box<dyn FnMut(u64, Vec<u8>) -> io::Result<CommitProgress> + Send>;
 
-/// How far a batch is when whoever took it returns.
+/// The state of a batch when `BeginCommit` returns.
 pub enum CommitProgress {
-    /// It is durable.
+    /// The batch is durable.
     Done,
-    /// It will be: `committed` says when.
+    /// The batch is being written, and `committed` will be called when it is durable.
     InFlight,
-    /// Python carries it out.
+    /// Python must write the batch.
     Delegated(Vec<u8>),
 }
 
-/// What goes down the chain, and from its end to who waits for it.
+/// A message for the next unit or a client, which may have to wait for a commit.
 #[derive(Clone)]
 enum Outgoing {
     Entry(IncomingEntry),
-    /// To its client: the entry is durable here, whoever else has it.
+    /// To the client: the entry is durable at this unit, regardless of the others.
     Stored(IncomingEntry, u64),
-    /// To the next unit: an entry that it has from its client is durable here and above.
+    /// To the next unit, which has the entry from the client: it is durable here and upstream.
     Notice(Head, DurableEntry),
     List(Head, FillList),
     Replies(Replies),
@@ -153,29 +152,31 @@ impl Outgoing {
     }
 }
 
-/// What leaves once so many commits are done.
+/// A message to send once `commits` commits are done.
 struct PendingSend {
     commits: u64,
     next: Option<SocketAddr>,
     outgoing: Outgoing,
 }
 
-/// A unit's compiled role.
+/// The fast-path handler of a storage unit.
 pub struct Unit {
-    /// What it may do; none: nothing is plain.
+    /// The unit's position in its chain. While it is None, all messages go to Python.
     pub chain_position: Option<ChainPosition>,
-    /// Offsets from here on are refused.
+    /// Offsets at or above this are refused.
     pub window_end: u64,
-    /// What it holds.
+    /// The unit's stored state.
     pub store: Store,
-    /// The journal file whose next batches are begun here; none: all commits are Python's.
+    /// The journal file whose commits this handler starts. If it is None, Python starts all
+    /// commits.
     pub file: Option<JournalFile>,
-    /// A batch begun here that Python carries out: the file's serial, the position, the bytes.
+    /// A batch whose commit has started and that Python must write: file serial, position and
+    /// bytes.
     pub python_batch: Option<(u64, u64, Vec<u8>)>,
     confirmations: Shared<Confirmations>,
     early_notices: Shared<EarlyNotices>,
     parked: Shared<ParkedReads>,
-    /// Filtered Reads; `Store::streams` has their filters.
+    /// Parked filtered reads. Their filters are in `Store::streams`.
     filtered: Shared<ParkedReads>,
     settings: Settings,
     waiting: VecDeque<PendingSend>,
@@ -237,7 +238,7 @@ impl FastPathHandler for Unit {
     }
 
     fn needs_python(&self) -> bool {
-        // While a commit is on its way, its end is what begins the next one.
+        // While a commit is in flight, its completion starts the next one.
         let due =
             |tail: &mut JournalTail| tail.count > 0 && tail.commits_begun == tail.commits_done;
         self.store.has_fresh() || self.python_batch.is_some() || self.store.tail.with(due)
@@ -253,9 +254,9 @@ impl FastPathHandler for Unit {
     }
 }
 
-/// Each of these returns none, and has changed nothing, where the case is not plain.
+/// The message handlers return None, without changing any state, if Python must handle the message.
 impl Unit {
-    /// Makes one that does nothing before it has a seat.
+    /// Creates a handler that declines all messages until `chain_position` is set.
     pub fn new(
         settings: Settings,
         store: Store,
@@ -280,7 +281,7 @@ impl Unit {
         }
     }
 
-    /// Takes a Write: rule `head-decides`.
+    /// Handles a `Write`: rule `head-decides`.
     fn write(
         &mut self,
         chain_position: &ChainPosition,
@@ -299,7 +300,8 @@ impl Unit {
         Some(())
     }
 
-    /// Takes what a client has sent, or the leader in its name; returns it, and the window's end.
+    /// Validates an entry sent by a client or relayed by the leader. Returns it and the new window
+    /// end.
     fn admit(
         &self,
         chain_position: &ChainPosition,
@@ -312,7 +314,8 @@ impl Unit {
         (message.head.offset < window_end).then_some((incoming, window_end))
     }
 
-    /// Takes a Spread: as a Write, but the later units have the entry from its client.
+    /// Handles a `FanOutWrite`. It is like a `Write`, but the other units get the entry from the
+    /// client.
     fn fan_out_write(
         &mut self,
         chain_position: &ChainPosition,
@@ -335,7 +338,7 @@ impl Unit {
         Some(())
     }
 
-    /// Takes an Offer, ahead of the word of the unit above: rule `offer-where-empty`.
+    /// Handles an `Offer`, which may precede the upstream unit's notice: rule `offer-where-empty`.
     fn offer(
         &mut self,
         chain_position: &ChainPosition,
@@ -343,7 +346,7 @@ impl Unit {
         out: &mut Outbox,
     ) -> Option<()> {
         let (incoming, window_end) = self.admit(chain_position, message)?;
-        // At the head it is refused.
+        // The head unit refuses offers.
         chain_position.previous?;
         let Head { offset, epoch, request, .. } = incoming.head;
         let entry_id = incoming.stored.name.entry_id;
@@ -375,7 +378,7 @@ impl Unit {
                 self.store.put(offset, epoch, stored, None);
                 self.acknowledge_fan_out(chain_position, incoming, out);
             } else {
-                // Whoever waits for the word is the next unit alone: the client is told here and now.
+                // Only the next unit waits for the confirmation. The client gets a `Stored` below.
                 let client = incoming.client;
                 let next =
                     chain_position.next.map(|next| ConfirmTo { request, client, next: Some(next) });
@@ -392,15 +395,15 @@ impl Unit {
         Some(())
     }
 
-    /// Tells whether exactly this entry is held at its offset.
+    /// Returns true if exactly this entry is stored as DATA at its offset.
     fn holds(&self, incoming: &IncomingEntry) -> bool {
         let offset = incoming.head.offset;
         self.store.cell(offset) & STATE_MASK == DATA
             && self.store.memory.with(|memory| memory.name(offset)) == Some(incoming.stored.name)
     }
 
-    /// Says that an entry held here is durable: to its client, and to the next unit, which has the
-    /// entry from its client.
+    /// Reports a stored entry, once it is durable, to the client and to the next unit, which has
+    /// its own copy from the client.
     fn acknowledge_fan_out(
         &mut self,
         chain_position: &ChainPosition,
@@ -420,7 +423,7 @@ impl Unit {
         }
     }
 
-    /// Takes a Forward: stores what the head decided.
+    /// Handles a `Forward`: stores the value that the head decided.
     fn forward(
         &mut self,
         chain_position: &ChainPosition,
@@ -460,7 +463,7 @@ impl Unit {
         Some(())
     }
 
-    /// Takes a notice of the unit above: what it names is durable there.
+    /// Handles a `Durable` notice, which lists entries that are durable upstream.
     fn notice(
         &mut self,
         chain_position: &ChainPosition,
@@ -485,7 +488,7 @@ impl Unit {
         Some(())
     }
 
-    /// Takes a Fill: lists for the next unit what is held.
+    /// Handles a `Fill` at the head: lists the stored entries for the next unit.
     fn fill(
         &mut self,
         chain_position: &ChainPosition,
@@ -512,7 +515,7 @@ impl Unit {
         Some(())
     }
 
-    /// Takes a FillList that names what is held here, too.
+    /// Handles a `FillList` that matches the entries stored here.
     fn fill_list(
         &mut self,
         chain_position: &ChainPosition,
@@ -520,7 +523,7 @@ impl Unit {
         now: f64,
         out: &mut Outbox,
     ) -> Option<()> {
-        // To what it had asked for itself, to be mended, a unit sends no answer.
+        // A fill that this unit requested for its own repair gets no reply, so Python handles it.
         let own = message.head.request.client == self.settings.session;
         if chain_position.previous != Some(message.sender)
             || message.head.offset < chain_position.start
@@ -541,7 +544,7 @@ impl Unit {
         Some(())
     }
 
-    /// Takes a Read: only the tail unit shows values.
+    /// Handles a `Read`. Only the tail unit serves values.
     fn read(
         &mut self,
         chain_position: &ChainPosition,
@@ -575,7 +578,7 @@ impl Unit {
         Some(())
     }
 
-    /// Takes a ReadFiltered.
+    /// Handles a `ReadFiltered`.
     fn read_filtered(
         &mut self,
         chain_position: &ChainPosition,
@@ -597,7 +600,7 @@ impl Unit {
         )
     }
 
-    /// Answers a filtered Read, or holds it while there is nothing to say.
+    /// Answers a filtered read, or parks it if there is nothing to return yet.
     fn serve(
         &mut self,
         chain_position: &ChainPosition,
@@ -630,7 +633,7 @@ impl Unit {
         Some(())
     }
 
-    /// Looks again for the filtered Reads that are woken; where that is not plain they stay so.
+    /// Retries the woken filtered reads. Those that need Python stay woken.
     fn serve_woken(&mut self, chain_position: &ChainPosition, now: f64, out: &mut Outbox) {
         for request in self.store.streams.with(|streams| streams.woken()) {
             let only = self.store.streams.with(|streams| streams.filter_of(&request));
@@ -640,7 +643,7 @@ impl Unit {
         }
     }
 
-    /// Answers a Read: at once, if what it lists is durable.
+    /// Sends a read's reply at once if its values are durable, and otherwise after the commit.
     fn reply(&mut self, chain_position: &ChainPosition, replies: Replies, out: &mut Outbox) {
         if replies.durable {
             replies.send(out);
@@ -649,7 +652,7 @@ impl Unit {
         }
     }
 
-    /// Holds a Read, if Python will look at the table before its time is over, and there is room.
+    /// Parks a read if there is room and Python's timer will fire by the time the read expires.
     fn park(&self, table: &Shared<ParkedReads>, read: ParkedRead) -> Option<()> {
         table.with(|parked| {
             let watched = parked.deadline.is_some_and(|deadline| deadline <= read.until);
@@ -662,9 +665,9 @@ impl Unit {
         })
     }
 
-    /// Answers the parked Reads that a value just stored has come for.
+    /// Answers the parked reads that wait for newly stored values.
     ///
-    /// At once, though it waits for its commit: then the answer waits as well.
+    /// This happens before the commit. The reply then waits for the commit too.
     fn wake(&mut self, now: f64, out: &mut Outbox) {
         let (Some(chain_position), Some((low, high))) = (self.chain_position, self.store.fresh)
         else {
@@ -708,7 +711,7 @@ impl Unit {
         }
     }
 
-    /// Stores an entry that is durable above, and passes it on, at once if that is wanted.
+    /// Stores an entry that is durable upstream and forwards it, at once with `parallel_persist`.
     fn put(
         &mut self,
         chain_position: &ChainPosition,
@@ -730,8 +733,8 @@ impl Unit {
         Some(())
     }
 
-    /// Stores an entry that a unit above may still lose, so rule `tentative-hidden` holds for it;
-    /// passes it on as such.
+    /// Stores an entry that an upstream unit may still lose, and forwards it as not yet durable.
+    /// Rule `tentative-hidden` applies to it.
     fn put_tentative(
         &mut self,
         chain_position: &ChainPosition,
@@ -749,7 +752,7 @@ impl Unit {
         Some(())
     }
 
-    /// Takes the Forward of what is tentative here: sent again, and perhaps certain by now.
+    /// Handles a repeated `Forward` of a tentative entry, which may be durable upstream by now.
     fn forward_again(
         &mut self,
         chain_position: &ChainPosition,
@@ -765,7 +768,7 @@ impl Unit {
         if durable_above {
             self.confirm(offset);
             self.send_confirmations(out);
-            // Rule `repeat-is-flagged`: further down the first Forward may be missing.
+            // Rule `repeat-is-flagged`: downstream units may have missed the first `Forward`.
             if chain_position.next.is_some() {
                 self.send_when_durable(chain_position, Outgoing::Entry(incoming.clone()), out);
             }
@@ -775,7 +778,7 @@ impl Unit {
         Some(())
     }
 
-    /// Passes on the same entry again: rule `repeat-is-flagged`.
+    /// Forwards a duplicate of a stored entry: rule `repeat-is-flagged`.
     fn forward_duplicate(
         &mut self,
         chain_position: &ChainPosition,
@@ -789,8 +792,7 @@ impl Unit {
         Some(())
     }
 
-    /// Sends this to the next unit, or the answer to the client, when all that was stored is durable
-    /// here: rule `stored-above-first`.
+    /// Sends a message once everything stored so far is durable here: rule `held-above-first`.
     fn send_when_durable(
         &mut self,
         chain_position: &ChainPosition,
@@ -805,7 +807,7 @@ impl Unit {
         }
     }
 
-    /// Holds what was tentative, and owes the word of it to whom it is for.
+    /// Promotes a tentative entry to DATA, and queues its confirmation.
     fn confirm(&mut self, offset: u64) {
         let Some(entry) = self.store.confirm(offset) else { return };
         if let Some(confirm_to) = entry.confirm_to {
@@ -814,7 +816,7 @@ impl Unit {
         }
     }
 
-    /// Tells the next unit and the clients what is owed for the commits that are done: rule
+    /// Sends the confirmations of completed commits to the next unit or the clients: rule
     /// `notice-after-fsync`.
     fn send_confirmations(&mut self, out: &mut Outbox) {
         let ahead = u64::from(planted("told-before-the-commit"));
@@ -865,13 +867,13 @@ impl Unit {
         (admitted && self.store.has_room(length as usize)).then_some(())
     }
 
-    /// Returns the end of the window after a token or a forward has shown this: rule `window-end`.
+    /// Returns the new window end after a token or `Forward` has claimed `end`: rule `window-end`.
     fn advanced_window_end(&self, end: u64) -> u64 {
         end.min(self.window_end + WINDOW_OFFSETS_MAX).max(self.window_end)
     }
 }
 
-/// Returns what follows once an entry is durable at a unit and at all above it.
+/// Builds the confirmation to send once an entry is durable here and upstream.
 fn confirmation(
     confirm_to: ConfirmTo,
     epoch: u64,

@@ -1,5 +1,5 @@
-//! Where each offset's record lies: 8 bytes an entry, in blocks of 8,192 offsets. The twin of
-//! `storage_units/index.py`, which says what a cell packs.
+//! The index from offsets to journal records: one 8-byte cell per offset, in blocks of 8,192
+//! offsets. The Python fallback and the cell layout are in `storage_units/index.py`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem::replace;
@@ -12,46 +12,46 @@ const POSITION_AT: u32 = LENGTH_AT + LENGTH_BITS;
 const LENGTH_MASK: u64 = (1 << LENGTH_BITS) - 1;
 const POSITION_MASK: u64 = (1 << POSITION_BITS) - 1;
 
-/// Where the serial number of the journal file begins in a cell.
+/// The bit position of the journal file's serial number in a cell.
 pub const SERIAL_AT: u32 = POSITION_AT + POSITION_BITS;
 
-/// What a cell says of its offset.
+/// The bits of a cell that hold the offset's state.
 pub const STATE_MASK: u64 = (1 << STATE_BITS) - 1;
 
-/// An entry.
+/// State: the offset holds an entry.
 pub const DATA: u64 = 1;
 
-/// Junk.
+/// State: the offset holds junk.
 pub const JUNK: u64 = 2;
 
-/// A record that fails its digest.
+/// State: the record fails its digest check.
 pub const DAMAGED: u64 = 4;
 
-/// An entry that is not known to be durable above: to all others as if there were no cell.
+/// State: the entry is not known to be durable upstream. To other processes the offset is empty.
 pub const TENTATIVE: u64 = 6;
 
-/// Records lie at, and take, whole multiples of this.
+/// Record positions and lengths are multiples of this.
 const GRAIN: u64 = 8;
 
-/// Code of the shortest record, a header alone: codes are counted from it.
+/// The length code of the shortest record, a bare header. Stored codes are relative to it.
 const CODE_MIN: u64 = 8;
 
 const BLOCK_BITS: u32 = 13;
 const BLOCK_OFFSETS: u64 = 1 << BLOCK_BITS;
 const WITHIN: u64 = BLOCK_OFFSETS - 1;
 
-/// Where a record lies. In a cell the length is an upper bound.
+/// The location of a journal record. In a cell, the length is an upper bound.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Place {
-    /// The journal file.
+    /// The serial number of the journal file.
     pub serial: u64,
-    /// Where in it the record begins.
+    /// The record's position in the file.
     pub position: u64,
-    /// How many bytes it takes.
+    /// The record's size in bytes.
     pub length: u64,
 }
 
-/// Returns a code of 6 bits for a record's length; lengths are rounded up by at most 25 %.
+/// Encodes a record's length in 6 bits, rounding it up by at most 25 %.
 fn length_code(length: u64) -> u64 {
     let units = length / GRAIN;
     let exponent = u64::from(units.ilog2());
@@ -74,7 +74,7 @@ pub fn pack_cell(state: u64, place: Place) -> u64 {
         | place.serial << SERIAL_AT
 }
 
-/// Returns the place in a cell.
+/// Returns the location stored in a cell.
 pub fn cell_place(cell: u64) -> Place {
     Place {
         serial: cell >> SERIAL_AT,
@@ -83,26 +83,26 @@ pub fn cell_place(cell: u64) -> Place {
     }
 }
 
-/// The cells of every `step`-th offset of a block, from `first` on.
+/// One block of the index, with a cell for every `step`-th offset from `first` on.
 #[derive(Debug)]
 pub struct Block {
-    /// The first offset that has a cell, counted from the start of the block.
+    /// The first offset that has a cell, relative to the start of the block.
     pub first: u64,
-    /// How far apart they lie.
+    /// The distance between offsets that have cells.
     pub step: u64,
-    /// What is known of each.
+    /// The cells; 0 means empty.
     pub cells: Box<[u64]>,
 }
 
 impl Block {
-    /// Makes one for every `step`-th offset, `within` being one of them.
+    /// Creates a block with a cell for every `step`-th offset, including `within`.
     fn new(within: u64, step: u64) -> Self {
         let first = within % step;
         let count = (BLOCK_OFFSETS - first).div_ceil(step);
         Self { first, step, cells: vec![0; count as usize].into() }
     }
 
-    /// Returns which cell is of an offset, if any is.
+    /// Returns the index of an offset's cell, if it has one.
     fn at(&self, within: u64) -> Option<usize> {
         if self.step == 1 {
             return Some(within as usize);
@@ -111,12 +111,13 @@ impl Block {
         (from % self.step == 0).then_some((from / self.step) as usize)
     }
 
-    /// Returns the first cell that is of an offset at or above this one.
+    /// Returns the index of the first cell at or above an offset.
     fn from(&self, within: u64) -> usize {
         within.saturating_sub(self.first).div_ceil(self.step) as usize
     }
 
-    /// Replaces a cell; gives every offset one if this one has none.
+    /// Replaces a cell and returns the old one. If the offset has no cell, the block is first
+    /// widened to step 1.
     fn set(&mut self, within: u64, cell: u64) -> u64 {
         let at = match self.at(within) {
             Some(at) => at,
@@ -134,10 +135,10 @@ impl Block {
     }
 }
 
-/// Offset -> cell, and how many cells point into each journal file.
+/// A map from offsets to cells, with a count of the cells that point into each journal file.
 #[derive(Debug)]
 pub struct OffsetIndex {
-    /// 1 + the highest offset that ever had a cell.
+    /// One more than the highest offset that ever had a cell.
     pub end: u64,
     blocks: BTreeMap<u64, Block>,
     step: u64,
@@ -158,19 +159,19 @@ impl Default for OffsetIndex {
 }
 
 impl OffsetIndex {
-    /// Makes new blocks for every `step`-th offset, from the first one set in each. Only a hint: a
-    /// block that gets any other offset becomes one of all its offsets.
+    /// Sets the step of new blocks, counted from the first offset set in each. This is only a hint:
+    /// a block is widened when any other offset is set.
     pub fn expect_step(&mut self, step: u64) {
         self.step = step.clamp(1, BLOCK_OFFSETS);
     }
 
-    /// Returns the cell of an offset; 0 if there is none.
+    /// Returns the cell of an offset, or 0 if there is none.
     pub fn get(&self, offset: u64) -> u64 {
         let Some(block) = self.blocks.get(&(offset >> BLOCK_BITS)) else { return 0 };
         block.at(offset & WITHIN).map_or(0, |at| block.cells[at])
     }
 
-    /// Replaces the cell of an offset (0: forget it); returns what was there.
+    /// Replaces the cell of an offset and returns the old one. A cell of 0 clears the offset.
     pub fn set(&mut self, offset: u64, cell: u64) -> u64 {
         let (number, within) = (offset >> BLOCK_BITS, offset & WITHIN);
         if cell == 0 && !self.blocks.contains_key(&number) {
@@ -188,7 +189,8 @@ impl OffsetIndex {
         before
     }
 
-    /// Sets many cells, none of them 0, all of one journal file; of as many offsets, best ascending.
+    /// Sets many non-zero cells that all point into one journal file. There must be one offset per
+    /// cell, preferably ascending.
     pub fn load(&mut self, serial: u64, offsets: &[u64], cells: &[u64]) {
         let mut cells = cells.iter();
         for part in offsets.chunk_by(|one, next| one >> BLOCK_BITS == next >> BLOCK_BITS) {
@@ -209,7 +211,8 @@ impl OffsetIndex {
         }
     }
 
-    /// Returns the first offset of a range that has neither an entry nor junk, or `end`.
+    /// Returns the first of every `step`-th offset in `[start, end)` that holds neither an entry
+    /// nor junk, or `end`.
     pub fn stored_until(&self, start: u64, end: u64, step: usize) -> u64 {
         let lacks = |offset: &u64| !matches!(self.get(*offset) & STATE_MASK, DATA | JUNK);
         (start..end).step_by(step).find(lacks).unwrap_or(end)
@@ -220,22 +223,22 @@ impl OffsetIndex {
         self.live.get(&serial).copied().unwrap_or(0)
     }
 
-    /// Returns the journal files into which the last cell has ceased to point since the last call.
+    /// Returns the journal files that have lost their last cell since the previous call.
     pub fn take_emptied(&mut self) -> BTreeSet<u64> {
         std::mem::take(&mut self.emptied)
     }
 
-    /// Returns the number of each block, ascending.
+    /// Returns the block numbers, ascending.
     pub fn numbers(&self) -> impl Iterator<Item = u64> {
         self.blocks.keys().copied()
     }
 
-    /// Returns the cells of a block, if there is one.
+    /// Returns the block with this number, if it exists.
     pub fn block(&self, number: u64) -> Option<&Block> {
         self.blocks.get(&number)
     }
 
-    /// Returns each offset from `start` on that has a cell, and the cell, ascending.
+    /// Iterates over (offset, cell) from `start` on, ascending, skipping empty cells.
     pub fn items(&self, start: u64) -> impl Iterator<Item = (u64, u64)> {
         self.blocks.range(start >> BLOCK_BITS..).flat_map(move |(number, block)| {
             let base = number << BLOCK_BITS;
@@ -268,7 +271,8 @@ impl OffsetIndex {
         None
     }
 
-    /// Forgets cells below `mark`, of at most so many blocks; tells whether all are done.
+    /// Drops the cells below `mark`, in at most `blocks_max` whole blocks. Returns true if none
+    /// remain.
     pub fn drop_below(&mut self, mark: u64, blocks_max: u64) -> bool {
         let number = mark >> BLOCK_BITS;
         for _ in 0..blocks_max {
@@ -290,7 +294,7 @@ impl OffsetIndex {
     }
 
     fn forget(&mut self, cells: &[u64]) {
-        // Neighbours lie in one journal file, nearly always.
+        // Adjacent cells almost always point into the same journal file.
         for same in cells.chunk_by(|one, next| one >> SERIAL_AT == next >> SERIAL_AT) {
             if same[0] != 0 {
                 self.less(same[0] >> SERIAL_AT, same.len() as u64);

@@ -1,13 +1,13 @@
-//! Maps keyed by offset: a plain one, and one that knows in which order its keys came.
+//! Maps keyed by offset: an unordered one, and one that keeps insertion order.
 
 use std::collections::hash_map::Entry;
 use std::collections::{HashMap, VecDeque};
 use std::hash::{BuildHasherDefault, Hasher};
 
-/// Offset -> value. Nothing may depend on the order in which it is gone through.
+/// A hash map keyed by offset. Nothing may depend on its iteration order.
 pub type OffsetMap<V> = HashMap<u64, V, BuildHasherDefault<OffsetHasher>>;
 
-/// Spreads offsets, which mostly lie a few apart, over all bits.
+/// A fast hasher that spreads closely spaced offsets over all bits.
 #[derive(Default)]
 pub struct OffsetHasher(u64);
 
@@ -26,12 +26,12 @@ impl Hasher for OffsetHasher {
     }
 }
 
-/// Offset -> value, and which came first. The twin of an `OrderedDict`.
+/// A map keyed by offset that keeps insertion order, like Python's `OrderedDict`.
 #[derive(Debug)]
 pub struct OrderedMap<V> {
-    /// Each with the number under which it stands in the map.
+    /// The values, each with its insertion number.
     values: OffsetMap<(u64, V)>,
-    /// Ascending numbers; some may be of what was removed.
+    /// Pairs of insertion number and offset, ascending. Pairs of removed items may linger.
     order: VecDeque<(u64, u64)>,
     next: u64,
 }
@@ -43,12 +43,12 @@ impl<V> Default for OrderedMap<V> {
 }
 
 impl<V> OrderedMap<V> {
-    /// Returns how many there are.
+    /// Returns the number of items.
     pub fn len(&self) -> usize {
         self.values.len()
     }
 
-    /// Tells whether there is none.
+    /// Returns true if the map is empty.
     pub fn is_empty(&self) -> bool {
         self.values.is_empty()
     }
@@ -58,7 +58,7 @@ impl<V> OrderedMap<V> {
         self.values.get(&offset).map(|(_, value)| value)
     }
 
-    /// Sets a value; a new offset goes to the end of the row, one that is there stays in its place.
+    /// Sets a value. A new offset goes to the end, and an existing one keeps its place.
     pub fn set(&mut self, offset: u64, value: V) {
         if let Some(known) = self.values.get_mut(&offset) {
             known.1 = value;
@@ -69,7 +69,7 @@ impl<V> OrderedMap<V> {
         self.next += 1;
     }
 
-    /// Sets a value and puts its offset at the end of the row; returns what was there.
+    /// Sets a value and moves its offset to the end. Returns the previous value.
     pub fn push(&mut self, offset: u64, value: V) -> Option<V> {
         let before = self.values.insert(offset, (self.next, value));
         self.order.push_back((self.next, offset));
@@ -85,12 +85,12 @@ impl<V> OrderedMap<V> {
         Some(value)
     }
 
-    /// Removes what came first.
+    /// Removes the oldest item.
     pub fn remove_first(&mut self) -> Option<V> {
         self.remove_first_if(|_| true)
     }
 
-    /// Removes what came first, if that is wanted of it.
+    /// Removes the oldest item if `wanted` accepts it.
     pub fn remove_first_if(&mut self, wanted: impl FnOnce(&V) -> bool) -> Option<V> {
         while let Some(place) = self.order.front() {
             match self.values.entry(place.1) {
@@ -107,7 +107,7 @@ impl<V> OrderedMap<V> {
         None
     }
 
-    /// Forgets the places of what was removed, once they are the most.
+    /// Drops the pairs of removed items once they are the majority.
     fn compact(&mut self) {
         if self.order.len() > 2 * self.values.len() + 64 {
             let values = &self.values;
@@ -115,7 +115,7 @@ impl<V> OrderedMap<V> {
         }
     }
 
-    /// Returns all of it, in the order in which the offsets came.
+    /// Iterates over the items in insertion order.
     pub fn iter(&self) -> impl Iterator<Item = (u64, &V)> {
         let here = self.order.iter().filter(|place| is_current(&self.values, **place));
         here.map(|(_, offset)| (*offset, &self.values[offset].1))

@@ -1,31 +1,31 @@
-//! Reads that a tail unit holds until there is something to answer. The twin of
-//! `storage_units/memory.py`.
+//! Parked reads: long polls that a tail unit holds until it has a value to return. The Python
+//! fallback is in `storage_units/memory.py`.
 
 use std::net::SocketAddr;
 
 use crate::link::data_messages::Read;
 use crate::link::frame::Request;
 
-/// One of them, who asked, and until when it waits.
+/// A read that is waiting for values.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct ParkedRead {
-    /// The question.
+    /// The request.
     pub read: Read,
-    /// Who asked.
+    /// The reader's address.
     pub sender: SocketAddr,
-    /// When its time is over.
+    /// When the wait expires.
     pub until: f64,
-    /// A part of its answer has left, and it is held for what comes next.
+    /// True if part of the reply has been sent and the read is waiting for more values.
     pub answered: bool,
 }
 
-/// What becomes of one that values have come for.
+/// The result of waking a parked read.
 pub enum Woken {
-    /// It waits on.
+    /// The read keeps waiting.
     Waits,
-    /// It got its answer.
+    /// The read was answered completely.
     Answered,
-    /// It got a part of it, and waits for the next.
+    /// The read was answered in part, and this remainder keeps waiting.
     Continues(ParkedRead),
 }
 
@@ -35,48 +35,48 @@ impl ParkedRead {
     }
 }
 
-/// The book of them, in the order in which they came.
+/// The parked reads, in arrival order.
 #[derive(Debug, Default)]
 pub struct ParkedReads {
-    /// Before this nobody's time is over. Perhaps it is of one that was answered meanwhile: to look
-    /// once for nothing costs less than another timer after each answer.
+    /// A lower bound for all expiry times. It may belong to a read that was already answered,
+    /// because one needless wake-up costs less than resetting a timer after every reply.
     pub deadline: Option<f64>,
     reads: Vec<ParkedRead>,
 }
 
 impl ParkedReads {
-    /// Returns how many there are.
+    /// Returns the number of parked reads.
     pub fn len(&self) -> usize {
         self.reads.len()
     }
 
-    /// Tells whether there is none.
+    /// Returns true if no read is parked.
     pub fn is_empty(&self) -> bool {
         self.reads.is_empty()
     }
 
-    /// Holds one that is not here.
+    /// Parks a read that is not parked yet.
     pub fn put(&mut self, parked: ParkedRead) {
         self.reads.push(parked);
         self.deadline = earlier(self.deadline, parked.until);
     }
 
-    /// Forgets one, if it is here: it was answered, or has come again.
+    /// Removes a read, if it is parked, because it was answered or retransmitted.
     pub fn drop(&mut self, request: &Request) {
         self.reads.retain(|parked| parked.read.request != *request);
     }
 
-    /// Returns one, if it is here.
+    /// Returns the parked read with this request id, if any.
     pub fn get(&self, request: &Request) -> Option<ParkedRead> {
         self.reads.iter().find(|parked| parked.read.request == *request).copied()
     }
 
-    /// Returns those that wait for offsets in `[start, end)`.
+    /// Returns the reads whose ranges overlap `[start, end)`.
     pub fn overlapping(&self, start: u64, end: u64) -> impl Iterator<Item = &ParkedRead> {
         self.reads.iter().filter(move |parked| parked.waits_for(start, end))
     }
 
-    /// Hands over those that wait for offsets in `[start, end)`, and lets go those with an answer.
+    /// Calls `answer` for each read that overlaps `[start, end)`, and removes the answered ones.
     pub fn wake(&mut self, start: u64, end: u64, mut answer: impl FnMut(&ParkedRead) -> Woken) {
         let mut rest = Vec::new();
         self.reads.retain(|parked| {
@@ -90,7 +90,7 @@ impl ParkedReads {
         rest.into_iter().for_each(|parked| self.put(parked));
     }
 
-    /// Takes out those whose time is over.
+    /// Removes and returns the expired reads.
     pub fn take_due(&mut self, now: f64) -> Vec<ParkedRead> {
         if self.deadline.is_none_or(|deadline| now < deadline) {
             return Vec::new();
@@ -101,7 +101,7 @@ impl ParkedReads {
         due
     }
 
-    /// Takes out all.
+    /// Removes and returns all reads.
     pub fn take_all(&mut self) -> Vec<ParkedRead> {
         self.deadline = None;
         std::mem::take(&mut self.reads)

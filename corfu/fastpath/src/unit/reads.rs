@@ -1,7 +1,7 @@
-//! Answers to Reads at a tail unit: the plain case of `storage_units/reads.py`.
+//! Replies to reads at a tail unit: the common case of `storage_units/reads.py`.
 //!
-//! What is not in memory, damaged, lost or trimmed is Python's, and so is an answer of which a part
-//! would not leave in one burst.
+//! Python handles offsets that are not cached, damaged, lost or trimmed, and replies with a part
+//! that does not fit in one burst.
 
 use std::net::SocketAddr;
 
@@ -16,25 +16,25 @@ use crate::unit::recent::{Memory, StoredEntry};
 use crate::unit::recent_streams::Filter;
 use crate::unit::store::{self, Store};
 
-/// What one listed offset takes in a reply beside its entry, and a little more.
+/// An upper bound for the bytes that a listed offset adds to a reply, beyond its entry.
 const ENTRY_OVERHEAD_BYTES: usize = 64;
 
-/// Most offsets listed in one reply.
+/// Maximum number of offsets listed in one reply.
 const LISTED_MAX: usize = 1024;
 
-/// Among recent entries a filtered Read looks at so many times the usual number of offsets.
+/// Among recent entries, a filtered read may scan this multiple of the usual number of offsets.
 const RECENT_REACH: u64 = 16;
 
-/// What one part of an answer takes, beside its head.
+/// Maximum size of one part of a reply, without its header.
 const PART_BYTES_MAX: usize = BURST_BYTES_MAX - 256;
 
-/// The end, the trim mark and the count of an Entries.
+/// Size of the fixed fields of an `Entries` message: end, trim mark and count.
 pub const HEAD_BYTES: usize = 20;
 
-/// One of its rows: offset, state, id, digest and length.
+/// Size of one row of an `Entries` message: offset, state, id, digest and length.
 pub const ROW_BYTES: usize = 37;
 
-/// One offset in a reply; without an entry it is junk.
+/// One offset in a reply. It is junk if it has no entry.
 #[derive(Clone, Debug)]
 struct Listed {
     offset: u64,
@@ -52,23 +52,23 @@ fn as_needed(stored: &StoredEntry, only: Option<&Filter>) -> StoredEntry {
     head.map_or_else(|| stored.clone(), |head| store::stored(stored.name.entry_id, &head))
 }
 
-/// Tells whether a Read is answered part by part, as values come.
+/// Returns true if a read is answered incrementally, as values arrive.
 pub fn follows(read: &Read) -> bool {
     read.wait_ms > 0 && read.bytes_max as usize > PART_BYTES_MAX
 }
 
-/// What one reply will list: offsets in order, and where it ends.
+/// The values selected for one reply, in offset order.
 #[derive(Debug)]
 pub struct Found {
-    /// Where the reply ends.
+    /// The end of the range that the reply covers.
     pub end: u64,
     durable: bool,
     listed: Vec<Listed>,
 }
 
 impl Found {
-    /// Chooses what a reply lists: as much as fits, from the start of the range; none if one of the
-    /// offsets is not plain.
+    /// Selects as many values as fit, from the start of the read's range. Returns None if any of
+    /// the offsets needs Python.
     pub fn find(
         store: &Store,
         chain_position: &ChainPosition,
@@ -81,7 +81,7 @@ impl Found {
         let done = store.tail.with(|tail| tail.commits_done);
         let durable = chain_position.other_commit < done as i64;
         store.index.with(|index| {
-            // Above this nothing is held or in doubt: all is EMPTY.
+            // Above this nothing is stored or in doubt, so every offset is EMPTY.
             let horizon = read.end.min(index.end.max(chain_position.closed_until));
             let first = chain_position.first(read.offset);
             let scan_end = first.saturating_add(chain_position.step.saturating_mul(offsets_max));
@@ -96,8 +96,8 @@ impl Found {
         })
     }
 
-    /// The same for a filtered Read among recent entries: rule `filter-stops-at-empty`. A wanted
-    /// entry behind a hole is Python's to tell of.
+    /// Selects the values for a filtered read among recent entries: rule `filter-stops-at-empty`.
+    /// Returns None if Python is needed, for example to report a matching entry after a hole.
     pub fn filter(
         store: &Store,
         chain_position: &ChainPosition,
@@ -176,8 +176,8 @@ impl Found {
         Some(())
     }
 
-    /// Returns what of a Read stays held once it got this, the answer to the part of it that was
-    /// `asked` for; none if that ends it. One that follows is answered as values come.
+    /// Returns the remainder of `read` that stays parked after this reply, or None if the reply
+    /// completes it. `asked` is the range that was searched; its end is adjusted for `replies`.
     pub fn rest(&mut self, read: &Read, asked: &mut Read) -> Option<Read> {
         let size: usize = self.listed.iter().map(Listed::size).sum();
         let left = ENTRY_BYTES_MAX.min(read.bytes_max as usize).saturating_sub(size);
@@ -191,15 +191,15 @@ impl Found {
         None
     }
 
-    /// Tells whether nothing is there.
+    /// Returns true if no value was selected.
     pub fn is_empty(&self) -> bool {
         self.listed.is_empty()
     }
 
-    /// Returns the answer, in one message or in parts; none if one of them is no burst.
+    /// Builds the reply, as one message or in parts. Returns None if a part exceeds one burst.
     ///
-    /// Parts follow each other without gap. The last one reaches the end that was asked for; an
-    /// answer that stops before says so by one more part, without length.
+    /// The parts cover adjacent ranges, and the last one reaches the requested end. A reply that
+    /// stops earlier signals this with a final part of length zero.
     pub fn replies(self, read: &Read, client: SocketAddr, trim_mark: u64) -> Option<Replies> {
         let in_parts = read.bytes_max as usize > PART_BYTES_MAX;
         let mut parts = vec![Part { start: read.offset, end: self.end, listed: Vec::new() }];
@@ -224,10 +224,10 @@ impl Found {
     }
 }
 
-/// What a range holds, on its way to who asked.
+/// The `Entries` messages that answer one read.
 #[derive(Clone, Debug)]
 pub struct Replies {
-    /// Nothing that it tells waits for a commit.
+    /// True if none of the listed values is waiting for a commit.
     pub durable: bool,
     client: SocketAddr,
     request: Request,
@@ -251,9 +251,9 @@ impl Part {
 }
 
 impl Replies {
-    /// Tells whether who asked may get it now.
+    /// Returns true if the reader's address may receive this reply now.
     pub fn may_send(&self, now: f64, out: &Outbox) -> bool {
-        // A parked Read gets any number of answers that list something, however short each is.
+        // A parked read can get any number of non-empty replies, so even short ones need a proof.
         let lists_nothing = self.parts.iter().all(|part| part.listed.is_empty());
         (lists_nothing && self.parts.len() <= 1) || out.proven.has(self.client, now)
     }

@@ -1,56 +1,57 @@
-//! What a unit keeps in memory beside its index: recent entries, and names it may be asked for. The
-//! twin of `storage_units/memory.py`.
+//! A unit's cache of recent entries and of entry names. The Python fallback is in
+//! `storage_units/memory.py`.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
 
 use crate::unit::ordered_map::{OffsetMap, OrderedMap};
 
-/// What one entry in the cache counts beside its bytes. As in Python, where it takes so much.
+/// Overhead charged for each cached entry. It matches the real overhead in Python.
 const CACHED_OVERHEAD_BYTES: u64 = 400;
 
-/// What an entry is known by: same id and same digest means same entry.
+/// The identity of an entry. Entries with the same id and digest are the same entry.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct EntryName {
-    /// Its id; zeros are junk.
+    /// The entry id; all zeros for junk.
     pub entry_id: [u8; 16],
-    /// Of its bytes.
+    /// The digest of the entry's bytes.
     pub digest: u64,
-    /// How many there are.
+    /// The entry's size in bytes.
     pub length: u64,
 }
 
 /// An entry and its name.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct StoredEntry {
-    /// What it is known by.
+    /// The entry's identity.
     pub name: EntryName,
-    /// Its bytes.
+    /// The encoded entry.
     pub entry: Arc<[u8]>,
 }
 
-/// Recent entries, bounded in bytes; all names at and above closed_until, some below.
+/// Caches recent entries up to a byte limit, all names at or above `closed_until`, and some older
+/// names.
 ///
-/// An entry whose record is not committed stays, whatever the bound says: it can be read from
-/// nowhere else.
+/// An uncommitted entry is never evicted, regardless of the limit, because it cannot be read from
+/// anywhere else.
 #[derive(Debug)]
 pub struct Memory {
-    /// Entries that wait for their commit.
+    /// The total size of the entries that wait for their commit.
     pub uncommitted_bytes: u64,
     names: OffsetMap<EntryName>,
     loaded: OrderedMap<EntryName>,
     loaded_max: usize,
-    /// Each with the commit that it waits for.
+    /// The cached entries, each with the commit that it waits for.
     cache: OrderedMap<(i64, StoredEntry)>,
     cache_bytes: u64,
     cache_bytes_max: u64,
-    /// How many bytes wait for each commit.
+    /// The uncommitted bytes of each commit.
     commits: VecDeque<(i64, u64)>,
     done: i64,
 }
 
 impl Memory {
-    /// Makes one that knows the names a restart has found.
+    /// Creates a cache with the names that recovery found.
     pub fn new(
         names: impl IntoIterator<Item = (u64, EntryName)>,
         cache_bytes_max: u64,
@@ -69,11 +70,11 @@ impl Memory {
         }
     }
 
-    /// Takes an entry that goes to disk with the commit after number `commit`. If it is `closed`, it
-    /// lies below closed_until: its name need not stay.
+    /// Adds an entry that is durable once more than `commit` commits are done. `closed` means that
+    /// it is below `closed_until`, so its name need not be kept.
     pub fn put(&mut self, offset: u64, stored: StoredEntry, commit: i64, closed: bool) {
         let size = stored.entry.len() as u64;
-        // In a rebuild an entry takes the place of another one, whose name must not come back.
+        // A rebuild can replace an entry, and the old entry's name must not reappear.
         self.loaded.remove(offset);
         if !closed {
             self.names.insert(offset, stored.name);
@@ -90,7 +91,7 @@ impl Memory {
         self.evict();
     }
 
-    /// Notes that so many commits are durable.
+    /// Records that `done` commits are durable.
     pub fn committed(&mut self, done: i64) {
         self.done = done;
         while let Some((commit, size)) = self.commits.front().copied() {
@@ -103,24 +104,24 @@ impl Memory {
         self.evict();
     }
 
-    /// Tells whether the entry here waits for its commit.
+    /// Returns true if the entry at this offset is waiting for its commit.
     pub fn pending(&self, offset: u64) -> bool {
         self.cache.get(offset).is_some_and(|(commit, _)| *commit >= self.done)
     }
 
-    /// Returns the entry if it is here.
+    /// Returns the entry at an offset if it is cached.
     pub fn entry(&self, offset: u64) -> Option<&StoredEntry> {
         self.cache.get(offset).map(|(_, stored)| stored)
     }
 
-    /// Returns the name of the entry if it is here.
+    /// Returns the name of the entry at an offset if it is cached.
     pub fn name(&self, offset: u64) -> Option<EntryName> {
         let known = self.names.get(&offset);
         let known = known.or_else(|| self.entry(offset).map(|stored| &stored.name));
         known.or_else(|| self.loaded.get(offset)).copied()
     }
 
-    /// Keeps the name of an old entry for a while; the oldest of them gives way.
+    /// Caches the name of an old entry, evicting the oldest such name if necessary.
     pub fn remember(&mut self, offset: u64, name: EntryName) {
         self.loaded.set(offset, name);
         if self.loaded.len() > self.loaded_max {
@@ -134,7 +135,7 @@ impl Memory {
         self.loaded.remove(offset);
     }
 
-    /// Drops the names in `[start, end)`: closed_until has risen from `start` to `end`.
+    /// Drops the names in `[start, end)` after `closed_until` has advanced from `start` to `end`.
     pub fn closed(&mut self, start: u64, end: u64) {
         if end - start > self.names.len() as u64 {
             self.names.retain(|offset, _| *offset >= end);

@@ -1,17 +1,17 @@
-//! Where the recent entries of each stream are, and who waits for the next one. The twin of
-//! `RecentStreams` in `storage_units/memory.py`, and of `streams_in` in `corfu/filters.py`.
+//! An index of recent entries by stream, and of the filtered reads that wait for new ones. Mirrors
+//! `RecentStreams` in `storage_units/memory.py` and `streams_in` in `corfu/filters.py`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::link::frame::{Fields, Request};
 
-/// The key of entries that do not tell their streams.
+/// The index key for entries whose summary does not list their streams.
 const UNLISTED: u64 = 1 << 32;
 
-/// The key of all entries of streams.
+/// The index key for all entries that belong to any stream.
 const EVERY: u64 = UNLISTED + 1;
 
-/// When there are too many, one in so many is forgotten.
+/// When the index is full, one in this many entries is evicted.
 const FORGET_SHARE: usize = 64;
 
 const ENTRY_HEAD_BYTES: usize = 20;
@@ -19,25 +19,26 @@ const SUMMARY_BYTES: usize = 12;
 const RUN_BYTES: usize = 8;
 const RUNS_MAX: usize = 64;
 
-/// So few bytes of records are never left out.
+/// Records up to this total size are never omitted from an entry.
 const KEPT_BYTES_MAX: usize = 1024;
 
-/// Stands for the codec in an entry without its records.
+/// The codec byte that marks an entry whose records were omitted.
 const LEFT_OUT: u8 = 255;
 
-/// Streams and slots.
+/// A selection of streams and hash slots.
 #[derive(Clone, Debug)]
 pub struct Filter {
-    /// None at all stand for any stream.
+    /// The stream ids. An empty list matches any stream.
     pub streams: Vec<u32>,
-    /// A bit for each 16 neighbouring slots.
+    /// One bit for each group of 16 adjacent hash slots.
     pub slots: u64,
-    /// Only entries of these streams are needed whole; none: all are.
+    /// The streams whose entries are needed in full; None if all are.
     pub whole: Option<Vec<u32>>,
 }
 
 impl Filter {
-    /// Returns the head of an entry, if that will do: `head_of` in `corfu/entry.py`.
+    /// Returns the entry without its records if the reader needs only its head. See `head_of` in
+    /// `corfu/entry.py`.
     pub fn head_of(&self, entry: &[u8]) -> Option<Vec<u8>> {
         let whole = self.whole.as_ref()?;
         let streams = Self::of_entry(entry)?.streams;
@@ -51,7 +52,7 @@ impl Filter {
         Some([&[head[0], LEFT_OUT], &head[2..], &expanded.to_be_bytes()].concat())
     }
 
-    /// Returns what an entry says of its records; none if that cannot be read.
+    /// Returns the streams and slots in an entry's summary, or None if it cannot be decoded.
     fn of_entry(entry: &[u8]) -> Option<Self> {
         let (head, rest) = entry.split_at_checked(ENTRY_HEAD_BYTES)?;
         if head[0] != 1 || rest.is_empty() {
@@ -87,17 +88,17 @@ impl Filter {
     }
 }
 
-/// Finds what a filter passes, and whom an entry concerns, without a look at the others.
+/// Finds the entries that match a filter, and the reads that match an entry, without a scan.
 ///
-/// It knows what was stored, not what became of it: an entry may be tentative, damaged or gone.
+/// It records what was stored, but not later changes: an entry may be tentative, damaged or gone.
 #[derive(Debug, Default)]
 pub struct RecentStreams {
-    /// It knows every entry of a stream at or above this offset.
+    /// The index is complete at and above this offset.
     pub start: u64,
     keys_max: usize,
-    /// Keys and slots, by offset.
+    /// The index keys and slots of each offset.
     entries: BTreeMap<u64, (Vec<u64>, u64)>,
-    /// Key and offset.
+    /// Pairs of index key and offset.
     offsets: BTreeSet<(u64, u64)>,
     watches: BTreeMap<Request, (Filter, Option<u64>)>,
     by_key: BTreeMap<(u64, Request), u64>,
@@ -106,19 +107,19 @@ pub struct RecentStreams {
 }
 
 impl RecentStreams {
-    /// Makes one that is told of all entries from an offset on.
+    /// Creates an index that will be given all entries from `start` on.
     pub fn new(start: u64, keys_max: usize) -> Self {
         Self { start, keys_max, ..Self::default() }
     }
 
-    /// Notes an entry that is being stored; those at the lowest offsets give way.
+    /// Indexes an entry that is being stored. The lowest offsets are evicted first.
     pub fn put(&mut self, offset: u64, entry: &[u8]) {
         let anything = Filter { streams: Vec::new(), slots: u64::MAX, whole: None };
         let summary = Filter::of_entry(entry).unwrap_or(anything);
         if summary.slots == 0 || offset < self.start {
             return;
         }
-        // One that takes another's place is found as both: too much does no harm.
+        // An entry that replaces another is found under both, since false positives are harmless.
         let (keys, slots) = self.entries.entry(offset).or_default();
         *slots |= summary.slots;
         keys.extend(summary.entry_keys().filter(|key| self.offsets.insert((*key, offset))));
@@ -127,7 +128,7 @@ impl RecentStreams {
         }
     }
 
-    /// Returns the first `most` offsets in `[start, end)` whose entries pass a filter.
+    /// Returns the first `most` offsets in `[start, end)` whose entries match a filter.
     pub fn matching(&self, only: &Filter, start: u64, end: u64, most: usize) -> Vec<u64> {
         let mut found = BTreeSet::new();
         for key in only.reader_keys() {
@@ -137,7 +138,8 @@ impl RecentStreams {
         found.into_iter().take(most).collect()
     }
 
-    /// Has a request woken by entries that pass a filter, and by any value at `offset`.
+    /// Registers a request to be woken by entries that match a filter, and by any value at
+    /// `offset`.
     pub fn watch(&mut self, request: Request, only: Filter, offset: Option<u64>) {
         self.unwatch(request);
         self.by_key.extend(only.reader_keys().map(|key| ((key, request), only.slots)));
@@ -145,7 +147,7 @@ impl RecentStreams {
         self.watches.insert(request, (only, offset));
     }
 
-    /// Forgets a request, if it is here.
+    /// Unregisters a request, if it is registered.
     pub fn unwatch(&mut self, request: Request) {
         let Some((only, offset)) = self.watches.remove(&request) else { return };
         self.woken.remove(&request);
@@ -157,7 +159,7 @@ impl RecentStreams {
         }
     }
 
-    /// Wakes the requests that values in `[start, end)` concern.
+    /// Wakes the requests that match values in `[start, end)`.
     pub fn wake(&mut self, start: u64, end: u64) {
         if self.watches.is_empty() || end <= start {
             return;
@@ -173,17 +175,17 @@ impl RecentStreams {
         }
     }
 
-    /// Returns what a request waits for, if it is here.
+    /// Returns the filter of a registered request.
     pub fn filter_of(&self, request: &Request) -> Option<Filter> {
         self.watches.get(request).map(|(only, _)| only.clone())
     }
 
-    /// Returns the requests that are woken, and leaves them so.
+    /// Returns the woken requests without clearing them.
     pub fn woken(&self) -> Vec<Request> {
         self.woken.iter().copied().collect()
     }
 
-    /// Tells whether `take_woken` has any.
+    /// Returns true if any request is woken.
     pub fn has_woken(&self) -> bool {
         !self.woken.is_empty()
     }

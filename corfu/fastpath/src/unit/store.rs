@@ -1,7 +1,7 @@
-//! What a unit holds, as far as the plain case changes it: the same parts that
-//! `storage_units/store.py` works on, by the same rules.
+//! The updates that the fast path makes to a unit's stored state. It shares that state with
+//! `storage_units/store.py` and follows the same rules.
 //!
-//! Memory runs ahead of the disk: what is put here is durable only with a later commit.
+//! Memory runs ahead of the disk: a stored entry is durable only after a later commit.
 
 use std::collections::BTreeSet;
 
@@ -16,41 +16,41 @@ const KIND_DATA: u8 = 1;
 const KIND_CONFIRMED: u8 = 10;
 const FLAG_TENTATIVE: u8 = 1;
 
-/// Offsets of one block of the index.
+/// Number of offsets in one block of the index.
 const BLOCK_OFFSETS: u64 = 8192;
 
-/// Most records of confirmations that go with one commit; one is usual.
+/// Maximum number of confirmation records in one commit. Usually there is one.
 const CONFIRMED_RUNS_MAX: usize = 32;
 
-/// What is known of an entry that is tentative from the first on.
+/// Extra state for an entry that is stored as tentative.
 #[derive(Clone, Copy, Debug)]
 pub struct Unconfirmed {
-    /// Who waits for the word that it is durable above.
+    /// The recipient of the confirmation once the entry is durable upstream.
     pub confirm_to: Option<ConfirmTo>,
-    /// Its client has sent it here, and no unit above.
+    /// True if the entry came from its client rather than from the upstream unit.
     pub offered: bool,
 }
 
-/// The parts, and what Python has yet to note of what was put into them.
+/// The unit's shared state, and the changes to it that Python has not collected yet.
 pub struct Store {
-    /// Where records are appended.
+    /// The end of the journal, where records are appended.
     pub tail: Shared<JournalTail>,
-    /// Where they lie.
+    /// The location of each offset's record.
     pub index: Shared<OffsetIndex>,
-    /// Recent entries.
+    /// The cache of recent entries.
     pub memory: Shared<Memory>,
-    /// Entries that are not known to be durable above.
+    /// Entries that are not known to be durable upstream.
     pub tentative: Shared<Tentatives>,
-    /// Where the recent entries of each stream are.
+    /// The index of recent entries by stream.
     pub streams: Shared<RecentStreams>,
-    /// The least and the greatest offset at which something can be read now that could not.
+    /// The lowest and highest offset that have newly become readable.
     pub fresh: Option<(u64, u64)>,
-    /// Journal files, and blocks of the index of which they have records.
+    /// The pairs of journal file and index block for which records were written.
     pub blocks: BTreeSet<(u64, u64)>,
 }
 
 impl Store {
-    /// Works on these parts.
+    /// Creates a store over the shared state.
     pub fn new(
         tail: Shared<JournalTail>,
         index: Shared<OffsetIndex>,
@@ -61,25 +61,25 @@ impl Store {
         Self { tail, index, memory, tentative, streams, fresh: None, blocks: BTreeSet::new() }
     }
 
-    /// Tells whether Python has to look after somebody who waits for what was stored.
+    /// Returns true if Python must check for reads that wait for newly stored values.
     pub fn has_fresh(&self) -> bool {
         self.fresh.is_some() || self.streams.with(|streams| streams.has_woken())
     }
 
-    /// Returns what is known of an offset; 0: nothing.
+    /// Returns the index cell of an offset, or 0 if it is empty.
     pub fn cell(&self, offset: u64) -> u64 {
         self.index.with(|index| index.get(offset))
     }
 
-    /// Tells whether a record with such a body fits into the current journal file, and after it all
-    /// confirmations that may go with it.
+    /// Returns true if the current journal file has room for a record with this body size, plus the
+    /// confirmation records that may follow it.
     pub fn has_room(&self, body_bytes: usize) -> bool {
         let confirmed = CONFIRMED_RUNS_MAX as u64 * record_bytes(0);
         self.tail.with(|tail| tail.fits(record_bytes(body_bytes) + confirmed))
     }
 
-    /// Stores an entry at an offset that has none; returns the number of its commit. If it is tentative
-    /// the offset stays EMPTY.
+    /// Stores an entry at an empty offset, and returns its commit number. While an entry is
+    /// tentative, its offset still reads as EMPTY.
     pub fn put(
         &mut self,
         offset: u64,
@@ -117,14 +117,14 @@ impl Store {
         commit
     }
 
-    /// Notes what has become durable; returns how many commits are done.
+    /// Passes the number of completed commits to the cache, and returns it.
     pub fn sync_commit_count(&self) -> u64 {
         let done = self.tail.with(|tail| tail.commits_done);
         self.memory.with(|memory| memory.committed(done as i64));
         done
     }
 
-    /// Holds what was tentative: it is durable at every unit above.
+    /// Promotes a tentative entry to DATA, because it is durable at every upstream unit.
     pub fn confirm(&mut self, offset: u64) -> Option<TentativeEntry> {
         let entry = self.tentative.with(|table| table.confirm(offset))?;
         self.index.with(|index| {
@@ -135,7 +135,7 @@ impl Store {
         Some(entry)
     }
 
-    /// Lets the journal say, once with each commit, which entries are tentative no more.
+    /// Journals which entries are no longer tentative, at most once per commit.
     fn record_confirmed(&self, epoch: u64) {
         self.tail.with(|tail| {
             self.tentative.with(|table| {
@@ -169,7 +169,7 @@ impl Store {
     }
 }
 
-/// Returns an entry and what it is known by.
+/// Returns a copy of an entry with its computed name.
 pub fn stored(entry_id: [u8; 16], entry: &[u8]) -> StoredEntry {
     let name = EntryName { entry_id, digest: tail::body_digest(entry), length: entry.len() as u64 };
     StoredEntry { name, entry: entry.into() }

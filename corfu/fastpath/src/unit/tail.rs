@@ -1,5 +1,5 @@
-//! The end of the journal file that is appended to: the batch that is laid out there. The twin of
-//! `JournalTail` in `corfu/journal/tail.py`, which says how a journal lies on disk.
+//! The end of the current journal file, where the next batch is assembled. The Python fallback is
+//! `corfu/journal/tail.py`, and the disk format is in `corfu/journal/format.py`.
 
 use std::mem::replace;
 
@@ -12,55 +12,56 @@ const FLAG_CLEAN: u16 = 1;
 const RECORD_MAGIC: [u8; 4] = *b"\xe5CJR";
 const FLAG_OPENING: u16 = 1;
 
-/// Bytes of a record without a body.
+/// Size of a record without a body.
 pub const RECORD_HEADER_BYTES: usize = 64;
 
-/// What an owner appends.
+/// A journal record.
 #[derive(Clone, Copy, Debug)]
 pub struct Record<'a> {
-    /// The owner's to define.
+    /// The record kind, defined by the journal's owner.
     pub kind: u8,
-    /// The owner's to define.
+    /// Flags, defined by the journal's owner.
     pub flags: u8,
-    /// A place in the log, or whatever the kind says.
+    /// A log offset, or another value that the kind defines.
     pub offset: u64,
-    /// The epoch that stored it.
+    /// The epoch in which the record was stored.
     pub epoch: u64,
-    /// An entry's id, or whatever the kind says.
+    /// An entry id, or another value that the kind defines.
     pub entry_id: [u8; 16],
-    /// All else.
+    /// The payload.
     pub body: &'a [u8],
-    /// The plain digest of the body.
+    /// The unseeded digest of the body.
     pub body_digest: u64,
 }
 
-/// Returns what a record with that body takes on disk.
+/// Returns the size on disk of a record with this body size.
 pub fn record_bytes(body_bytes: usize) -> u64 {
     (RECORD_HEADER_BYTES + body_bytes.next_multiple_of(8)) as u64
 }
 
-/// Records that wait for the next commit, each at its final place; and the count of commits.
+/// The records that wait for the next commit, at their final positions, and the commit counters.
 ///
-/// One commit is on its way at a time.
+/// At most one commit is in flight at a time.
 #[derive(Debug)]
 pub struct JournalTail {
-    /// Of the file; 0 before the first one.
+    /// The serial number of the current file; 0 before the first.
     pub serial: u64,
-    /// What binds digests to the file.
+    /// The seed that binds header digests to the file.
     pub seed: u64,
-    /// Where the batch begins: at a sector, behind all that was taken.
+    /// The position of the next batch: the sector boundary after the previous one.
     pub position: u64,
-    /// Where records must end; only the journal's own may lie behind.
+    /// The position by which records must end. Only the journal's own records may exceed it.
     pub limit: u64,
-    /// How many records wait.
+    /// The number of records in the next batch.
     pub count: u32,
-    /// What is put now goes with the commit after so many.
+    /// The number of commits started. A record appended now belongs to the next one.
     pub commits_begun: u64,
-    /// A record put at `commits_begun` n is durable when n is less than this.
+    /// The number of commits done. A record appended while `commits_begun` was n is durable once
+    /// this exceeds n.
     pub commits_done: u64,
-    /// All that was put is durable when so many commits are done.
+    /// The value of `commits_done` at which all appended records are durable.
     pub commits_needed: u64,
-    /// What the file begins with, if this is its first batch; room for the header; the records.
+    /// The file header (in the first batch only), space for the batch header, and the records.
     data: Vec<u8>,
     head_bytes: usize,
 }
@@ -83,7 +84,7 @@ impl Default for JournalTail {
 }
 
 impl JournalTail {
-    /// Goes on in a new file, which begins with `head`; nothing waits in the one before.
+    /// Switches to a new file that starts with `head`. No record may be pending.
     pub fn begin(&mut self, serial: u64, seed: u64, head: &[u8]) {
         assert_eq!(self.count, 0);
         self.serial = serial;
@@ -93,17 +94,17 @@ impl JournalTail {
         self.data = [head, &[0; BATCH_HEADER_BYTES]].concat();
     }
 
-    /// Returns where the next record will lie.
+    /// Returns the position of the next record.
     pub fn end(&self) -> u64 {
         self.position + (self.data.len() - self.head_bytes) as u64
     }
 
-    /// Tells whether `size` more bytes of records end within the limit.
+    /// Returns true if `size` more bytes of records fit within the limit.
     pub fn fits(&self, size: u64) -> bool {
         self.end() + size <= self.limit
     }
 
-    /// Lays out a record, wherever the limit is; returns its position.
+    /// Appends a record without checking the limit, and returns its position.
     pub fn put(&mut self, record: &Record<'_>, opening: bool) -> u64 {
         let position = self.end();
         let own = if opening { FLAG_OPENING } else { 0 };
@@ -126,8 +127,8 @@ impl JournalTail {
         position
     }
 
-    /// Returns what waits as a batch, and its position; the next one begins behind it. `clean`: it
-    /// is the last thing before a clean stop.
+    /// Finishes the pending batch and returns its position and bytes. `clean` marks it as the last
+    /// batch before a clean shutdown.
     pub fn take(&mut self, clean: bool) -> (u64, Vec<u8>) {
         let length = self.data.len() - self.head_bytes;
         let flags = if clean { FLAG_CLEAN } else { 0 };
@@ -141,7 +142,7 @@ impl JournalTail {
         fields.put(self.serial.to_le_bytes());
         fields.put(self.position.to_le_bytes());
         let header = with_digest(header, self.seed, self.position);
-        // The next batch will be about as long: to grow step by step would copy all of it again.
+        // The next batch will have about the same size, and reserving avoids repeated copies.
         let mut next = Vec::with_capacity(self.data.len() + SECTOR_BYTES);
         next.resize(BATCH_HEADER_BYTES, 0);
         let mut data = replace(&mut self.data, next);
@@ -155,20 +156,20 @@ impl JournalTail {
         (position, data)
     }
 
-    /// Counts a commit that begins: all that was taken is on its way to the disk.
+    /// Records the start of a commit, which covers all batches taken so far.
     pub fn begin_commit(&mut self) {
         assert_eq!(self.commits_begun, self.commits_done);
         self.commits_begun += 1;
     }
 
-    /// Notes that it is durable.
+    /// Records that the commit in flight is durable.
     pub fn end_commit(&mut self) {
         assert_eq!(self.commits_begun, self.commits_done + 1);
         self.commits_done += 1;
     }
 }
 
-/// Writes little-endian fields one after the other.
+/// A cursor that writes consecutive fields.
 struct Fields<'a>(&'a mut [u8]);
 
 impl Fields<'_> {
@@ -179,7 +180,7 @@ impl Fields<'_> {
     }
 }
 
-/// Puts the digest at the end of a header: it binds all before it to the file and the position.
+/// Ends a header with its digest, which binds the preceding fields to the file and the position.
 fn with_digest<const N: usize>(mut header: [u8; N], seed: u64, position: u64) -> [u8; N] {
     let (fields, last) = header.split_at_mut(N - 8);
     last.copy_from_slice(
@@ -188,7 +189,7 @@ fn with_digest<const N: usize>(mut header: [u8; N], seed: u64, position: u64) ->
     header
 }
 
-/// Returns the plain digest of a body, which tells it from any other.
+/// Returns the unseeded digest of a body, which identifies its content.
 pub fn body_digest(body: &[u8]) -> u64 {
     XxHash3_64::oneshot(body)
 }

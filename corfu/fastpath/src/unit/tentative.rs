@@ -1,5 +1,5 @@
-//! Tentative entries: stored here, and not known to be durable at every unit above. The twin of
-//! `storage_units/memory.py`, which says what that means.
+//! Tentative entries: those stored here but not known to be durable at every upstream unit. The
+//! Python fallback in `storage_units/memory.py` explains the rules.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -7,38 +7,38 @@ use std::net::SocketAddr;
 use crate::link::frame::Request;
 use crate::unit::recent::EntryName;
 
-/// Whom to tell when an entry is no longer tentative.
+/// The recipient of the confirmation when an entry stops being tentative.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ConfirmTo {
-    /// The request that brought it.
+    /// The id of the request that delivered the entry.
     pub request: Request,
-    /// Who asked.
+    /// The client's address.
     pub client: SocketAddr,
-    /// The next unit of the chain, which is told; none: the client is.
+    /// The next unit of the chain, which gets the confirmation. If it is None, the client does.
     pub next: Option<SocketAddr>,
 }
 
-/// One of them.
+/// A tentative entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct TentativeEntry {
-    /// Which entry.
+    /// The entry's identity.
     pub name: EntryName,
-    /// The epoch that stored it.
+    /// The epoch in which it was stored.
     pub epoch: u64,
-    /// The journal file that its record lies in.
+    /// The serial number of the journal file that holds its record.
     pub serial: u64,
     /// The record is durable once more commits than this are done.
     pub commit: i64,
-    /// Of the last Forward that brought it; none after a seal or a restart.
+    /// The recipient from the latest `Forward` of the entry; None after a seal or a restart.
     pub confirm_to: Option<ConfirmTo>,
-    /// Only its client has brought it: the unit above has not said a word of it.
+    /// True if only the client has sent the entry, and the upstream unit has not forwarded it.
     pub offered: bool,
 }
 
-/// The book of them, and of those that are none any more but whose journal still says so.
+/// The tentative entries, and the confirmed offsets that the journal still marks as tentative.
 #[derive(Debug)]
 pub struct Tentatives {
-    /// The commit that the last confirmations went with.
+    /// The commit that holds the latest confirmation records.
     pub flushed_commit: i64,
     entries: BTreeMap<u64, TentativeEntry>,
     serials: BTreeMap<u64, u64>,
@@ -46,7 +46,7 @@ pub struct Tentatives {
 }
 
 impl Tentatives {
-    /// Makes a book of those that a restart has found.
+    /// Creates the table with the entries that recovery found.
     pub fn new(recovered: impl IntoIterator<Item = (u64, TentativeEntry)>) -> Self {
         let mut table = Self {
             flushed_commit: -1,
@@ -60,30 +60,30 @@ impl Tentatives {
         table
     }
 
-    /// Returns what is tentative at an offset.
+    /// Returns the tentative entry at an offset.
     pub fn get(&self, offset: u64) -> Option<&TentativeEntry> {
         self.entries.get(&offset)
     }
 
-    /// Tells whether a journal file holds the record of one of them.
+    /// Returns true if the journal file holds the record of a tentative entry.
     pub fn has_entries_in(&self, serial: u64) -> bool {
         self.serials.contains_key(&serial)
     }
 
-    /// Takes one.
+    /// Adds an entry at an offset that has none.
     pub fn add(&mut self, offset: u64, entry: TentativeEntry) {
         assert!(self.entries.insert(offset, entry).is_none());
         *self.serials.entry(entry.serial).or_default() += 1;
     }
 
-    /// Notes whom to tell of one that the unit above has forwarded, again or now for the first time;
-    /// whoever waited before has asked again, or is gone.
+    /// Sets the recipient for an entry that the upstream unit has forwarded, for the first time or
+    /// again. Any previous recipient has retried or is gone.
     pub fn wait(&mut self, offset: u64, confirm_to: ConfirmTo) {
         let entry = self.entries.get_mut(&offset).expect("the offset is tentative");
         (entry.confirm_to, entry.offered) = (Some(confirm_to), false);
     }
 
-    /// Forgets one, if there is one: another value took its place, or it is not asked for.
+    /// Removes the entry at an offset, if any, because it was replaced or is no longer needed.
     pub fn drop(&mut self, offset: u64) -> Option<TentativeEntry> {
         let entry = self.entries.remove(&offset)?;
         let left = self.serials.get_mut(&entry.serial).expect("each was counted");
@@ -94,37 +94,37 @@ impl Tentatives {
         Some(entry)
     }
 
-    /// Takes one out that is durable above; the journal has yet to say so.
+    /// Removes an entry that is durable upstream, and remembers to journal its confirmation.
     pub fn confirm(&mut self, offset: u64) -> Option<TentativeEntry> {
         let entry = self.drop(offset)?;
         self.confirmed.insert(offset);
         Some(entry)
     }
 
-    /// Returns the offsets of all of them, ascending.
+    /// Returns the offsets of all tentative entries, ascending.
     pub fn offsets(&self) -> impl Iterator<Item = u64> {
         self.entries.keys().copied()
     }
 
-    /// Returns those in `[start, end)`, ascending.
+    /// Returns the tentative offsets in `[start, end)`, ascending.
     pub fn in_range(&self, start: u64, end: u64) -> impl Iterator<Item = u64> {
         self.entries.range(start..end.max(start)).map(|(offset, _)| *offset)
     }
 
-    /// Forgets whom to tell: an epoch ends. The entries stay.
+    /// Clears all recipients at the end of an epoch. The entries stay.
     pub fn end_waiting(&mut self) {
         for entry in self.entries.values_mut() {
             entry.confirm_to = None;
         }
     }
 
-    /// Tells whether some are confirmed, and the journal does not say so.
+    /// Returns true if some confirmations are not in the journal yet.
     pub fn unjournalled(&self) -> bool {
         !self.confirmed.is_empty()
     }
 
-    /// Takes out up to so many (start, end, step) of what the journal has yet to say. Each stands
-    /// for exactly its members.
+    /// Removes the unjournalled confirmations as up to `runs_max` runs of (start, end, step). Every
+    /// offset of a run is confirmed.
     pub fn take_confirmed(&mut self, runs_max: usize) -> Vec<(u64, u64, u64)> {
         let mut found = Vec::new();
         while found.len() < runs_max {
