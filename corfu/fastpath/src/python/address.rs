@@ -1,4 +1,4 @@
-//! Addresses, as Python has them: `corfu.types.Address`, a host in digits and a port.
+//! Conversions between `SocketAddr` and `corfu.types.Address`, a tuple of host and port.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -8,7 +8,7 @@ use pyo3::types::PyTuple;
 
 static ADDRESS: PyOnceLock<Py<PyAny>> = PyOnceLock::new();
 
-/// Returns an address for Python.
+/// Converts an address to Python.
 pub fn to_python(py: Python<'_>, address: SocketAddr) -> PyResult<Bound<'_, PyAny>> {
     let class = ADDRESS.get_or_try_init(py, || -> PyResult<_> {
         Ok(py.import("corfu.types")?.getattr("Address")?.unbind())
@@ -16,7 +16,7 @@ pub fn to_python(py: Python<'_>, address: SocketAddr) -> PyResult<Bound<'_, PyAn
     class.bind(py).call1((address.ip().to_string(), address.port()))
 }
 
-/// Returns an address from Python; None if nothing can be sent to it, as to a name.
+/// Converts a destination from Python. Returns None for a host name or an unusable port.
 pub fn from_python(address: &Bound<'_, PyAny>) -> PyResult<Option<SocketAddr>> {
     let address = address.cast::<PyTuple>()?;
     let host: String = address.get_item(0)?.extract()?;
@@ -25,8 +25,8 @@ pub fn from_python(address: &Bound<'_, PyAny>) -> PyResult<Option<SocketAddr>> {
     Ok(host.parse::<IpAddr>().ok().zip(port).map(SocketAddr::from))
 }
 
-/// Returns an address of Python's that a message has brought: its host is in digits, and nothing can
-/// be sent to it if its port is 0.
+/// Converts an address that came with a message. Its host must be numeric, but its port may be 0,
+/// to which nothing can be sent.
 pub fn of_message(address: &Bound<'_, PyAny>) -> PyResult<SocketAddr> {
     let (host, port): (String, u16) = address.extract()?;
     Ok(SocketAddr::new(host.parse()?, port))

@@ -1,4 +1,5 @@
-//! The functions of the same names in `corfu/batches.py`; they return None where those raise.
+//! Native versions of the functions of the same names in `corfu/batches.py`. They return None where
+//! those raise.
 
 use pyo3::prelude::*;
 use pyo3::types::{PyBytes, PyString, PyTuple};

@@ -1,4 +1,4 @@
-//! The seal, for `corfu.link.handshake`. An endpoint works on the same one.
+//! Bindings of the datagram cipher, which `corfu.link.handshake` shares with an endpoint.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::net::SocketAddr;
@@ -18,7 +18,7 @@ use crate::shared::Shared;
 type Address<'py> = Bound<'py, PyAny>;
 type Event<'py> = (u8, Address<'py>, Vec<u8>, Vec<u8>);
 
-/// See `corfu/fastpath/src/link/cipher.rs`.
+/// Native version of `DatagramCipher` in `corfu/link/cipher.py`.
 #[pyclass(frozen)]
 pub struct DatagramCipher(pub Shared<cipher::DatagramCipher>);
 
@@ -157,7 +157,7 @@ impl DatagramCipher {
         caught(|| self.0.with(step))
     }
 
-    /// Does nothing for an address to which nothing can be sent: there is no way to it.
+    /// Runs `step` for a destination. Does nothing for an unusable address, which has no route.
     fn with_address<R: Default>(
         &self,
         to: &Address<'_>,
@@ -167,8 +167,8 @@ impl DatagramCipher {
     }
 }
 
-/// In place of `os.urandom` the kernel is asked directly, each time: nothing is kept that a clone
-/// would have, too.
+/// Wraps an entropy function. `os.urandom` is replaced by a direct kernel call on every use, so no
+/// buffered state exists that a cloned process would share.
 fn entropy_of(entropy: Bound<'_, PyAny>) -> PyResult<Entropy> {
     if entropy.is(&entropy.py().import("os")?.getattr("urandom")?) {
         return Ok(Box::new(|random| SystemRandom::new().fill(random).expect("random bytes")));

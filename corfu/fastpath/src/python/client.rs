@@ -1,4 +1,4 @@
-//! The client's plain path, for `corfu/client/fast_path.py`.
+//! Bindings of the client's append path, for `corfu/client/fast_path.py`.
 
 use std::collections::VecDeque;
 use std::net::SocketAddr;
@@ -29,57 +29,58 @@ use crate::shared::Shared;
 
 type Appender = append::Client<Waiting>;
 
-/// Counts how often this process is a fork of another one.
+/// The number of forks between the original process and this one.
 static FORKS: AtomicU32 = AtomicU32::new(0);
 
-/// Notes that this process was forked: what was made before refuses every call.
+/// Records a fork, in the child. Clients created before it refuse every call.
 #[pyfunction]
 pub fn forked() {
     FORKS.fetch_add(1, Relaxed);
 }
 
 thread_local! {
-    /// Has an address of its own in each thread.
+    /// A variable whose address identifies the thread.
     static MARK: u8 = const { 0 };
 }
 
-/// Returns which thread this is. To look for the running event loop costs as much as some records.
+/// Returns an id of the current thread. Looking up the running event loop instead would cost as
+/// much as several records.
 fn thread() -> usize {
     MARK.with(|mark| std::ptr::from_ref(mark).addr())
 }
 
-/// When entries are to be made of what was submitted: nobody has asked for it yet; later; in this turn.
+/// When `pump` is scheduled: not at all, after a delay, or in this iteration of the event loop.
 const IDLE: u8 = 0;
 const LATER: u8 = 1;
 const SOON: u8 = 2;
 
-/// A call's records, its deadline, its future and when it began.
+/// A call's records, deadline, future and start time.
 type CallFields<'py> = (Vec<Bound<'py, PyAny>>, f64, Bound<'py, PyAny>, f64);
 
 /// An entry's id, bytes and calls.
 type EntryFields<'py> = (Bound<'py, PyBytes>, Bound<'py, PyBytes>, Vec<CallFields<'py>>);
 
-/// An epoch; the number of a request under way; a token's offset and window end; where an entry that went
-/// with the request may stand at the earliest, and whether a unit has it; the entries.
+/// The fields of a `Handover`: epoch, request in flight, token (offset, window end), relay state
+/// (lowest possible offset, whether a unit has the entry), and entries.
 type HandoverFields<'py> =
     (u64, Option<u64>, Option<(u64, u64)>, Option<(u64, bool)>, Vec<EntryFields<'py>>);
 
-/// Entries, records and bytes; then each span's number, records, bytes and times.
+/// Total entries, records and bytes, then each interval's number, records, bytes and latencies.
 type StatsFields = (u64, u64, u64, Vec<(u64, u64, u64, Vec<(u64, u64)>)>);
 
-/// See `corfu/fastpath/src/client/append.rs`.
+/// The fast path for one log's appends; see `corfu/fastpath/src/client/append.rs`.
 #[pyclass(frozen)]
 pub struct Client {
     appender: Shared<Appender>,
     lost: Lost,
     forks: u32,
-    /// The one in which the event loop ran last.
+    /// The thread in which the event loop last ran.
     thread: AtomicUsize,
     bytes_target: usize,
     timeout_s: f64,
     open: AtomicBool,
     scheduled: AtomicU8,
-    /// Futures of calls that stand in the log, with their offsets and indices.
+    /// The unresolved futures of appended calls, with their offsets and record indices.
     unresolved: Mutex<VecDeque<(Py<PyAny>, u64, usize)>>,
     stats: Mutex<ThroughputCounter>,
     streams: Py<PyDict>,
@@ -96,14 +97,16 @@ pub struct Client {
 
 #[pymethods]
 impl Client {
-    /// Makes one that is not open.
+    /// Creates a client with `open` set to false.
     ///
-    /// `settings` is what `append::Settings` has, `link` what `LinkSettings` has, in their order.
-    /// `streams` has their ids by their names, as they become known, and `shapes` their shapes.
-    /// `in_loop` tells whether the log's event loop runs the caller, `create_future` is that loop's,
-    /// `clock` returns the time, `pump` calls the method of that name, `wake` sees to it that it does
-    /// after so many seconds, and `fallback` is `submit` for all that is not plain. `failed` is called once with what was
-    /// wrong, if nothing here is to be trusted any more: then `abandon` it.
+    /// - `settings`, `link`: the fields of `Settings` and `LinkSettings`, in order.
+    /// - `timeout_s`: the default timeout of a call.
+    /// - `streams`, `shapes`: stream ids and shapes by name, which Python keeps up to date.
+    /// - `in_loop`: returns true if the caller runs in the log's event loop.
+    /// - `create_future`, `clock`: create a future of that loop, and return its time.
+    /// - `pump`: calls the method `pump`. `wake` schedules that call after a delay in seconds.
+    /// - `fallback`: the Python `submit`, for records that the fast path declines.
+    /// - `failed`: called once with the error after a panic. The caller must then call `abandon`.
     #[new]
     #[pyo3(signature = (settings, link, session, *, timeout_s, streams, shapes, in_loop, create_future, clock, pump, wake, fallback, failed))]
     #[allow(clippy::too_many_arguments)]
@@ -184,13 +187,13 @@ impl Client {
         own.fallback.bind(py).call((data,), Some(&arguments))
     }
 
-    /// Returns what appends to a stream; `fallback` is its `submit` for all that is not plain.
+    /// Returns a writer for a stream. `fallback` is the stream's Python `submit`.
     fn stream(slf: Py<Self>, name: Py<PyAny>, fallback: Py<PyAny>) -> StreamWriter {
         StreamWriter { client: slf, name, id: AtomicU32::new(0), fallback }
     }
 
-    /// Queues one record as `Log.append` does; returns the future of its position. None, and nothing
-    /// is done: it is not plain.
+    /// Queues one record, as `Log.append` does, and returns the future of its position. Returns
+    /// None, without queueing, if the fast path declines it.
     fn begin<'py>(
         &self,
         py: Python<'py>,
@@ -201,7 +204,7 @@ impl Client {
             .map_or(Ok(None), |record| self.begin_one(py, record, None, timeout))
     }
 
-    /// Whether `submit` may take what is plain.
+    /// True if `submit` may use the fast path.
     #[getter]
     fn open(&self) -> bool {
         self.open.load(Relaxed)
@@ -212,13 +215,13 @@ impl Client {
         self.open.store(open, Relaxed);
     }
 
-    /// Returns what an endpoint may do by itself.
+    /// Returns the handler to attach to an endpoint.
     fn handler(&self) -> FastPathHandler {
         FastPathHandler::new(ClientHandler(self.appender.clone()))
     }
 
-    /// Queues the records of one call, for which somebody waits with `future`: bytes, or each a
-    /// `NewRecord`. False, and nothing is done: one is not plain, or the id of its stream not known.
+    /// Queues the records of one call, each bytes or a `NewRecord`, whose result goes to `future`.
+    /// Returns false, without queueing, if a record needs Python or its stream id is unknown.
     fn append(
         &self,
         py: Python<'_>,
@@ -239,8 +242,8 @@ impl Client {
         Ok(true)
     }
 
-    /// Takes a complete entry, past the queue: `pump` is to follow at once. False, and nothing is
-    /// done: it is no plain one.
+    /// Adds a complete entry, bypassing the queue. The caller must call `pump` next. Returns false,
+    /// without adding it, if the entry is compressed or malformed.
     fn put_entry(
         &self,
         py: Python<'_>,
@@ -257,7 +260,7 @@ impl Client {
         Ok(true)
     }
 
-    /// Takes a call out that is in no entry yet, by its future.
+    /// Removes the call with this future, if it is not in an entry yet.
     fn withdraw(&self, py: Python<'_>, future: &Bound<'_, PyAny>) -> PyResult<()> {
         let call =
             self.with(|appender| appender.queue.withdraw(|waiting| waiting.has(py, future)))?;
@@ -265,8 +268,8 @@ impl Client {
         Ok(())
     }
 
-    /// Takes what is known of the cluster: its epoch, its leader if it is known, where the open
-    /// segment begins and the heads of its chains. Returns whether that is enough to begin.
+    /// Updates the view of the cluster: the epoch, the leader if known, and the start and chain
+    /// heads of the open segment. Returns true if appends can start.
     fn update_cluster(
         &self,
         epoch: u64,
@@ -284,40 +287,40 @@ impl Client {
         Ok(known)
     }
 
-    /// Lets small entries go to the leader with the question for their offset, in an epoch: it sends
-    /// them to the units of these chains, the farthest of which is so far away.
+    /// Enables relayed appends in an epoch. `chains` holds the unit ids of each chain, and
+    /// `max_rtt_s` is the round-trip time to the farthest unit.
     fn start_relaying(&self, epoch: u64, chains: Vec<Vec<u64>>, max_rtt_s: f64) -> PyResult<()> {
         self.with(|appender| appender.relay_route = Some(RelayRoute::new(epoch, chains, max_rtt_s)))
     }
 
-    /// Lets them take the chain again; one that is under way is handed over.
+    /// Disables relayed appends. One that is in flight will be handed over.
     fn stop_relaying(&self) -> PyResult<()> {
         self.with(|appender| appender.relay_route = None)
     }
 
-    /// Whether it lets small entries go that way now.
+    /// True if small entries are currently relayed.
     #[getter]
     fn relays(&self) -> PyResult<bool> {
         self.with(|appender| appender.relays())
     }
 
-    /// Tells whether the leader is known to be near.
+    /// Returns true if the leader is known to be near.
     fn is_near(&self) -> PyResult<bool> {
         self.with(|appender| appender.is_near())
     }
 
-    /// Notes that offsets below this one were granted.
+    /// Records that all offsets below `tail` have been granted.
     fn observe_tail(&self, tail: u64) -> PyResult<()> {
         self.with(|appender| appender.observe_tail(tail))
     }
 
-    /// Says what Python has in flight: entries, their bytes, and whether any has yet to get its
-    /// first token.
+    /// Sets the entries and bytes that Python has in flight. `ahead` is true if any of them still
+    /// waits for its first token.
     fn set_python_load(&self, entries: usize, size: usize, ahead: bool) -> PyResult<()> {
         self.with(|appender| (appender.python_load, appender.is_behind) = ((entries, size), ahead))
     }
 
-    /// Takes ids for entries, and numbers for requests from `first` on, two for each id.
+    /// Supplies entry ids, and two request sequence numbers per id, starting at `first`.
     fn refill(&self, ids: &[u8], first: u64) -> PyResult<()> {
         let ids: Vec<[u8; 16]> =
             ids.chunks_exact(16).map(|id| id.try_into().expect("16 bytes")).collect();
@@ -325,7 +328,7 @@ impl Client {
         self.with(|appender| appender.refill(ids, first..first.wrapping_add(count)))
     }
 
-    /// Drops the numbers that are left; returns the first request for tokens under way.
+    /// Discards the unused sequence numbers, and returns the oldest token request in flight.
     fn oldest(&self) -> PyResult<Option<u64>> {
         self.with(|appender| {
             appender.drop_requests();
@@ -333,8 +336,9 @@ impl Client {
         })
     }
 
-    /// Makes entries of all that may leave now, and asks for tokens: returns whether the endpoint's `release`
-    /// has requests to let leave. None: ids ran out before; take more, and call it again.
+    /// Packs queued calls into entries and prepares their token requests. Returns true if the
+    /// endpoint's `release` has requests to send. Returns None if ids ran out: call `refill`, and
+    /// then this again.
     fn pump(&self, now: f64, timestamp_us: u64, oldest: Option<u64>) -> PyResult<Option<bool>> {
         self.thread.store(thread(), Relaxed);
         self.scheduled.store(IDLE, Relaxed);
@@ -343,24 +347,25 @@ impl Client {
         })
     }
 
-    /// Whether a program may go on submitting: there is nothing to wait for.
+    /// Returns true if a program may keep submitting without yielding to the event loop.
     fn accepts_more(&self) -> PyResult<bool> {
         Ok(self.is_open_here() && self.with(|appender| appender.accepts_more())?)
     }
 
-    /// The median of the newest writes, in seconds.
+    /// The median latency of recent writes, in seconds.
     #[getter]
     fn median_s(&self) -> PyResult<f64> {
         self.with(|appender| appender.statistics.median_s)
     }
 
-    /// When `tick` has something to do; None: never.
+    /// When `tick` must be called next, or None if nothing is pending.
     #[getter]
     fn deadline(&self) -> PyResult<Option<f64>> {
         self.with(|appender| appender.deadline())
     }
 
-    /// Hands over what is due; returns whether the endpoint's `release` has something to let leave.
+    /// Hands over what has timed out. Returns true if the endpoint's `release` has something to
+    /// send.
     fn tick(&self, now: f64) -> PyResult<bool> {
         self.with(|appender| {
             appender.tick(now);
@@ -368,17 +373,17 @@ impl Client {
         })
     }
 
-    /// Hands over what is queued.
+    /// Hands over all queued calls.
     fn hand_over_calls(&self) -> PyResult<()> {
         self.with(append::Client::hand_over_calls)
     }
 
-    /// Hands over everything.
+    /// Hands over everything that is queued or in flight.
     fn hand_over_all(&self) -> PyResult<()> {
         self.with(append::Client::hand_over_all)
     }
 
-    /// Bytes queued; entries in flight, and their bytes.
+    /// Returns the queued bytes, the entries in flight, and the bytes in flight.
     fn load(&self) -> PyResult<(usize, usize, usize)> {
         self.with(|appender| {
             let (entries, bytes) = appender.in_flight();
@@ -386,8 +391,8 @@ impl Client {
         })
     }
 
-    /// Tells who waits where their records stand. Returns the last offset, what the leader says of
-    /// write times, and whether more is queued; None: nothing was appended since the last call.
+    /// Resolves the futures of appended calls. Returns the highest offset, the leader's two write
+    /// statistics, and whether more is queued; or None if nothing was appended since the last call.
     fn resolve_completed(&self, py: Python<'_>) -> PyResult<Option<(u64, u64, u64, bool)>> {
         let (appended, times, queued) = self.with(|appender| {
             (appender.take_appended(), appender.write_times(), !appender.queue.is_empty())
@@ -405,7 +410,7 @@ impl Client {
                 index += call.count;
             }
         }
-        // Kept until each was told: whatever fails meanwhile, nobody is forgotten.
+        // A future stays in the queue until it is resolved, so an error cannot lose one.
         loop {
             let first =
                 self.unresolved().front().map(|each| (each.0.clone_ref(py), each.1, each.2));
@@ -421,7 +426,7 @@ impl Client {
         Ok(last.map(|last| (last, times.0, times.1, queued)))
     }
 
-    /// What was appended here since the log was opened, for `corfu.stats.ThroughputCounter.plus`.
+    /// Returns the append counters since the log was opened, for `ThroughputCounter.plus`.
     fn stats(&self) -> StatsFields {
         let stats = self.stats.lock().unwrap_or_else(PoisonError::into_inner);
         let intervals = stats.intervals.iter().map(|interval| {
@@ -431,7 +436,7 @@ impl Client {
         (stats.entries, stats.records, stats.bytes, intervals.collect())
     }
 
-    /// Whether `handed_over` has something, or something is due before a time.
+    /// Returns true if `handed_over` has work, or if `tick` is due before `before`.
     fn needs_attention(&self, before: f64) -> PyResult<bool> {
         self.with(|appender| {
             appender.has_handed_over()
@@ -439,7 +444,7 @@ impl Client {
         })
     }
 
-    /// Returns what Python is to go on with: entries, and queued calls behind them.
+    /// Returns the work for Python to continue: entries, and the queued calls that follow them.
     fn handed_over<'py>(
         &self,
         py: Python<'py>,
@@ -449,7 +454,7 @@ impl Client {
         Ok((entries.collect::<PyResult<_>>()?, queued_fields(py, calls)?))
     }
 
-    /// Drops everything, also after a panic; returns the futures of all calls without a verdict.
+    /// Drops all state, even after a panic. Returns the futures of all unresolved calls.
     fn abandon<'py>(&self, py: Python<'py>) -> PyResult<Vec<Bound<'py, PyAny>>> {
         self.open.store(false, Relaxed);
         drop(self.appender.replace(Appender::fresh));
@@ -471,7 +476,7 @@ impl Client {
 }
 
 impl Client {
-    /// Submits a record that may go this way; None if the call is not plain.
+    /// Submits an eligible record. Returns None if the timeout or the calling context needs Python.
     #[inline(always)]
     fn collect<'py>(
         &self,
@@ -481,7 +486,7 @@ impl Client {
         timeout: OptionalArg<'_, 'py>,
     ) -> PyResult<Option<Bound<'py, PyAny>>> {
         let Some(timeout_s) = self.timeout_s(timeout) else { return Ok(None) };
-        // Another event loop of the same thread begins with a turn of its own.
+        // Another event loop on this thread can run only between iterations, so check when idle.
         if self.scheduled.load(Relaxed) == IDLE && !self.in_loop.call0(py)?.is_truthy(py)? {
             return Ok(None);
         }
@@ -503,7 +508,7 @@ impl Client {
         submitted.into_python(py).map(Some)
     }
 
-    /// Does what `begin` does, with a record that may go this way.
+    /// Implements `begin` for an eligible record.
     fn begin_one<'py>(
         &self,
         py: Python<'py>,
@@ -519,7 +524,7 @@ impl Client {
         Ok(Some(future))
     }
 
-    /// Adds a `NewRecord` to others; None if it is not plain.
+    /// Appends a `NewRecord` to `records`. Returns None if it needs Python.
     fn push_labelled(&self, record: &Bound<'_, PyAny>, records: &mut Records) -> Option<()> {
         let py = record.py();
         let field = |name| record.getattr(name).ok();
@@ -537,7 +542,7 @@ impl Client {
         Some(())
     }
 
-    /// Looks it up anew each time: it changes when a topic is deleted and made again.
+    /// Returns a stream's shape. It is not cached, because it changes when a topic is recreated.
     #[inline]
     fn shape(&self, name: &Bound<'_, PyAny>) -> Option<Shape> {
         let py = name.py();
@@ -554,7 +559,7 @@ impl Client {
         self.streams.bind(name.py()).get_item(name).ok()??.extract().ok()
     }
 
-    /// Returns a record that may go this way.
+    /// Returns the record's bytes if the fast path may append it now.
     fn eligible_record<'a>(&self, data: &'a Bound<'_, PyAny>) -> Option<&'a [u8]> {
         let record = data.cast_exact::<PyBytes>().ok().map(PyBytesMethods::as_bytes)?;
         (self.is_open_here() && record.len() < self.bytes_target).then_some(record)
@@ -564,7 +569,7 @@ impl Client {
         self.open.load(Relaxed) && !self.is_forked() && self.thread.load(Relaxed) == thread()
     }
 
-    /// Returns how long a caller waits at most; none if what he says of it is not plain.
+    /// Returns the call's timeout, or None if the argument is not a positive, finite int or float.
     fn timeout_s(&self, timeout: Option<&Bound<'_, PyAny>>) -> Option<f64> {
         let Some(timeout) = timeout else { return Some(self.timeout_s) };
         let is_number =
@@ -584,7 +589,7 @@ impl Client {
     fn count(&self, appended: &[Appended<Waiting>], now: f64) {
         let mut stats = self.stats.lock().unwrap_or_else(PoisonError::into_inner);
         for entry in appended {
-            // Calls are in the order in which they began.
+            // Calls are in the order in which they started.
             let began = entry.calls.first().map_or(now, |call| call.caller.began());
             let records: usize = entry.calls.iter().map(|call| call.count).sum();
             stats.add(now, began, records as u64, entry.bytes as u64);
@@ -599,10 +604,10 @@ impl Client {
         if alone { self.pump.call0(py).map(drop) } else { self.wake_in(py, wait_s) }
     }
 
-    /// Sees to it that `pump` is called after a time: 0 is in this turn.
+    /// Schedules `pump` after `wait_s`; 0 means in this iteration of the event loop.
     fn wake_in(&self, py: Python<'_>, wait_s: f64) -> PyResult<()> {
         let (scheduled, soon) = (self.scheduled.load(Relaxed), wait_s <= 0.0);
-        // While it is due later, only a full entry has a reason to leave earlier, and once.
+        // A delayed pump is brought forward at most once, when an entry is full.
         if scheduled == IDLE || scheduled == LATER && soon {
             self.wake.call1(py, (wait_s,))?;
             self.scheduled.store(if soon { SOON } else { LATER }, Relaxed);
@@ -625,7 +630,7 @@ impl Client {
             ));
         }
         caught(|| self.appender.with(step)).inspect_err(|error| {
-            // A panic: whoever called is told, and so is the log, once.
+            // Report a panic to the caller, and once to the log.
             if !self.has_failed.swap(true, Relaxed) {
                 Python::attach(|py| {
                     if let Err(error) = self.failed.call1(py, (error.value(py),)) {
@@ -637,12 +642,12 @@ impl Client {
     }
 }
 
-/// Appends to one stream, as its `Client` does to none.
+/// The fast path for appends to one stream, through a `Client`.
 #[pyclass(frozen)]
 pub struct StreamWriter {
     client: Py<Client>,
     name: Py<PyAny>,
-    /// 0 until it is known.
+    /// The stream id; 0 until it is known.
     id: AtomicU32,
     fallback: Py<PyAny>,
 }
@@ -695,7 +700,7 @@ impl StreamWriter {
 }
 
 impl StreamWriter {
-    /// Returns a record that may go this way, and its label.
+    /// Returns the record's bytes and label if the fast path may append it now.
     #[inline(always)]
     fn eligible_record<'a>(
         &self,
@@ -752,7 +757,8 @@ fn single_record_call(
     Call { caller, deadline, collecting, records }
 }
 
-/// Returns the bytes of a record of no stream; else stream, data, key, headers and time.
+/// Converts a record to Python: its bytes if it has no stream, and otherwise a tuple of stream,
+/// data, key, headers and time.
 fn record_fields<'py>(
     py: Python<'py>,
     (record, label): (&[u8], Label<'_>),

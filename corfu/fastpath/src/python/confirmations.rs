@@ -1,11 +1,11 @@
-//! What waits to be confirmation as Python sees it.
+//! Bindings of a unit's pending confirmations.
 
 use pyo3::prelude::*;
 
 use crate::shared::Shared;
 use crate::unit::confirmations::{self, Confirmation};
 
-/// See `storage_units/memory.py`.
+/// Native version of `Confirmations` in `storage_units/memory.py`.
 #[pyclass(frozen, module = "corfu.fastpath._native")]
 pub struct Confirmations(pub Shared<confirmations::Confirmations>);
 

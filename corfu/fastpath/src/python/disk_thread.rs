@@ -1,4 +1,4 @@
-//! The thread that works on the disk, and what an event loop calls when it has done something.
+//! Bindings of the disk thread, and the event loop callback for its completed commits.
 
 use std::io;
 
@@ -10,12 +10,12 @@ use pyo3::{PyTraverseError, PyVisit};
 use super::endpoint::{Endpoint, FastPathHandler, Socket};
 use crate::unit::disk_thread::{self, Batches};
 
-/// See `corfu/fastpath/src/unit/disk_thread.rs`.
+/// A thread that writes and syncs batches; see `corfu/fastpath/src/unit/disk_thread.rs`.
 #[pyclass(frozen)]
 pub struct DiskThread(disk_thread::DiskThread);
 
 impl DiskThread {
-    /// Returns what takes batches for it.
+    /// Returns a handle for submitting batches.
     pub fn batches(&self) -> Batches {
         self.0.batches.clone()
     }
@@ -28,29 +28,29 @@ impl DiskThread {
         Ok(Self(disk_thread::DiskThread::start()?))
     }
 
-    /// Can be read when something was done.
+    /// Returns a descriptor that becomes readable when a batch has finished.
     fn fileno(&self) -> i32 {
         self.0.descriptor()
     }
 
-    /// How many microseconds a batch took lately, on the average; 0 before the first.
+    /// The smoothed batch latency in microseconds; 0 before the first batch.
     #[getter]
     fn took_us(&self) -> u64 {
         self.0.took_us()
     }
 
-    /// How many microseconds all batches took, and how many took up to each bound.
+    /// Returns the total latency of all batches in microseconds, and the histogram's counts.
     fn times(&self) -> (u64, Vec<u64>) {
         self.0.times()
     }
 
-    /// Carries out what was given so far, then ends the thread; waits for that.
+    /// Finishes the queued batches, then stops and joins the thread.
     fn close(&self, py: Python<'_>) {
         py.detach(|| self.0.close());
     }
 }
 
-/// What an event loop calls when a batch of a role is durable: lets leave what has waited for it.
+/// The event loop callback for a completed commit. It sends the messages that waited for it.
 #[pyclass(frozen)]
 pub struct CommitCallback {
     thread: Py<DiskThread>,
@@ -64,8 +64,8 @@ pub struct CommitCallback {
 
 #[pymethods]
 impl CommitCallback {
-    /// `clock` returns the time, `on_processed` is called after each commit, and `failed` with what went
-    /// wrong.
+    /// `clock` returns the time, `on_processed` is called after each commit, and `failed` is called
+    /// with any error.
     #[new]
     fn new(
         thread: Py<DiskThread>,
@@ -105,7 +105,7 @@ impl CommitCallback {
     }
 }
 
-/// Returns an error as Python raises its own: with the system's number, and its text alone.
+/// Converts an error to an `OSError` like Python's own, with the errno and the bare description.
 fn os_error(error: io::Error) -> PyErr {
     let Some(number) = error.raw_os_error() else { return error.into() };
     let text = error.to_string();

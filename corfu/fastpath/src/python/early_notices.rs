@@ -1,11 +1,11 @@
-//! Notices that came before their entries, as Python sees them.
+//! Bindings of the durability notices that arrived before their entries.
 
 use pyo3::prelude::*;
 
 use crate::shared::Shared;
 use crate::unit::early_notices;
 
-/// See `storage_units/memory.py`.
+/// Native version of `EarlyNotices` in `storage_units/memory.py`.
 #[pyclass(frozen, module = "corfu.fastpath._native")]
 pub struct EarlyNotices(pub Shared<early_notices::EarlyNotices>);
 

@@ -1,4 +1,4 @@
-//! The endpoint and its socket, for `corfu.runtime.driver` and `corfu.runtime.udp`.
+//! Bindings of the endpoint and its socket, for `corfu.runtime.driver` and `corfu.runtime.udp`.
 
 use std::sync::{Mutex, MutexGuard};
 
@@ -18,12 +18,12 @@ use crate::link::outbox::Datagram;
 use crate::link::reassembly::Reassembler;
 use crate::link::socket;
 
-/// What an endpoint may do by itself.
+/// An opaque fast-path handler, which Python passes to an `Endpoint`.
 #[pyclass(frozen)]
 pub struct FastPathHandler(Mutex<Box<dyn handler::FastPathHandler + Send>>);
 
 impl FastPathHandler {
-    /// Makes a role that Python can hold.
+    /// Wraps a handler for Python.
     pub fn new(handler: impl handler::FastPathHandler + Send + 'static) -> Self {
         Self(Mutex::new(Box::new(handler)))
     }
@@ -33,24 +33,24 @@ impl FastPathHandler {
     }
 }
 
-/// A datagram and its address.
+/// A datagram and its destination.
 pub type OutgoingDatagram<'py> = (Bound<'py, PyBytes>, Bound<'py, PyAny>);
 
-/// Returns datagrams for Python.
+/// Converts datagrams to Python.
 pub fn sent<'py>(py: Python<'py>, datagrams: &[Datagram]) -> PyResult<Vec<OutgoingDatagram<'py>>> {
     let whole = |each: &Datagram| PyBytes::new(py, &each.parts().concat());
     datagrams.iter().map(|each| Ok((whole(each), address::to_python(py, each.to)?))).collect()
 }
 
-/// See `corfu/fastpath/src/link/endpoint.rs`.
+/// The fast path of one socket; see `corfu/fastpath/src/link/endpoint.rs`.
 #[pyclass]
 pub struct Endpoint {
     endpoint: endpoint::Endpoint,
     selector: Option<Py<PyAny>>,
-    /// Called when what a socket was to send has left news at the seal.
+    /// Called when encrypting outgoing datagrams has produced cipher events.
     #[pyo3(set)]
     on_events: Option<Py<PyAny>>,
-    /// Tells the seal the time when a socket sends.
+    /// Returns the time, which the cipher needs when a socket sends.
     #[pyo3(set)]
     clock: Option<Py<PyAny>>,
 }
@@ -85,7 +85,7 @@ impl Endpoint {
         self.endpoint.cipher = Some(cipher.0.clone());
     }
 
-    /// Takes a datagram; `next` looks at it.
+    /// Queues a received datagram for `process` or `next`.
     fn receive(slf: &Bound<'_, Self>, datagram: &[u8], sender: &Bound<'_, PyAny>) -> PyResult<()> {
         if let Some(sender) = address::from_python(sender)? {
             slf.borrow_mut().endpoint.receive(datagram, sender);
@@ -93,7 +93,7 @@ impl Endpoint {
         Ok(())
     }
 
-    /// Notes that an address has shown that it hears us, and until when that counts.
+    /// Records that an address has proved that it receives our datagrams, valid until `until`.
     fn proven(&mut self, address: &Bound<'_, PyAny>, until: f64, now: f64) -> PyResult<()> {
         if let Some(address) = address::from_python(address)? {
             self.endpoint.outbox.proven.put(address, until, now);
@@ -101,17 +101,19 @@ impl Endpoint {
         Ok(())
     }
 
-    /// What may be done without Python: a role, None, or a function that returns one of these and is
-    /// asked before each look.
+    /// Sets the handler. It may also be None, or a function that returns a handler or None and is
+    /// called each time that processing starts or resumes.
     #[setter]
     fn set_handler(&mut self, selector: Option<Py<PyAny>>) {
         self.selector = selector;
     }
 
-    /// Does all that has arrived: `fallback` takes what is not plain, frames or a message that was
-    /// decoded, and says whether to go on. Returns whether Python has more to do than to let the answers leave; None if it was not to go on.
+    /// Processes all queued datagrams. `fallback` gets what the handler declines, as frames or a
+    /// decoded message, and returns whether to continue.
     ///
-    /// With a `socket`, much that may leave does so before the commit: the next unit works meanwhile.
+    /// Returns true if Python has more to do than send the replies, and None if `fallback` stopped
+    /// the processing. With a `socket`, a large outbox is sent before the commit starts, so that
+    /// the next unit can work in parallel.
     #[pyo3(signature = (now, fallback, socket=None))]
     pub fn process(
         slf: &Bound<'_, Self>,
@@ -144,7 +146,7 @@ impl Endpoint {
         }
     }
 
-    /// Lets the role do what is plain; returns what comes next and is not, and who sent it.
+    /// Dispatches messages to `handler` until one needs Python. Returns its frames and sender.
     fn next<'py>(
         slf: &Bound<'py, Self>,
         handler: Option<&Bound<'py, FastPathHandler>>,
@@ -161,8 +163,8 @@ impl Endpoint {
             .transpose()
     }
 
-    /// Lets an answer leave in one burst, however long: `wire` is what `corfu.codec.encode` made.
-    /// False, and nothing is done: its receiver has not shown that it hears us.
+    /// Queues a reply of any size as one burst. `wire` is the result of `corfu.codec.encode`.
+    /// Returns false, without queueing, if the address is not proven.
     fn send_reply(
         &mut self,
         to: &Bound<'_, PyAny>,
@@ -178,7 +180,7 @@ impl Endpoint {
         Ok(true)
     }
 
-    /// Lets the role begin a commit, if it may.
+    /// Lets the handler start a commit, if it can.
     fn commit(
         slf: &Bound<'_, Self>,
         handler: &Bound<'_, FastPathHandler>,
@@ -187,7 +189,7 @@ impl Endpoint {
         Self::begin_commit(slf, handler, now).map(drop)
     }
 
-    /// Lets leave what the role held back and need not any more.
+    /// Queues the handler's deferred messages that are now ready.
     fn release(
         slf: &Bound<'_, Self>,
         handler: &Bound<'_, FastPathHandler>,
@@ -198,7 +200,7 @@ impl Endpoint {
         })
     }
 
-    /// Returns and forgets the datagrams that are to leave, not sealed yet.
+    /// Removes and returns the outgoing datagrams, not yet encrypted.
     fn outgoing<'py>(slf: &Bound<'py, Self>) -> PyResult<Vec<OutgoingDatagram<'py>>> {
         let datagrams = slf.borrow_mut().endpoint.outbox.take();
         sent(slf.py(), &datagrams)
@@ -210,13 +212,13 @@ impl Endpoint {
         visit.call(&self.selector)
     }
 
-    /// Forgets what has arrived.
+    /// Discards all received datagrams.
     fn clear(&mut self) {
         self.endpoint.clear();
     }
 
-    /// Datagrams and bytes that arrived; frames and messages that Python has not seen; bodies that
-    /// were given up; datagrams, bytes and frames that left, and frames that left again.
+    /// Returns the counters: datagrams and bytes received; frames and messages consumed without
+    /// Python; reassembly drops; datagrams, bytes and frames sent; frames retransmitted.
     fn counts(&self) -> (u64, u64, u64, u64, u64, u64, u64, u64, u64) {
         let (counted, sent) = (&self.endpoint.counters, &self.endpoint.outbox);
         (
@@ -234,7 +236,7 @@ impl Endpoint {
 }
 
 impl Endpoint {
-    /// Returns and forgets the datagrams that are to leave, sealed if this process has a key.
+    /// Removes and returns the outgoing datagrams, encrypted if this process has a key.
     fn take_encrypted(slf: &Bound<'_, Self>) -> PyResult<Vec<Datagram>> {
         let (py, datagrams) = (slf.py(), slf.borrow_mut().endpoint.outbox.take());
         let own = slf.borrow();
@@ -273,7 +275,8 @@ impl Endpoint {
         })
     }
 
-    /// Returns an answer to a Read, which is long and comes often; none: Python decodes the rest.
+    /// Decodes an `Entries` message, which is large and frequent. Returns None for anything else,
+    /// which Python decodes.
     fn decoded<'py>(
         slf: &Bound<'py, Self>,
         unhandled: &Unhandled,
@@ -291,7 +294,7 @@ impl Endpoint {
         Ok(message)
     }
 
-    /// Ends a commit that the role has begun, and lets it begin the next one.
+    /// Completes the handler's commit, and lets the active handler start the next one.
     pub fn committed(
         slf: &Bound<'_, Self>,
         handler: &Bound<'_, FastPathHandler>,
@@ -332,7 +335,7 @@ impl Endpoint {
     }
 }
 
-/// See `corfu/fastpath/src/link/socket.rs`.
+/// Batched system calls on a UDP socket; see `corfu/fastpath/src/link/socket.rs`.
 #[pyclass]
 pub struct Socket {
     socket: socket::Socket,
@@ -353,23 +356,23 @@ impl Socket {
         }
     }
 
-    /// Whether many datagrams may leave in one system call.
+    /// True if several datagrams may be sent in one system call.
     #[getter]
     fn segments(&self) -> bool {
         self.socket.segments
     }
 
-    /// Hands what has arrived to an endpoint, as much as a turn may take.
+    /// Receives pending datagrams into an endpoint, up to the limits of one call.
     fn receive(&mut self, endpoint: &Bound<'_, Endpoint>) -> PyResult<()> {
         caught(|| self.socket.receive(&mut endpoint.borrow_mut().endpoint))
     }
 
-    /// Sends nothing any more: the descriptor may soon be another file's.
+    /// Stops all sending, because the descriptor may soon be reused for another file.
     fn close(&mut self) {
         self.closed = true;
     }
 
-    /// Sends what an endpoint has to send, through its seal; then these datagrams as they are.
+    /// Sends the endpoint's outbox through its cipher, and then `datagrams` unchanged.
     pub fn send(
         slf: &Bound<'_, Self>,
         endpoint: &Bound<'_, Endpoint>,
@@ -410,7 +413,8 @@ impl Socket {
     }
 }
 
-/// What an event loop calls whenever a socket has something: without Python, if all is plain.
+/// The event loop callback for a readable socket. It runs no Python code if the handler accepts
+/// every message.
 #[pyclass(frozen)]
 pub struct ReadCallback {
     socket: Py<Socket>,
@@ -423,8 +427,8 @@ pub struct ReadCallback {
 
 #[pymethods]
 impl ReadCallback {
-    /// `clock` returns the time, `fallback` takes what is not plain and says whether to go on, `on_processed`
-    /// is called if Python has more to do, and `failed` with what went wrong.
+    /// `clock` returns the time, and `fallback` is as in `Endpoint.process`. `on_processed` is
+    /// called if Python has follow-up work, and `failed` is called with any error.
     #[new]
     fn new(
         socket: Py<Socket>,
@@ -461,7 +465,7 @@ impl ReadCallback {
         else {
             return Ok(());
         };
-        // What is ready does not wait for Python.
+        // Send the replies before running Python's follow-up work.
         Socket::send(socket, endpoint, &PyList::empty(py))?;
         if needs_python { self.on_processed.call0(py).map(drop) } else { Ok(()) }
     }

@@ -1,4 +1,4 @@
-//! Answers to Reads as Python has them. The twin of what `corfu/codec.py` makes.
+//! Decodes `Entries` messages, the replies to reads, into the same objects as `corfu/codec.py`.
 
 use pyo3::prelude::*;
 use pyo3::sync::PyOnceLock;
@@ -14,7 +14,7 @@ static ENTRIES: PyOnceLock<Py<PyType>> = PyOnceLock::new();
 static ENTRY: PyOnceLock<Py<PyType>> = PyOnceLock::new();
 static STATES: PyOnceLock<Vec<Py<PyAny>>> = PyOnceLock::new();
 
-/// Returns the message with this head and body; none if it is none.
+/// Returns the decoded message, or None if it is malformed.
 pub fn decode<'py>(
     py: Python<'py>,
     head: &Head,

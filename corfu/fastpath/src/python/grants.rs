@@ -1,4 +1,4 @@
-//! What the leader's token desk is made of.
+//! Bindings of the state behind the leader's token handler.
 
 use pyo3::prelude::*;
 
@@ -20,7 +20,7 @@ impl From<RequestId> for Request {
     }
 }
 
-/// What is read of a `GetToken`.
+/// The fields read from a Python `GetToken`.
 #[derive(FromPyObject)]
 struct TokenRequest {
     request: RequestId,
@@ -46,7 +46,7 @@ impl From<TokenRequest> for GetToken {
     }
 }
 
-/// What is read of `SequencerSettings`.
+/// The fields read from `SequencerSettings`.
 #[derive(FromPyObject)]
 struct Settings {
     window_s: f64,
@@ -56,14 +56,14 @@ struct Settings {
     answers_max: usize,
 }
 
-/// Offset, count, window end, p99 and permille.
+/// A grant's offset, count, window end, p99 write latency and lost tokens per thousand.
 type GrantFields = (u64, u64, u64, u64, u64);
 
 fn granted(grant: &Grant) -> GrantFields {
     (grant.offset, grant.count, grant.window_end, grant.write_p99_us, grant.lost_permille)
 }
 
-/// See `sequencer/handlers/tokens.py`.
+/// Native version of `WriteReports` in `sequencer/handlers/tokens.py`.
 #[pyclass(frozen)]
 #[derive(Default)]
 pub struct WriteReports(Shared<write_reports::WriteReports>);
@@ -88,7 +88,7 @@ impl WriteReports {
     }
 }
 
-/// See `sequencer/handlers/tokens.py`.
+/// Native version of `GrantTimes` in `sequencer/handlers/tokens.py`.
 #[pyclass(frozen)]
 #[derive(Default)]
 pub struct GrantTimes(Shared<grant_times::GrantTimes>);
@@ -113,10 +113,10 @@ impl GrantTimes {
     }
 }
 
-/// Offset, window end, p99 and permille.
+/// A relay's offset, window end, p99 write latency and lost tokens per thousand.
 type CarriedFields = (u64, u64, u64, u64);
 
-/// See `sequencer/handlers/tokens.py`.
+/// Native version of `RelayState` in `sequencer/handlers/tokens.py`.
 #[pyclass(frozen)]
 pub struct RelayState(Shared<relay::RelayState>);
 
@@ -154,7 +154,7 @@ impl RelayState {
     }
 }
 
-/// See `sequencer/handlers/tokens.py`.
+/// Native version of `Grants` in `sequencer/handlers/tokens.py`.
 #[pyclass(frozen)]
 pub struct Grants(Shared<grants::Grants>);
 
@@ -249,8 +249,8 @@ impl Grants {
         self.0.with(|grants| grants.window(now))
     }
 
-    /// Lets the role send entries on, too, to these chains; a unit that is known by a name is not
-    /// found here.
+    /// Lets the handler relay entries to these chains. Relaying stays in Python if a unit's address
+    /// is a host name.
     #[allow(clippy::needless_pass_by_value)]
     fn enable_relay(&self, state: &RelayState, chains: Vec<Vec<Bound<'_, PyAny>>>) -> PyResult<()> {
         let chains: Option<Vec<Vec<_>>> = chains
@@ -265,7 +265,8 @@ impl Grants {
         Ok(())
     }
 
-    /// Returns what answers plain requests by itself, as long as nobody waits.
+    /// Returns the handler for token requests. It may be used only while no request waits in
+    /// Python.
     fn handler(&self) -> FastPathHandler {
         FastPathHandler::new(self.0.clone())
     }

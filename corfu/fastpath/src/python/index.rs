@@ -1,4 +1,4 @@
-//! The index as Python sees it.
+//! Bindings of a unit's offset index.
 
 use pyo3::buffer::PyBuffer;
 use pyo3::exceptions::PyValueError;
@@ -11,7 +11,7 @@ use crate::unit::index;
 
 const BLOCK_OFFSETS: isize = 8192;
 
-/// See `storage_units/index.py`.
+/// Native version of `OffsetIndex` in `storage_units/index.py`.
 #[pyclass(frozen, module = "corfu.fastpath._native")]
 pub struct OffsetIndex(pub Shared<index::OffsetIndex>);
 
@@ -104,11 +104,11 @@ impl OffsetIndex {
 
 /// Returns the items of an `array("Q")`.
 fn column(py: Python<'_>, array: &Bound<'_, PyAny>) -> PyResult<Vec<u64>> {
-    // An empty one has no address at which numbers of 8 bytes could lie.
+    // The buffer of an empty array may be misaligned for 8-byte numbers.
     if array.len()? == 0 { Ok(Vec::new()) } else { PyBuffer::get(array)?.to_vec(py) }
 }
 
-/// Looks each cell up when it is asked for.
+/// A lazy iterator over offsets and their cells.
 #[pyclass]
 struct Items {
     index: Shared<index::OffsetIndex>,
@@ -128,7 +128,7 @@ impl Items {
     }
 }
 
-/// Looks for each gap when it is asked for.
+/// A lazy iterator over the offsets that have no cell.
 #[pyclass]
 struct WithoutCell {
     index: Shared<index::OffsetIndex>,

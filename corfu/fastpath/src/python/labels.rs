@@ -1,4 +1,4 @@
-//! Labels, from and for Python: what a caller says of a record, and what a reader gets.
+//! Conversions of record labels: from a writer's arguments, and to a reader's `StreamRecord`.
 
 use pyo3::ffi;
 use pyo3::prelude::*;
@@ -10,13 +10,13 @@ use crate::labels::{self, Label, header_pairs, push_header};
 
 static RECORD: PyOnceLock<Py<PyType>> = PyOnceLock::new();
 
-/// Python looks at later times, and at those before 1970.
+/// Python validates timestamps at or above this, and those before 1970.
 const TIME_S_MAX: f64 = 2e11;
 
 /// An argument that may be None.
 pub type OptionalArg<'a, 'py> = Option<&'a Bound<'py, PyAny>>;
 
-/// Returns bytes that may be absent; None if they are something else.
+/// Converts an optional bytes argument. The outer None means that it has another type.
 pub fn bytes_of<'a>(given: OptionalArg<'a, '_>) -> Option<Option<&'a [u8]>> {
     match given.filter(|given| !given.is_none()) {
         Some(given) => Some(Some(given.cast_exact::<PyBytes>().ok()?.as_bytes())),
@@ -24,7 +24,7 @@ pub fn bytes_of<'a>(given: OptionalArg<'a, '_>) -> Option<Option<&'a [u8]>> {
     }
 }
 
-/// Returns seconds that may be absent, in microseconds; None if they are not plain.
+/// Converts optional seconds to microseconds. The outer None means that Python must validate them.
 pub fn time_us_of(given: OptionalArg<'_, '_>) -> Option<Option<i64>> {
     let Some(time) = given else { return Some(None) };
     let is_number = time.is_exact_instance_of::<PyFloat>() || time.is_exact_instance_of::<PyInt>();
@@ -32,7 +32,8 @@ pub fn time_us_of(given: OptionalArg<'_, '_>) -> Option<Option<i64>> {
     (0.0..TIME_S_MAX).contains(&seconds).then(|| Some((seconds * 1e6).round_ties_even() as i64))
 }
 
-/// Returns headers as they stand in an entry; None if they are not plain. No iterator is used up.
+/// Encodes record headers as in an entry. Returns None if they need Python. It never consumes an
+/// iterator, so the fallback can still read the argument.
 #[inline]
 pub fn headers_of(given: OptionalArg<'_, '_>) -> Option<Vec<u8>> {
     given.map_or(Some(Vec::new()), packed_headers)
@@ -54,12 +55,12 @@ fn packed_headers(given: &Bound<'_, PyAny>) -> Option<Vec<u8>> {
     Some(headers)
 }
 
-/// Returns the headers of a label, which are sound, as a tuple of pairs.
+/// Returns a label's headers, which must be valid, as a tuple of pairs.
 pub fn pairs<'py>(py: Python<'py>, label: &Label<'_>) -> PyResult<Bound<'py, PyTuple>> {
     PyTuple::new(py, header_pairs(label.headers).expect("headers that were checked"))
 }
 
-/// Does what `stream_records` in `corfu/streams.py` does; None where that raises an error.
+/// Native version of `stream_records` in `corfu/stream_records.py`. Returns None where that raises.
 #[pyfunction]
 pub fn stream_records<'py>(
     value: &Bound<'py, PyAny>,
@@ -88,7 +89,7 @@ pub fn stream_records<'py>(
             None => Some(records.get_item(index)?),
         };
         let place = position(&offset, index)?;
-        // SAFETY: it is a tuple that the collector looks at, and need not: it holds two numbers.
+        // SAFETY: the tuple is tracked by the garbage collector, but holds only two numbers.
         unsafe { ffi::PyObject_GC_UnTrack(place.as_ptr().cast()) };
         let time = label.time_us.map(|time| PyFloat::new(py, time as f64 / 1e6));
         let time = time.as_ref().unwrap_or(&packed);

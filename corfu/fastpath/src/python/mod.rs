@@ -1,4 +1,4 @@
-//! What Python sees of all this.
+//! The PyO3 bindings that make up the module `corfu.fastpath._native`.
 
 mod address;
 mod batches;
@@ -32,7 +32,8 @@ use crate::link::frame;
 /// payload.
 type FrameFields<'a> = (u8, u16, u16, u16, u32, &'a [u8], &'a [u8], u64, u64, u64, &'a [u8]);
 
-/// Returns the sound frames of a datagram, and why the rest was dropped; "": nothing was.
+/// Returns the valid frames of a datagram, and the reason for dropping the rest ("" if nothing
+/// was).
 #[pyfunction]
 fn decode_untrusted<'py>(
     py: Python<'py>,
@@ -67,7 +68,7 @@ fn decode_untrusted<'py>(
     Ok((frames, ""))
 }
 
-/// Puts a bug in the place of the one before; "" is none.
+/// Activates a planted bug in place of the previous one. The empty string activates none.
 #[cfg(feature = "planted")]
 #[pyfunction]
 fn plant(bug: String) {

@@ -1,4 +1,5 @@
-//! A panic becomes an ordinary error: it ends what was under way, and says where it was.
+//! Converts panics to Python exceptions. A panic aborts only the current call, and the exception
+//! names its location.
 
 use std::cell::RefCell;
 use std::panic::{AssertUnwindSafe, catch_unwind, set_hook};
@@ -10,7 +11,7 @@ thread_local! {
     static LAST: RefCell<String> = const { RefCell::new(String::new()) };
 }
 
-/// Notes what a panic says instead of printing it; called once, when the module is loaded.
+/// Makes panics record their message instead of printing it. Called once, when the module loads.
 pub fn capture_messages() {
     set_hook(Box::new(|panic| {
         let text = panic.to_string().replace('\n', " ");
@@ -18,7 +19,7 @@ pub fn capture_messages() {
     }));
 }
 
-/// Does a step; a panic in it is raised as `RuntimeError`.
+/// Runs `step`, and raises `RuntimeError` if it panics.
 pub fn caught<T>(step: impl FnOnce() -> T) -> PyResult<T> {
     catch_unwind(AssertUnwindSafe(step)).map_err(|_| {
         let text = LAST.with_borrow_mut(std::mem::take);

@@ -1,4 +1,4 @@
-//! Reads that are held as Python sees them.
+//! Bindings of a unit's parked reads.
 
 use pyo3::exceptions::PyKeyError;
 use pyo3::prelude::*;
@@ -7,7 +7,7 @@ use crate::link::frame::Request;
 use crate::shared::Shared;
 use crate::unit::parked::{self, ParkedRead};
 
-/// See `storage_units/memory.py`.
+/// Native version of `ParkedReads` in `storage_units/memory.py`.
 #[pyclass(frozen, module = "corfu.fastpath._native")]
 pub struct ParkedReads(pub Shared<parked::ParkedReads>);
 

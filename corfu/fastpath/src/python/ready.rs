@@ -1,7 +1,7 @@
-//! What `await` waits with if a position is there already.
+//! The iterator that `await` uses when a position is already available.
 //!
-//! Its class is made by hand, since PyO3 has no name for `am_send`: by that `await` takes the position
-//! as it is, where any other iterator has to raise it in a StopIteration.
+//! Its class is built with the C API, because PyO3 does not expose `am_send`. That slot lets
+//! `await` take the position directly, whereas an ordinary iterator must raise `StopIteration`.
 
 use std::ffi::{c_int, c_void};
 
@@ -16,12 +16,12 @@ struct Ready {
     position: *mut PyObject,
 }
 
-/// Returns an iterator that ends at once, with a position.
+/// Returns an iterator that finishes at once with `position` as its result.
 pub fn ready(position: Bound<'_, PyAny>) -> PyResult<Bound<'_, PyAny>> {
     static CLASS: PyOnceLock<Py<PyType>> = PyOnceLock::new();
     let py = position.py();
     let class = CLASS.get_or_try_init(py, || class(py))?.bind(py);
-    // SAFETY: an object of that class is a `Ready`, whose position is null before it is set here.
+    // SAFETY: an instance of this class is a `Ready`, whose position is null until it is set here.
     unsafe {
         let made = ffi::PyType_GenericAlloc(class.as_type_ptr(), 0);
         let made = Bound::from_owned_ptr_or_err(py, made)?;
@@ -46,16 +46,18 @@ fn class(py: Python<'_>) -> PyResult<Py<PyType>> {
         flags: (ffi::Py_TPFLAGS_DEFAULT | ffi::Py_TPFLAGS_DISALLOW_INSTANTIATION) as _,
         slots: slots.as_mut_ptr(),
     };
-    // SAFETY: each slot has a function of its kind, the last one is empty, and the name lives for ever.
+    // SAFETY: each slot has a function of the right type, the last is empty, and the name is
+    // static.
     let made = unsafe { Bound::from_owned_ptr_or_err(py, ffi::PyType_FromSpec(&raw mut spec))? };
     Ok(made.cast_into::<PyType>()?.unbind())
 }
 
 /// # Safety
 ///
-/// `own` is a `Ready` that nobody has any more.
+/// `own` must be a `Ready` with no remaining references.
 unsafe extern "C" fn dealloc(own: *mut PyObject) {
-    // SAFETY: it owns its position, and a reference to its class, as all objects of such classes do.
+    // SAFETY: it owns its position and, like every instance of a heap type, a reference to its
+    // class.
     unsafe {
         let class = ffi::Py_TYPE(own);
         ffi::Py_XDECREF((*own.cast::<Ready>()).position);
@@ -64,11 +66,11 @@ unsafe extern "C" fn dealloc(own: *mut PyObject) {
     }
 }
 
-/// What `await` calls.
+/// The `am_send` slot, which `await` calls.
 ///
 /// # Safety
 ///
-/// `own` is a `Ready`, and `result` can be written.
+/// `own` must be a `Ready`, and `result` must be writable.
 unsafe extern "C" fn send(
     own: *mut PyObject,
     _value: *mut PyObject,
@@ -82,14 +84,14 @@ unsafe extern "C" fn send(
     PySendResult::PYGEN_RETURN
 }
 
-/// What is called instead while a program is traced.
+/// The `tp_iternext` slot, which `await` calls instead while a program is traced.
 ///
 /// # Safety
 ///
-/// `own` is a `Ready`.
+/// `own` must be a `Ready`.
 unsafe extern "C" fn next(own: *mut PyObject) -> *mut PyObject {
-    // SAFETY: as above. A tuple around it, since a position is one, and would be taken for several
-    // arguments; without memory for that there is an error already.
+    // SAFETY: as above. The position is itself a tuple, so it is wrapped in another one to keep it
+    // from being taken as several arguments. If that allocation fails, an error is already set.
     unsafe {
         let value = ffi::PyTuple_Pack(1, (*own.cast::<Ready>()).position);
         if !value.is_null() {

@@ -1,4 +1,4 @@
-//! Recent entries as Python sees them.
+//! Bindings of a unit's entry cache and its index of recent entries by stream.
 
 use std::collections::HashMap;
 
@@ -12,7 +12,7 @@ use crate::shared::Shared;
 use crate::unit::recent::{self, EntryName, StoredEntry};
 use crate::unit::recent_streams::{self, Filter};
 
-/// See `storage_units/memory.py`.
+/// Native version of `Memory` in `storage_units/memory.py`.
 #[pyclass(frozen, module = "corfu.fastpath._native")]
 pub struct Memory(pub Shared<recent::Memory>);
 
@@ -79,7 +79,7 @@ impl<'py> FromPyObject<'_, 'py> for Filter {
     }
 }
 
-/// See `storage_units/memory.py`.
+/// Native version of `RecentStreams` in `storage_units/memory.py`.
 #[pyclass(frozen, module = "corfu.fastpath._native")]
 pub struct RecentStreams(pub Shared<recent_streams::RecentStreams>);
 

@@ -1,5 +1,5 @@
-//! The records of an entry as Python has them: each is made when it is looked at, so that one that
-//! is not kept lives in the processor's cache alone.
+//! Lazy access to the records of an entry. Each Python object is created on access, so a record
+//! that the program does not keep never leaves the CPU cache.
 
 use std::mem::replace;
 
@@ -14,7 +14,7 @@ use crate::entry;
 
 static BODY: PyOnceLock<Py<PyType>> = PyOnceLock::new();
 
-/// Does what `decode_entry` in `corfu/entry.py` does.
+/// Native version of `decode_entry` in `corfu/entry.py`.
 #[pyfunction]
 pub fn decode_entry<'py>(data: &Bound<'py, PyBytes>) -> PyResult<Bound<'py, PyAny>> {
     let py = data.py();
@@ -23,21 +23,21 @@ pub fn decode_entry<'py>(data: &Bound<'py, PyBytes>) -> PyResult<Bound<'py, PyAn
             let records = Records { entry: data.clone().unbind(), places };
             BODY.import(py, "corfu.entry", "EntryBody")?.call1((timestamp_us, records))
         }
-        // It says what is wrong.
+        // The Python version raises the specific error.
         None => py.import("corfu.entry")?.getattr("decode_entry")?.call1((data,)),
     }
 }
 
-/// Like a tuple of them.
+/// The records of an entry, as a sequence that behaves like a tuple of bytes.
 #[pyclass(frozen, sequence)]
 pub struct Records {
     entry: Py<PyBytes>,
-    /// Where each begins, and where the last one ends.
+    /// The start of each record, and the end of the last.
     places: Vec<u32>,
 }
 
 impl Records {
-    /// Returns the one at an index that is there.
+    /// Returns the record at `index`, which must be in range.
     pub fn record<'py>(&self, py: Python<'py>, index: usize) -> Bound<'py, PyBytes> {
         let (start, end) = (self.places[index] as usize, self.places[index + 1] as usize);
         PyBytes::new(py, &self.entry.bind(py).as_bytes()[start..end])
@@ -71,8 +71,8 @@ impl Records {
         RecordIter { records: slf.unbind(), next: 0 }
     }
 
-    /// Goes through them, each as a `Record`: those of the entry at `offset` from index `first` on.
-    /// `details` is the `__dict__` of each.
+    /// Iterates over the records as `Record` objects at `offset`, numbered from `first`. `details`
+    /// becomes the `__dict__` of each.
     fn placed(
         slf: Bound<'_, Self>,
         offset: Bound<'_, PyAny>,
@@ -102,7 +102,7 @@ impl Records {
     }
 }
 
-/// Goes through them.
+/// An iterator over the records as bytes.
 #[pyclass]
 pub struct RecordIter {
     records: Py<Records>,
@@ -125,11 +125,11 @@ impl RecordIter {
     }
 }
 
-/// Goes through them with their positions.
+/// An iterator over the records with their positions.
 ///
-/// A loop lets go of a record when it has taken the next one. So one that the program has not kept is
-/// taken back, and stands for the next but one: to make and to drop it would cost more than the way
-/// from the storage unit.
+/// A loop releases a record when it takes the next one. If the program has not kept it, the object
+/// is reused for the record after next, because creating and freeing one costs more than fetching
+/// the record from the storage unit.
 #[pyclass]
 struct PositionedIter {
     records: Py<Records>,

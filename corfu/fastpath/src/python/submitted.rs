@@ -1,4 +1,5 @@
-//! What a call waits with, and what `Log.submit` returns. A future is made only if somebody waits.
+//! The result state of a call, and the object that `Log.submit` returns. A future is created only
+//! when the result is awaited.
 
 use std::mem::take;
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
@@ -10,17 +11,18 @@ use pyo3::sync::PyOnceLock;
 use super::ready::ready;
 use super::tuples::position;
 
-/// What became of a call: the offset of its entry, and the index of its first record there.
+/// The result of a call: the offset of its entry, and the index of its first record there.
 type Outcome = (u64, usize);
 
-/// What is known of a call, for it and for all who hold one of its records.
+/// The state of a call, shared with the `Submitted` object of each of its records.
 pub struct CallState {
     outcome: OnceLock<Outcome>,
-    /// Set once somebody waits, or once Python has the call: an `asyncio.Future[Position]`.
+    /// An `asyncio.Future[Position]`, set when the result is awaited or Python takes over the call.
     future: PyOnceLock<Py<PyAny>>,
-    /// Returns a future of the log's event loop, whichever one asks: asyncio refuses others.
+    /// Creates a future of the log's event loop, whichever loop asks. asyncio then rejects an await
+    /// from another loop.
     create_future: Py<PyAny>,
-    /// When the call began, or that for the first of its records.
+    /// When the call's first record was submitted.
     pub began: f64,
 }
 
@@ -29,24 +31,24 @@ impl CallState {
         Self { outcome: OnceLock::new(), future: PyOnceLock::new(), create_future, began }
     }
 
-    /// Returns the future, which is made if there is none yet.
+    /// Returns the future, creating it if necessary.
     pub fn future<'py>(&self, py: Python<'py>) -> PyResult<&Bound<'py, PyAny>> {
         let made = self.future.get_or_try_init(py, || self.create_future.call0(py))?;
         Ok(made.bind(py))
     }
 }
 
-/// Calls that were dropped without a verdict. Nobody does that but a step that has panicked.
+/// The calls that were dropped without a result, which happens only in a panic.
 pub type Lost = Arc<Mutex<Vec<Arc<CallState>>>>;
 
-/// Stands for a call where it is queued and under way.
+/// The handle of a call while it is queued or in flight. Dropping it marks the call as lost.
 pub struct Waiting {
     call_state: Arc<CallState>,
     lost: Option<Lost>,
 }
 
 impl Waiting {
-    /// Makes one for a call that begins now.
+    /// Creates the handle for a call that starts now.
     pub fn new(lost: &Lost, create_future: Py<PyAny>, now: f64) -> Self {
         Self {
             call_state: Arc::new(CallState::new(create_future, now)),
@@ -54,7 +56,7 @@ impl Waiting {
         }
     }
 
-    /// Makes one for a call that begins now, and for which somebody waits already.
+    /// Creates the handle for a call that starts now and already has a future.
     pub fn with_future(
         lost: &Lost,
         create_future: Py<PyAny>,
@@ -63,35 +65,35 @@ impl Waiting {
         future: Py<PyAny>,
     ) -> Self {
         let waiting = Self::new(lost, create_future, now);
-        // It is new, so there is none.
+        // The state is new, so this cannot fail.
         let _ = waiting.call_state.future.set(py, future);
         waiting
     }
 
-    /// Returns when the call began.
+    /// Returns when the call started.
     pub fn began(&self) -> f64 {
         self.call_state.began
     }
 
-    /// Returns what the caller of `submit` gets for the record of that number.
+    /// Returns the result of `submit` for the call's record with index `number`.
     pub fn submitted(&self, number: usize) -> Submitted {
         Submitted { call_state: Arc::clone(&self.call_state), number }
     }
 
-    /// Tells whether this is whom somebody waits for with `future`.
+    /// Returns true if `future` is this call's future.
     pub fn has(&self, py: Python<'_>, future: &Bound<'_, PyAny>) -> bool {
         self.call_state.future.get(py).is_some_and(|own| own.is(future))
     }
 
-    /// Notes where the call stands; returns the future, if somebody waits.
+    /// Records the call's position. Returns its future, if it has one.
     pub fn appended(self, py: Python<'_>, offset: u64, index: usize) -> Option<Py<PyAny>> {
         let call_state = self.released();
-        // Nobody else sets it.
+        // Only this method sets the outcome, so this cannot fail.
         let _ = call_state.outcome.set((offset, index));
         call_state.future.get(py).map(|future| future.clone_ref(py))
     }
 
-    /// Returns what is known, for who goes on with the call.
+    /// Consumes the handle without marking the call as lost, and returns the call's state.
     pub fn released(mut self) -> Arc<CallState> {
         self.lost = None;
         Arc::clone(&self.call_state)
@@ -106,12 +108,12 @@ impl Drop for Waiting {
     }
 }
 
-/// Returns and forgets the calls that were lost.
+/// Removes and returns the lost calls.
 pub fn take_lost(lost: &Lost) -> Vec<Arc<CallState>> {
     take(&mut lost.lock().unwrap_or_else(PoisonError::into_inner))
 }
 
-/// A record on its way into the log; see `corfu.client.packing.Submitted`.
+/// A record whose append is in progress; see `corfu.client.packing.Submitted`.
 #[pyclass(frozen)]
 pub struct Submitted {
     call_state: Arc<CallState>,
@@ -119,12 +121,12 @@ pub struct Submitted {
 }
 
 impl Submitted {
-    /// Hands it to Python.
+    /// Converts this to a Python object.
     pub fn into_python(self, py: Python<'_>) -> PyResult<Bound<'_, PyAny>> {
         let made = Bound::new(py, self)?;
-        // SAFETY: it is an object of a class that the collector may look at. It need not: nothing
-        // that this one holds is visited. Millions may be kept, and looking at them all, again and
-        // again, costs more than all else that is done for a record.
+        // SAFETY: the garbage collector may track objects of this class, but need not, because none
+        // of their fields is traversed. A program may keep millions, and scanning them repeatedly
+        // would cost more than all other work per record.
         unsafe { ffi::PyObject_GC_UnTrack(made.as_ptr().cast()) };
         Ok(made.into_any())
     }
@@ -132,7 +134,7 @@ impl Submitted {
 
 #[pymethods]
 impl Submitted {
-    /// Tell whether the verdict is there: awaiting does not wait any more.
+    /// Return True if the result is available, so that awaiting it will not wait.
     fn done(&self, py: Python<'_>) -> PyResult<bool> {
         match (self.call_state.outcome.get(), self.call_state.future.get(py)) {
             (None, Some(future)) => future.call_method0(py, "done")?.extract(py),

@@ -1,4 +1,4 @@
-//! The end of the journal as Python sees it.
+//! Bindings of the journal's tail.
 
 use pyo3::prelude::*;
 use pyo3::types::PyBytes;
@@ -10,7 +10,7 @@ use crate::unit::tail;
 /// The fields of `corfu.journal.format.JournalRecord`, in their order.
 type Record<'py> = (u8, u8, u64, u64, Bound<'py, PyBytes>, Bound<'py, PyBytes>, Option<u64>);
 
-/// See `JournalTail` in `corfu/journal/tail.py`.
+/// Native version of `JournalTail` in `corfu/journal/tail.py`.
 #[pyclass(frozen, module = "corfu.fastpath._native")]
 pub struct JournalTail(pub Shared<tail::JournalTail>);
 

@@ -1,4 +1,4 @@
-//! Tentative entries as Python sees them.
+//! Bindings of a unit's tentative entries.
 
 use std::collections::BTreeMap;
 
@@ -17,7 +17,7 @@ const MODULE: &str = "corfu.storage_units.memory";
 static ENTRY: PyOnceLock<Py<PyType>> = PyOnceLock::new();
 static CONFIRM_TO: PyOnceLock<Py<PyType>> = PyOnceLock::new();
 
-/// See `storage_units/memory.py`.
+/// Native version of `Tentatives` in `storage_units/memory.py`.
 #[pyclass(frozen, module = "corfu.fastpath._native")]
 pub struct Tentatives(pub Shared<tentative::Tentatives>);
 

@@ -1,4 +1,4 @@
-//! What `tools/lab/bench/jobs/tokens.py` asks with.
+//! Bindings of the token load generator, for `tools/lab/bench/jobs/tokens.py`.
 
 use std::time::Instant;
 
@@ -11,7 +11,7 @@ use crate::shared::Shared;
 
 type Clock = Box<dyn Fn() -> u64 + Send>;
 
-/// See `corfu/fastpath/src/client/token_requester.rs`.
+/// Keeps token requests in flight; see `corfu/fastpath/src/client/token_requester.rs`.
 #[pyclass(frozen)]
 pub struct TokenRequester(Shared<token_requester::TokenRequester<Clock>>);
 
@@ -24,19 +24,19 @@ impl TokenRequester {
         Self(Shared::new(token_requester::TokenRequester::new(session, inflight, repeat_ns, clock)))
     }
 
-    /// Returns what an endpoint may do by itself.
+    /// Returns the handler to attach to an endpoint.
     fn handler(&self) -> FastPathHandler {
         FastPathHandler::new(self.0.clone())
     }
 
-    /// Asks this leader for tokens of this epoch from now on.
+    /// Sets the leader and epoch to request tokens from.
     fn set_leader(&self, leader: &Bound<'_, PyAny>, epoch: u64) -> PyResult<()> {
         let leader = address::from_python(leader)?;
         self.0.with(|requester| requester.leader_epoch = leader.map(|leader| (leader, epoch)));
         Ok(())
     }
 
-    /// Asks no more; what is under way may still be answered.
+    /// Stops sending requests. Those in flight may still be answered.
     fn stop(&self) {
         self.0.with(|requester| requester.leader_epoch = None);
     }
@@ -59,7 +59,7 @@ impl TokenRequester {
         self.0.with(|requester| requester.cancel(sequence))
     }
 
-    /// Returns how long each answer took that has come since the last call.
+    /// Returns the latency of each request answered since the last call.
     fn take_latencies_ns(&self) -> Vec<u64> {
         self.0.with(|requester| std::mem::take(&mut requester.latencies_ns))
     }

@@ -1,4 +1,4 @@
-//! Tuples whose items have names, as Python has them.
+//! Conversions to and from the named tuples that the Python code uses.
 
 use std::sync::Arc;
 
@@ -27,7 +27,7 @@ static NEW: PyOnceLock<Py<PyAny>> = PyOnceLock::new();
 static POSITION: PyOnceLock<Py<PyType>> = PyOnceLock::new();
 static RECORD: PyOnceLock<Py<PyType>> = PyOnceLock::new();
 
-/// Returns a tuple of such a class. Calling the class itself would run Python code.
+/// Creates an instance of a named tuple class. Calling the class itself would run Python code.
 pub fn named<'py>(
     class: &Bound<'py, PyType>,
     items: impl IntoPyObject<'py, Target = PyTuple, Output = Bound<'py, PyTuple>, Error = PyErr>,
@@ -165,8 +165,8 @@ pub fn position<'py>(offset: &Bound<'py, PyAny>, index: usize) -> PyResult<Bound
     pair(POSITION.import(py, "corfu.types", "Position")?, [offset.clone(), index])
 }
 
-/// Returns a `Record`: `previous`, if nobody else has that one any more, which was made with the same
-/// offset and `details`: its `__dict__`.
+/// Returns a `Record`, reusing `previous` if nothing else refers to it. `previous` must have the
+/// same offset and the same `details`, which is the record's `__dict__`.
 pub fn record<'py>(
     previous: Option<Bound<'py, PyAny>>,
     offset: &Bound<'py, PyAny>,
@@ -176,14 +176,14 @@ pub fn record<'py>(
 ) -> PyResult<Bound<'py, PyAny>> {
     let py = offset.py();
     if let Some(record) = previous {
-        // SAFETY: a record has two items, the first of which is a position, that has two as well.
+        // SAFETY: a record has two items, and the first is a position, which also has two.
         let position = unsafe { ffi::PyTuple_GetItem(record.as_ptr(), 0) };
-        // SAFETY: both are there as long as `record` is.
+        // SAFETY: both objects live as long as `record` does.
         let is_own =
             unsafe { ffi::Py_REFCNT(record.as_ptr()) == 1 && ffi::Py_REFCNT(position) == 1 };
         if is_own {
             let index = index.into_pyobject(py)?.into_any();
-            // SAFETY: nobody else sees either of them.
+            // SAFETY: there is no other reference to either tuple.
             unsafe {
                 set_item(py, position, 1, index)?;
                 set_item(py, record.as_ptr(), 1, data.into_any())?;
@@ -193,22 +193,23 @@ pub fn record<'py>(
     }
     let position = position(offset, index)?;
     let record = pair(RECORD.import(py, "corfu.types", "Record")?, [position, data.into_any()])?;
-    // SAFETY: both are there, and a record has a `__dict__`: any other object would be refused.
+    // SAFETY: both objects are alive, and a record has a `__dict__`. Any other object would be
+    // refused.
     let set = unsafe {
         ffi::PyObject_GenericSetDict(record.as_ptr(), details.as_ptr(), std::ptr::null_mut())
     };
     if set == 0 { Ok(record) } else { Err(PyErr::fetch(py)) }
 }
 
-/// Returns a tuple of a class that adds no more to a tuple than names for its two items and a
-/// `__dict__`, which is left out.
+/// Creates an instance of a tuple subclass that adds only names for its two items and a `__dict__`,
+/// which stays unset.
 fn pair<'py>(
     class: &Bound<'py, PyType>,
     items: [Bound<'py, PyAny>; 2],
 ) -> PyResult<Bound<'py, PyAny>> {
     let py = class.py();
-    // SAFETY: this is what `tuple.__new__` does for such a class, and nobody sees the tuple before it
-    // has its items.
+    // SAFETY: this is what `tuple.__new__` does for such a class, and the tuple is not exposed
+    // before its items are set.
     unsafe {
         let made = ffi::PyType_GenericAlloc(class.as_type_ptr(), 2);
         let made = Bound::from_owned_ptr_or_err(py, made)?;
@@ -219,11 +220,11 @@ fn pair<'py>(
     }
 }
 
-/// Puts an item into a tuple.
+/// Sets an item of a tuple.
 ///
 /// # Safety
 ///
-/// It is a tuple, has that place, and nobody else has it.
+/// `tuple` must be a tuple with no other references, and `place` must be in range.
 unsafe fn set_item(
     py: Python<'_>,
     tuple: *mut ffi::PyObject,

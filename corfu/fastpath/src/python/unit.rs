@@ -1,4 +1,4 @@
-//! The unit's role as Python sees it.
+//! Bindings of the storage unit's fast-path handler.
 
 use std::fs::File;
 use std::os::fd::{FromRawFd, OwnedFd};
@@ -24,10 +24,11 @@ use crate::unit::disk_thread::Batch;
 use crate::unit::handler::{self, BeginCommit, CommitProgress, JournalFile, Settings};
 use crate::unit::store::Store;
 
-/// Offsets as (least, greatest), and (journal file, block of the index) of what was stored.
+/// The window end, the newly readable offsets as (lowest, highest), and the pairs of journal file
+/// and index block that were written.
 type Done = (u64, Option<(u64, u64)>, Vec<(u64, u64)>);
 
-/// What of `storage_units/settings.py` counts here.
+/// The fields read from `UnitSettings`.
 #[derive(FromPyObject)]
 struct UnitSettings {
     parallel_persist: bool,
@@ -39,7 +40,7 @@ struct UnitSettings {
     park_s_max: f64,
 }
 
-/// What of `storage_units/standing.py` counts here.
+/// The fields read from the unit's Python state object.
 #[derive(FromPyObject)]
 struct UnitState {
     sealed: u64,
@@ -54,13 +55,13 @@ struct Layout {
     first_offset: u64,
 }
 
-/// See `PlainCase` in `storage_units/unit.py`.
+/// The fast path of a storage unit; see `UnitFastPath` in `storage_units/unit.py`.
 #[pyclass(frozen, module = "corfu.fastpath._native")]
 pub struct Unit(Shared<handler::Unit>);
 
 #[pymethods]
 impl Unit {
-    /// Works on these parts, with a `UnitSettings`.
+    /// Creates a handler over state that it shares with Python. `settings` is a `UnitSettings`.
     #[new]
     #[allow(clippy::too_many_arguments)]
     fn new(
@@ -96,13 +97,13 @@ impl Unit {
         Self(Shared::new(unit))
     }
 
-    /// What an endpoint runs.
+    /// The handler to attach to an endpoint.
     #[getter]
     fn handler(&self) -> FastPathHandler {
         FastPathHandler::new(self.0.clone())
     }
 
-    /// Lets it do the plain case, from now on, with a `UnitState` and its seat in the open segment.
+    /// Enables the fast path, given the unit's state and its `ChainPosition` in the open segment.
     #[pyo3(signature = (state, chain_position, *, start, readable_from, other_commit))]
     fn open(
         &self,
@@ -138,13 +139,13 @@ impl Unit {
         Ok(())
     }
 
-    /// Lets it begin the commits of a journal file by itself, from now on; None: no more.
+    /// Lets the handler start the commits of a journal file, or of none if `serial` is None.
     ///
-    /// It closes the descriptor; without one `take_batch` has the batches. With a thread they are
-    /// synced there, without one they are durable once written.
+    /// It takes ownership of `descriptor`. Without a descriptor, `take_batch` returns the batches.
+    /// With a thread they are synced there, and without one they count as durable once written.
     #[pyo3(signature = (serial, descriptor = None, thread = None))]
     fn commit_to(&self, serial: Option<u64>, descriptor: Option<i32>, thread: Option<&DiskThread>) {
-        // SAFETY: who calls gives the descriptor away.
+        // SAFETY: the caller transfers ownership of the descriptor.
         let file = descriptor.map(|own| File::from(unsafe { OwnedFd::from_raw_fd(own) }));
         let begin: BeginCommit = match (file, thread) {
             (None, _) => Box::new(|_, data| Ok(CommitProgress::Delegated(data))),
@@ -162,25 +163,25 @@ impl Unit {
         self.0.with(|unit| unit.file = serial.map(|serial| JournalFile { serial, begin }));
     }
 
-    /// Returns a batch whose commit it has begun, and that is to be carried out: the serial of the
-    /// journal file, the position, the bytes.
+    /// Returns the batch, if any, whose commit has started and that Python must write: the journal
+    /// file's serial, the position and the bytes.
     fn take_batch<'py>(&self, py: Python<'py>) -> Option<(u64, u64, Bound<'py, PyBytes>)> {
         let batch = self.0.with(|unit| unit.python_batch.take());
         batch.map(|(serial, position, data)| (serial, position, PyBytes::new(py, &data)))
     }
 
-    /// Lets it take nothing any more; what waits for its commit still leaves.
+    /// Disables the fast path. Messages that wait for a commit are still sent.
     fn close(&self) {
         self.0.with(|unit| unit.chain_position = None);
     }
 
-    /// Whether something was stored, and it has yet to be looked who waits for that.
+    /// True if Python must check for reads that wait for newly stored values.
     #[getter]
     fn has_fresh(&self) -> bool {
         self.0.with(|unit| unit.store.has_fresh())
     }
 
-    /// Returns the end of the window, and what was stored since the last call.
+    /// Returns the window end and the changes since the last call.
     fn take_changes(&self) -> Done {
         self.0.with(|unit| {
             let fresh = unit.store.fresh.take();
