@@ -1,4 +1,8 @@
-"""What the compiled module offers; the twins in Python say what each part does."""
+"""Types of the Rust extension module.
+
+The bindings in `src/python/` document each method. A class with a Python fallback has the same
+interface as that fallback.
+"""
 
 import asyncio
 from array import array
@@ -22,10 +26,10 @@ from corfu.types import Address, ClusterId, Position, Range, RequestId, StreamId
 _Future = asyncio.Future[Position]
 _Labelled = tuple[StreamId, bytes | None, bytes | None, Headers, int | None]
 _Call = tuple[list[bytes | _Labelled], float, _Future, float]
-"""Records, deadline, who waits, and since when."""
+"""The records, deadline, future and start time of a call."""
 
 _Entry = tuple[bytes, bytes, list[_Call]]
-"""Id, bytes and calls."""
+"""The id, encoded bytes and calls of an entry."""
 
 @final
 class Submitted:
@@ -215,7 +219,7 @@ _Name = tuple[bytes, int, int]
 
 @final
 class Memory:
-    """See `storage_units/memory.py`."""
+    """Cache of recent entries and their names; see `storage_units/memory.py`."""
 
     def __init__(
         self, names: Mapping[int, _Name], *, cache_bytes_max: int, names_loaded_max: int
@@ -238,7 +242,7 @@ _Confirmation = tuple[Address, int, int, bytes, tuple[bytes, int] | None]
 
 @final
 class Confirmations:
-    """See `storage_units/memory.py`."""
+    """Confirmations that wait for a commit; see `storage_units/memory.py`."""
 
     def __init__(self) -> None: ...
     def put(self, commit: int, confirmation: _Confirmation) -> None: ...
@@ -248,7 +252,7 @@ _Parked = tuple[Read, Address, float]
 
 @final
 class ParkedReads:
-    """See `storage_units/memory.py`."""
+    """Reads that wait for new values; see `storage_units/memory.py`."""
 
     def __init__(self) -> None: ...
     @property
@@ -263,7 +267,7 @@ class ParkedReads:
 
 @final
 class RecentStreams:
-    """See `storage_units/memory.py`."""
+    """Index of recent entries by stream; see `storage_units/memory.py`."""
 
     def __init__(self, start: int, keys_max: int) -> None: ...
     @property
@@ -278,7 +282,7 @@ class RecentStreams:
 
 @final
 class EarlyNotices:
-    """See `storage_units/memory.py`."""
+    """Durability notices that preceded their entries; see `storage_units/memory.py`."""
 
     def __init__(self) -> None: ...
     def put(self, offset: int, entry_id: bytes) -> None: ...
@@ -308,7 +312,7 @@ class _UnitState(Protocol):
     def trim_mark(self) -> int: ...
 
 class _UnitSettings(Protocol):
-    """What of `UnitSettings` is read."""
+    """The fields of `UnitSettings` that the fast path reads."""
 
     @property
     def parallel_persist(self) -> bool: ...
@@ -327,7 +331,7 @@ class _UnitSettings(Protocol):
 
 @final
 class Unit:
-    """See `UnitFastPath` in `storage_units/unit.py`."""
+    """Fast path of a storage unit; see `UnitFastPath` in `storage_units/unit.py`."""
 
     def __init__(
         self,
@@ -390,7 +394,7 @@ class _Tentative(Protocol):
 
 @final
 class Tentatives:
-    """See `storage_units/memory.py`."""
+    """Entries not known to be durable upstream; see `storage_units/memory.py`."""
 
     flushed_commit: int
     def __init__(self, recovered: Mapping[int, _Tentative]) -> None: ...
@@ -410,7 +414,7 @@ class Tentatives:
 
 @final
 class OffsetIndex:
-    """See `storage_units/index.py`."""
+    """Index from offsets to journal records; see `storage_units/index.py`."""
 
     def __init__(self) -> None: ...
     @property
@@ -430,7 +434,7 @@ class OffsetIndex:
 
 @final
 class WriteReports:
-    """See `sequencer/handlers/tokens.py`."""
+    """Write statistics reported by clients; see `sequencer/handlers/tokens.py`."""
 
     def __init__(self) -> None: ...
     def add(self, write_p99_us: int, tokens_lost: int, tokens_used: int, now: float) -> None: ...
@@ -439,7 +443,7 @@ class WriteReports:
 
 @final
 class GrantTimes:
-    """See `sequencer/handlers/tokens.py`."""
+    """Samples of the tail over time; see `sequencer/handlers/tokens.py`."""
 
     def __init__(self) -> None: ...
     def record(self, tail: int, now: float) -> None: ...
@@ -447,7 +451,7 @@ class GrantTimes:
     def samples(self, now: float) -> list[tuple[int, int]]: ...
 
 class _GrantSettings(Protocol):
-    """What of `SequencerSettings` is read."""
+    """The fields of `SequencerSettings` that the fast path reads."""
 
     @property
     def window_s(self) -> float: ...
@@ -462,7 +466,7 @@ _Granted = tuple[int, int, int, int, int]
 
 @final
 class RelayState:
-    """See `sequencer/handlers/tokens.py`."""
+    """Each client's latest relay, and the rate limit; see `sequencer/handlers/tokens.py`."""
 
     def __init__(self, now: float) -> None: ...
     def last(self, client: bytes) -> tuple[int, tuple[int, int, int, int] | None] | None: ...
@@ -472,7 +476,7 @@ class RelayState:
 
 @final
 class Grants:
-    """See `sequencer/handlers/tokens.py`."""
+    """The tokens granted in one epoch; see `sequencer/handlers/tokens.py`."""
 
     window_end: int
     reserving: bool
@@ -502,7 +506,7 @@ class Grants:
 
 @final
 class TokenRequester:
-    """See `corfu/fastpath/src/client/token_requester.rs`."""
+    """Token load generator for benchmarks; see `src/client/token_requester.rs`."""
 
     def __init__(self, session: bytes, in_flight_max: int, repeat_ns: int) -> None: ...
     @property
