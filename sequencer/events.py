@@ -112,7 +112,7 @@ class PendingEffects:
         self._effects: list[Effect] = []
 
     def send(self, to: Address, message: Message, *, ordered: bool = True) -> None:
-        """Send, after all that was journalled before unless `ordered` is False."""
+        """Send a message; if `ordered`, only once all earlier journal records are durable."""
         self._effects.append(Send(to, message, ordered))
 
     def persist(self) -> None:

@@ -474,17 +474,17 @@ class AddressUpdater:
         source_towards: Callable[[Address], str | None] | None,
         log: Callable[[str], None],
     ) -> None:
-        """Make it.
+        """Store the dependencies.
 
         Args:
-            core: This replica.
-            driver: Asks for it.
-            bound: Where it listens.
-            advertise: Where others find it, if that is not where it listens.
-            sequencers: Where others may be, beside the addresses in the members list.
-            source_towards: Returns the host number from which this machine sends to an address;
-                None: it has one address only.
-            log: Takes a line for an operator.
+            core: This replica's core.
+            driver: Sends its requests.
+            bound: The address on which it listens.
+            advertise: The address at which others reach it, if that is not the bound one.
+            sequencers: Addresses of other replicas, in addition to the membership list.
+            source_towards: Returns the local IP address used to reach an address. None if the
+                machine has only one.
+            log: Writes one line to the operator's log.
         """
         self._port = bound.port
         self._source_towards = source_towards

@@ -191,7 +191,7 @@ class MemberSession:
         self.group = group
         self.id = id_
         self.heard_s = 0.0
-        """By the leader's `awake_s`: an owner counts as heard at the start of the term."""
+        """The `awake_s` of the last heartbeat. Owners count as heard when the term starts."""
         self.last: tuple[GroupHeartbeat, Address] | None = None
         self.waits = False
         """Whether the last heartbeat still needs a reply."""
@@ -254,7 +254,7 @@ class GroupCoordinator:
         self._gateways: CoordinatedGroup | None = None
         self._by_silence: OrderedDict[MemberSession, None] = OrderedDict()
         self._confirmed: dict[MemberSession, None] = {}
-        """Whose word a majority has confirmed, and waits for a command."""
+        """Members whose heartbeat is confirmed, but whose reply waits for a command."""
         self._prompts: dict[MemberSession, int] = {}
         self._prompt_at = now
         # Changes to replicate, oldest first. A member's newer heartbeat replaces its earlier one.
@@ -425,7 +425,7 @@ class GroupCoordinator:
             self._directory_handler.ask_to_retry(*member.last)
 
     def _answer(self, member: MemberSession) -> None:
-        """Answer a confirmed word, unless a command is about to change what the member owns."""
+        """Reply to a confirmed heartbeat, unless a command will change the member's slots."""
         if member.last is None:
             return
         moves = member in self._released or (member.group.id, member.id) in self._moving

@@ -315,7 +315,7 @@ class KeyDistributor:
         self._deciding = asyncio.Lock()
         self._chosen: KeyRules | None = None
         self._forgotten: KeyRules | None = None
-        """Rules that a server has and the directory has not: the replicas came from a backup."""
+        """Rules that a server has but the directory lacks, after a restore from backup."""
         self._logged: set[str] = set()
         if keeper.keys:
             self.track_task(context.spawn(self._run(), "keys"))

@@ -280,10 +280,10 @@ class DoubtResolver:
             await backoff.wait()
 
     async def _resolve(self, items: list[Resolution], *, all_known: bool) -> bool:
-        """Have the head apply resolutions; returns if it still has doubt.
+        """Send resolutions to the head; return True if it is still in doubt afterwards.
 
         Raises:
-            _ReinspectNeeded: It did not say that it has, several times.
+            _ReinspectNeeded: The head did not acknowledge them in `_RESOLVES_MAX` attempts.
         """
         context, head, epoch = self._context, self._head, self._layout.epoch
         lost = tuple(

@@ -219,7 +219,7 @@ class VoteJournal:
         return needed <= min(self.journal.room(reserve=True), self.journal.record_bytes_max())
 
     def append(self, record: PromisedRecord | AcceptedRecord, chosen_until: Slot) -> None:
-        """Journal a vote. With it goes the hint that all slots up to `chosen_until` are chosen."""
+        """Journal a promise or vote, with the hint that slots up to `chosen_until` are chosen."""
         match record:
             case PromisedRecord(ballot, ends_doubt):
                 flags = _FLAG_DOUBT_ENDS if ends_doubt else _doubt_flag(self._acceptor.doubt)

@@ -248,7 +248,7 @@ class RangeUpdate(Struct, frozen=True):
 
 
 class ChangeRanges(DirectoryCommand, frozen=True):
-    """Move cursors on and hand slots over, in any number of groups, for the leader of `ballot`."""
+    """Command of the leader of `ballot` that advances cursors and hands slots over."""
 
     ballot: Ballot
     updates: tuple[RangeUpdate, ...]

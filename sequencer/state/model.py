@@ -350,7 +350,7 @@ class EndGoal(Struct, frozen=True):
 
 
 class ReplaceReplica(Struct, frozen=True):
-    """Put `new` in the place of the member (`old`, `incarnation`), from the next slot on."""
+    """Command that replaces the replica (`old`, `incarnation`) with `new`, from the next slot."""
 
     old: ReplicaId
     incarnation: Incarnation
@@ -432,10 +432,10 @@ def opens_directory(value: bytes) -> bool:
 
 
 def decode(value: bytes) -> Command:
-    """Return the command of a Paxos value.
+    """Return the command that a Paxos value encodes.
 
     Raises:
-        WireError: The value is no command that this version knows.
+        WireError: The value is not a command that this version knows.
     """
     kind = KINDS.get(value[0]) if value else None
     if kind is None:

@@ -667,12 +667,12 @@ def _range(start: Offset, end: Offset) -> str:
 
 
 class Outage(Struct, frozen=True):
-    """The chains of the open segment that take no appends.
+    """The chains of the open segment that accept no appends.
 
     Attributes:
-        chains: Their indexes.
-        chain_count: How many chains the open segment has.
-        missing: The units that do not answer, of all chains that can still change.
+        chains: The indexes of those chains.
+        chain_count: The number of chains in the open segment.
+        missing: The dead units of all chains that can still change.
     """
 
     chains: frozenset[int] = frozenset()

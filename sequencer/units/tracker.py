@@ -77,13 +77,13 @@ class UnitTracker:
         host_dead_s: float | None = None,
         dead_s_max: float | None = None,
     ) -> None:
-        """Make one.
+        """Set the failure timeouts.
 
         Args:
-            dead_s: How long it waits at least for a unit whose host lives.
-            grace_s: How long for a unit that it never heard.
-            host_dead_s: How long at least for one whose host is silent; None: as long.
-            dead_s_max: How long at most where living units answer late.
+            dead_s: Minimum timeout for a unit whose host is alive.
+            grace_s: Timeout for a unit that has never replied.
+            host_dead_s: Minimum timeout for a unit whose host is silent; None means `dead_s`.
+            dead_s_max: Maximum timeout when live units reply late.
         """
         self._dead_s = dead_s
         self._host_dead_s = dead_s if host_dead_s is None else min(dead_s, host_dead_s)
@@ -96,8 +96,11 @@ class UnitTracker:
         self._silent_since: dict[UnitKey, float] = {}
         self._unhealthy: set[UnitKey] = set()
         self.change_count = 0
-        """How often a unit gave reason to look at it: it is new or another process, missed, in
-        trouble, or that no more."""
+        """Counts the changes that the leader must react to.
+
+        A change is a unit that is new, has restarted, has missed a probe, has become unhealthy or
+        has recovered.
+        """
         self._replies: dict[UnitKey, ProbeReply] = {}
         self._restarted_at: dict[UnitId, float] = {}
         self._remote_views: dict[ReplicaId, tuple[float, tuple[UnitView, ...]]] = {}
@@ -130,7 +133,7 @@ class UnitTracker:
         """Record a reply to an expired probe, which proves the unit alive at `asked_at`."""
         took_s = now - asked_at
         longest_s = self._late[probed.unit][0] if self._was_late_recently(probed.unit, now) else 0.0
-        # # A shorter delay would not extend the timeout.
+        # A shorter delay would not extend the timeout.
         if took_s >= max(longest_s, self._dead_s / _LATE_TIMES):
             self._late[probed.unit] = took_s, now
         if (probed.unit, probed.incarnation) in self._known_since:
