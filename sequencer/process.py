@@ -189,7 +189,7 @@ class ReplicaProcess:
         self._native = native
         self._wall = wall
         self._keys = keys
-        self._keeper: KeyManager | None = None
+        self._key_manager: KeyManager | None = None
         self._key_handler: KeyHandler | None = None
         self._tasks: dict[asyncio.Task[None], None] = {}
         self._term: LeaderTerm | None = None
@@ -212,8 +212,8 @@ class ReplicaProcess:
     @property
     def keeper(self) -> KeyManager:
         """The replica's cluster keys and key rules. Available after `start`."""
-        assert self._keeper is not None
-        return self._keeper
+        assert self._key_manager is not None
+        return self._key_manager
 
     def start(self) -> None:
         """Recover from the data folder and start serving.
@@ -224,12 +224,12 @@ class ReplicaProcess:
             OSError: A disk operation failed.
         """
         identity = read_identity(self._disk)
-        keeper = self._keeper = KeyManager(
+        key_manager = self._key_manager = KeyManager(
             self._keys, identity.cluster, identity.incarnation,
             disk=self._disk, worker=self._worker, log=self._log,
         )  # fmt: skip
         restored = restore(self._disk, identity, self._settings)
-        keeper.apply_rules(rules_of(restored.learner.directory) or keeper.rules)
+        key_manager.apply_rules(rules_of(restored.learner.directory) or key_manager.rules)
         session = Incarnation(self._entropy(16))
         self._core = ReplicaCore(
             identity=identity,
@@ -258,12 +258,12 @@ class ReplicaProcess:
             native=self._native,
             log=self._log,
             told=self._handle_event,
-            key=keeper.policy,
+            key=key_manager.policy,
         )
-        keeper.attach(self._driver)
+        key_manager.attach(self._driver)
         if self._driver.guard is not None:
             self._driver.guard.set_address(self._advertise or self._datagrams.address)
-        self._key_handler = KeyHandler(self._context(), keeper, self._driver.link.asker)
+        self._key_handler = KeyHandler(self._context(), key_manager, self._driver.link.asker)
         for order in ORDERS if self._keys else ():
             core.report_orders(order)
         self._address_updater = AddressUpdater(
@@ -385,8 +385,8 @@ class ReplicaProcess:
             self._on_fatal(error)
 
     def _cancel_tasks(self) -> None:
-        if self._keeper is not None:
-            self._keeper.close()
+        if self._key_manager is not None:
+            self._key_manager.close()
         for task in list(self._tasks):
             task.cancel()
 

@@ -119,12 +119,12 @@ class KeyHandler:
     def __init__(
         self,
         context: TermContext,
-        keeper: KeyManager,
+        key_manager: KeyManager,
         requester: Callable[[RequestId], KeyName | None],
     ) -> None:
         """Create the handler. `requester` returns the key that authenticated a request."""
         self._context = context
-        self._keeper = keeper
+        self._key_manager = key_manager
         self._requester = requester
         self._term: KeyDistributor | None = None
         self._requests: set[RequestId] = set()
@@ -132,7 +132,7 @@ class KeyHandler:
 
     def begin_term(self) -> KeyDistributor:
         """Create and return the `KeyDistributor` of a new leader term."""
-        self._term = KeyDistributor(self._context, self._keeper)
+        self._term = KeyDistributor(self._context, self._key_manager)
         return self._term
 
     def end_term(self) -> None:
@@ -144,14 +144,16 @@ class KeyHandler:
     def on_applied(self) -> None:
         """Adopt newer key rules from the directory; errors of the key manager propagate."""
         directory = self._context.core.directory
-        if revision_of(directory) > self._keeper.rules.revision and (rules := rules_of(directory)):
-            self._keeper.apply_rules(rules)
+        if revision_of(directory) > self._key_manager.rules.revision and (
+            rules := rules_of(directory)
+        ):
+            self._key_manager.apply_rules(rules)
 
     def handle(self, message: Message, sender: Address) -> None:
         """Handle a request about keys, in the background if it takes time."""
         term = self._term
         if isinstance(message, SetKeyRules | GetKeyUses):
-            self._keeper.handle(message, sender)
+            self._key_manager.handle(message, sender)
         elif isinstance(message, GetKeyStatus | ListKeys):
             self._answer(message, sender, partial(self._status, message))
         elif isinstance(message, GetLogins):
@@ -191,27 +193,27 @@ class KeyHandler:
         return task
 
     def _logins(self, message: GetLogins) -> LoginsAre:
-        context, keeper = self._context, self._keeper
+        context, key_manager = self._context, self._key_manager
         salt = ScramHash.SHA256.of(context.state.cluster + message.label.encode())[:16]
-        names = names_of(context.core.directory, message.label, keeper.ids)
+        names = names_of(context.core.directory, message.label, key_manager.ids)
         # While keys are optional, a request without one counts as an admin's, but gets no logins.
-        usable = keeper.usable(keeper.rules) if self._requester(message.request) else ()
+        usable = key_manager.usable(key_manager.rules) if self._requester(message.request) else ()
         logins = tuple(
             _login(key.key(role_of(name), number_of(name)), message.hash, salt)
             for name in names
-            for key in keeper.keys
+            for key in key_manager.keys
             if key.id == cluster_key_of(name)
             and key.id in usable
-            and name not in keeper.rules.revoked
+            and name not in key_manager.rules.revoked
         )
-        return LoginsAre(message.request, keeper.rules.revision, salt, logins)
+        return LoginsAre(message.request, key_manager.rules.revision, salt, logins)
 
     async def _status(self, message: GetKeyStatus | ListKeys) -> KeysAre:
-        inventory, rules = await collect_inventory(self._context), self._keeper.rules
+        inventory, rules = await collect_inventory(self._context), self._key_manager.rules
         keys: tuple[ListedKey, ...] = ()
         if isinstance(message, ListKeys):
             keys = KeyPlan(
-                self._context.core.directory, rules, self._keeper.ids, inventory
+                self._context.core.directory, rules, self._key_manager.ids, inventory
             ).listed()
         retired = tuple(ClusterKeyId(each) for each in rules.revoked if len(each) == 4)
         return KeysAre(
@@ -306,9 +308,9 @@ class _RulesDelivery(Struct, frozen=True):
 class KeyDistributor:
     """Executes key orders and distributes the key rules to all servers, for one leader term."""
 
-    def __init__(self, context: TermContext, keeper: KeyManager) -> None:
+    def __init__(self, context: TermContext, key_manager: KeyManager) -> None:
         self._context = context
-        self._keeper = keeper
+        self._key_manager = key_manager
         self._tasks: dict[asyncio.Task[None], None] = {}
         self._in_flight: set[tuple[Incarnation, int]] = set()
         self._deliveries: dict[Incarnation, _RulesDelivery] = {}
@@ -317,7 +319,7 @@ class KeyDistributor:
         self._forgotten: KeyRules | None = None
         """Rules that a server has but the directory lacks, after a restore from backup."""
         self._logged: set[str] = set()
-        if keeper.keys:
+        if key_manager.keys:
             self.track_task(context.spawn(self._run(), "keys"))
 
     def track_task(self, task: asyncio.Task[None]) -> None:
@@ -336,7 +338,7 @@ class KeyDistributor:
         directory = self._context.core.directory
         if revision_of(directory) != (self._chosen or OPEN).revision:
             self._chosen = rules_of(directory)
-        return self._chosen or (REQUIRED if self._keeper.rules.required else OPEN)
+        return self._chosen or (REQUIRED if self._key_manager.rules.required else OPEN)
 
     # Admission of new servers: rule `all-have-the-key`.
 
@@ -352,7 +354,7 @@ class KeyDistributor:
 
     async def refusal(self, newcomer: Replica) -> str | None:
         """Send the rules to a joining replica; return why it cannot join, or None if it can."""
-        if not self._keeper.keys:
+        if not self._key_manager.keys:
             return None
         answer, current = await self._send_rules(newcomer), self._rules.current
         if current is None or (answer is not None and current in answer.cluster_keys):
@@ -363,7 +365,7 @@ class KeyDistributor:
 
     def distribute_rules(self) -> None:
         """Send the current rules to every server that may not have them."""
-        if not self._keeper.keys:
+        if not self._key_manager.keys:
             return
         context, rules = self._context, self._rules
         for server in _servers(context):
@@ -392,7 +394,7 @@ class KeyDistributor:
     async def _send_rules(self, server: Server) -> KeyRulesStored | None:
         context, rules = self._context, self._rules
         session, at = self._session(server), context.now()
-        message = SetKeyRules(context.driver.new_request(), rules, self._keeper.sign(rules))
+        message = SetKeyRules(context.driver.new_request(), rules, self._key_manager.sign(rules))
         answer = await context.ask(_address(context, server), message, _ASK_S)
         if not isinstance(answer, KeyRulesStored) or answer.incarnation != server.incarnation:
             answer = None
@@ -405,13 +407,13 @@ class KeyDistributor:
             _named(server)
         ):
             context.log(f"{_named(server)} lacks the cluster key in use: give it cluster.key")
-        if answer.rules != rules and self._keeper.has_valid_signature(answer):
+        if answer.rules != rules and self._key_manager.has_valid_signature(answer):
             if answer.rules.revision >= max(1, rules.revision):
                 self._forgotten = answer.rules
             elif isinstance(server, Replica):
                 # Perhaps only this replica was formatted with a key, which must not make keys
                 # required everywhere.
-                self._keeper.apply_rules(answer.rules)
+                self._key_manager.apply_rules(answer.rules)
         return answer
 
     def _is_first_time(self, text: str) -> bool:
@@ -429,7 +431,7 @@ class KeyDistributor:
             }
             self.distribute_rules()
             rules = self._rules
-            has_newer = rules != OPEN and self._keeper.usable(rules)[-1:] != (rules.current,)
+            has_newer = rules != OPEN and self._key_manager.usable(rules)[-1:] != (rules.current,)
             if has_newer or self._forgotten is not None:
                 await self._renew()
             await self._context.driver.doze(_POLL_S)
@@ -444,7 +446,7 @@ class KeyDistributor:
                 plan.merge(self._forgotten)
                 self._forgotten = None
             elif plan.rules == before:
-                for newest in self._keeper.usable(before)[-1:]:
+                for newest in self._key_manager.usable(before)[-1:]:
                     lacking = inventory.lacking(newest, away=True)
                     if lacking and self._is_first_time(lacking):
                         context.log(f"the cluster key {newest.hex()} is not in use yet: {lacking}")
@@ -457,7 +459,7 @@ class KeyDistributor:
             await self._decide(plan, None)
 
     def _plan(self, inventory: KeyInventory) -> KeyPlan:
-        plan = KeyPlan(self._context.core.directory, self._rules, self._keeper.ids, inventory)
+        plan = KeyPlan(self._context.core.directory, self._rules, self._key_manager.ids, inventory)
         if inventory.servers:
             plan.choose_cluster_key()
         return plan
@@ -516,7 +518,7 @@ class KeyDistributor:
         if not isinstance(order, CreateKey):
             return ""
         name = None if requester is None else plan.made_by(order, requester)
-        for cluster_key in self._keeper.keys:
+        for cluster_key in self._key_manager.keys:
             if name is not None and cluster_key.id == cluster_key_of(name):
                 return cluster_key.key(role_of(name), number_of(name)).text()
         raise UsageError(f"the key {order.label} cannot be handed out: revoke it, create it again")
