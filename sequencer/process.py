@@ -69,7 +69,9 @@ _HAND_OVER_POLL_S = 0.02
 _DOUBT_TEXTS = {
     AcceptorDoubt.BLANK: "a new folder: it asks the other replicas before it votes",
     AcceptorDoubt.JOINING: "a new folder: it votes once it is a member (corfu sequencer replace)",
-    AcceptorDoubt.TORN: "its journal does not end whole: it asks the other replicas before it votes",
+    AcceptorDoubt.TORN: (
+        "its journal does not end whole: it asks the other replicas before it votes"
+    ),
 }
 
 

@@ -73,18 +73,18 @@ STATUS_FOLDER = 3
 STATUS_REPLACED = 4
 STATUS_DISK_FAILED = 75
 
-_EPILOG = f"""A new cluster: format the storage units first (each prints its incarnation), write the
-bootstrap once, then format every replica with the same file.
+_EPILOG = f"""To create a cluster, format the storage units first (each prints its incarnation),
+write the bootstrap file once, and then format every replica with that file.
 
 exit status:
-  {STATUS_CLEAN}   stopped cleanly (SIGTERM, SIGINT), formatted, or written
+  {STATUS_CLEAN}   success, or a clean shutdown (SIGTERM, SIGINT)
   {STATUS_REFUSED}   refused: the address is in use, the bootstrap or the key is wrong,
       or the process failed
-  {STATUS_USAGE}   wrong arguments
+  {STATUS_USAGE}   invalid arguments
   {STATUS_FOLDER}   the data folder cannot be used: not formatted, in use, damaged, foreign,
       of a newer format, or not writable
-  {STATUS_REPLACED}   another replica has taken the place of this one: its folder is of no more use
-  {STATUS_DISK_FAILED}  a write or fsync failed; nothing that waited for it was answered
+  {STATUS_REPLACED}   this replica has been replaced, and its data folder is obsolete
+  {STATUS_DISK_FAILED}  a write or fsync failed; no request that depended on it was acknowledged
 
 examples:
   corfu-sequencer bootstrap --cluster 8f3a6c11d2e94b07 \\
@@ -95,9 +95,9 @@ examples:
   corfu-sequencer start /data/replica-1
   corfu-sequencer start /data/replica-1 --set unit_dead_s=3 --set second_dead_s=10
 
-With keys, give each of these --key cluster.key, and leave out --cluster.
+With keys, add --key cluster.key to each command, and omit --cluster.
 
-In place of a replica of a running cluster:
+To replace a replica of a running cluster:
   corfu-sequencer format /data/replica-4 --id 4 --join 10.0.0.1:9700,10.0.0.2:9700
   corfu-sequencer start /data/replica-4 --listen 10.0.0.4:9700
   corfu sequencer replace 3 10.0.0.4:9700
@@ -108,8 +108,8 @@ def parser() -> argparse.ArgumentParser:
     """Return the command-line parser."""
     top = argparse.ArgumentParser(
         prog="corfu-sequencer",
-        description="One sequencer replica: takes part in granting offsets and in keeping the "
-        "configuration. It never sees the data.",
+        description="Run one sequencer replica. The replicas grant offsets and keep the "
+        "cluster's configuration; they store no records.",
         epilog=_EPILOG,
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
@@ -117,7 +117,7 @@ def parser() -> argparse.ArgumentParser:
     _add_bootstrap(
         commands.add_parser(
             "bootstrap",
-            help="print what a new cluster starts from",
+            help="print the bootstrap file of a new cluster",
             epilog="example: corfu-sequencer bootstrap --cluster 8f3a6c11d2e94b07 "
             "--replica 1=10.0.0.1:9700 --unit 1:00112233445566778899aabbccddeeff=10.0.0.5:9710 "
             "--chain 1 > bootstrap.json",
@@ -125,21 +125,24 @@ def parser() -> argparse.ArgumentParser:
     )
     make = commands.add_parser(
         "format",
-        help="make a data folder for a replica",
+        help="create the data folder of a replica",
         epilog="example: corfu-sequencer format /data/replica-1 --id 1 --bootstrap bootstrap.json",
     )
     make.add_argument("folder", type=Path, metavar="DIR")
-    make.add_argument("--id", type=_replica_id, required=True, help="the replica's number, from 1")
+    make.add_argument("--id", type=_replica_id, required=True, help="set the replica id, from 1")
     add_key_argument(make.add_argument, "needed if the cluster uses keys")
     kind = make.add_mutually_exclusive_group(required=True)
     kind.add_argument(
-        "--bootstrap", type=Path, metavar="FILE", help="of a new cluster: the same for all replicas"
+        "--bootstrap",
+        type=Path,
+        metavar="FILE",
+        help="format for a new cluster, from the file that all its replicas share",
     )
     kind.add_argument(
         "--join",
         type=_addresses,
         metavar="HOST:PORT,...",
-        help="replicas of a running cluster, in which it is to replace one; the id must be new",
+        help="fetch the state from these running replicas, to replace one; the id must be new",
     )
     _add_start(
         commands.add_parser(
@@ -158,34 +161,34 @@ def _add_start(command: argparse.ArgumentParser) -> None:
         "--listen",
         type=_address,
         metavar="HOST:PORT",
-        help="where to listen; by default the address that the members know",
+        help="listen on this address (default: the one in the cluster's list of replicas)",
     )
     command.add_argument(
         "--advertise",
         type=_reachable,
         metavar="HOST:PORT",
-        help="where others find the replica, if that is not where it listens: an address, or a "
-        "name that is looked up again when nobody answers there",
+        help="advertise this address instead of the listening one; a host name is resolved "
+        "again whenever it stops replying",
     )
     command.add_argument(
         "--sequencers",
         type=_addresses,
         default=(),
         metavar="A,B,C",
-        help="where the other replicas are now, if most of them have moved to other addresses",
+        help="look for the other replicas at these addresses, if most of them have moved",
     )
     command.add_argument(
         "--datagram-bytes",
         type=int,
-        help="largest UDP payload; by default 1200, and 65000 on loopback",
+        help="set the largest UDP payload (default: 1200, or 65000 on loopback)",
     )
     command.add_argument(
         "--set",
         action="append",
         default=[],
         metavar="NAME=VALUE",
-        help="a time or size of the replica, such as unit_dead_s=3 where the network stalls for "
-        "long; may be given again, and best alike to all replicas. docs/operations.md has a table",
+        help="override a timeout or size, such as unit_dead_s=3 on a network with long stalls; "
+        "repeatable. Use the same values on all replicas (see docs/operations.md)",
     )
 
 
@@ -193,12 +196,14 @@ def _add_bootstrap(command: argparse.ArgumentParser) -> None:
     command.add_argument(
         "--cluster",
         type=_cluster_id,
-        help="the cluster id, 16 hex digits; by default that of the key",
+        help="set the cluster id, 16 hex digits (default: the id in the cluster key)",
     )
     access = command.add_mutually_exclusive_group()
     add_key_argument(access.add_argument, "the cluster requires keys from its start")
     access.add_argument(
-        "--open", action="store_true", help="no keys: whoever reaches a server can do anything"
+        "--open",
+        action="store_true",
+        help="use no keys: anyone who can reach a server has full access",
     )
     command.set_defaults(usage_error=command.error)
     command.add_argument(
@@ -207,7 +212,7 @@ def _add_bootstrap(command: argparse.ArgumentParser) -> None:
         action="append",
         required=True,
         metavar="ID=HOST:PORT",
-        help="a replica; 1, 3 or 5 of them",
+        help="add a replica; a cluster has 1, 3 or 5",
     )
     command.add_argument(
         "--unit",
@@ -215,7 +220,7 @@ def _add_bootstrap(command: argparse.ArgumentParser) -> None:
         action="append",
         required=True,
         metavar="ID:INCARNATION=HOST:PORT",
-        help="a storage unit, as its format printed it",
+        help="add a storage unit, as printed by corfu-storage format",
     )
     command.add_argument(
         "--chain",
@@ -223,18 +228,19 @@ def _add_bootstrap(command: argparse.ArgumentParser) -> None:
         action="append",
         required=True,
         metavar="ID,ID,...",
-        help="a chain, from head to tail unit",
+        help="add a chain, listing its units from head to tail",
     )
     command.add_argument(
         "--sync",
         choices=[mode.value for mode in SyncMode],
         default=SyncMode.ALWAYS.value,
-        help="what an acknowledged entry has reached on each unit: the disk, or the page cache",
+        help="choose whether units acknowledge an entry once it is on disk, or in the page cache",
     )
     command.add_argument(
         "--min-replicas",
         type=int,
-        help="fewest units with which a chain takes appends; 2, or fewer if a chain has fewer",
+        help="set the fewest units that a chain needs to accept appends (default: 2, or 1 if "
+        "a chain has only one unit)",
     )
 
 
@@ -261,7 +267,7 @@ def _addresses(text: str) -> tuple[Address, ...]:
 
 def _number(text: str, what: str) -> int:
     if not text.isdecimal() or not 0 < int(text) < 2**32:
-        raise argparse.ArgumentTypeError(f"{text!r} is no {what} (1 or more)")
+        raise argparse.ArgumentTypeError(f"invalid {what} {text!r}: expected 1 to {2**32 - 1}")
     return int(text)
 
 
@@ -275,7 +281,9 @@ def _hex(text: str, length: int, what: str) -> bytes:
     except ValueError:
         data = b""
     if len(data) != length:
-        raise argparse.ArgumentTypeError(f"{text!r} is no {what} ({2 * length} hex digits)")
+        raise argparse.ArgumentTypeError(
+            f"invalid {what} {text!r}: expected {2 * length} hex digits"
+        )
     return data
 
 
@@ -362,8 +370,8 @@ def _bootstrap(options: argparse.Namespace) -> int:
     if not (keys or options.open or all(map(is_loopback, addresses))):
         # Only warn: scripts that predate keys must keep working.
         _caution(
-            "this cluster has no keys, so whoever reaches it can read and delete the log. Use "
-            "--key cluster.key (see `corfu key init`), or --open if you mean that"
+            "this cluster has no keys, so anyone who can reach it can read and delete the log. "
+            "Use --key cluster.key (see `corfu key init`), or --open if that is intended"
         )
     print_result(encode_bootstrap(structs.replace(bootstrap, keys=bool(keys))))
     return STATUS_CLEAN
@@ -382,7 +390,9 @@ def _format(options: argparse.Namespace) -> int:
     except OSError as error:
         raise UsageError(f"{options.bootstrap}: {error.strerror}") from error
     except UnicodeDecodeError as error:
-        raise UsageError(f"{options.bootstrap}: it is no text") from error
+        raise UsageError(
+            f"{options.bootstrap}: not a text file; expected bootstrap JSON"
+        ) from error
     bootstrap = decode_bootstrap(text)
     check_cluster(keys, bootstrap.cluster)
     if bootstrap.keys and not keys:
@@ -408,7 +418,7 @@ def _format_joining(options: argparse.Namespace, keys: tuple[ClusterKey, ...]) -
     except WireError as error:
         raise UsageError(f"the cluster runs another version: {error}") from error
     except DeniedError as error:
-        return _complain(f"{error}; a server takes --key cluster.key", STATUS_REFUSED)
+        return _complain(f"{error}; a server needs --key cluster.key", STATUS_REFUSED)
     except UnansweredError:
         return _complain("a replica stopped sending its directory: try again", STATUS_REFUSED)
     if found is None:
@@ -481,7 +491,7 @@ def _incarnation(bootstrap: Bootstrap, id_: ReplicaId) -> Incarnation:
     for replica in bootstrap.replicas:
         if replica.id == id_:
             return replica.incarnation
-    raise UsageError(f"the bootstrap lists no replica {id_}")
+    raise UsageError(f"the bootstrap lists no replica {id_}: pass one of its ids as --id")
 
 
 @contextlib.contextmanager
@@ -513,7 +523,7 @@ def own_address(disk: Disk) -> Address:
     for replica in state.replicas:
         if (replica.id, replica.incarnation) == (identity.replica, identity.incarnation):
             return replica.address
-    raise UsageError("this replica is no member (yet): say where to listen (--listen HOST:PORT)")
+    raise UsageError("this replica is not in the cluster (yet): pass --listen HOST:PORT")
 
 
 async def _serve(options: argparse.Namespace, log: ServerLog) -> int:

@@ -356,7 +356,7 @@ class GroupCoordinator:
         if group is None or group.of_gateways != (heartbeat.name == GATEWAYS_GROUP):
             return _removed(heartbeat)
         if not _is_valid(heartbeat):
-            return GroupRefusal.MALFORMED, "the member's word names slots that no group has"
+            return GroupRefusal.MALFORMED, "the heartbeat has an invalid member id, label or range"
         member = group.members.get(heartbeat.member)
         if member is None:
             if refusal := self._no_room(group, heartbeat):
@@ -387,7 +387,10 @@ class GroupCoordinator:
         if heartbeat.leaving:
             return None
         if len(group.targets) == GROUP_SLOTS:
-            text = f"group {heartbeat.name!r} has a member for each of its {GROUP_SLOTS:,} slots already"
+            text = (
+                f"group {heartbeat.name!r} has a member for each of its "
+                f"{GROUP_SLOTS:,} slots already"
+            )
             return GroupRefusal.TOO_MANY_MEMBERS, text
         if group.targets and room_for_ranges(self._core.directory) < 1:
             return GroupRefusal.TOO_MANY_RUNS, TOO_MANY_RANGES

@@ -354,7 +354,7 @@ class KeyPlan:
             self._revoke_cluster_key(ClusterKeyId(bytes.fromhex(order.label)), order, requester)
         elif order.label in map(bytes.hex, self.rules.revoked):
             if order.undo:
-                raise UsageError(f"{order.label} is gone for good: make a new key")
+                raise UsageError(f"{order.label} was removed permanently: create a new key")
         elif not named:
             raise UsageError(f"there is no key {order.label[:40]!r}: see `corfu key ls`")
         elif order.undo:

@@ -45,7 +45,7 @@ OLD_FENCE = "the group's slots have changed hands meanwhile: try again"
 HAS_MEMBERS = "the group has members: stop them first"
 TOO_MANY_RANGES = str(LimitError("runs", SLOT_RANGES_MAX))
 TOO_MANY_GROUPS = str(LimitError("groups", GROUPS_MAX))
-MALFORMED = "no group has such slots, streams or cursors"
+MALFORMED = "the request has invalid slots, streams or cursors"
 
 
 class OwnedRange(NamedTuple):

@@ -97,7 +97,7 @@ def replacement_problem(state: ReplicaState, old: ReplicaId, new: Replica) -> st
     # reformatted replica is ever mistaken for the new replica's.
     known = (*state.replicas, *state.removed)
     if any(new.id == replica.id or new.incarnation == replica.incarnation for replica in known):
-        return f"replica id {new.id}, or its incarnation, was used before: format it anew"
+        return f"replica id {new.id}, or its incarnation, was used before: use a new id"
     if any(new.address == replica.address and replica.id != old for replica in state.replicas):
         return f"another member is at {new.address}"
     return None
@@ -428,7 +428,7 @@ def _conflict(state: ReplicaState, goal: Goal) -> str | None:
     """Return why the goal conflicts with an active one; None if it does not."""
     active = [record.goal for record in state.goals if record.status is GoalStatus.ACTIVE]
     if len(active) >= GOALS_MAX:
-        return "too many goals are under way"
+        return f"at most {GOALS_MAX} goals can be active: wait for one to end"
     for other in active:
         shared = sorted({*goal.units} & {*other.units})
         if shared:

@@ -516,17 +516,20 @@ class Bootstrap(Struct, frozen=True):
         """Raise UsageError unless a cluster can start from this bootstrap."""
         ids = [replica.id for replica in self.replicas]
         if len(ids) not in REPLICA_COUNTS or len(set(ids)) != len(ids):
-            raise UsageError(f"bootstrap: 1, 3 or 5 replicas with different ids, not {ids}")
+            raise UsageError(f"bootstrap: expected 1, 3 or 5 replicas with distinct ids, not {ids}")
         incarnations = [m.incarnation for m in self.replicas] + [m.incarnation for m in self.units]
         if len(set(incarnations)) != len(incarnations):
             raise UsageError("bootstrap: an incarnation is listed twice")
         if min(ids) < 1:
-            raise UsageError("bootstrap: replica ids are counted from 1")
+            raise UsageError(f"bootstrap: replica ids start at 1, not {min(ids)}")
         found = problems(self.layout())
         if found:
             raise UsageError(f"bootstrap: {found[0]}")
         if not self.chains or any(len(chain) < self.min_replicas for chain in self.chains):
-            raise UsageError(f"bootstrap: chains of at least {self.min_replicas} units are wanted")
+            raise UsageError(
+                "bootstrap: expected at least one chain, each with a length of at least "
+                f"{self.min_replicas} (--min-replicas)"
+            )
 
 
 def bootstrap_of(
@@ -603,7 +606,7 @@ def decode_bootstrap(text: str) -> Bootstrap:
             keys=bool(parsed.get("keys")),
         )
     except (ValueError, KeyError, TypeError) as error:
-        raise UsageError(f"bootstrap: not of the expected shape: {error!r}") from error
+        raise UsageError(f"bootstrap: not valid bootstrap JSON: {error!r}") from error
     bootstrap.check()
     return bootstrap
 
@@ -620,5 +623,5 @@ def _members(parsed: Any) -> list[tuple[int, Incarnation, Address]]:
 def _hex(text: Any, length: int) -> bytes:
     data = bytes.fromhex(text)
     if len(data) != length:
-        raise ValueError(f"{length} bytes in hex are wanted, not {text!r}")
+        raise ValueError(f"expected {2 * length} hex digits, not {text!r}")
     return data
