@@ -28,7 +28,7 @@ from corfu.sequencer.settings import SequencerSettings
 from corfu.sequencer.state.model import ApplyResult, ReplicaState, ReserveOffsets, first_state
 from corfu.types import Ballot, Epoch, Incarnation, Offset, ReplicaId, Slot
 from tests.unit.corfu.fake_disk import FakeDisk
-from tests.unit.sequencer.group_bench import CLUSTER, bootstrap, incarnation, replica_address
+from tests.unit.sequencer.replica_bench import CLUSTER, bootstrap, incarnation, replica_address
 
 from .canonical import Canonical
 from .disk import DiskSide

@@ -8,7 +8,7 @@ from corfu.fastpath import native
 from corfu.link import Link
 from corfu.messages import Grant, PaxosMessage, SequencerMessage, members_of
 from corfu.types import Address, Ballot, Epoch, Incarnation, Slot
-from tests.unit.sequencer.group_bench import CLIENT, Pump, replica_address
+from tests.unit.sequencer.replica_bench import CLIENT, Pump, replica_address
 
 from .bounds import LINK, BrokenRuleError, check_link
 from .corpus import Corpus, build

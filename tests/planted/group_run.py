@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from corfu.messages import Accept, Accepted, Grant, HeartbeatAck, Message, Promise
 from corfu.sequencer.paxos.proposer import majority
 from corfu.types import Ballot, Incarnation, ReplicaId, Slot
-from tests.unit.sequencer.group_bench import Pump
+from tests.unit.sequencer.replica_bench import Pump
 
 RULES = {
     "agreement": "one value is chosen at a slot",

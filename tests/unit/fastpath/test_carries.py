@@ -11,7 +11,7 @@ from corfu.sequencer.handlers.tokens import RelayHandler, TokenHandler
 from corfu.sequencer.settings import SequencerSettings
 from corfu.types import Address, EntryId, Epoch, Incarnation, Offset, RequestId
 from tests.unit.corfu.client_world import make_layout
-from tests.unit.sequencer.front import Front, as_bytes
+from tests.unit.sequencer.fast_path_front import Front, as_bytes
 
 SETTINGS = SequencerSettings(window_offsets_min=64)
 LAYOUT = make_layout(epoch=3, first_offset=10)

@@ -15,7 +15,7 @@ from corfu.sequencer.handlers.tokens import TokenHandler
 from corfu.sequencer.settings import TOKENS_PER_REQUEST_MAX, SequencerSettings
 from corfu.sequencer.units.planner import NO_OUTAGE, Outage
 from corfu.types import Address, Epoch, Incarnation, Offset, RequestId
-from tests.unit.sequencer.front import Front, as_bytes
+from tests.unit.sequencer.fast_path_front import Front, as_bytes
 
 SETTINGS = SequencerSettings(
     window_offsets_min=8, answers_max=3, clients_max=2, waiting_max=3, waiting_s=1.0

@@ -15,7 +15,7 @@ import pytest
 from tests.unit.fastpath.test_seal import run_calls
 from tests.unit.fastpath.test_unit import run_pair
 from tests.unit.machines import explore
-from tests.unit.sequencer.test_token_model import model
+from tests.unit.sequencer.handlers.test_token_model import model
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(1800)]
 

@@ -12,8 +12,8 @@ import pytest
 from corfu.messages import GetTail, Heartbeat, Message, PreVote
 from corfu.tools.lab.sim.options import Options
 from corfu.tools.lab.sim.world import World
-from tests.unit.sequencer.group_bench import SETTINGS, Pump
-from tests.unit.sequencer.test_leader import client, core, epoch, in_world, leader
+from tests.unit.sequencer.leader.test_term import client, core, epoch, in_world, leader
+from tests.unit.sequencer.replica_bench import SETTINGS, Pump
 
 
 def beats(pump: Pump, seconds: float) -> float:

@@ -1,0 +1,306 @@
+"""Groups at three replicas in virtual time, with members that only say their words."""
+
+import pytest
+
+from corfu.journal.format import JournalSettings
+from corfu.messages import (
+    Accept,
+    FindStreams,
+    GetGroup,
+    GroupDone,
+    GroupHeartbeat,
+    GroupHeartbeatReply,
+    GroupHeartbeatWanted,
+    GroupRefusal,
+    InProgressRecord,
+    ListGroups,
+    NotLeader,
+    OpenGroup,
+    RangeCursor,
+    RemoveGroup,
+    ResetGroup,
+)
+from corfu.sequencer.handlers.group_coordinator import TargetAssignment
+from corfu.sequencer.settings import SequencerSettings
+from corfu.sequencer.state import groups
+from corfu.sequencer.state.groups import ChangeRanges, OwnedRange, RangeTable
+from corfu.sequencer.state.model import decode
+from corfu.types import Position
+from tests.unit.sequencer.replica_bench import Pump
+
+SETTINGS = SequencerSettings(journal=JournalSettings(file_bytes=256 << 10))
+
+
+def run(first, end, fence, offset):
+    return RangeCursor(first, end, fence, Position(offset, 0))
+
+
+class Bench(Pump):
+    """A cluster with the streams a and b, and the group g, which reads a."""
+
+    def __init__(self, replicas=3):
+        super().__init__(1, replicas, settings=SETTINGS)
+        self.start()
+        self.run_until(self.granting)
+        for _ in range(2):
+            self.ask(FindStreams, ("a", "b"), True)
+            self.run(0.1)
+        self.group = self.ask(OpenGroup, "g", ("a",), None).group
+        self.last = {}
+
+    def replies(self, message):
+        return [reply for _, _, reply in self.to_client if reply.request == message.request]
+
+    def answer(self, message):
+        self.run_until(lambda: self.replies(message))
+        return self.replies(message)[0]
+
+    def ask(self, kind, *fields):
+        message = kind(self.request(), *fields)
+        self.deliver(self.leader(), message)
+        return self.answer(message)
+
+    def send(self, member, cursors=(), released=(), in_progress=(), leaving=False):
+        request = self.request()
+        self.last[member] = word = GroupHeartbeat(
+            request, "g", self.group, member, request.sequence, f"w{member}",
+            tuple(cursors), tuple(released), tuple(in_progress), leaving,
+        )  # fmt: skip
+        self.deliver(self.leader(), word)
+        return word
+
+    def say(self, member, **what):
+        return self.answer(self.send(member, **what))
+
+    def is_called(self, member):
+        return any(
+            isinstance(each, GroupHeartbeatWanted) for each in self.replies(self.last[member])
+        )
+
+    def halves(self):
+        """Let members 1 and 2 have half each."""
+        self.say(1)
+        self.say(2)
+        self.say(1, released=[run(512, 1024, 1, 0)])
+        self.say(2)
+
+    def live(self, member, seconds):
+        for _ in range(seconds):
+            self.say(member)
+            self.run(1)
+
+    def runs(self):
+        return RangeTable.load(self.core(self.leader()).directory, self.group).ranges
+
+    def owners(self):
+        return {each.member for each in self.runs()}
+
+    def commands(self, since):
+        """Return when each ChangeRuns was first proposed, and its length."""
+        found = {}
+        for at, _, sent in self.sent:
+            if isinstance(sent, Accept) and isinstance(decode(sent.value), ChangeRanges):
+                found.setdefault(sent.slot, (at, len(sent.value)))
+        return [each for each in found.values() if each[0] >= since]
+
+
+@pytest.fixture
+def bench():
+    return Bench()
+
+
+@pytest.mark.parametrize("replicas", [1, 3])
+def test_hand_over_waits_for_no_timer(replicas):
+    bench = Bench(replicas)
+    first = bench.say(1)
+    assert (first.ranges, first.lease_ms, first.next_heartbeat_ms) == (
+        (run(0, 1024, 1, 0),),
+        7000,
+        1000,
+    )
+    bench.say(1, cursors=[run(0, 1024, 1, 3)])
+    began = bench.now
+    joined = bench.say(2)
+    assert (joined.ranges, joined.target) == ((), (512, 1024))
+    assert bench.is_called(1)
+    assert bench.say(1).target == (0, 512)
+    kept = bench.say(1, released=[run(512, 600, 1, 8), run(601, 1024, 1, 8)]).ranges
+    assert kept == (run(0, 512, 1, 3), run(600, 601, 1, 3))
+    assert bench.is_called(2)
+    assert bench.say(2).ranges == (run(512, 600, 2, 8), run(601, 1024, 2, 8))
+    assert bench.now - began < 0.03
+
+
+def test_member_that_left_has_its_cursor_stored_and_does_not_come_back(bench):
+    bench.say(1)
+    old = bench.last[1]
+    assert bench.say(1, released=[run(0, 1024, 1, 9)], leaving=True).ranges == ()
+    bench.deliver(bench.leader(), old)
+    assert bench.ask(GetGroup, "g").members == ()
+    bench.cut_power(1, 2, 3)
+    bench.start()
+    bench.run_until(bench.granting)
+    assert bench.say(2).ranges == (run(0, 1024, 3, 9),)
+
+
+def test_slots_let_go_for_one_who_left_come_back_under_a_new_fence(bench):
+    bench.say(1)
+    bench.say(2)
+    bench.say(2, leaving=True)
+    assert bench.say(1, released=[run(512, 1024, 1, 4)]).ranges[1] == run(512, 1024, 2, 4)
+
+
+@pytest.mark.rule("lease-ends-first")
+def test_silent_member_loses_its_slots_after_ten_seconds(bench):
+    bench.halves()
+    began = bench.now
+    bench.say(2, cursors=[run(512, 1024, 2, 6)])
+    bench.live(1, 9)
+    bench.run_until(lambda: bench.is_called(1))
+    assert 10 < bench.now - began < 10.5
+    assert bench.say(1).ranges == (run(0, 512, 1, 0), run(512, 1024, 3, 6))
+    assert bench.say(2, cursors=[run(512, 1024, 2, 99)]).ranges == ()
+
+
+@pytest.mark.rule("lease-ends-first", "leases-void-old-commands")
+def test_new_leader_counts_silence_from_its_own_start(bench):
+    bench.halves()
+    bench.live(1, 8)
+    bench.kill(bench.leader())
+    bench.run_until(bench.leader)
+    assert bench.say(1).target == (0, 512)
+    core = bench.core(bench.leader())
+    assert groups.leasing_ballot(core.directory) == core.ballot
+    bench.live(1, 9)
+    assert bench.owners() == {1, 2}
+    bench.live(1, 2)
+    assert bench.owners() == {1}
+
+
+@pytest.mark.rule("lease-ends-first")
+def test_leader_that_slept_drops_nobody():
+    bench = Bench(1)
+    bench.halves()
+    bench.now += 60
+    bench.send(1)
+    assert bench.answer(bench.last[1]).target == (0, 512)
+
+
+@pytest.mark.rule("word-needs-a-round")
+def test_leader_that_is_cut_off_renews_no_lease(bench):
+    bench.say(1)
+    bench.cut_off.add(bench.leader())
+    assert isinstance(bench.say(1), NotLeader)
+
+
+@pytest.mark.rule("word-needs-a-round")
+def test_word_that_comes_while_its_slots_are_taken_gets_none(bench):
+    bench.halves()
+    bench.live(1, 9)
+    bench.dropped = lambda source, to, message: isinstance(message, Accept)
+    bench.live(1, 1)
+    bench.run(0.5)
+    late = bench.send(2)
+    bench.run(0.5)
+    assert (bench.owners(), bench.replies(late)) == ({1, 2}, [])
+    bench.dropped = lambda source, to, message: False
+    assert bench.answer(late).ranges == ()
+
+
+def test_word_that_is_sent_again_is_answered_again(bench):
+    bench.say(1)
+    bench.deliver(bench.leader(), bench.last[1])
+    bench.run(0.1)
+    assert [type(each) for each in bench.replies(bench.last[1])] == [
+        GroupHeartbeatReply,
+        GroupHeartbeatReply,
+    ]
+
+
+@pytest.mark.rule("cursors-are-paced")
+def test_many_cursors_go_in_few_small_commands_and_none_is_left_behind(bench):
+    bench.say(1)
+    began = bench.now
+    for step in range(1, 21):
+        cursors = [run(slot, slot + 1, 1, 2 * step + slot % 2) for slot in range(1024)]
+        bench.say(1, cursors=cursors)
+        bench.run(0.1)
+    commands = bench.commands(began)
+    assert 8 <= len(commands) <= 1 + 4 * (bench.now - began)
+    assert 15_000 < max(size for _, size in commands) <= 16_000
+    assert min(each.cursor.offset for each in bench.runs()) > 20
+    bench.run(1)
+    began = bench.now
+    assert list(bench.say(1, cursors=cursors).ranges) == cursors
+    bench.run(1)
+    assert bench.commands(began) == []
+    assert bench.say(1, released=cursors, leaving=True).ranges == ()
+
+
+def test_skip_calls_only_the_owner(bench):
+    bench.halves()
+    bench.say(1)
+    assert isinstance(
+        bench.ask(ResetGroup, "g", bench.group, run(600, 601, 2, 5), True, 1), GroupDone
+    )
+    assert (bench.is_called(1), bench.is_called(2)) == (False, True)
+    assert run(600, 601, 3, 5) in bench.say(2).ranges
+
+
+def test_refusals_say_why(bench, monkeypatch):
+    other = bench.ask(OpenGroup, "g", ("b", "a"), None)
+    assert "reads ['a'], not ['a', 'b']" in other.detail
+    assert bench.ask(OpenGroup, "h", ("c",), None).reason is GroupRefusal.NO_STREAM
+    assert bench.ask(OpenGroup, "h", (), None).reason is GroupRefusal.MALFORMED
+    assert bench.say(1, cursors=[run(0, 2000, 1, 0)]).reason is GroupRefusal.MALFORMED
+    bench.say(1)
+    assert bench.ask(RemoveGroup, "g", bench.group).reason is GroupRefusal.HAS_MEMBERS
+    monkeypatch.setattr(groups, "SLOT_RANGES_MAX", 1)
+    assert bench.say(2).reason is GroupRefusal.TOO_MANY_RUNS
+    bench.run(11)
+    assert isinstance(bench.ask(RemoveGroup, "g", bench.group), GroupDone)
+    assert bench.say(1).reason is GroupRefusal.NO_GROUP
+
+
+def test_two_who_make_one_group_with_other_streams_one_is_refused(bench):
+    first = OpenGroup(bench.request(), "h", ("a",), None)
+    bench.deliver(bench.leader(), first)
+    assert bench.ask(OpenGroup, "h", ("b",), None).reason is GroupRefusal.OTHER_STREAMS
+    assert isinstance(bench.answer(first), GroupDone)
+
+
+def test_group_of_1024_has_words_later_and_takes_no_more(bench):
+    for member in range(1, 1025):
+        bench.send(member)
+    assert bench.say(1).next_heartbeat_ms == 3000
+    assert bench.say(1025).reason is GroupRefusal.TOO_MANY_MEMBERS
+
+
+def test_lag_is_told_with_and_without_members(bench):
+    bench.ask_token(bench.leader(), 7)
+    bench.run(20)
+    (told,) = bench.ask(ListGroups, "").groups
+    assert (told.streams, told.members, told.lag_offsets) == (("a",), 0, 7)
+    assert 19_000 <= told.lag_ms <= 20_100
+    bench.say(1)
+    held = InProgressRecord(0, Position(2, 0), 4000)
+    bench.say(1, cursors=[run(0, 1, 1, 2), run(1, 1024, 1, 7)], in_progress=[held])
+    bench.run(0.3)
+    shown = bench.ask(GetGroup, "g")
+    assert [(each.lag_offsets, each.lag_ms > 0) for each in shown.ranges] == [(5, True), (0, False)]
+    assert [(each.label, each.in_progress) for each in shown.members] == [("w1", (held,))]
+
+
+def test_stretches_halve_the_largest_and_even_out_neighbours():
+    targets = TargetAssignment([])
+    assert [targets.join(member) for member in (1, 2, 3, 4)] == [0, 1, 1, 2]
+    targets.leave(3)
+    assert [targets.of(n) for n in (1, 2, 4)] == [(0, 384), (384, 768), (768, 1024)]
+    heirs = [(heir, piece[:2]) for heir, piece in targets.split_by_owner(run(256, 512, 1, 0))]
+    assert heirs == [(1, (256, 384)), (2, (384, 512))]
+
+
+def test_stretches_of_a_new_leader_finish_a_hand_over():
+    owned = [(0, 512, 1), (512, 700, 2), (700, 701, 1), (701, 1024, 2)]
+    targets = TargetAssignment(OwnedRange(*each, 1, Position(0, 0)) for each in owned)
+    assert (targets.of(1), targets.of(2)) == ((0, 512), (512, 1024))
