@@ -12,7 +12,7 @@ from types import ModuleType
 
 import pytest
 
-from tests.unit.fastpath.test_seal import run_calls
+from tests.unit.fastpath.test_cipher import run_calls
 from tests.unit.fastpath.test_unit import run_pair
 from tests.unit.machines import explore
 from tests.unit.sequencer.handlers.test_token_model import model
