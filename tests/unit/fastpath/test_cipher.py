@@ -23,13 +23,13 @@ KEYS = [
     OLD.key(Role.SERVER),
     NEW.key(Role.SERVER),
 ]
-PLACES = [
+ADDRESSES_ = [
     Address(*at) for at in [("10.0.0.1", 1), ("fd00::2", 2), ("10.0.0.3", 3), ("10.0.0.3", 4)]
 ]
 KINDS = [KIND_OF[each] for each in (Read, Write, Written, Trim, Forward)]
 
 
-class Twins:
+class BothCiphers:
     """Makes each call of both, and returns what they agree on."""
 
     def __init__(self, fast_path, key, seed=0):
@@ -47,11 +47,11 @@ class Twins:
 
     def __getattr__(self, name):
         def call(*arguments):
-            python, compiled = (
+            python, native = (
                 (getattr(each, name)(*arguments), each.has_events, each.drops())
                 for each in self.both
             )
-            assert python == compiled, f"{name}, seed {self.seed}"
+            assert python == native, f"{name}, seed {self.seed}"
             return python[0]
 
         return call
@@ -86,27 +86,29 @@ def damaged(rng, data):
 def run_calls(fast_path, seed):
     """Two programs and two servers on a bad network; returns what has happened how often."""
     rng, now, wire, seen = random.Random(seed), 0.0, [], Counter()
-    ends = [Twins(fast_path, key, seed) for key in KEYS]
+    ends = [BothCiphers(fast_path, key, seed) for key in KEYS]
     for _ in range(500):
         now += rng.choices([0, 0.25, 20, 130], [200, 50, 3, 0.3])[0]
         a, b = rng.sample(range(4), 2)
         own, name, draw = ends[a], KEYS[a].name, rng.randrange(100)
         if draw < 25:
-            plain = [any_frames(rng, name) for _ in range(rng.randint(0, 3))]
+            plaintext = [any_frames(rng, name) for _ in range(rng.randint(0, 3))]
             if a < 2 and draw < 5:
-                plain = [damaged(rng, each) for each in plain]
-            sent = [data for data, _ in own.encrypt([(each, PLACES[b]) for each in plain], now)]
-            wire += [(each, a, b) for each in rng.choice([sent, sent, [b"".join(sent)], plain])]
+                plaintext = [damaged(rng, each) for each in plaintext]
+            sent = [
+                data for data, _ in own.encrypt([(each, ADDRESSES_[b]) for each in plaintext], now)
+            ]
+            wire += [(each, a, b) for each in rng.choice([sent, sent, [b"".join(sent)], plaintext])]
         elif draw < 30:
-            pass_ = rng.choice([0, ends[b].cookie_for(PLACES[a], now)])
-            note = own.encrypt_control(
-                rng.choice(KEYS).name, pass_, rng.randbytes(cipher.CONTROL_BYTES)
+            cookie = rng.choice([0, ends[b].cookie_for(ADDRESSES_[a], now)])
+            control = own.encrypt_control(
+                rng.choice(KEYS).name, cookie, rng.randbytes(cipher.CONTROL_BYTES)
             )
-            wire.append((note or b"", a, b))
+            wire.append((control or b"", a, b))
         elif draw < 42 and own.knows_key(name):
-            own.set_route(PLACES[b], name, ends[b].cookie_for(PLACES[a], now), now)
+            own.set_route(ADDRESSES_[b], name, ends[b].cookie_for(ADDRESSES_[a], now), now)
         elif draw == 42:
-            rng.choice([own.end_session, own.forget_route])(PLACES[b])
+            rng.choice([own.end_session, own.forget_route])(ADDRESSES_[b])
         elif draw in (43, 44) and a >= 2:
             revoked = rng.sample([KEYS[0].name, KEYS[1].name, OLD.id], rng.randint(0, 1))
             secrets = [OLD.secret, NEW.secret][rng.random() < 0.2 :]
@@ -117,8 +119,8 @@ def run_calls(fast_path, seed):
             data, sender, to = rng.choice(wire[-rng.choice([3, 3, 60]) :])
             sender, to = rng.choices([(sender, to), (a, to), (sender, b)], [8, 1, 1])[0]
             data = damaged(rng, data) if data and rng.random() < 0.2 else data
-            seen["opened"] += len(ends[to].decrypt(data, PLACES[sender], now))
-        own.route(PLACES[b])
+            seen["opened"] += len(ends[to].decrypt(data, ADDRESSES_[sender], now))
+        own.route(ADDRESSES_[b])
         own.is_valid_key(KEYS[b].name)
         own.last_seen()
         seen.update(what for what, *_ in own.take_events())
@@ -133,36 +135,36 @@ def test_random_calls_do_the_same_in_both(fast_path):
     assert set(seen) >= {"opened", *reasons, *range(cipher.PLAINTEXT + 1)}
 
 
-def greeted(fast_path):
-    program, server = Twins(fast_path, KEYS[0]), Twins(fast_path, KEYS[2])
-    program.set_route(PLACES[2], KEYS[0].name, server.cookie_for(PLACES[0], 0.0), 0.0)
-    return program, server, [(frame(KIND_OF[Read], KEYS[0].name), PLACES[2])]
+def connected(fast_path):
+    client, server = BothCiphers(fast_path, KEYS[0]), BothCiphers(fast_path, KEYS[2])
+    client.set_route(ADDRESSES_[2], KEYS[0].name, server.cookie_for(ADDRESSES_[0], 0.0), 0.0)
+    return client, server, [(frame(KIND_OF[Read], KEYS[0].name), ADDRESSES_[2])]
 
 
 def test_window_ends_at_the_same_counter_in_both(fast_path):
-    program, server, read = greeted(fast_path)
-    sent = program.encrypt(read * (2 * cipher.WINDOW + 10), 0.0)
+    client, server, read = connected(fast_path)
+    sent = client.encrypt(read * (2 * cipher.WINDOW + 10), 0.0)
     for top in (cipher.WINDOW + 1, 2 * cipher.WINDOW + 9):
         behind = (0, cipher.WINDOW, cipher.WINDOW - 1, cipher.WINDOW - 1, 8)
-        taken = [len(server.decrypt(sent[top - n][0], PLACES[0], 0.0)) for n in behind]
+        taken = [len(server.decrypt(sent[top - n][0], ADDRESSES_[0], 0.0)) for n in behind]
         assert taken == [1, 0, 1, 0, 1]
 
 
-def test_flood_ends_the_tries_alike_and_spares_who_has_a_pass(fast_path):
-    program, server, read = greeted(fast_path)
-    ((data, _),) = program.encrypt(read, 0.0)
+def test_flood_exhausts_the_attempts_in_both_and_spares_valid_cookies(fast_path):
+    client, server, read = connected(fast_path)
+    ((data, _),) = client.encrypt(read, 0.0)
     for _ in range(cipher.TRIES_MAX):
-        server.decrypt(data, PLACES[1], 0.0)
-        server.decrypt(read[0][0], PLACES[1], 0.0)
+        server.decrypt(data, ADDRESSES_[1], 0.0)
+        server.decrypt(read[0][0], ADDRESSES_[1], 0.0)
     assert server.drops()["flood"]
     assert server.take_events()
-    assert server.decrypt(data, PLACES[0], 0.0)
+    assert server.decrypt(data, ADDRESSES_[0], 0.0)
 
 
 @pytest.mark.more
-def test_full_table_of_sessions_ends_the_passes_alike(fast_path):
-    program, server, read = greeted(fast_path)
+def test_full_session_table_expires_the_cookies_in_both(fast_path):
+    client, server, read = connected(fast_path)
     for n in range(cipher.SESSIONS_MAX + 1500):
-        program.end_session(PLACES[2])
-        server.decrypt(program.encrypt(read, 0.0)[0][0], PLACES[0], n / 1000)
+        client.end_session(ADDRESSES_[2])
+        server.decrypt(client.encrypt(read, 0.0)[0][0], ADDRESSES_[0], n / 1000)
     assert {"sessions", "pass"} <= set(server.drops())

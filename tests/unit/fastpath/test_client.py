@@ -30,11 +30,11 @@ class World:
     """A client that is open, and an endpoint; the time is 0."""
 
     def __init__(self, fast_path: ModuleType, settings: tuple = SETTINGS) -> None:
-        self.here = True
+        self.in_loop = True
         self.loop: asyncio.AbstractEventLoop | None = None
         self.woken: list[float] = []
         self.failed: list[Exception] = []
-        self.otherwise: list[tuple[object, object]] = []
+        self.fallback_calls: list[tuple[object, object]] = []
         self.client: Client = fast_path.Client(
             settings,
             LINK,
@@ -42,12 +42,12 @@ class World:
             timeout_s=30.0,
             streams=STREAMS,
             shapes=SHAPES,
-            in_loop=lambda: self.here,
+            in_loop=lambda: self.in_loop,
             create_future=lambda: (self.loop or asyncio.get_running_loop()).create_future(),
             clock=lambda: 0.0,
             pump=lambda: self.woken.append(-1.0),
             wake=self.woken.append,
-            fallback=lambda data, *, timeout: self.otherwise.append((data, timeout)),
+            fallback=lambda data, *, timeout: self.fallback_calls.append((data, timeout)),
             failed=self.failed.append,
         )
         self.client.open = self.client.update_cluster(1, LEADER, 0, [HEAD])
@@ -94,7 +94,7 @@ def world(fast_path: ModuleType) -> World:
     return World(fast_path)
 
 
-async def test_submitted_records_stand_where_they_say(world: World) -> None:
+async def test_submitted_records_resolve_to_their_positions(world: World) -> None:
     submitted = [world.client.submit(b"%d" % number) for number in range(3)]
     future = asyncio.get_running_loop().create_future()
     world.client.append((b"own", b"call"), 30.0, future)
@@ -113,7 +113,7 @@ async def test_submitted_records_stand_where_they_say(world: World) -> None:
     assert world.client.resolve_completed() is None
 
 
-async def test_position_that_is_there_is_what_every_iterator_ends_with(world: World) -> None:
+async def test_available_position_is_the_result_of_the_await_iterator(world: World) -> None:
     submitted = world.client.submit(b"1")
     world.append(7)
     world.client.resolve_completed()
@@ -123,7 +123,7 @@ async def test_position_that_is_there_is_what_every_iterator_ends_with(world: Wo
     assert ended.value.value == Position(Offset(7), 0)
 
 
-async def test_what_is_not_plain_goes_another_way(world: World) -> None:
+async def test_unusual_submits_use_the_fallback(world: World) -> None:
     world.client.submit(bytearray(b"1"))  # type: ignore[arg-type]
     world.client.submit(b"2", timeout="long")  # type: ignore[arg-type]
     world.client.submit(bytes(5000))
@@ -131,18 +131,18 @@ async def test_what_is_not_plain_goes_another_way(world: World) -> None:
     world.client.open = False
     world.client.submit(b"4", timeout=None)
     given = [(b"1", None), (b"2", "long"), (bytes(5000), None), (b"3", True), (b"4", None)]
-    assert world.otherwise == given
+    assert world.fallback_calls == given
     assert world.client.load() == (0, 0, 0)
 
 
-async def test_caller_in_another_thread_or_loop_is_sent_another_way(world: World) -> None:
+async def test_caller_in_another_thread_or_loop_uses_the_fallback(world: World) -> None:
     world.client.submit(b"1")
     await asyncio.to_thread(world.client.submit, b"2")
-    assert world.otherwise == [(b"2", None)]
+    assert world.fallback_calls == [(b"2", None)]
     world.pump()
-    world.here = False
+    world.in_loop = False
     world.client.submit(b"3")
-    assert world.otherwise == [(b"2", None), (b"3", None)]
+    assert world.fallback_calls == [(b"2", None), (b"3", None)]
 
 
 async def test_record_awaited_in_another_loop_is_refused_at_once(world: World) -> None:
@@ -170,9 +170,9 @@ async def test_unanswered_write_is_handed_over_with_all_that_is_known(world: Wor
     world.client.hand_over_calls()
     ((epoch, request, token, _, entries),), calls = world.client.handed_over()
     assert (epoch, RequestId(SESSION, request or 0), token) == (1, write.request, (4, 9))
-    ((id_, body, ((records, given_up_at, future, began),)),) = entries
+    ((id_, body, ((records, expires_at, future, began),)),) = entries
     assert (id_, body) == (write.entry_id, write.entry)
-    assert (records, given_up_at, began) == ([b"record"], 30.0, 0.0)
+    assert (records, expires_at, began) == ([b"record"], 30.0, 0.0)
     # From now on its future is what counts.
     assert not submitted.done()
     future.set_result(Position(Offset(4), 5))
@@ -206,7 +206,7 @@ async def test_abandoned_calls_are_all_given_back(world: World) -> None:
             await each
 
 
-async def test_client_that_breaks_says_so_once_and_gives_its_calls_back(world: World) -> None:
+async def test_client_that_panics_reports_it_once_and_returns_its_calls(world: World) -> None:
     submitted = world.client.submit(b"1")
     # There are no numbers for requests above this one.
     world.client.refill(bytes(16), 2**64 - 1)
@@ -223,7 +223,7 @@ async def test_client_that_breaks_says_so_once_and_gives_its_calls_back(world: W
 async def test_forked_client_refuses(fast_path: ModuleType, world: World) -> None:
     fast_path.forked()
     world.client.submit(b"1")
-    assert world.otherwise == [(b"1", None)]
+    assert world.fallback_calls == [(b"1", None)]
     with pytest.raises(RuntimeError, match="fork"):
         world.client.pump(0.0, 0, None)
     # What is made in the child is good.

@@ -11,7 +11,7 @@ from corfu.storage_units.memory import Confirmation, Confirmations
 from corfu.types import Address, EntryId, Epoch, Incarnation, Offset, RequestId
 
 IDS = st.binary(min_size=16, max_size=16)
-SAID = st.builds(
+CONFIRMATIONS = st.builds(
     Confirmation,
     st.builds(Address, st.sampled_from(["10.0.0.1", "2001:db8::5"]), st.integers(0, 65535)),
     st.integers(0, 9).map(Epoch),
@@ -21,15 +21,15 @@ SAID = st.builds(
 )
 
 
-@given(calls=st.lists(st.tuples(st.integers(-1, 6), st.none() | SAID), max_size=40))
-def test_what_is_owed_is_the_same_in_both(
+@given(calls=st.lists(st.tuples(st.integers(-1, 6), st.none() | CONFIRMATIONS), max_size=40))
+def test_pending_confirmations_are_the_same_in_both(
     fast_path: ModuleType, calls: list[tuple[int, Confirmation | None]]
 ) -> None:
     one, other = Confirmations(), fast_path.Confirmations()
-    for commit, said in [*calls, (9, None)]:
-        if said is not None:
-            one.put(commit, said)
-            other.put(commit, said)
+    for commit, confirmation in [*calls, (9, None)]:
+        if confirmation is not None:
+            one.put(commit, confirmation)
+            other.put(commit, confirmation)
             continue
         taken = other.take(commit)
         assert taken == one.take(commit)

@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 DEADLINE_S = 30.0
 
 
-def nothing_is_left(rest: bytes | Entries, sender: Address, now: float) -> bool:
+def no_fallback(rest: bytes | Entries, sender: Address, now: float) -> bool:
     raise AssertionError((rest, sender, now))
 
 
@@ -35,10 +35,10 @@ class Pair(NamedTuple):
 
     @classmethod
     def make(cls, fast_path: ModuleType) -> Pair:
-        class FastPathBinding(Bench):
+        class NativeBench(Bench):
             native = fast_path
 
-        pair = cls(Bench.fresh(1), FastPathBinding.fresh(1))
+        pair = cls(Bench.fresh(1), NativeBench.fresh(1))
         for bench in pair:
             bench.epoch(layout(1, [1]))
             # The first commit in a file is always the journal's.
@@ -57,20 +57,20 @@ class Pair(NamedTuple):
         endpoint.handler = self.other.unit.active_handler
         return endpoint
 
-    def durable(
+    def commit_callback(
         self,
         fast_path: ModuleType,
         thread: DiskThread,
         own: socket.socket,
         endpoint: Endpoint,
-        looked: Callable[..., object],
+        processed: Callable[..., object],
         failed: Callable[..., None],
     ) -> CommitCallback:
         """Return what an event loop would call when the thread has done something."""
         sends = fast_path.Socket(own.fileno(), False, False)
-        role = self.other.unit.fast_handler
+        handler = self.other.unit.fast_handler
         made: CommitCallback = fast_path.CommitCallback(
-            thread, role, sends, endpoint, lambda: 0.0, looked, failed
+            thread, handler, sends, endpoint, lambda: 0.0, processed, failed
         )
         return made
 
@@ -84,7 +84,7 @@ def decoded(datagram: bytes) -> Message:
     return codec.decode_body(frame.kind, frame.request, frame.epoch, frame.offset, frame.payload)
 
 
-def test_role_without_a_sync_writes_what_the_journal_would(
+def test_handler_without_a_sync_writes_the_same_bytes_as_the_journal(
     fast_path: ModuleType, tmp_path: Path
 ) -> None:
     pair = Pair.make(fast_path)
@@ -95,7 +95,7 @@ def test_role_without_a_sync_writes_what_the_journal_would(
         message = write(offset, 1, 1, bytes([offset]) * 100 * offset)
         (answer,) = one.give(message)
         endpoint.receive(encoded(message), CLIENT)
-        assert endpoint.process(0.0, nothing_is_left) is False
+        assert endpoint.process(0.0, no_fallback) is False
         ((datagram, to),) = endpoint.outgoing()
         assert (decoded(datagram), to) == (answer.message, answer.to)
     (written,) = tmp_path.iterdir()
@@ -108,24 +108,24 @@ def test_answer_waits_for_the_thread_that_syncs(fast_path: ModuleType, tmp_path:
     thread = fast_path.DiskThread()
     pair.other.unit.commit_directly(lambda name: pair.copied(tmp_path, name), thread)
     endpoint = pair.endpoint(fast_path)
-    looked: list[None] = []
+    processed: list[None] = []
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as own:
         own.bind(("127.0.0.1", 0))
         own.settimeout(DEADLINE_S)
-        durable = pair.durable(
-            fast_path, thread, own, endpoint, lambda: looked.append(None), looked.append
+        commit_callback = pair.commit_callback(
+            fast_path, thread, own, endpoint, lambda: processed.append(None), processed.append
         )
         for offset in (1, 2):
             message = write(offset, 1, 1, bytes([offset]) * 900)
             (answer,) = pair.one.give(message)
             endpoint.receive(encoded(message), Address(*own.getsockname()))
-            assert endpoint.process(0.0, nothing_is_left) is False
+            assert endpoint.process(0.0, no_fallback) is False
             assert endpoint.outgoing() == []
             assert pair.other.unit.journal.committing
             assert select.select([thread], [], [], DEADLINE_S)[0]
-            durable()
+            commit_callback()
             assert decoded(own.recv(2000)) == answer.message
-    assert looked == [None, None]
+    assert processed == [None, None]
     total_us, counts = thread.times()
     assert (len(counts), sum(counts)) == (len(COMMIT_BOUNDS_US) + 1, 2)
     assert total_us > 0
@@ -135,7 +135,7 @@ def test_answer_waits_for_the_thread_that_syncs(fast_path: ModuleType, tmp_path:
     assert written.read_bytes() == disk.read(written.name, 0, disk.size(written.name))
 
 
-def test_disk_that_fails_is_told_and_nothing_is_answered(
+def test_disk_failure_is_reported_and_nothing_is_answered(
     fast_path: ModuleType, tmp_path: Path
 ) -> None:
     pair = Pair.make(fast_path)
@@ -145,11 +145,13 @@ def test_disk_that_fails_is_told_and_nothing_is_answered(
     endpoint = pair.endpoint(fast_path)
     failures: list[Exception] = []
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as own:
-        durable = pair.durable(fast_path, thread, own, endpoint, nothing_is_left, failures.append)
+        commit_callback = pair.commit_callback(
+            fast_path, thread, own, endpoint, no_fallback, failures.append
+        )
         endpoint.receive(encoded(write(1, 1, 1, b"lost")), CLIENT)
-        assert endpoint.process(0.0, nothing_is_left) is False
+        assert endpoint.process(0.0, no_fallback) is False
         assert select.select([thread], [], [], DEADLINE_S)[0]
-        durable()
+        commit_callback()
     thread.close()
     (failure,) = failures
     assert isinstance(failure, OSError)
@@ -157,7 +159,7 @@ def test_disk_that_fails_is_told_and_nothing_is_answered(
     assert pair.other.unit.journal.committing
 
 
-def test_commit_is_left_to_others_where_files_have_no_descriptors(fast_path: ModuleType) -> None:
+def test_commit_is_delegated_if_files_have_no_descriptors(fast_path: ModuleType) -> None:
     pair = Pair.make(fast_path)
     one, other = pair
     other.unit.commit_directly(None)
@@ -165,15 +167,15 @@ def test_commit_is_left_to_others_where_files_have_no_descriptors(fast_path: Mod
     message = write(1, 1, 1, b"second")
     (answer,) = one.give(message)
     endpoint.receive(encoded(message), CLIENT)
-    assert endpoint.process(0.0, nothing_is_left) is True
+    assert endpoint.process(0.0, no_fallback) is True
     operations = other.unit.begun()
     assert other.unit.begun() == ()
     assert endpoint.outgoing() == []
     execute_all(other.disk, operations)
     other.unit.journal.committed()
-    role = other.unit.fast_handler
-    assert role is not None
-    endpoint.release(role, 0.0)
+    handler = other.unit.fast_handler
+    assert handler is not None
+    endpoint.release(handler, 0.0)
     ((datagram, to),) = endpoint.outgoing()
     assert (decoded(datagram), to) == (answer.message, answer.to)
     for name in one.disk.names():

@@ -18,20 +18,20 @@ NOTICES = st.tuples(
 
 
 @given(calls=st.lists(NOTICES, max_size=40), many=st.booleans())
-def test_announced_is_the_same_in_both(
+def test_early_notices_are_the_same_in_both(
     fast_path: ModuleType, calls: list[tuple[str, Offset, EntryId]], *, many: bool
 ) -> None:
-    books = EarlyNotices(), fast_path.EarlyNotices()
+    tables = EarlyNotices(), fast_path.EarlyNotices()
     for offset in range(4, 4100 if many else 4):
-        for book in books:
-            book.put(Offset(offset), EntryId(bytes(16)))
+        for table in tables:
+            table.put(Offset(offset), EntryId(bytes(16)))
     for name, offset, entry_id in calls:
         if name == "clear":
-            for book in books:
-                book.clear()
+            for table in tables:
+                table.clear()
         else:
-            one, other = (getattr(book, name)(offset, entry_id) for book in books)
+            one, other = (getattr(table, name)(offset, entry_id) for table in tables)
             assert one == other
     for offset in range(5):
-        one, other = (book.take(Offset(offset), EntryId(bytes(16))) for book in books)
+        one, other = (table.take(Offset(offset), EntryId(bytes(16))) for table in tables)
         assert one == other

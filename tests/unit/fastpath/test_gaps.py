@@ -38,7 +38,7 @@ def link() -> Link:
 
 
 @pytest.mark.parametrize("lost", [{0}, {1, 3}])
-def test_compiled_receiver_gets_from_the_link_what_it_lacks(
+def test_python_link_retransmits_what_the_fast_path_reports_missing(
     fast_path: ModuleType, link: Link, lost: set[int]
 ) -> None:
     receiver = endpoint(fast_path)
@@ -61,7 +61,7 @@ def test_compiled_receiver_gets_from_the_link_what_it_lacks(
     assert frame.payload == codec.encode(write).body
 
 
-def test_link_gets_from_the_compiled_client_what_it_lacks(
+def test_fast_path_retransmits_what_the_python_link_reports_missing(
     fast_path: ModuleType, link: Link
 ) -> None:
     world = World(fast_path)

@@ -23,26 +23,26 @@ def parked(number: int, length: int) -> ParkedRead:
 
 
 @given(calls=st.lists(CALLS, max_size=40))
-def test_what_is_held_is_the_same_in_both(
+def test_parked_reads_are_the_same_in_both(
     fast_path: ModuleType, calls: list[tuple[str, int, int]]
 ) -> None:
-    books = ParkedReads(), fast_path.ParkedReads()
+    tables = ParkedReads(), fast_path.ParkedReads()
     for call, number, length in calls:
         found = []
-        for book in books:
+        for table in tables:
             if call in ("put", "drop"):
                 # One that comes again takes the place of the first.
-                book.drop(parked(number, length).message.request)
+                table.drop(parked(number, length).message.request)
             if call == "put":
-                book.put(parked(number, length))
+                table.put(parked(number, length))
             elif call == "among":
-                found.append(book.overlapping(Offset(number), Offset(number + length)))
+                found.append(table.overlapping(Offset(number), Offset(number + length)))
             elif call == "due":
-                found.append(book.take_due(length / 8))
+                found.append(table.take_due(length / 8))
             elif call == "all":
-                found.append(book.take_all())
-        assert len(books[0]) == len(books[1])
-        assert books[0].deadline == books[1].deadline
+                found.append(table.take_all())
+        assert len(tables[0]) == len(tables[1])
+        assert tables[0].deadline == tables[1].deadline
         if found:
             assert found[0] == found[1]
             assert all(type(each) is ParkedRead for each in found[1])

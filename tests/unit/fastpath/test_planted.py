@@ -55,7 +55,7 @@ def test_token_model_finds_nothing_where_no_bug_is_planted(planted: ModuleType) 
         "offset-granted-twice",
     ],
 )
-def test_token_model_finds_a_bug_in_compiled_code(planted: ModuleType, bug: str) -> None:
+def test_token_model_finds_a_planted_bug(planted: ModuleType, bug: str) -> None:
     planted.plant(bug)
     with pytest.raises(AssertionError):
         explore(model(planted), 400, 40, shrink=False)
@@ -82,7 +82,7 @@ def test_chains_are_alike_where_no_bug_is_planted(planted: ModuleType) -> None:
         "told-before-the-commit",
     ],
 )
-def test_chain_with_a_bug_in_compiled_code_is_unlike_one_without(
+def test_chain_with_a_planted_bug_differs_from_the_python_chain(
     planted: ModuleType, bug: str
 ) -> None:
     planted.plant(bug)
@@ -90,13 +90,13 @@ def test_chain_with_a_bug_in_compiled_code_is_unlike_one_without(
         run_pairs(planted, 300)
 
 
-def run_seals(planted):
+def run_ciphers(planted):
     for seed in range(300):
         run_calls(planted, seed)
 
 
-def test_seals_are_alike_where_no_bug_is_planted(planted):
-    run_seals(planted)
+def test_ciphers_are_alike_where_no_bug_is_planted(planted):
+    run_ciphers(planted)
 
 
 @pytest.mark.parametrize(
@@ -114,7 +114,7 @@ def test_seals_are_alike_where_no_bug_is_planted(planted):
         "window-moved-before-the-tag",
     ],
 )
-def test_seal_with_a_bug_in_compiled_code_is_unlike_its_twin(planted, bug):
+def test_cipher_with_a_planted_bug_differs_from_the_python_cipher(planted, bug):
     planted.plant(bug)
     with pytest.raises(AssertionError):
-        run_seals(planted)
+        run_ciphers(planted)

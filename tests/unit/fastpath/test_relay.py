@@ -22,15 +22,15 @@ REQUESTS = st.builds(
 )
 
 
-def carry(request, epoch=LAYOUT.epoch, first=10, oldest=0, write_p99_us=0, size=100):
+def relay_append(request, epoch=LAYOUT.epoch, first=10, oldest=0, write_p99_us=0, size=100):
     entry_id = EntryId(b"i" * 16)
     return RelayAppend(
         request, epoch, Offset(first), oldest, write_p99_us, 0, 1, entry_id, bytes(size)
     )
 
 
-CARRIES = st.builds(
-    carry,
+RELAY_APPENDS = st.builds(
+    relay_append,
     REQUESTS,
     epoch=st.sampled_from([LAYOUT.epoch] * 9 + [Epoch(2)]),
     first=st.sampled_from([10] * 9 + [0, 100, 5000]),
@@ -50,36 +50,38 @@ BYTES = st.sampled_from([500_000, 1_048_000])
 class Leader:
     """A leader's two desks."""
 
-    def __init__(self, twins):
-        self.grants = twins.Grants(
+    def __init__(self, implementation):
+        self.grants = implementation.Grants(
             LAYOUT.epoch, LAYOUT.first_offset, Offset(150), SETTINGS,
-            twins.WriteReports(), twins.GrantTimes(),
+            implementation.WriteReports(), implementation.GrantTimes(),
         )  # fmt: skip
         self.tokens = TokenHandler(self.grants, SETTINGS)
-        self.book = twins.RelayState(0.0)
-        self.carries = RelayHandler(self.tokens, LAYOUT, self.book)
+        self.table = implementation.RelayState(0.0)
+        self.relays = RelayHandler(self.tokens, LAYOUT, self.table)
 
     def ask(self, message, now):
         """Return what leaves for a message, and what is to be reserved then."""
-        desk = self.carries if isinstance(message, RelayAppend) else self.tokens
-        answers = desk.handle(message, SENDER, now, paused=False)
+        handler_ = self.relays if isinstance(message, RelayAppend) else self.tokens
+        answers = handler_.handle(message, SENDER, now, paused=False)
         return [(as_bytes(each.message), each.to) for each in answers], self.tokens.reserve(now)
 
 
 @given(
     steps=st.lists(
-        st.tuples(CARRIES | CARRIES | TOKENS | BYTES, st.sampled_from([0.0, 0.001, 0.2])),
+        st.tuples(
+            RELAY_APPENDS | RELAY_APPENDS | TOKENS | BYTES, st.sampled_from([0.0, 0.001, 0.2])
+        ),
         min_size=5,
         max_size=40,
     )
 )
-def test_what_leaves_is_the_same_with_the_compiled_path(fast_path, steps):
+def test_leader_sends_the_same_messages_with_the_fast_path(fast_path, steps):
     one, other = Leader(tokens), Leader(fast_path)
     front, now = Front(fast_path), 0.0
     for message, passed in steps:
         now += passed
         if isinstance(message, int):
-            assert one.book.try_consume(message, now) == other.book.try_consume(message, now)
+            assert one.table.try_consume(message, now) == other.table.try_consume(message, now)
             continue
         wanted = one.ask(message, now)
         sent = front.sent(other.tokens.active_handler(), message, SENDER, now)
@@ -90,7 +92,7 @@ def test_what_leaves_is_the_same_with_the_compiled_path(fast_path, steps):
 def test_small_entry_never_reaches_python(fast_path):
     leader, front = Leader(fast_path), Front(fast_path)
     for sequence in range(20):
-        message = carry(RequestId(Incarnation(bytes(16)), sequence))
+        message = relay_append(RequestId(Incarnation(bytes(16)), sequence))
         for _ in range(2):
             assert front.sent(leader.tokens.active_handler(), message, SENDER, 0.0)
     assert (leader.tokens.next, front.plain) == (30, 40)

@@ -58,7 +58,7 @@ def give(rng, record, queue, client):
 
 
 @pytest.mark.parametrize("ordered", [False, True])
-async def test_twins_make_the_same_entries_and_hand_back_the_same_records(fast_path, ordered):
+async def test_both_pack_the_same_entries_and_hand_over_the_same_records(fast_path, ordered):
     for seed in range(40):
         rng, queue = random.Random(seed), Queue(STREAMS, ordered=ordered)
         # One entry at a time: more calls come while some that were sorted still wait.
@@ -80,7 +80,7 @@ async def test_twins_make_the_same_entries_and_hand_back_the_same_records(fast_p
         assert left == [each.records for each in queue._calls], seed
 
 
-async def test_twins_read_the_same_records_and_refuse_the_same_damage(fast_path):
+async def test_both_read_the_same_records_and_reject_the_same_damage(fast_path):
     refused = found = 0
     for seed in range(150):
         rng = random.Random(seed)

@@ -36,7 +36,7 @@ def test_tail_is_the_same_in_both(
     for call in calls:
         assert answer(one, *call) == answer(other, *call)
         assert one.fits(size) == other.fits(size)
-        assert held(one) == held(other)
+        assert contents(one) == contents(other)
 
 
 def answer(tail: JournalTail, name: str, *arguments: object) -> object:
@@ -57,6 +57,6 @@ def answer(tail: JournalTail, name: str, *arguments: object) -> object:
     return None
 
 
-def held(tail: JournalTail) -> object:
+def contents(tail: JournalTail) -> object:
     place = (tail.serial, tail.seed, tail.position, tail.limit, tail.count, tail.end)
     return place, (tail.commits_begun, tail.commits_done, tail.commits_needed)

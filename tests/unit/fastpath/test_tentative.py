@@ -60,10 +60,10 @@ def test_tentative_entries_are_the_same_in_both(
         # First the compiled one: the other keeps the very object that it is given.
         answer = getattr(other, name)(*arguments)
         assert answer == getattr(one, name)(*arguments)
-        assert held(one) == held(other)
+        assert contents(one) == contents(other)
 
 
-def held(book: Any) -> object:
-    offsets = book.offsets()
-    files = [book.has_entries_in(serial) for serial in range(6)]
-    return offsets, list(map(book.get, offsets)), files, book.unjournalled
+def contents(table: Any) -> object:
+    offsets = table.offsets()
+    files = [table.has_entries_in(serial) for serial in range(6)]
+    return offsets, list(map(table.get, offsets)), files, table.unjournalled

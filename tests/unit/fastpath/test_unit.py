@@ -134,23 +134,23 @@ KINDS = (
     *["read", "park"] * 4,
     *["again", "drop", "notice", "reread", "pause", "closed", "trim", "epoch"],
 )
-PLACES, NUMBERS, SIZES = range(8), (1, 1, 1, 2), (0, 5, 900, 5000)
+ADDRESSES_, NUMBERS, SIZES = range(8), (1, 1, 1, 2), (0, 5, 900, 5000)
 
 Step = tuple[str, int, int, int]
 """What happens; where, or to which message; the number and the size of an entry."""
 
-STEPS = st.tuples(*map(st.sampled_from, (KINDS, PLACES, NUMBERS, SIZES)))
+STEPS = st.tuples(*map(st.sampled_from, (KINDS, ADDRESSES_, NUMBERS, SIZES)))
 
 
 class Pair:
     """One chain twice: each unit with the compiled role, and without it."""
 
     def __init__(self, fast_path: ModuleType, *, parallel: bool, chains: int) -> None:
-        class FastPathBinding(Bench):
+        class NativeBench(Bench):
             native = fast_path
 
         own = replace(SETTINGS, parallel_persist=parallel)
-        kinds: tuple[type[Bench], ...] = (Bench, FastPathBinding)
+        kinds: tuple[type[Bench], ...] = (Bench, NativeBench)
         self.units = {
             number: [Process(kind.fresh(number, own)) for kind in kinds] for number in (1, 2, 3)
         }
@@ -279,7 +279,7 @@ def _comparable(send: Send) -> str:
     parallel=st.booleans(),
     chains=st.integers(1, 2),
 )
-def test_chain_with_compiled_roles_is_like_one_without(
+def test_chain_with_the_fast_path_is_like_one_without(
     fast_path: ModuleType, steps: list[Step], *, parallel: bool, chains: int
 ) -> None:
     Pair(fast_path, parallel=parallel, chains=chains).run(steps)
@@ -290,7 +290,7 @@ def run_pair(fast_path: ModuleType, seed: int) -> None:
     rng = random.Random(seed)
     parallel, chains, count = rng.random() < 0.7, rng.choice([1, 1, 2]), rng.randrange(20, 250)
     steps = [
-        (rng.choice(KINDS), rng.choice(PLACES), rng.choice(NUMBERS), rng.choice(SIZES))
+        (rng.choice(KINDS), rng.choice(ADDRESSES_), rng.choice(NUMBERS), rng.choice(SIZES))
         for _ in range(count)
     ]
     Pair(fast_path, parallel=parallel, chains=chains).run(steps)
@@ -302,7 +302,7 @@ def test_long_run_of_both_chains_is_alike(fast_path: ModuleType, seed: int) -> N
 
 
 @pytest.mark.parametrize("parallel", [False, True])
-def test_plain_case_never_reaches_the_handlers(fast_path: ModuleType, *, parallel: bool) -> None:
+def test_common_case_never_reaches_python(fast_path: ModuleType, *, parallel: bool) -> None:
     pair = Pair(fast_path, parallel=parallel, chains=1)
     before = _taken(pair)
     for offset in OFFSETS:
@@ -321,7 +321,7 @@ def test_plain_case_never_reaches_the_handlers(fast_path: ModuleType, *, paralle
     assert _taken(pair) == [(taken + 1, left) for taken, left in before]
 
 
-def test_entry_for_all_units_never_reaches_the_handlers(fast_path: ModuleType) -> None:
+def test_fan_out_write_never_reaches_python(fast_path: ModuleType) -> None:
     pair = Pair(fast_path, parallel=True, chains=1)
     before = _taken(pair)
     for offset in OFFSETS:
@@ -333,7 +333,7 @@ def test_entry_for_all_units_never_reaches_the_handlers(fast_path: ModuleType) -
     ]
 
 
-def test_reader_never_reaches_the_handlers_but_to_be_waited_for(fast_path: ModuleType) -> None:
+def test_read_reaches_python_only_to_start_its_timer(fast_path: ModuleType) -> None:
     pair = Pair(fast_path, parallel=True, chains=1)
     # The handlers hold the first one, so that somebody looks when its time is over.
     pair.step("park", 0)
@@ -348,10 +348,10 @@ def test_reader_never_reaches_the_handlers_but_to_be_waited_for(fast_path: Modul
 
 
 def test_answer_in_parts_is_the_same(fast_path: ModuleType) -> None:
-    class FastPathBinding(Bench):
+    class NativeBench(Bench):
         native = fast_path
 
-    one, other = Bench.fresh(1, LARGE), FastPathBinding.fresh(1, LARGE)
+    one, other = Bench.fresh(1, LARGE), NativeBench.fresh(1, LARGE)
     for bench in (one, other):
         bench.epoch(layout(1, [1]))
     for offset, size in enumerate([30_000, 30_000, 1, 40_000, 0, 60_000, 7]):
@@ -367,12 +367,12 @@ def test_answer_in_parts_is_the_same(fast_path: ModuleType) -> None:
 
 
 @pytest.mark.rule("three-times-at-most")
-def test_long_answers_to_who_may_not_hear_are_left_to_the_handlers(fast_path: ModuleType) -> None:
-    class FastPathBinding(Bench):
+def test_long_replies_to_unproven_addresses_are_left_to_python(fast_path: ModuleType) -> None:
+    class NativeBench(Bench):
         native = fast_path
 
     stranger = Address("10.0.9.9", 9)
-    bench = FastPathBinding.fresh(1, LARGE)
+    bench = NativeBench.fresh(1, LARGE)
     bench.epoch(layout(1, [1]))
     for offset, size in enumerate([14, 15]):
         bench.give(write(offset, offset + 1, entry=bytes(size)))
@@ -401,9 +401,9 @@ def test_filtered_reads_are_answered_alike(fast_path: ModuleType, seed: int) -> 
         entry = entry_of(rng.randint(1, 3), size=rng.choice((1, 1020, 1021)))
         pair._writes[offset, 1, 1] = write(offset, 1, entry=entry)
     for _ in range(200):
-        pair.step(rng.choice(KINDS[:-1]), rng.choice(PLACES))
+        pair.step(rng.choice(KINDS[:-1]), rng.choice(ADDRESSES_))
         if rng.random() < 0.2:
-            span = rng.choice(PLACES), rng.choice((3, 8, OFFSET_MAX))
+            span = rng.choice(ADDRESSES_), rng.choice((3, 8, OFFSET_MAX))
             limits = rng.choice((1, 1 << 20)), rng.choice((0, 20, 99))
             streams = rng.choice(((), (1,), (1,), (2, 1, 2)))
             flags = rng.choice((0, READ_HEADS))

@@ -12,7 +12,7 @@ from tests.unit.storage_units.unit_bench import Bench
 
 
 @pytest.fixture(scope="session", params=["python", "compiled"])
-def twins(request: pytest.FixtureRequest) -> ModuleType:
+def implementation(request: pytest.FixtureRequest) -> ModuleType:
     """What has the parts."""
     module = in_python if request.param == "python" else native()
     if module is None:
@@ -21,7 +21,7 @@ def twins(request: pytest.FixtureRequest) -> ModuleType:
 
 
 @pytest.fixture
-def parts(twins: ModuleType, monkeypatch: pytest.MonkeyPatch) -> None:
+def parts(implementation: ModuleType, monkeypatch: pytest.MonkeyPatch) -> None:
     """Let each `Bench` make its unit of the one or the other."""
-    if twins is not in_python:
-        monkeypatch.setattr(Bench, "native", twins)
+    if implementation is not in_python:
+        monkeypatch.setattr(Bench, "native", implementation)

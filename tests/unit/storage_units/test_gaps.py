@@ -76,8 +76,8 @@ def test_head_names_nothing_above_closed_until_nor_below_the_trim_mark() -> None
     assert head.unit.store.state(Offset(low - 1)) is State.TRIMMED
 
 
-def test_offsets_without_a_cell_are_found_across_blocks(twins: ModuleType) -> None:
-    index = twins.OffsetIndex()
+def test_offsets_without_a_cell_are_found_across_blocks(implementation: ModuleType) -> None:
+    index = implementation.OffsetIndex()
     for offset in range(1, 3000, 2):
         index.set(offset, 1 << SERIAL_AT | 1)
     index.set(1025, 0)

@@ -60,8 +60,8 @@ def cell(serial: int, position: int = 512) -> int:
     return pack_cell(State.DATA, Location(serial, position, 64))
 
 
-def test_index_counts_live_cells_of_each_journal_file(twins: ModuleType) -> None:
-    index = twins.OffsetIndex()
+def test_index_counts_live_cells_of_each_journal_file(implementation: ModuleType) -> None:
+    index = implementation.OffsetIndex()
     for offset in range(10):
         index.set(offset, cell(1))
     index.set(3, cell(2))
@@ -70,8 +70,10 @@ def test_index_counts_live_cells_of_each_journal_file(twins: ModuleType) -> None
     assert index.live_in(1) == 8
 
 
-def test_index_drop_below_forgets_whole_and_partial_blocks_in_steps(twins: ModuleType) -> None:
-    index, block = twins.OffsetIndex(), INDEX_BLOCK_OFFSETS
+def test_index_drop_below_forgets_whole_and_partial_blocks_in_steps(
+    implementation: ModuleType,
+) -> None:
+    index, block = implementation.OffsetIndex(), INDEX_BLOCK_OFFSETS
     index.expect_step(16)
     end = 4 * block + 1000
     for offset in range(0, end, 16):
@@ -96,8 +98,10 @@ def cells_of(index: OffsetIndex) -> int:
 
 
 @pytest.mark.parametrize("chains", [1, 2, 3, 7, 100])
-def test_index_of_one_chain_has_cells_for_that_chain_alone(twins: ModuleType, chains: int) -> None:
-    index = twins.OffsetIndex()
+def test_index_of_one_chain_has_cells_for_that_chain_alone(
+    implementation: ModuleType, chains: int
+) -> None:
+    index = implementation.OffsetIndex()
     index.expect_step(chains)
     held = range(chains - 1, 10 * INDEX_BLOCK_OFFSETS, chains)
     for offset in held:
@@ -108,8 +112,8 @@ def test_index_of_one_chain_has_cells_for_that_chain_alone(twins: ModuleType, ch
     assert not any(index.get(offset) for offset in range(20000) if offset % chains != chains - 1)
 
 
-def test_index_that_gets_another_offset_than_expected_keeps_all(twins: ModuleType) -> None:
-    index = twins.OffsetIndex()
+def test_index_that_gets_another_offset_than_expected_keeps_all(implementation: ModuleType) -> None:
+    index = implementation.OffsetIndex()
     index.expect_step(4)
     for offset in (3, 7, 8, 11):
         index.set(offset, cell(1, 8 * offset))
@@ -118,8 +122,8 @@ def test_index_that_gets_another_offset_than_expected_keeps_all(twins: ModuleTyp
     assert index.set(5, 0) == 0
 
 
-def test_index_items_begin_at_the_start_that_was_asked_for(twins: ModuleType) -> None:
-    index = twins.OffsetIndex()
+def test_index_items_begin_at_the_start_that_was_asked_for(implementation: ModuleType) -> None:
+    index = implementation.OffsetIndex()
     for offset in (5, 3 * INDEX_BLOCK_OFFSETS + 1, 3 * INDEX_BLOCK_OFFSETS + 9, 1):
         index.set(offset, cell(1))
     start = 3 * INDEX_BLOCK_OFFSETS + 2
@@ -129,10 +133,10 @@ def test_index_items_begin_at_the_start_that_was_asked_for(twins: ModuleType) ->
 
 @pytest.mark.parametrize("spacing", [1, 2, 5])
 def test_index_load_of_even_offsets_over_many_blocks_equals_single_sets(
-    twins: ModuleType, spacing: int
+    implementation: ModuleType, spacing: int
 ) -> None:
     """Also into blocks that have cells already, of this spacing or another."""
-    one, other = twins.OffsetIndex(), twins.OffsetIndex()
+    one, other = implementation.OffsetIndex(), implementation.OffsetIndex()
     offsets = array("Q", range(INDEX_BLOCK_OFFSETS - 7, 4 * INDEX_BLOCK_OFFSETS, spacing))
     cells = array("Q", [cell(3, 512 + 8 * at) for at in range(len(offsets))])
     for index in (one, other):
@@ -147,16 +151,18 @@ def test_index_load_of_even_offsets_over_many_blocks_equals_single_sets(
     assert one.end == other.end
 
 
-def test_index_load_takes_the_spacing_of_the_offsets_for_its_blocks(twins: ModuleType) -> None:
-    index = twins.OffsetIndex()
+def test_index_load_takes_the_spacing_of_the_offsets_for_its_blocks(
+    implementation: ModuleType,
+) -> None:
+    index = implementation.OffsetIndex()
     even = range(0, 2 * INDEX_BLOCK_OFFSETS, 4)
     with_hole = array("Q", [offset for offset in even if offset not in (40, 44)])
     index.load(3, with_hole, array("Q", [cell(3)] * len(with_hole)))
     assert cells_of(index) == len(even)
 
 
-def test_index_load_equals_single_sets(twins: ModuleType) -> None:
-    one, other = twins.OffsetIndex(), twins.OffsetIndex()
+def test_index_load_equals_single_sets(implementation: ModuleType) -> None:
+    one, other = implementation.OffsetIndex(), implementation.OffsetIndex()
     offsets = array("Q", [5, 2000, 7])
     cells = array("Q", [cell(3), cell(3, 1024), cell(3, 2048)])
     for index in (one, other):
@@ -182,9 +188,9 @@ _CHANGES = st.lists(
 @settings(max_examples=some(150))
 @given(changes=_CHANGES)
 def test_index_after_any_changes_is_a_dict_of_cells(
-    twins: ModuleType, changes: list[tuple[str, int, int]]
+    implementation: ModuleType, changes: list[tuple[str, int, int]]
 ) -> None:
-    index, model, end = twins.OffsetIndex(), dict[int, int](), 0
+    index, model, end = implementation.OffsetIndex(), dict[int, int](), 0
     for what, offset, serial in changes:
         cell = pack_cell(State.DATA, Location(serial, 512 + 8 * offset, 64))
         match what:

@@ -17,10 +17,10 @@ def held(number: int, length: int = 600) -> StoredEntry:
 
 
 def test_entry_that_takes_the_place_of_another_waits_for_its_own_commit(
-    twins: ModuleType,
+    implementation: ModuleType,
 ) -> None:
     """Else a read would show it, and the cache drop it, before it is on disk."""
-    memory = twins.Memory({}, cache_bytes_max=0, names_loaded_max=9)
+    memory = implementation.Memory({}, cache_bytes_max=0, names_loaded_max=9)
     memory.put(AT, held(1), 0, closed=True)
     memory.put(AT, held(2), 1, closed=True)
     memory.committed(1)
@@ -32,8 +32,8 @@ def test_entry_that_takes_the_place_of_another_waits_for_its_own_commit(
     assert memory.uncommitted_bytes == 0
 
 
-def test_oldest_entries_give_way_once_they_are_committed(twins: ModuleType) -> None:
-    memory = twins.Memory({}, cache_bytes_max=2000, names_loaded_max=9)
+def test_oldest_entries_give_way_once_they_are_committed(implementation: ModuleType) -> None:
+    memory = implementation.Memory({}, cache_bytes_max=2000, names_loaded_max=9)
     for offset in range(3):
         memory.put(Offset(offset), held(offset), offset, closed=False)
     assert [memory.length(offset) for offset in range(3)] == [600, 600, 600]
