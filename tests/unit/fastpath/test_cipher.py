@@ -23,7 +23,7 @@ KEYS = [
     OLD.key(Role.SERVER),
     NEW.key(Role.SERVER),
 ]
-ADDRESSES_ = [
+ADDRESSES = [
     Address(*at) for at in [("10.0.0.1", 1), ("fd00::2", 2), ("10.0.0.3", 3), ("10.0.0.3", 4)]
 ]
 KINDS = [KIND_OF[each] for each in (Read, Write, Written, Trim, Forward)]
@@ -96,19 +96,19 @@ def run_calls(fast_path, seed):
             if a < 2 and draw < 5:
                 plaintext = [damaged(rng, each) for each in plaintext]
             sent = [
-                data for data, _ in own.encrypt([(each, ADDRESSES_[b]) for each in plaintext], now)
+                data for data, _ in own.encrypt([(each, ADDRESSES[b]) for each in plaintext], now)
             ]
             wire += [(each, a, b) for each in rng.choice([sent, sent, [b"".join(sent)], plaintext])]
         elif draw < 30:
-            cookie = rng.choice([0, ends[b].cookie_for(ADDRESSES_[a], now)])
+            cookie = rng.choice([0, ends[b].cookie_for(ADDRESSES[a], now)])
             control = own.encrypt_control(
                 rng.choice(KEYS).name, cookie, rng.randbytes(cipher.CONTROL_BYTES)
             )
             wire.append((control or b"", a, b))
         elif draw < 42 and own.knows_key(name):
-            own.set_route(ADDRESSES_[b], name, ends[b].cookie_for(ADDRESSES_[a], now), now)
+            own.set_route(ADDRESSES[b], name, ends[b].cookie_for(ADDRESSES[a], now), now)
         elif draw == 42:
-            rng.choice([own.end_session, own.forget_route])(ADDRESSES_[b])
+            rng.choice([own.end_session, own.forget_route])(ADDRESSES[b])
         elif draw in (43, 44) and a >= 2:
             revoked = rng.sample([KEYS[0].name, KEYS[1].name, OLD.id], rng.randint(0, 1))
             secrets = [OLD.secret, NEW.secret][rng.random() < 0.2 :]
@@ -119,8 +119,8 @@ def run_calls(fast_path, seed):
             data, sender, to = rng.choice(wire[-rng.choice([3, 3, 60]) :])
             sender, to = rng.choices([(sender, to), (a, to), (sender, b)], [8, 1, 1])[0]
             data = damaged(rng, data) if data and rng.random() < 0.2 else data
-            seen["opened"] += len(ends[to].decrypt(data, ADDRESSES_[sender], now))
-        own.route(ADDRESSES_[b])
+            seen["opened"] += len(ends[to].decrypt(data, ADDRESSES[sender], now))
+        own.route(ADDRESSES[b])
         own.is_valid_key(KEYS[b].name)
         own.last_seen()
         seen.update(what for what, *_ in own.take_events())
@@ -137,8 +137,8 @@ def test_random_calls_do_the_same_in_both(fast_path):
 
 def connected(fast_path):
     client, server = BothCiphers(fast_path, KEYS[0]), BothCiphers(fast_path, KEYS[2])
-    client.set_route(ADDRESSES_[2], KEYS[0].name, server.cookie_for(ADDRESSES_[0], 0.0), 0.0)
-    return client, server, [(frame(KIND_OF[Read], KEYS[0].name), ADDRESSES_[2])]
+    client.set_route(ADDRESSES[2], KEYS[0].name, server.cookie_for(ADDRESSES[0], 0.0), 0.0)
+    return client, server, [(frame(KIND_OF[Read], KEYS[0].name), ADDRESSES[2])]
 
 
 def test_window_ends_at_the_same_counter_in_both(fast_path):
@@ -146,7 +146,7 @@ def test_window_ends_at_the_same_counter_in_both(fast_path):
     sent = client.encrypt(read * (2 * cipher.WINDOW + 10), 0.0)
     for top in (cipher.WINDOW + 1, 2 * cipher.WINDOW + 9):
         behind = (0, cipher.WINDOW, cipher.WINDOW - 1, cipher.WINDOW - 1, 8)
-        taken = [len(server.decrypt(sent[top - n][0], ADDRESSES_[0], 0.0)) for n in behind]
+        taken = [len(server.decrypt(sent[top - n][0], ADDRESSES[0], 0.0)) for n in behind]
         assert taken == [1, 0, 1, 0, 1]
 
 
@@ -154,17 +154,17 @@ def test_flood_exhausts_the_attempts_in_both_and_spares_valid_cookies(fast_path)
     client, server, read = connected(fast_path)
     ((data, _),) = client.encrypt(read, 0.0)
     for _ in range(cipher.TRIES_MAX):
-        server.decrypt(data, ADDRESSES_[1], 0.0)
-        server.decrypt(read[0][0], ADDRESSES_[1], 0.0)
+        server.decrypt(data, ADDRESSES[1], 0.0)
+        server.decrypt(read[0][0], ADDRESSES[1], 0.0)
     assert server.drops()["flood"]
     assert server.take_events()
-    assert server.decrypt(data, ADDRESSES_[0], 0.0)
+    assert server.decrypt(data, ADDRESSES[0], 0.0)
 
 
 @pytest.mark.more
 def test_full_session_table_expires_the_cookies_in_both(fast_path):
     client, server, read = connected(fast_path)
     for n in range(cipher.SESSIONS_MAX + 1500):
-        client.end_session(ADDRESSES_[2])
-        server.decrypt(client.encrypt(read, 0.0)[0][0], ADDRESSES_[0], n / 1000)
+        client.end_session(ADDRESSES[2])
+        server.decrypt(client.encrypt(read, 0.0)[0][0], ADDRESSES[0], n / 1000)
     assert {"sessions", "pass"} <= set(server.drops())

@@ -50,7 +50,7 @@ class Leader:
         self.grants = implementation.Grants(
             EPOCH, Offset(0), Offset(window_end), SETTINGS, self.reports, self.times
         )
-        self.handler_ = TokenHandler(self.grants, SETTINGS)
+        self.handler = TokenHandler(self.grants, SETTINGS)
 
     def state(self, requests: list[RequestId], now: float) -> object:
         """Return all that can be told; to ask for an answer counts as a use of it."""
@@ -63,7 +63,7 @@ class Leader:
                 granted.window_min,
                 granted.window(now),
             ),
-            self.handler_.waiting(),
+            self.handler.waiting(),
             (self.reports.p99_us(now), self.reports.lost_permille(), self.times.samples(now)),
             [(granted.is_forgotten(each), granted.cached_grant(each)) for each in requests],
         )
@@ -89,21 +89,21 @@ def test_answers_and_state_are_the_same_in_both(
     for step, passed in steps:
         now += passed
         if isinstance(step, Outage):
-            one.handler_.outage = other.handler_.outage = step
+            one.handler.outage = other.handler.outage = step
             continue
         if isinstance(step, str):
             applied = until if step == "reserve succeeds" else None
             until = None
-            assert one.handler_.reserved(applied, now) == other.handler_.reserved(applied, now)
+            assert one.handler.reserved(applied, now) == other.handler.reserved(applied, now)
             continue
-        answers = one.handler_.handle(step, SENDER, now, paused=False)
-        wanted = one.handler_.reserve(now)
-        data = front.answer(other.handler_.active_handler(), step, SENDER, now)
+        answers = one.handler.handle(step, SENDER, now, paused=False)
+        wanted = one.handler.reserve(now)
+        data = front.answer(other.handler.active_handler(), step, SENDER, now)
         if data:
             assert ([data], None) == ([as_bytes(each.message) for each in answers], wanted)
         else:
-            assert other.handler_.handle(step, SENDER, now, paused=False) == answers
-            assert other.handler_.reserve(now) == wanted
+            assert other.handler.handle(step, SENDER, now, paused=False) == answers
+            assert other.handler.reserve(now) == wanted
         until = wanted or until
     requests = [step.request for step, _ in steps if isinstance(step, GetToken)]
     assert one.state(requests, now) == other.state(requests, now)
@@ -114,27 +114,27 @@ def get(sequence: int, count: int = 1) -> GetToken:
 
 
 def test_python_handler_sees_only_what_the_fast_path_declines(fast_path: ModuleType) -> None:
-    handler_, front = Leader(fast_path, 40).handler_, Front(fast_path)
+    handler, front = Leader(fast_path, 40).handler, Front(fast_path)
     for sequence in range(30):
-        front.ask(handler_, get(sequence), SENDER, 0.0)
-    assert (handler_.next, front.plain) == (30, 30)
+        front.ask(handler, get(sequence), SENDER, 0.0)
+    assert (handler.next, front.plain) == (30, 30)
     # Now there is half a window left: the desk has to hear of it, and reserves more.
-    front.ask(handler_, get(36, 6), SENDER, 0.0)
-    assert (handler_.next, front.plain, handler_.reserve(0.0)) == (36, 30, 44)
-    front.ask(handler_, get(37), SENDER, 0.0)
-    assert (handler_.next, front.plain) == (37, 31)
-    front.ask(handler_, get(38, 9), SENDER, 0.0)
-    front.ask(handler_, get(39), SENDER, 0.0)
+    front.ask(handler, get(36, 6), SENDER, 0.0)
+    assert (handler.next, front.plain, handler.reserve(0.0)) == (36, 30, 44)
+    front.ask(handler, get(37), SENDER, 0.0)
+    assert (handler.next, front.plain) == (37, 31)
+    front.ask(handler, get(38, 9), SENDER, 0.0)
+    front.ask(handler, get(39), SENDER, 0.0)
     # Who came first is served first.
-    assert (handler_.next, front.plain, len(handler_.waiting())) == (37, 31, 2)
+    assert (handler.next, front.plain, len(handler.waiting())) == (37, 31, 2)
 
 
 def test_messages_other_than_token_requests_are_declined(
     fast_path: ModuleType,
 ) -> None:
-    handler_, front = Leader(fast_path, 40).handler_, Front(fast_path)
+    handler, front = Leader(fast_path, 40).handler, Front(fast_path)
     tail = GetTail(get(1).request, linearizable=False)
-    assert front.answer(handler_.active_handler(), tail, SENDER, 0.0) == b""
+    assert front.answer(handler.active_handler(), tail, SENDER, 0.0) == b""
 
 
 @given(seed=st.integers(0, 99), spread=st.sampled_from([0.001, 0.02, 3.0]))

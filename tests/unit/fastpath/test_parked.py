@@ -12,7 +12,9 @@ from corfu.storage_units.memory import ParkedRead, ParkedReads
 from corfu.types import Address, Epoch, Incarnation, Offset, RequestId
 
 NUMBERS = st.integers(0, 9)
-CALLS = st.tuples(st.sampled_from(["put", "put", "drop", "among", "due", "all"]), NUMBERS, NUMBERS)
+CALLS = st.tuples(
+    st.sampled_from(["put", "put", "drop", "overlapping", "due", "all"]), NUMBERS, NUMBERS
+)
 
 
 def parked(number: int, length: int) -> ParkedRead:
@@ -35,7 +37,7 @@ def test_parked_reads_are_the_same_in_both(
                 table.drop(parked(number, length).message.request)
             if call == "put":
                 table.put(parked(number, length))
-            elif call == "among":
+            elif call == "overlapping":
                 found.append(table.overlapping(Offset(number), Offset(number + length)))
             elif call == "due":
                 found.append(table.take_due(length / 8))

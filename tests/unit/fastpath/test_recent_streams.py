@@ -26,7 +26,7 @@ def any_entry(rng):
 @pytest.mark.parametrize("seed", range(some(60)))
 def test_both_implementations_agree_with_a_full_scan(fast_path, seed):
     rng, room = random.Random(seed), (3, 200, 9999)[seed % 3]
-    implementation = RecentStreams(5, room), fast_path.RecentStreams(5, room)
+    indexes = RecentStreams(5, room), fast_path.RecentStreams(5, room)
     entries, watches = {}, {}
     for offset in sorted(range(300), key=lambda at: at + rng.randrange(8)):
         entry, request = any_entry(rng), RequestId(bytes(16), rng.randrange(6))
@@ -34,24 +34,24 @@ def test_both_implementations_agree_with_a_full_scan(fast_path, seed):
         entries[offset] = streams_in(entry)
         watches[request] = wanted, rng.choice((None, offset + rng.randrange(4)))
         gone = RequestId(bytes(16), rng.randrange(12))
-        for index in implementation:
+        for index in indexes:
             index.put(offset, entry)
             index.watch(request, *watches[request])
             index.unwatch(gone)
         watches.pop(gone, None)
         span = range(max(0, offset - rng.choice((0, 0, 9, 99))), offset + 1)
-        known = [at for at in span if at >= implementation[0].start and at in entries]
+        known = [at for at in span if at >= indexes[0].start and at in entries]
         passing = [at for at in known if wanted.overlaps(entries[at])]
         woken = [
             each
             for each, (its, awaited) in sorted(watches.items())
             if awaited in span or any(its.overlaps(entries[at]) for at in known)
         ]
-        for index in implementation:
+        for index in indexes:
             index.wake(span.start, span.stop)
-            assert (index.start, index.take_woken()) == (implementation[0].start, woken)
+            assert (index.start, index.take_woken()) == (indexes[0].start, woken)
             assert index.matching(wanted, span.start, span.stop, 4) == passing[:4]
-    assert (implementation[0].start > 100) == (room < 9999)
+    assert (indexes[0].start > 100) == (room < 9999)
 
 
 def test_entry_in_the_place_of_another_is_found(fast_path):

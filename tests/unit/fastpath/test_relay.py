@@ -61,8 +61,8 @@ class Leader:
 
     def ask(self, message, now):
         """Return what leaves for a message, and what is to be reserved then."""
-        handler_ = self.relays if isinstance(message, RelayAppend) else self.tokens
-        answers = handler_.handle(message, SENDER, now, paused=False)
+        handler = self.relays if isinstance(message, RelayAppend) else self.tokens
+        answers = handler.handle(message, SENDER, now, paused=False)
         return [(as_bytes(each.message), each.to) for each in answers], self.tokens.reserve(now)
 
 

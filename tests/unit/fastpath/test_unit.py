@@ -134,12 +134,12 @@ KINDS = (
     *["read", "park"] * 4,
     *["again", "drop", "notice", "reread", "pause", "closed", "trim", "epoch"],
 )
-ADDRESSES_, NUMBERS, SIZES = range(8), (1, 1, 1, 2), (0, 5, 900, 5000)
+ADDRESSES, NUMBERS, SIZES = range(8), (1, 1, 1, 2), (0, 5, 900, 5000)
 
 Step = tuple[str, int, int, int]
 """What happens; where, or to which message; the number and the size of an entry."""
 
-STEPS = st.tuples(*map(st.sampled_from, (KINDS, ADDRESSES_, NUMBERS, SIZES)))
+STEPS = st.tuples(*map(st.sampled_from, (KINDS, ADDRESSES, NUMBERS, SIZES)))
 
 
 class Pair:
@@ -290,7 +290,7 @@ def run_pair(fast_path: ModuleType, seed: int) -> None:
     rng = random.Random(seed)
     parallel, chains, count = rng.random() < 0.7, rng.choice([1, 1, 2]), rng.randrange(20, 250)
     steps = [
-        (rng.choice(KINDS), rng.choice(ADDRESSES_), rng.choice(NUMBERS), rng.choice(SIZES))
+        (rng.choice(KINDS), rng.choice(ADDRESSES), rng.choice(NUMBERS), rng.choice(SIZES))
         for _ in range(count)
     ]
     Pair(fast_path, parallel=parallel, chains=chains).run(steps)
@@ -401,9 +401,9 @@ def test_filtered_reads_are_answered_alike(fast_path: ModuleType, seed: int) -> 
         entry = entry_of(rng.randint(1, 3), size=rng.choice((1, 1020, 1021)))
         pair._writes[offset, 1, 1] = write(offset, 1, entry=entry)
     for _ in range(200):
-        pair.step(rng.choice(KINDS[:-1]), rng.choice(ADDRESSES_))
+        pair.step(rng.choice(KINDS[:-1]), rng.choice(ADDRESSES))
         if rng.random() < 0.2:
-            span = rng.choice(ADDRESSES_), rng.choice((3, 8, OFFSET_MAX))
+            span = rng.choice(ADDRESSES), rng.choice((3, 8, OFFSET_MAX))
             limits = rng.choice((1, 1 << 20)), rng.choice((0, 20, 99))
             streams = rng.choice(((), (1,), (1,), (2, 1, 2)))
             flags = rng.choice((0, READ_HEADS))
