@@ -1,4 +1,4 @@
-"""The seal: whatever is called and whatever arrives, both twins do the same, byte for byte."""
+"""The datagram cipher: the Rust and Python implementations agree byte for byte."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ KINDS = [KIND_OF[each] for each in (Read, Write, Written, Trim, Forward)]
 
 
 class BothCiphers:
-    """Makes each call of both, and returns what they agree on."""
+    """Calls each method on both ciphers, checks that they agree, and returns the result."""
 
     def __init__(self, fast_path, key, seed=0):
         self.seed = seed
@@ -58,7 +58,7 @@ class BothCiphers:
 
 
 def frame(kind, name, payload=b"x", cluster=CLUSTER):
-    """As much of a frame as the seal looks at."""
+    """Return a frame with only the fields that the cipher reads."""
     head = (
         cipher.PLAINTEXT_MAGIC + bytes([2, kind]) + bytes(8) + len(payload).to_bytes(4) + bytes(4)
     )
@@ -84,7 +84,7 @@ def damaged(rng, data):
 
 
 def run_calls(fast_path, seed):
-    """Two programs and two servers on a bad network; returns what has happened how often."""
+    """Run two clients and two servers on a faulty network, and count the outcomes."""
     rng, now, wire, seen = random.Random(seed), 0.0, [], Counter()
     ends = [BothCiphers(fast_path, key, seed) for key in KEYS]
     for _ in range(500):

@@ -1,4 +1,4 @@
-"""The client's plain path by itself: what leaves, who is told, and what Python is given back."""
+"""The client's fast path in isolation: its messages, results and handovers to Python."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ LINK = (0.1, 0.03, 2.0, 100_000, 10_000, 200_000)
 
 
 class World:
-    """A client that is open, and an endpoint; the time is 0."""
+    """An open client and its endpoint, with the clock fixed at 0."""
 
     def __init__(self, fast_path: ModuleType, settings: tuple = SETTINGS) -> None:
         self.in_loop = True
@@ -58,7 +58,7 @@ class World:
         self.handler = self.client.handler()
 
     def pump(self) -> list[tuple[Address, Message]]:
-        """Let leave what may; return it."""
+        """Pump the client and return the messages that it sends."""
         assert self.client.pump(0.0, 5, None)
         self.endpoint.release(self.handler, 0.0)
         return self.outgoing()
@@ -71,12 +71,12 @@ class World:
         ]
 
     def answer(self, message: Message) -> bool:
-        """Let an answer arrive; return whether the plain path took it."""
+        """Deliver a reply, and return True if the fast path handled it."""
         self.endpoint.receive(codec.encode_whole(codec.encode(message), CLUSTER), HEAD)
         return self.endpoint.next(self.handler, 0.0) is None
 
     def append(self, offset: int) -> Write:
-        """Bring what is queued into the log."""
+        """Complete the append of the queued records at an offset."""
         ((to, asked),) = self.pump()
         assert to == LEADER
         assert isinstance(asked, GetToken)
@@ -118,7 +118,7 @@ async def test_available_position_is_the_result_of_the_await_iterator(world: Wor
     world.append(7)
     world.client.resolve_completed()
     with pytest.raises(StopIteration) as ended:
-        # So `await` takes it while a program is traced.
+        # This is how `await` takes the result while a program is traced.
         next(iter(submitted.__await__()))
     assert ended.value.value == Position(Offset(7), 0)
 
@@ -173,7 +173,7 @@ async def test_unanswered_write_is_handed_over_with_all_that_is_known(world: Wor
     ((id_, body, ((records, expires_at, future, began),)),) = entries
     assert (id_, body) == (write.entry_id, write.entry)
     assert (records, expires_at, began) == ([b"record"], 30.0, 0.0)
-    # From now on its future is what counts.
+    # After the handover, the future determines the result.
     assert not submitted.done()
     future.set_result(Position(Offset(4), 5))
     assert submitted.done()
@@ -208,7 +208,7 @@ async def test_abandoned_calls_are_all_given_back(world: World) -> None:
 
 async def test_client_that_panics_reports_it_once_and_returns_its_calls(world: World) -> None:
     submitted = world.client.submit(b"1")
-    # There are no numbers for requests above this one.
+    # The request sequence numbers overflow after this one.
     world.client.refill(bytes(16), 2**64 - 1)
     for _ in range(2):
         with pytest.raises(RuntimeError, match="the compiled path failed"):
@@ -226,5 +226,5 @@ async def test_forked_client_refuses(fast_path: ModuleType, world: World) -> Non
     assert world.fallback_calls == [(b"1", None)]
     with pytest.raises(RuntimeError, match="fork"):
         world.client.pump(0.0, 0, None)
-    # What is made in the child is good.
+    # A client created in the child works.
     assert World(fast_path).client.submit(b"1") is not None

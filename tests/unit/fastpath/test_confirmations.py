@@ -1,4 +1,4 @@
-"""What waits to be said: both twins keep and give back the same."""
+"""Pending confirmations: the Rust and Python implementations agree."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A unit's role begins commits by itself: the same bytes, no handler, and no answer too early."""
+"""Commits started by a unit's fast path: the same bytes, no Python, and no early reply."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def no_fallback(rest: bytes | Entries, sender: Address, now: float) -> bool:
 
 
 class Pair(NamedTuple):
-    """A unit that is alone in its chain, without the compiled path and with it."""
+    """Two single-unit chains, one without the fast path and one with it."""
 
     one: Bench
     other: Bench
@@ -41,7 +41,7 @@ class Pair(NamedTuple):
         pair = cls(Bench.fresh(1), NativeBench.fresh(1))
         for bench in pair:
             bench.epoch(layout(1, [1]))
-            # The first commit in a file is always the journal's.
+            # Python always makes the first commit in a journal file.
             bench.give(write(0, 1, 1, b"first"))
         return pair
 
@@ -66,7 +66,7 @@ class Pair(NamedTuple):
         processed: Callable[..., object],
         failed: Callable[..., None],
     ) -> CommitCallback:
-        """Return what an event loop would call when the thread has done something."""
+        """Return the event loop's callback for a completed commit."""
         sends = fast_path.Socket(own.fileno(), False, False)
         handler = self.other.unit.fast_handler
         made: CommitCallback = fast_path.CommitCallback(

@@ -1,4 +1,4 @@
-"""Notices before their entries: both twins tell the same."""
+"""Notices that precede their entries: the Rust and Python implementations agree."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Answers to Reads: decoded by the compiled path as by the codec, or left to it."""
+"""Replies to reads: the fast path decodes them like the codec, or leaves them to it."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ ANSWERS = st.builds(
 
 
 def taken(fast_path: ModuleType, datagram: bytes) -> bytes | Entries:
-    """Return what the compiled path leaves of a datagram."""
+    """Return what the fast path passes to Python for a datagram."""
     endpoint = fast_path.Endpoint(
         CLUSTER, datagram_bytes_max=1200, reassembly_bytes_max=1 << 20, reassembly_s_max=1.0
     )

@@ -1,4 +1,4 @@
-"""Frames: the compiled decoder takes and drops what the one in Python does."""
+"""Frames: the Rust decoder accepts and drops the same ones as the Python decoder."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What is lost of a burst is sent again, whichever of the two ends is compiled."""
+"""Lost fragments of a burst are retransmitted, whichever end uses the fast path."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The leader's desk: with the compiled path before it, it answers what the one in Python does."""
+"""The leader's token handler gives the same replies with and without the fast path."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ OUTAGES = st.sampled_from([NO_OUTAGE, Outage(frozenset({1}), 3), Outage(frozense
 
 
 class Leader:
-    """A desk, and what it is made of."""
+    """A token handler and its state."""
 
     def __init__(self, implementation: ModuleType, window_end: int) -> None:
         self.reports, self.times = implementation.WriteReports(), implementation.GrantTimes()
@@ -53,7 +53,7 @@ class Leader:
         self.handler = TokenHandler(self.grants, SETTINGS)
 
     def state(self, requests: list[RequestId], now: float) -> object:
-        """Return all that can be told; to ask for an answer counts as a use of it."""
+        """Return all observable state. Looking up a grant counts as a use of its client."""
         granted = self.grants
         return (
             (
@@ -118,14 +118,14 @@ def test_python_handler_sees_only_what_the_fast_path_declines(fast_path: ModuleT
     for sequence in range(30):
         front.ask(handler, get(sequence), SENDER, 0.0)
     assert (handler.next, front.plain) == (30, 30)
-    # Now there is half a window left: the desk has to hear of it, and reserves more.
+    # Only half a window is left now, so Python gets the request and reserves more.
     front.ask(handler, get(36, 6), SENDER, 0.0)
     assert (handler.next, front.plain, handler.reserve(0.0)) == (36, 30, 44)
     front.ask(handler, get(37), SENDER, 0.0)
     assert (handler.next, front.plain) == (37, 31)
     front.ask(handler, get(38, 9), SENDER, 0.0)
     front.ask(handler, get(39), SENDER, 0.0)
-    # Who came first is served first.
+    # Requests are served in arrival order.
     assert (handler.next, front.plain, len(handler.waiting())) == (37, 31, 2)
 
 

@@ -1,4 +1,4 @@
-"""The index: after any calls both twins have given the same answers, and hold the same."""
+"""The offset index: the Rust and Python implementations agree after any calls."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ RANGES = st.builds(range, OFFSETS, OFFSETS, STEPS)
 
 
 LOADS = st.tuples(st.integers(1, 4), RANGES, st.sets(st.integers(0, 8), max_size=2))
-"""A journal file, its offsets, and which of them it lacks."""
+"""A journal file, its offsets, and the indices of those to omit."""
 
 CALLS = st.one_of(
     st.tuples(st.just("set"), st.tuples(OFFSETS, CELLS | st.just(0))),

@@ -1,4 +1,4 @@
-"""Reads that are held: both twins keep and give back the same."""
+"""Parked reads: the Rust and Python implementations agree."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def test_parked_reads_are_the_same_in_both(
         found = []
         for table in tables:
             if call in ("put", "drop"):
-                # One that comes again takes the place of the first.
+                # A retransmitted read replaces the original.
                 table.drop(parked(number, length).message.request)
             if call == "put":
                 table.put(parked(number, length))

@@ -1,4 +1,4 @@
-"""Bugs planted in compiled code are found as those in Python are; `planted.rs` has them."""
+"""The tests find the bugs planted in the Rust code; see `planted.rs`."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ CRATE = Path(__file__).parents[3] / "corfu/fastpath"
 
 @pytest.fixture(scope="module")
 def buggy() -> ModuleType:
-    """The compiled path with bugs to choose from, built for these tests alone."""
+    """A build of the extension module with selectable bugs, used only by these tests."""
     if shutil.which("cargo") is None:
         pytest.skip("no cargo here")
     subprocess.run(["cargo", "build", "--quiet", "--features", "planted"], cwd=CRATE, check=True)

@@ -1,4 +1,4 @@
-"""Recent entries: after any calls both twins have given the same answers, and hold the same."""
+"""The cache of recent entries: the Rust and Python implementations agree after any calls."""
 
 from __future__ import annotations
 
@@ -66,7 +66,7 @@ def test_recent_entries_are_the_same_in_both(
 
 
 def found(memory: Any) -> list[object]:
-    """Tell all that there is, and that it has the right classes."""
+    """Return the cache's contents, after checking their classes."""
     held = [memory.entry(Offset(offset)) for offset in range(31)]
     names = [memory.name(Offset(offset)) for offset in range(31)]
     assert all(type(each) is StoredEntry for each in held if each)

@@ -1,4 +1,4 @@
-"""Both twins find and wake what a look at every entry would."""
+"""Both implementations of the stream index find and wake the same as a full scan."""
 
 from __future__ import annotations
 

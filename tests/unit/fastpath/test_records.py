@@ -1,4 +1,4 @@
-"""Entries taken apart by compiled code: the same records, or the same error, as in Python."""
+"""Entry decoding in Rust gives the same records, or the same error, as in Python."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def test_records_are_like_a_tuple_of_them(
 
 
 def outcome(decode: Callable[[bytes], EntryBody], data: bytes) -> EntryBody | str:
-    """Return what an entry holds, or why it is none."""
+    """Return the decoded entry, or the error message."""
     try:
         return decode(data)
     except WireError as error:
@@ -68,7 +68,7 @@ def test_record_that_is_kept_stays_as_it_was(
     for number, record in enumerate(Batch([EntrySlice(offset, first, body.records)])):
         assert record == expected[number]
         assert type(record) is Record
-        # Some keep it, or its place alone.
+        # Keep some records, or only their positions.
         if kept[number]:
             own.append((number, record if kept[number] == 1 else record.position))
     for number, found in own:

@@ -1,4 +1,4 @@
-"""Entries that the leader sends on: the compiled path does with them what Python does."""
+"""Relayed appends: the leader's fast path behaves like its Python handlers."""
 
 from __future__ import annotations
 
@@ -44,11 +44,11 @@ TOKENS = st.builds(
 
 
 BYTES = st.sampled_from([500_000, 1_048_000])
-"""So many leave in others' names."""
+"""Bytes that other clients' relays take from the rate limit."""
 
 
 class Leader:
-    """A leader's two desks."""
+    """The token handler and the relay handler of a leader."""
 
     def __init__(self, implementation):
         self.grants = implementation.Grants(
@@ -60,7 +60,7 @@ class Leader:
         self.relays = RelayHandler(self.tokens, LAYOUT, self.table)
 
     def ask(self, message, now):
-        """Return what leaves for a message, and what is to be reserved then."""
+        """Return the messages sent for a request, and the reservation that follows."""
         handler = self.relays if isinstance(message, RelayAppend) else self.tokens
         answers = handler.handle(message, SENDER, now, paused=False)
         return [(as_bytes(each.message), each.to) for each in answers], self.tokens.reserve(now)

@@ -1,4 +1,4 @@
-"""Both twins pack the same calls into the same entries, and read the same out of any labels."""
+"""Rust and Python pack the same entries from calls, and decode any labels alike."""
 
 import asyncio
 import random
@@ -18,7 +18,7 @@ NAMES = {id_: name for name, id_ in STREAMS.items()}
 
 
 def records(rng):
-    """Yield records; each seed leaves out some of what they can have."""
+    """Yield random records. Each seed omits some of their optional fields."""
     bare, null, keyed, headed, timed = rng.choices([0, 0, 0.1, 0.5, 1], k=5)
     names, kinds = "abc"[: rng.randint(1, 3)], rng.choice([1, 1000])
     while True:
@@ -40,7 +40,7 @@ def call(some, *, collecting=False):
 
 
 def give(rng, record, queue, client):
-    """Make the same call of both."""
+    """Make the same call on the Python queue and the Rust client."""
     if rng.random() < 0.05:
         queue.put(own := call([next(record) for _ in range(rng.choice([1, 3, 130]))]))
         assert client.append(own.records, 30.0, own.future)
@@ -61,7 +61,7 @@ def give(rng, record, queue, client):
 async def test_both_pack_the_same_entries_and_hand_over_the_same_records(fast_path, ordered):
     for seed in range(40):
         rng, queue = random.Random(seed), Queue(STREAMS, ordered=ordered)
-        # One entry at a time: more calls come while some that were sorted still wait.
+        # Allow one entry in flight, so that new calls arrive while sorted ones still wait.
         world, record = World(fast_path, (ordered, SETTINGS[1], 1, *SETTINGS[3:])), records(rng)
         for offset in range(8):
             for _ in range(rng.choice([1, 10, 60])):

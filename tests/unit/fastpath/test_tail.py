@@ -1,4 +1,4 @@
-"""The end of the journal: both twins lay out the same bytes, and hold the same after any calls."""
+"""The journal's tail: Rust and Python produce the same bytes and state after any calls."""
 
 from __future__ import annotations
 

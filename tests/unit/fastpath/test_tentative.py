@@ -1,4 +1,4 @@
-"""Tentative entries: after any calls both twins have given the same answers, and hold the same."""
+"""Tentative entries: the Rust and Python implementations agree after any calls."""
 
 from __future__ import annotations
 
@@ -54,10 +54,10 @@ def test_tentative_entries_are_the_same_in_both(
     other = fast_path.Tentatives(recovered)
     one = Tentatives(recovered)
     for name, arguments in calls:
-        # These are for one that is there, and adding for one that is not.
+        # `wait` and `confirm` need an existing entry, and `add` needs an empty offset.
         if name in ("wait", "confirm", "add") and (arguments[0] in one) is (name == "add"):
             continue
-        # First the compiled one: the other keeps the very object that it is given.
+        # Call Rust first, because Python keeps and mutates the object that it is given.
         answer = getattr(other, name)(*arguments)
         assert answer == getattr(one, name)(*arguments)
         assert contents(one) == contents(other)

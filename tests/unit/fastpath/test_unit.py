@@ -1,4 +1,4 @@
-"""A unit's compiled role: a chain with it says, writes and holds the same as one without."""
+"""A chain with the fast path sends, writes and stores the same as one without it."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ ANY = RequestId(Incarnation(b"any-------------"), 0)
 
 
 class Process:
-    """A unit and what its driver does: a commit takes time, and answers wait for it."""
+    """A unit and a model of its driver: a commit takes time, and replies wait for it."""
 
     def __init__(self, bench: Bench) -> None:
         self.bench = bench
@@ -57,7 +57,7 @@ class Process:
         self._commit: Sequence[DiskOperation] = ()
 
     def take(self, message: Message, sender: Address) -> list[Send]:
-        """Take a message; returns what leaves at once."""
+        """Handle a message and return what is sent at once."""
         bench = self.bench
         if bench.fast_path is not None and bench.fast_path.offer(
             bench.unit, message, sender, self.now
@@ -68,13 +68,13 @@ class Process:
         return self._run(bench.unit.handle(message, sender, self.now))
 
     def wait(self, seconds: float) -> list[Send]:
-        """Let time pass; returns what leaves then."""
+        """Advance the clock and return what is sent."""
         self.now += seconds
         due = self.bench.unit.deadline
         return [] if due is None or self.now < due else self._run(self.bench.unit.tick(self.now))
 
     def commit(self) -> list[Send]:
-        """End the commit that is on its way, or begin one; returns what leaves then."""
+        """Finish the commit in flight, or start one, and return what is sent."""
         bench, journal = self.bench, self.bench.unit.journal
         if not self._commit:
             self._commit = journal.cut()
@@ -92,7 +92,7 @@ class Process:
         return left + self._run(bench.unit.durable(self.now))
 
     def holds(self) -> object:
-        """Return what the unit has on disk and in memory."""
+        """Return the unit's state on disk and in memory."""
         self._run(self.bench.unit.maintain(self.now))
         store, disk = self.bench.unit.store, self.bench.disk
         tentative = store.tentative
@@ -115,7 +115,7 @@ class Process:
                 data = self.bench.disk.read(effect.name, effect.position, effect.length)
                 left += self._run(self.bench.unit.fetched(effect.ticket, data, self.now))
             elif isinstance(effect, Send):
-                # A driver's answers wait for the release of a file, too: that changes only time.
+                # In a driver, replies also wait for a file's release. That affects only timing.
                 needed = journal.tail.commits_needed if effect.ordered else 0
                 if needed <= journal.commits_done:
                     left.append(effect)
@@ -137,13 +137,13 @@ KINDS = (
 ADDRESSES, NUMBERS, SIZES = range(8), (1, 1, 1, 2), (0, 5, 900, 5000)
 
 Step = tuple[str, int, int, int]
-"""What happens; where, or to which message; the number and the size of an entry."""
+"""An action, its offset or message index, and the number and size of an entry."""
 
 STEPS = st.tuples(*map(st.sampled_from, (KINDS, ADDRESSES, NUMBERS, SIZES)))
 
 
 class Pair:
-    """One chain twice: each unit with the compiled role, and without it."""
+    """Two copies of one chain, one with the fast path and one without."""
 
     def __init__(self, fast_path: ModuleType, *, parallel: bool, chains: int) -> None:
         class NativeBench(Bench):
@@ -162,14 +162,14 @@ class Pair:
         self._advance()
 
     def run(self, steps: Iterable[Step]) -> None:
-        """Do all of it, and compare what is held in the end."""
+        """Run all steps, and compare the final state."""
         for step in steps:
             self.step(*step)
         for number, (one, other) in self.units.items():
             assert one.holds() == other.holds(), f"unit {number}"
 
     def step(self, name: str, place: int, number: int = 1, size: int = 5) -> None:
-        """Do one thing to both, and compare what leaves."""
+        """Apply one step to both chains, and compare what they send."""
         if name in ("deliver", "again", "drop"):
             self._fly(name, place)
         elif name == "fill":
@@ -182,7 +182,7 @@ class Pair:
             unit = 1 + place % 3
             self._left(unit, [process.commit() for process in self.units[unit]])
         elif name == "notice":
-            # It may come before its entry, or be of one that never does.
+            # The notice may precede its entry, or name one that never arrives.
             unit, noted = 2 + place % 2, ((Offset(place), entry_id(number)),)
             notice = Durable(request(), Epoch(self._epoch), Offset(place), noted)
             self.give(unit, notice, unit_value(unit - 1).address)
@@ -202,20 +202,20 @@ class Pair:
                 self.give(unit, order, LEADER)
 
     def _share(self, name: str, wanted: Write) -> None:
-        """Give an entry to the head or to one of the others, or the leader's copies to all."""
+        """Send an entry to the head or another unit, or relay it to all units."""
         fields = wanted.request, wanted.epoch, wanted.offset, wanted.entry_id, wanted.window_end
         if name == "spread":
             self.give(1, FanOutWrite(*fields, wanted.entry), CLIENT)
         elif name == "offer":
             self.give(2 + len(wanted.entry) % 2, Offer(*fields, wanted.entry), CLIENT)
         else:
-            # Not always in the order of the chain.
+            # The copies do not always arrive in chain order.
             units = (1, 2, 3) if wanted.offset % 2 else (3, 1, 2)
             for unit in units:
                 self.give(unit, Deliver(*fields, CLIENT, wanted.entry), LEADER)
 
     def _fly(self, name: str, place: int) -> None:
-        """Let one of the messages between units arrive, or not."""
+        """Deliver or drop one of the messages in flight between units."""
         if not self._flying:
             return
         flying = self._flying.pop(place % len(self._flying))
@@ -225,7 +225,7 @@ class Pair:
             self._flying.append(flying)
 
     def _ask(self, name: str, start: int, number: int, size: int) -> None:
-        """Ask the tail unit, or ask it the same again; the size is what the answer may take."""
+        """Send or repeat a read to the tail unit. `size` limits the reply."""
         if name != "reread" or self._asked is None:
             end, wait_ms = start + 4 * number, 50 if name == "park" else 0
             self._asked = read(start, end, self._epoch, wait_ms=wait_ms)
@@ -236,7 +236,7 @@ class Pair:
         self._deliver(number, (message, message), sender)
 
     def _deliver(self, number: int, messages: tuple[Message, ...], sender: Address) -> None:
-        """Give each of the two its own message: only requests of other units' own differ."""
+        """Give each copy its own message. They differ only in the ids of units' own requests."""
         both = zip(self.units[number], messages, strict=True)
         self._left(number, [process.take(message, sender) for process, message in both])
 
@@ -251,7 +251,7 @@ class Pair:
                     self._flying.append((receiver, messages, source))
 
     def _write(self, offset: int, number: int, size: int) -> Write:
-        # A retransmission has the request of the first try.
+        # A retransmission reuses the request id of the first attempt.
         key = offset, number, self._epoch
         if key not in self._writes:
             self._writes[key] = write(offset, number, self._epoch, bytes([number]) * size)
@@ -268,7 +268,7 @@ class Pair:
 
 
 def _comparable(send: Send) -> str:
-    """Return what is sent, without the numbers that units give to their own requests."""
+    """Return a sent message without the ids that units give to their own requests."""
     message = send.message
     own = message.request.client.startswith(b"session-")
     return repr((send.to, replace(message, request=ANY) if own else message))
@@ -286,7 +286,7 @@ def test_chain_with_the_fast_path_is_like_one_without(
 
 
 def run_pair(fast_path: ModuleType, seed: int) -> None:
-    """Compare two chains over a longer time than hypothesis likes."""
+    """Compare two chains over more steps than Hypothesis would generate."""
     rng = random.Random(seed)
     parallel, chains, count = rng.random() < 0.7, rng.choice([1, 1, 2]), rng.randrange(20, 250)
     steps = [
@@ -308,14 +308,14 @@ def test_common_case_never_reaches_python(fast_path: ModuleType, *, parallel: bo
     for offset in OFFSETS:
         pair.step("write", offset)
     _settle(pair)
-    # Forwards and, if they went ahead of the commits, one notice.
+    # Each entry is forwarded. If that preceded the commits, one notice follows.
     counts = [8, 8 + parallel, 8 + parallel]
     assert _taken(pair) == [
         (taken + more, left) for (taken, left), more in zip(before, counts, strict=True)
     ]
     pair.step("epoch", 14)
     before = _taken(pair)
-    # Below T, too: that is where a new leader begins.
+    # This includes offsets below T, where a new leader starts.
     pair.step("fill", 0, len(OFFSETS))
     _settle(pair)
     assert _taken(pair) == [(taken + 1, left) for taken, left in before]
@@ -327,7 +327,7 @@ def test_fan_out_write_never_reaches_python(fast_path: ModuleType) -> None:
     for offset in OFFSETS:
         pair.step("carried", offset)
     _settle(pair)
-    # The later units hear of each by a notice, too.
+    # The downstream units also get a notice for each entry.
     assert _taken(pair) == [
         (taken + more, left) for (taken, left), more in zip(before, [8, 16, 16], strict=True)
     ]
@@ -335,7 +335,7 @@ def test_fan_out_write_never_reaches_python(fast_path: ModuleType) -> None:
 
 def test_read_reaches_python_only_to_start_its_timer(fast_path: ModuleType) -> None:
     pair = Pair(fast_path, parallel=True, chains=1)
-    # The handlers hold the first one, so that somebody looks when its time is over.
+    # Python parks the first read, which starts the timer for its expiry.
     pair.step("park", 0)
     before = _taken(pair)[2]
     for offset in OFFSETS:
@@ -379,7 +379,7 @@ def test_long_replies_to_unproven_addresses_are_left_to_python(fast_path: Module
     assert bench.fast_path is not None
 
     def left(message: Message, sender: Address) -> int:
-        """Return how many messages the role leaves of one."""
+        """Send a message, and return how many messages the fast path declined."""
         assert bench.fast_path is not None
         before = bench.fast_path.offered - bench.fast_path.taken
         assert bench.give(message, sender)
@@ -387,7 +387,7 @@ def test_long_replies_to_unproven_addresses_are_left_to_python(fast_path: Module
 
     for message, count in ((read(9), 0), (read(0), 1), (read(0, 2), 1), (fill(0, 2), 1)):
         assert (left(message, CLIENT), left(message, stranger)) == (0, count)
-    # One that is held is answered by the handlers, too.
+    # Python also answers a parked read.
     assert not bench.give(read(2, wait_ms=1000), stranger)
     answers = bench.give(write(2, 3, entry=bytes(15)))
     assert [send.to for send in answers if isinstance(send.message, Entries)] == [stranger]
@@ -419,6 +419,6 @@ def _settle(pair: Pair) -> None:
 
 
 def _taken(pair: Pair) -> list[tuple[int, int]]:
-    """Return how many messages each role has taken, and how many it has left to the handlers."""
+    """Return how many messages each unit's fast path has handled and declined."""
     fast_paths = [both[1].bench.fast_path for both in pair.units.values()]
     return [(each.taken, each.offered - each.taken) for each in fast_paths if each is not None]
