@@ -512,7 +512,7 @@ class RecentStreams:
                 del self._offsets[key]
 
 
-# Each of these has a compiled twin: `native or memory` has all of them.
+# Each of these has a Rust version: `native or memory` has all of them.
 
 __all__ = [
     "Confirmations",

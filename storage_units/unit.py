@@ -425,15 +425,15 @@ def _trim_mark_in(order: ControlRequest) -> Offset:
     return order.trim_mark if isinstance(order, Probe | Install | Rebuild) else Offset(0)
 
 
-# What the compiled path may do of a unit's work, and what it has done meanwhile.
+# Control of the unit's fast path (`corfu/fastpath/src/unit/handler.rs`).
 #
-# It works on the same parts as the handlers (`corfu/fastpath/src/unit/handler.rs`), by turns with them. So all
-# that is told to it is where the plain case begins and ends, and all that it has to tell is what
-# the handlers' own books want to know.
+# The fast path and the Python handlers share their state and never run at the same time. So the
+# fast path only needs to know which offsets it may handle, and reports only the changes that the
+# handlers track separately.
 
 
 class UnitFastPath:
-    """Decides what is plain, anew after each event that a handler has taken."""
+    """Decides what the fast path may handle, again after each event that Python has handled."""
 
     def __init__(
         self,

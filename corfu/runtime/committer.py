@@ -28,7 +28,7 @@ COMMIT_BOUNDS_US = (
     1_000_000,
 )
 """Commits are counted by how many microseconds they took: up to the first, the second, ..., longer.
-The twin of `BOUNDS_US` in `corfu/fastpath/src/unit/disk_thread.rs`."""
+Must equal `BOUNDS_US` in `corfu/fastpath/src/unit/disk_thread.rs`."""
 
 
 class CommitLog(Protocol):

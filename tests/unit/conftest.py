@@ -1,4 +1,4 @@
-"""The compiled module; its tests are skipped where it was not built."""
+"""The fixture for the Rust extension module. Its tests are skipped if it was not built."""
 
 from __future__ import annotations
 
@@ -13,5 +13,5 @@ from corfu.fastpath import native
 def fast_path() -> ModuleType:
     module = native()
     if module is None:
-        pytest.skip("the compiled path was not built, or is turned off")
+        pytest.skip("the fast path was not built, or is turned off")
     return module

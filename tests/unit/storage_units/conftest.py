@@ -1,4 +1,4 @@
-"""Tests of parts that have a compiled twin run with both."""
+"""Runs the tests with both the Python and the Rust implementation of a unit's state."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ def implementation(request: pytest.FixtureRequest) -> ModuleType:
     """What has the parts."""
     module = in_python if request.param == "python" else native()
     if module is None:
-        pytest.skip("the compiled path was not built, or is turned off")
+        pytest.skip("the fast path was not built, or is turned off")
     return module
 
 
