@@ -75,7 +75,7 @@ pub fn stream_records<'py>(
         return Ok(None);
     };
     let packed = PyFloat::new(py, value.getattr("timestamp_us")?.extract::<f64>()? / 1e6);
-    let class = RECORD.import(py, "corfu.streams", "StreamRecord")?;
+    let class = RECORD.import(py, "corfu.stream_records", "StreamRecord")?;
     let native = records.cast_exact::<super::records::Records>().ok();
     let (found, mut named) = (PyList::empty(py), (0, None));
     for (index, (slot, label)) in labels.iter().enumerate() {
