@@ -228,7 +228,7 @@ def _print_group(info: GroupIs) -> None:
             if for_ms >= 1000:
                 in_progress.add_row(str(position), duration_text(for_ms / 1000), str(slot), name)
     for one in info.ranges:
-        first, end, fence, cursor = one.run
+        first, end, fence, cursor = one.slots
         owner, lag = names.get(one.member, "unassigned"), _lag_text(one.lag_offsets, one.lag_ms)
         runs.add_row(_slots_text(first, end), owner, str(fence), str(cursor), lag)
     for table in (members, runs, in_progress):
