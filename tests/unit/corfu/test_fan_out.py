@@ -178,7 +178,7 @@ def test_entry_that_not_all_units_of_its_layout_have_stored_is_written_at_the_sa
         await ready(cluster, log)
         cluster.script = one_has_it_not
         assert await log.append(b"a") == Position(Offset(2), 0)
-        assert sorted(sent(cluster)) == [("Offer", 2), ("FanOutWrite", 1), ("Write", 1)]
+        assert sorted(sent(cluster)) == [("FanOutWrite", 1), ("Offer", 2), ("Write", 1)]
         writes = [m for _, m in cluster.asked if isinstance(m, KINDS)]
         assert len({(m.offset, m.entry_id, m.entry) for m in writes}) == 1
         assert records_written(cluster)[2:] == [(b"a",)]
