@@ -24,7 +24,7 @@ async def work(log: corfu.Log, name: str) -> None:
         await model.append(json.encode(update), key=record.key, headers={"worker": name.encode()})
         last[record.slot][record.key] = update  # after the append, which may fail and be retried
 
-    async def on_slots_changed(gained: frozenset[int], lost: frozenset[int]) -> None:
+    async def rebalance(gained: frozenset[int], lost: frozenset[int]) -> None:
         for slot in lost:
             last.pop(slot, None)
         if gained:
@@ -34,7 +34,5 @@ async def work(log: corfu.Log, name: str) -> None:
                 if record.slot in gained and record.position < cursors[record.slot]:
                     last[record.slot][record.key] = update_of(record)
 
-    async with log.group(
-        "recommender", streams=ACTIONS, name=name, on_slots=on_slots_changed
-    ) as member:
+    async with log.group("recommender", streams=ACTIONS, name=name, on_slots=rebalance) as member:
         await member.run(handle, parallel=64, tries=5)

@@ -244,7 +244,7 @@ class FakeServers:
 
 
 class FailingServers(FakeServers):
-    stderr = "fake-1 exited with status 1: no room"
+    error_text = "fake-1 exited with status 1: no room"
 
 
 @pytest.fixture
