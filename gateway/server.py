@@ -19,9 +19,9 @@ import corfu
 from corfu.client.log_client import LogClient
 from corfu.errors import CorfuError, UsageError
 from corfu.gateway.core.broker import Broker
-from corfu.gateway.core.replay import LOG, run_until_first
+from corfu.gateway.core.tasks import LOG, run_until_first
 from corfu.gateway.kafka.connection import CLIENT_TIMEOUT_S
-from corfu.gateway.kafka.handlers.configs import TopicDefaults
+from corfu.gateway.kafka.handlers.config_defs import TopicDefaults
 from corfu.gateway.kafka.handlers.sasl import SaslSettings
 from corfu.gateway.kafka.router import RequestRouter
 from corfu.keys import Role

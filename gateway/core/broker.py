@@ -58,7 +58,7 @@ from corfu.types import Offset, State
 from .checkpoints import REQUEST_TIMEOUT_S, request_deadline
 from .membership import GatewayMembership, live_gateways
 from .recovery import BrokerSettings, RecoveringReplayer
-from .replay import LOG, POLL_INTERVAL_S, retry_until_available, run_until_first
+from .tasks import LOG, POLL_INTERVAL_S, retry_until_available, run_until_first
 from .topics import discover_topics, repair_shapes, stale_shapes
 
 V = TypeVar("V")

@@ -22,7 +22,7 @@ from corfu.labels import BATCH_COPY, BatchLabel, batch_labels
 from corfu.types import Offset
 
 from .broker import Broker
-from .replay import LOG, retry_until_available
+from .tasks import LOG, retry_until_available
 
 _READS_MAX = 64
 """Limit on the entries read to build one entry of copies. Each may be up to a megabyte."""

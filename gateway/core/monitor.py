@@ -24,7 +24,8 @@ from corfu.gateway.state.topics import Topic
 from corfu.types import Address
 
 from .membership import live_gateways
-from .replay import StateReplayer, run_until_first
+from .replay import StateReplayer
+from .tasks import run_until_first
 
 IDLE_TIMEOUT_S = 150.0
 """Replay puts load on the storage units, so it stops after this long without a poll."""

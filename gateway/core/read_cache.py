@@ -47,7 +47,7 @@ from corfu.labels import BATCH_COPY, Columns, decode_columns, summary_of
 from corfu.types import Offset, State
 
 from .broker import Broker
-from .replay import LOG, run_until_first
+from .tasks import LOG, run_until_first
 
 CACHE_BYTES = 128 << 20
 """Cache size. It far exceeds a request's read-ahead, which would otherwise evict its own data."""

@@ -34,7 +34,8 @@ from corfu.types import Position, State
 
 from .checkpoints import CHECKPOINTS_STREAM, REQUEST_TIMEOUT_S, CheckpointPointer, request_deadline
 from .membership import live_gateways
-from .replay import LOG, POLL_INTERVAL_S, StateReplayer, retry_until_available, run_until_first
+from .replay import StateReplayer
+from .tasks import LOG, POLL_INTERVAL_S, retry_until_available, run_until_first
 
 PENDING_STREAM = "kafka:pending"
 

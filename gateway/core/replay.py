@@ -9,27 +9,19 @@ from __future__ import annotations
 import asyncio
 import heapq
 import itertools
-from collections.abc import Awaitable, Callable, Coroutine
+from collections.abc import Callable
 from contextlib import aclosing
-from typing import TypeVar
 
 from corfu.client.chain_reader import Value
 from corfu.client.log_client import LogClient
 from corfu.compression import EntryCodec
-from corfu.errors import AppendError, UnavailableError
+from corfu.errors import UnavailableError
 from corfu.gateway.state.commands import AppliedEntry, apply_entry
 from corfu.gateway.state.model import GatewayState, ParsedEntry
-from corfu.runtime.loggers import GATEWAY_LOG
 from corfu.types import Offset, State
 
 from .checkpoints import REQUEST_TIMEOUT_S, CheckpointStore
-
-T = TypeVar("T")
-
-LOG = GATEWAY_LOG
-
-POLL_INTERVAL_S = 0.25
-"""The pause before a request to the cluster is repeated."""
+from .tasks import LOG, POLL_INTERVAL_S, retry_until_available, run_until_first
 
 _YIELD_EVERY_ENTRIES = 256
 """Replay yields to clients and heartbeats after applying this many entries in a row."""
@@ -39,30 +31,6 @@ _THROTTLE_S = 0.01
 
 _EAGER_S = 0.05
 """Throttling is suspended for this long after a wait, because another wait usually follows."""
-
-
-async def run_until_first(*coroutines: Coroutine[object, object, object]) -> None:
-    """Run coroutines until one ends, cancel the rest, and re-raise any exception from them."""
-    tasks = [asyncio.get_running_loop().create_task(work) for work in coroutines]
-    try:
-        await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
-    finally:
-        for task in tasks:
-            task.cancel()
-        outcomes = await asyncio.gather(*tasks, return_exceptions=True)
-    for end in outcomes:
-        if isinstance(end, Exception):
-            raise end
-
-
-async def retry_until_available(log: LogClient, work: Callable[[], Awaitable[T]]) -> T:
-    """Retry `work` for as long as the cluster is unavailable."""
-    while True:
-        try:
-            return await work()
-        except (UnavailableError, AppendError) as error:
-            LOG.warning("waiting for the cluster: %s", error)
-            await log.endpoint.sleep(POLL_INTERVAL_S)
 
 
 class StateReplayer:

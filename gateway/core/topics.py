@@ -30,7 +30,7 @@ from corfu.labels import SLOTS
 from corfu.messages import KeyHash, Shape
 
 from .checkpoints import request_deadline
-from .replay import LOG
+from .tasks import LOG
 
 V = TypeVar("V")
 

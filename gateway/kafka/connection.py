@@ -15,7 +15,7 @@ from typing import cast
 from msgspec import Struct
 
 from corfu.errors import CorfuError
-from corfu.gateway.core.replay import LOG
+from corfu.gateway.core.tasks import LOG
 from corfu.gateway.state.errors import RefusedError
 from corfu.keys import Role
 

@@ -11,8 +11,9 @@ from typing import Any
 from corfu.gateway.core.broker import Broker
 from corfu.gateway.core.commit_copier import CommitCopier
 from corfu.gateway.core.read_cache import ReadCache
-from corfu.gateway.core.replay import run_until_first
-from corfu.gateway.kafka.handlers.configs import ConfigHandler, TopicDefaults
+from corfu.gateway.core.tasks import run_until_first
+from corfu.gateway.kafka.handlers.config_defs import TopicDefaults
+from corfu.gateway.kafka.handlers.configs import ConfigHandler
 from corfu.gateway.kafka.handlers.fetch import FetchHandler
 from corfu.gateway.kafka.handlers.group_admin import GroupAdminHandler
 from corfu.gateway.kafka.handlers.groups import GroupHandler

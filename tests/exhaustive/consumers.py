@@ -16,22 +16,21 @@ from msgspec.structs import replace
 
 from corfu.gateway.kafka.messages import ConsumerGroupHeartbeatRequest as Heartbeat
 from corfu.gateway.kafka.messages import SyncGroupRequest
-from corfu.gateway.kafka.rebalance.classic import JoinAttempt
+from corfu.gateway.kafka.rebalance.base import JoinAttempt
+from corfu.gateway.kafka.rebalance.classic_encoding import (
+    read_assignment,
+    read_subscription,
+    write_assignment,
+)
 from corfu.gateway.kafka.rebalance.consumer import (
     JOIN_EPOCH,
     LEAVE_EPOCH,
     STATIC_LEAVE_EPOCH,
     ConsumerHeartbeat,
-    GroupRebalancer,
     check_heartbeat,
 )
-from corfu.gateway.kafka.rebalance.subscriptions import (
-    TopicInfo,
-    assignment_of,
-    read_assignment,
-    read_subscription,
-    write_assignment,
-)
+from corfu.gateway.kafka.rebalance.rebalancer import GroupRebalancer
+from corfu.gateway.kafka.rebalance.subscriptions import TopicInfo, assignment_of
 from corfu.gateway.state.errors import Code, RefusedError
 from corfu.gateway.state.groups import CONSUMER, KafkaMember, Roster, RosterChange
 

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from corfu.gateway.kafka.rebalance.consumer import ConsumerProtocol, GroupRebalancer
+from corfu.gateway.kafka.rebalance.consumer import ConsumerProtocol
+from corfu.gateway.kafka.rebalance.rebalancer import GroupRebalancer
 from corfu.gateway.state.groups import RosterChange
 from tests.planted.planting import edit, plant
 from tests.size import SIZE, sized

@@ -8,7 +8,7 @@ from aiokafka.partitioner import murmur2
 
 from corfu.batches import make_batch, open_batch
 from corfu.gateway.kafka import messages as m
-from corfu.gateway.kafka.handlers.configs import ResourceType, TopicDefaults
+from corfu.gateway.kafka.handlers.config_defs import ResourceType, TopicDefaults
 from corfu.gateway.state.errors import Code
 from corfu.keys import Role
 from tests.sim.gateways import scenario_test

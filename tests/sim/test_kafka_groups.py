@@ -11,8 +11,8 @@ from corfu.gateway.core.monitor import group_statuses
 from corfu.gateway.core.recovery import BrokerSettings
 from corfu.gateway.kafka import messages as m
 from corfu.gateway.kafka.handlers import group_admin
-from corfu.gateway.kafka.rebalance import classic
-from corfu.gateway.kafka.rebalance.subscriptions import read_assignment, write_assignment
+from corfu.gateway.kafka.rebalance import base
+from corfu.gateway.kafka.rebalance.classic_encoding import read_assignment, write_assignment
 from corfu.gateway.state.errors import Code
 
 from .gateways import scenario_test
@@ -222,7 +222,7 @@ async def test_join_needs_a_protocol_that_all_speak_and_room(scenario, monkeypat
     assert await Program(scenario, id_="x").enter() is Code.GROUP_ID_NOT_FOUND
     b, c = (Program(scenario, protocols=("old",), kind="connect") for _ in range(2))
     assert (await b.join(session_ms=5999)).error_code is Code.INVALID_SESSION_TIMEOUT
-    monkeypatch.setattr(classic, "MEMBERS_MAX", 2)
+    monkeypatch.setattr(base, "MEMBERS_MAX", 2)
     reply = await asyncio.gather(await begun(b.join()), a.join())
     assert [each.protocol_name for each in reply] == ["old", "old"]
     assert (await c.join()).error_code is Code.GROUP_MAX_SIZE_REACHED

@@ -159,7 +159,7 @@ def kafka(
     )
     require_extra()
     # Imported late because they are slow to load, and `corfu --help` loads this module.
-    from corfu.gateway.kafka.handlers.configs import TopicDefaults
+    from corfu.gateway.kafka.handlers.config_defs import TopicDefaults
     from corfu.gateway.server import GatewayOptions, ListenError, TlsContext, serve
 
     options = GatewayOptions(

@@ -20,7 +20,7 @@ from corfu.gateway.kafka.messages import (
     RequestContext,
 )
 from corfu.gateway.kafka.rebalance.assignors import preferred_assignor
-from corfu.gateway.kafka.rebalance.subscriptions import read_subscription
+from corfu.gateway.kafka.rebalance.classic_encoding import read_subscription
 from corfu.gateway.state.errors import Code, RefusedError
 from corfu.gateway.state.groups import (
     CONSUMER,

@@ -33,13 +33,9 @@ from corfu.gateway.kafka.messages import (
     SyncGroupRequest,
     SyncGroupResponse,
 )
-from corfu.gateway.kafka.rebalance.classic import JoinAttempt
-from corfu.gateway.kafka.rebalance.consumer import (
-    JOIN_EPOCH,
-    ConsumerHeartbeat,
-    GroupRebalancer,
-    check_heartbeat,
-)
+from corfu.gateway.kafka.rebalance.base import JoinAttempt
+from corfu.gateway.kafka.rebalance.consumer import JOIN_EPOCH, ConsumerHeartbeat, check_heartbeat
+from corfu.gateway.kafka.rebalance.rebalancer import GroupRebalancer
 from corfu.gateway.kafka.rebalance.subscriptions import TopicInfo
 from corfu.gateway.state.commands import UpdateGroup
 from corfu.gateway.state.errors import Code, RefusedError

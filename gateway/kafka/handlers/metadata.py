@@ -44,16 +44,14 @@ from corfu.keys import Role
 from corfu.labels import SLOTS
 from corfu.messages import KeyHash
 
-from .configs import (
+from .admin_common import (
     REPLICAS_MAX,
-    TopicDefaults,
     check_topic_name,
-    describe_topic_configs,
     get_retention,
-    new_topic_configs,
     report_errors,
     require_topic,
 )
+from .config_defs import TopicDefaults, describe_topic_configs, new_topic_configs
 
 NEW_PARTITIONS_MAX = 10_000
 """Limit on the partitions created by one request, as in Kafka."""

@@ -27,7 +27,7 @@ from corfu.batches import (
 from corfu.errors import UnavailableError
 from corfu.gateway.core.broker import Broker
 from corfu.gateway.core.read_cache import LedPartition, ReadCache, find_led_partition
-from corfu.gateway.core.replay import run_until_first
+from corfu.gateway.core.tasks import run_until_first
 from corfu.gateway.kafka.messages import (
     ClientSession,
     ProduceRequest,
@@ -40,7 +40,7 @@ from corfu.gateway.state.model import find_partition
 from corfu.gateway.state.partitions import NO_TIME, PartitionKey, sequence_after
 from corfu.labels import BATCH_JOINS, BATCH_TRANSACTIONAL, BatchLabel, first_slot
 
-from .configs import TOPIC_CONFIGS
+from .config_defs import TOPIC_CONFIGS
 
 _ENTRIES_IN_FLIGHT_MAX = 8
 """Limit on concurrent appends."""

@@ -10,7 +10,7 @@ from typing import TypeVar
 
 from corfu.errors import UnavailableError
 from corfu.gateway.core.broker import Broker, FencedError
-from corfu.gateway.core.replay import LOG
+from corfu.gateway.core.tasks import LOG
 from corfu.gateway.kafka.messages import (
     AddOffsetsToTxnRequest,
     AddOffsetsToTxnResponse,

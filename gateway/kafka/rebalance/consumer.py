@@ -22,32 +22,15 @@ from corfu.gateway.kafka.messages import (
 from corfu.gateway.state.errors import Code, RefusedError
 from corfu.gateway.state.groups import (
     CONSUMER,
-    SESSION_TIMEOUT_RANGE_MS,
     GroupPhase,
     KafkaMember,
     Roster,
 )
 
 from .assignors import ASSIGNORS, assign
-from .classic import (
-    ClassicProtocol,
-    GroupProtocol,
-    JoinAttempt,
-    JoinCallback,
-    SyncCallback,
-    check_sync,
-    sync_response,
-)
-from .subscriptions import (
-    TopicCatalog,
-    TopicInfo,
-    TopicPartition,
-    assignment_of,
-    partitions_of,
-    read_assignment,
-    read_subscription,
-    write_assignment,
-)
+from .base import GroupProtocol, JoinAttempt, JoinCallback, SyncCallback, check_sync, sync_response
+from .classic_encoding import read_subscription, write_assignment
+from .subscriptions import TopicCatalog, TopicInfo, TopicPartition, assignment_of, partitions_of
 
 JOIN_EPOCH, LEAVE_EPOCH, STATIC_LEAVE_EPOCH = 0, -1, -2
 """Special member epochs. A static member that leaves keeps its partitions for one session."""
@@ -357,88 +340,3 @@ def check_heartbeat(request: ConsumerGroupHeartbeatRequest) -> None:
             Code.UNSUPPORTED_ASSIGNOR,
             f"unknown assignor {request.server_assignor}: use {' or '.join(ASSIGNORS)}",
         )
-
-
-class GroupRebalancer:
-    """Runs a group under the classic or the consumer protocol, and switches between them."""
-
-    def __init__(self, roster: Roster, now: float) -> None:
-        self.catalog = TopicCatalog()
-        """Refresh it for the group's and the request's regexes before a join or heartbeat."""
-        self.protocol = (
-            ClassicProtocol(roster, now)
-            if roster.classic
-            else ConsumerProtocol(roster, self.catalog, now)
-        )
-
-    def join(self, join: JoinAttempt, respond: JoinCallback, now: float) -> None:
-        """Handle JoinGroup. `respond` is called once, possibly much later."""
-        if join.member.session_ms not in SESSION_TIMEOUT_RANGE_MS:
-            raise RefusedError(Code.INVALID_SESSION_TIMEOUT)
-        roster = self.protocol.roster
-        if not roster.classic and not roster.members:
-            self.protocol = ClassicProtocol(replace(roster, phase=GroupPhase.EMPTY), now)
-        self.protocol.join(join, respond, now)
-
-    def heartbeat(self, member_id: str, instance: str | None, epoch: int, now: float) -> Code:
-        """Handle Heartbeat. A group with only classic members left reverts to that protocol."""
-        roster = self.protocol.roster
-        if not roster.member(member_id, instance).protocols:
-            raise RefusedError(Code.UNKNOWN_MEMBER_ID)
-        member = roster.current_member(member_id, instance, epoch)
-        # Wait until all have the same epoch, so that none loses its partitions or a commit.
-        if roster.is_stable and all(each.protocols for each in roster.members.values()):
-            self.protocol = ClassicProtocol(replace(roster, phase=GroupPhase.JOINING), now)
-        return self.protocol.heartbeat(member, now)
-
-    def consumer_heartbeat(
-        self, consumer_heartbeat: ConsumerHeartbeat, now: float
-    ) -> ConsumerGroupHeartbeatResponse:
-        """Handle a ConsumerGroupHeartbeat that has passed `check_heartbeat`."""
-        old = self.protocol
-        if isinstance(old, ConsumerProtocol):
-            return old.consumer_heartbeat(consumer_heartbeat, now)
-        if consumer_heartbeat.request.member_epoch != JOIN_EPOCH:
-            raise RefusedError(Code.UNKNOWN_MEMBER_ID, "the member is not in the group")
-        new = ConsumerProtocol(self._converted(old.roster), self.catalog, now)
-        response = new.consumer_heartbeat(consumer_heartbeat, now)
-        old.close(Code.REBALANCE_IN_PROGRESS)
-        self.protocol = new
-        return response
-
-    def close(self) -> None:
-        """Fail all pending requests with NOT_COORDINATOR."""
-        if isinstance(self.protocol, ClassicProtocol):
-            self.protocol.close(Code.NOT_COORDINATOR)
-
-    def _converted(self, roster: Roster) -> Roster:
-        """Convert a classic roster to the consumer protocol, or raise RefusedError."""
-        incompatible = RefusedError(
-            Code.GROUP_ID_NOT_FOUND,
-            "the group's members use the classic protocol with an assignor of their own: "
-            "stop them first, or join with group.protocol=classic",
-        )
-        members = {}
-        for member in roster.members.values():
-            if roster.protocol_type != CONSUMER or not member.protocols:
-                raise incompatible
-            try:
-                subscription = read_subscription(member.protocols[0][1])
-                assigned, user_data = read_assignment(member.assignment)
-            except RefusedError as error:
-                raise incompatible from error
-            if user_data:
-                raise incompatible
-            given = self.catalog.by_id(assigned)
-            members[member.id] = replace(
-                member,
-                epoch=roster.epoch,
-                assignment=b"",
-                topics=subscription.topics,
-                target=assignment_of(given),
-                given=assignment_of(given),
-                # A cooperative member owns the partitions it joined with until it rejoins without
-                # them.
-                revoking=assignment_of(self.catalog.by_id(subscription.owned) - given),
-            )
-        return Roster(GroupPhase.ASSIGNING, roster.epoch + 1, CONSUMER, members=members)

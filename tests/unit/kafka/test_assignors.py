@@ -6,13 +6,8 @@ import pytest
 from msgspec.structs import replace
 
 from corfu.gateway.kafka.rebalance.assignors import ASSIGNORS, assign
-from corfu.gateway.kafka.rebalance.subscriptions import (
-    TopicCatalog,
-    TopicInfo,
-    partitions_of,
-    read_assignment,
-    write_assignment,
-)
+from corfu.gateway.kafka.rebalance.classic_encoding import read_assignment, write_assignment
+from corfu.gateway.kafka.rebalance.subscriptions import TopicCatalog, TopicInfo, partitions_of
 from corfu.gateway.state.errors import Code, RefusedError
 from corfu.gateway.state.groups import KafkaMember
 

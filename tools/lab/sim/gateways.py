@@ -13,7 +13,7 @@ from corfu.gateway.core.broker import Broker
 from corfu.gateway.core.recovery import BrokerSettings
 from corfu.gateway.kafka import wire
 from corfu.gateway.kafka.connection import ClientConnection
-from corfu.gateway.kafka.handlers.configs import TopicDefaults
+from corfu.gateway.kafka.handlers.config_defs import TopicDefaults
 from corfu.gateway.kafka.handlers.sasl import SaslSettings
 from corfu.gateway.kafka.messages import Buffer, ProduceRequest, Request
 from corfu.gateway.kafka.router import RequestRouter

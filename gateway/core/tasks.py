@@ -1,0 +1,42 @@
+"""The gateway's logger, and helpers for running and retrying its background tasks."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Coroutine
+from typing import TypeVar
+
+from corfu.client.log_client import LogClient
+from corfu.errors import AppendError, UnavailableError
+from corfu.runtime.loggers import GATEWAY_LOG
+
+T = TypeVar("T")
+
+LOG = GATEWAY_LOG
+
+POLL_INTERVAL_S = 0.25
+"""The pause before a request to the cluster is repeated."""
+
+
+async def run_until_first(*coroutines: Coroutine[object, object, object]) -> None:
+    """Run coroutines until one ends, cancel the rest, and re-raise any exception from them."""
+    tasks = [asyncio.get_running_loop().create_task(work) for work in coroutines]
+    try:
+        await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+    finally:
+        for task in tasks:
+            task.cancel()
+        outcomes = await asyncio.gather(*tasks, return_exceptions=True)
+    for end in outcomes:
+        if isinstance(end, Exception):
+            raise end
+
+
+async def retry_until_available(log: LogClient, work: Callable[[], Awaitable[T]]) -> T:
+    """Retry `work` for as long as the cluster is unavailable."""
+    while True:
+        try:
+            return await work()
+        except (UnavailableError, AppendError) as error:
+            LOG.warning("waiting for the cluster: %s", error)
+            await log.endpoint.sleep(POLL_INTERVAL_S)

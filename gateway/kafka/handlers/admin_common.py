@@ -1,0 +1,59 @@
+"""Helpers that the metadata and config handlers share: topic lookup and error reporting."""
+
+from __future__ import annotations
+
+import contextlib
+import re
+from collections.abc import Iterator
+from typing import Protocol
+
+from corfu.errors import UnavailableError
+from corfu.gateway.core.broker import Broker
+from corfu.gateway.state.errors import Code, RefusedError
+from corfu.gateway.state.topics import Topic
+from corfu.messages import Retention
+
+REPLICAS_MAX = 3
+"""The maximum number of gateways that are listed as a partition's replicas."""
+
+_REQUEST_TIMEOUT_S = 10.0
+_NAME = re.compile(r"[A-Za-z0-9._-]{1,249}")
+
+
+class _Result(Protocol):
+    error_code: Code
+    error_message: str | None
+
+
+@contextlib.contextmanager
+def report_errors(result: _Result | None = None) -> Iterator[None]:
+    """Record a rejection or an unavailable log as the error of one result of an admin response.
+
+    Without a `result`, the whole request is rejected.
+    """
+    try:
+        yield
+    except (RefusedError, UnavailableError) as error:
+        code = error.code if isinstance(error, RefusedError) else Code.REQUEST_TIMED_OUT
+        if result is None:
+            raise RefusedError(code, str(error)) from error
+        result.error_code, result.error_message = code, str(error)
+
+
+def check_topic_name(name: str) -> None:
+    """Raise RefusedError unless `name` is a valid Kafka topic name."""
+    if not _NAME.fullmatch(name) or name in (".", ".."):
+        text = "a topic name must be 1 to 249 letters, digits, '.', '_' or '-', and not . or .."
+        raise RefusedError(Code.INVALID_TOPIC_EXCEPTION, text)
+
+
+def require_topic(broker: Broker, name: str) -> Topic:
+    """Return the topic with this name, or raise RefusedError."""
+    if (topic := broker.state.topic(name)) is None:
+        raise RefusedError(Code.UNKNOWN_TOPIC_OR_PARTITION, f"there is no topic {name}")
+    return topic
+
+
+async def get_retention(broker: Broker) -> Retention:
+    """Fetch the log's retention policy. May raise UnavailableError."""
+    return (await broker.log.directory.retention(broker.now() + _REQUEST_TIMEOUT_S)).retention

@@ -1,0 +1,288 @@
+"""The definitions, defaults and validation of topic, group and broker configs.
+
+A topic accepts every config that Kafka knows, because applications set them automatically. Most
+concern a Kafka broker's files and have no effect here, which their documentation states.
+"""
+
+from __future__ import annotations
+
+import enum
+import math
+import re
+from collections.abc import Mapping
+
+from msgspec import Struct
+
+from corfu.batches import BATCH_BYTES_MAX
+from corfu.gateway.kafka.messages import (
+    DescribeConfigsResponse,
+    IncrementalAlterConfigsRequest,
+)
+from corfu.gateway.state.errors import Code, RefusedError
+from corfu.gateway.state.groups import CONFIGS
+from corfu.messages import KeyHash, Retention
+
+Config = DescribeConfigsResponse.Config
+Change = IncrementalAlterConfigsRequest.Config
+KEY_HASH = "corfu.key.hash"
+"""A corfu-specific config of new topics: the hash that native writers use to partition keys."""
+_VALUE_CHARACTERS_MAX = 4096
+NO_EFFECT = "Accepted for compatibility, but has no effect."
+_SECRET = re.compile(r"password|secret|jaas|\.key$")
+
+
+class TopicDefaults(Struct, frozen=True):
+    """The default settings of new topics, and whether topics are created on first use."""
+
+    partitions: int = 4
+    hash: KeyHash = KeyHash.MURMUR2
+    auto_create: bool = True
+
+
+class ResourceType(enum.IntEnum):
+    """The kinds of resource that have configs. This enum and those below use Kafka's numbers."""
+
+    TOPIC = 2
+    BROKER = 4
+    BROKER_LOGGER = 8
+    CLIENT_METRICS = 16
+    GROUP = 32
+
+
+class ConfigSource(enum.IntEnum):
+    """Where a config's value comes from."""
+
+    TOPIC = 1
+    BROKER = 2
+    ALL_BROKERS = 3
+    STATIC = 4
+    DEFAULT = 5
+    GROUP = 8
+
+
+class ConfigOperation(enum.IntEnum):
+    """An operation of IncrementalAlterConfigs."""
+
+    SET = 0
+    DELETE = 1
+    APPEND = 2
+    SUBTRACT = 3
+
+
+class ConfigType(enum.IntEnum):
+    """The data type of a config."""
+
+    BOOLEAN = 1
+    STRING = 2
+    INT = 3
+    LONG = 5
+    DOUBLE = 6
+    LIST = 7
+
+
+_LONG_MAX = 2**63 - 1
+_TYPE_MAX = {ConfigType.INT: 2**31 - 1, ConfigType.LONG: _LONG_MAX, ConfigType.DOUBLE: 1}
+
+
+class ConfigDef(Struct, frozen=True):
+    """The definition of a config: its type, default, valid values and documentation."""
+
+    type: ConfigType
+    default: object
+    minimum: int = 0
+    choices: tuple[str, ...] = ()
+    broker_name: str = ""
+    """The name of the broker config that holds the default, if clients look for one."""
+    effect: str = NO_EFFECT
+    maximum: int | None = None
+    """None means the maximum of the type."""
+
+
+GROUP_DEFS = {
+    name: ConfigDef(ConfigType.INT, default, allowed[0], maximum=allowed[-1])
+    for name, (default, allowed) in CONFIGS.items()
+}
+_BOOLEAN_OFF = ConfigDef(ConfigType.BOOLEAN, "false", choices=("true", "false"))
+_RETENTION = "Retention is set for the whole log, not per topic: see corfu retention."
+TOPIC_DEFS = {
+    "cleanup.policy": ConfigDef(
+        ConfigType.LIST,
+        "delete",
+        choices=("compact", "delete"),
+        broker_name="log.cleanup.policy",
+        effect="A compacted topic keeps every record, so the log can have no retention.",
+    ),
+    "compression.gzip.level": ConfigDef(ConfigType.INT, -1, -1),
+    "compression.lz4.level": ConfigDef(ConfigType.INT, 9, 1),
+    "compression.type": ConfigDef(
+        ConfigType.STRING,
+        "producer",
+        choices=("uncompressed", "zstd", "lz4", "snappy", "gzip", "producer"),
+        broker_name="compression.type",
+    ),
+    "compression.zstd.level": ConfigDef(ConfigType.INT, 3, -131072),
+    "delete.retention.ms": ConfigDef(ConfigType.LONG, 86_400_000),
+    "file.delete.delay.ms": ConfigDef(ConfigType.LONG, 60_000),
+    "flush.messages": ConfigDef(ConfigType.LONG, _LONG_MAX, 1),
+    "flush.ms": ConfigDef(ConfigType.LONG, _LONG_MAX),
+    "follower.replication.throttled.replicas": ConfigDef(ConfigType.LIST, ""),
+    "index.interval.bytes": ConfigDef(ConfigType.INT, 4096),
+    "leader.replication.throttled.replicas": ConfigDef(ConfigType.LIST, ""),
+    "local.retention.bytes": ConfigDef(ConfigType.LONG, -2, -2),
+    "local.retention.ms": ConfigDef(ConfigType.LONG, -2, -2),
+    "max.compaction.lag.ms": ConfigDef(ConfigType.LONG, _LONG_MAX, 1),
+    "max.message.bytes": ConfigDef(
+        ConfigType.INT,
+        BATCH_BYTES_MAX,
+        broker_name="message.max.bytes",
+        effect=f"The maximum batch size in bytes, capped at {BATCH_BYTES_MAX}.",
+    ),
+    "message.timestamp.after.max.ms": ConfigDef(
+        ConfigType.LONG, 3_600_000, effect="How far a record's timestamp may be in the future."
+    ),
+    "message.timestamp.before.max.ms": ConfigDef(
+        ConfigType.LONG, _LONG_MAX, effect="How far a record's timestamp may be in the past."
+    ),
+    "message.timestamp.type": ConfigDef(
+        ConfigType.STRING,
+        "CreateTime",
+        choices=("CreateTime", "LogAppendTime"),
+        broker_name="log.message.timestamp.type",
+        effect="Use the producer's or the gateway's timestamp. Native records keep their own.",
+    ),
+    "min.cleanable.dirty.ratio": ConfigDef(ConfigType.DOUBLE, 0.5),
+    "min.compaction.lag.ms": ConfigDef(ConfigType.LONG, 0),
+    "min.insync.replicas": ConfigDef(
+        ConfigType.INT,
+        1,
+        1,
+        broker_name="min.insync.replicas",
+        effect="One gateway is enough: an acknowledged record is on every unit of its chain.",
+    ),
+    "preallocate": _BOOLEAN_OFF,
+    "remote.log.copy.disable": _BOOLEAN_OFF,
+    "remote.log.delete.on.disable": _BOOLEAN_OFF,
+    "remote.storage.enable": _BOOLEAN_OFF,
+    "retention.bytes": ConfigDef(
+        ConfigType.LONG, -1, -_LONG_MAX, broker_name="log.retention.bytes", effect=_RETENTION
+    ),
+    "retention.ms": ConfigDef(
+        ConfigType.LONG, -1, -1, broker_name="log.retention.ms", effect=_RETENTION
+    ),
+    "segment.bytes": ConfigDef(ConfigType.INT, 1 << 30, 14, broker_name="log.segment.bytes"),
+    "segment.index.bytes": ConfigDef(ConfigType.INT, 10 << 20, 4),
+    "segment.jitter.ms": ConfigDef(ConfigType.LONG, 0),
+    "segment.ms": ConfigDef(ConfigType.LONG, 604_800_000, 1),
+    "unclean.leader.election.enable": _BOOLEAN_OFF,
+}
+TOPIC_CONFIGS = {name: str(key.default) for name, key in TOPIC_DEFS.items()}
+"""The default value of each topic config."""
+
+
+def new_topic_configs(
+    given: Mapping[str, str | None], defaults: TopicDefaults
+) -> tuple[dict[str, str], KeyHash]:
+    """Validate and return the configs and the key hash of a new topic, or raise RefusedError."""
+    configs = {
+        name: _validate(TOPIC_DEFS, name, value)
+        for name, value in given.items()
+        if name != KEY_HASH
+    }
+    hash_ = (given.get(KEY_HASH) or defaults.hash.name).upper()
+    if hash_ not in ("MURMUR2", "CRC32"):
+        raise RefusedError(Code.INVALID_CONFIG, f"{KEY_HASH} must be murmur2 or crc32")
+    return configs, KeyHash[hash_]
+
+
+def describe_topic_configs(
+    configs: Mapping[str, str], hash_: KeyHash, retention: Retention
+) -> list[Config]:
+    """Return all configs of a topic.
+
+    If the log overrides a config, the value that was set appears as its first synonym.
+    """
+    effective = {
+        "retention.ms": retention.time_s * 1000 or -1,
+        "retention.bytes": retention.size_bytes or -1,
+        "min.insync.replicas": 1,
+    }
+    if int(configs.get("max.message.bytes", 0)) > BATCH_BYTES_MAX:
+        effective["max.message.bytes"] = BATCH_BYTES_MAX
+    # Read-only, so that MirrorMaker does not try to set it in Kafka.
+    described = [
+        Config(KEY_HASH, hash_.name.lower(), True, ConfigSource.DEFAULT, (), ConfigType.STRING)
+    ]
+    synonym = DescribeConfigsResponse.Synonym
+    for name, key in TOPIC_DEFS.items():
+        default = str(effective.get(name, key.default))
+        synonyms = [synonym(key.broker_name or name, default, ConfigSource.DEFAULT)]
+        if name in configs:
+            synonyms.insert(0, synonym(name, configs[name], ConfigSource.TOPIC))
+        value = default if name in effective else synonyms[0].value
+        described.append(
+            Config(name, value, False, synonyms[0].source, synonyms, key.type, key.effect)
+        )
+    return described
+
+
+def _config_def(keys: Mapping[str, ConfigDef], name: str) -> ConfigDef:
+    if name not in keys:
+        reason = "is fixed when a topic is created" if name == KEY_HASH else "is unknown"
+        raise RefusedError(Code.INVALID_CONFIG, f"the config {name} {reason}")
+    return keys[name]
+
+
+def broker_config_def(name: str) -> ConfigDef:
+    """Return the definition of a broker config. Reject names that suggest a secret."""
+    if _SECRET.search(name):
+        text = f"{name} would have no effect, and every reader of the log could see it"
+        raise RefusedError(Code.INVALID_CONFIG, text)
+    known = (key for key in TOPIC_DEFS.values() if key.broker_name == name)
+    return next(known, ConfigDef(ConfigType.STRING, ""))
+
+
+def _validate(keys: Mapping[str, ConfigDef], name: str, value: str | None) -> str:
+    """Return a config value in its normalized, stored form, or raise RefusedError."""
+    key = _config_def(keys, name)
+    if value is None or len(value) > _VALUE_CHARACTERS_MAX:
+        text = f"{name} needs a value, of at most {_VALUE_CHARACTERS_MAX} characters"
+        raise RefusedError(Code.INVALID_CONFIG, text)
+    if key.type in _TYPE_MAX:
+        try:
+            number = float(value) if key.type is ConfigType.DOUBLE else int(value)
+        except ValueError:
+            number = math.nan
+        maximum = key.maximum or _TYPE_MAX[key.type]
+        if not key.minimum <= number <= maximum:
+            text = f"{name} must be a number from {key.minimum} to {maximum}, not {value!r}"
+            raise RefusedError(Code.INVALID_CONFIG, text)
+        return str(number)
+    value = value.lower() if key.type is ConfigType.BOOLEAN else value
+    items = _items(value) if key.type is ConfigType.LIST else [value.strip()]
+    if key.choices and not set(items) <= set(key.choices):
+        text = f"{name} must be {' or '.join(key.choices)}, not {value!r}"
+        raise RefusedError(Code.INVALID_CONFIG, text)
+    return ",".join(items)
+
+
+def _items(value: str) -> list[str]:
+    return list(dict.fromkeys(item.strip() for item in value.split(",") if item.strip()))
+
+
+def apply_change(
+    keys: Mapping[str, ConfigDef], configs: Mapping[str, str], change: Change
+) -> str | None:
+    """Return a config's value after a change, or None if it reverts to its default."""
+    name, value, operation = change.name, change.value, change.config_operation
+    if operation == ConfigOperation.DELETE:
+        return None
+    if value is None or operation not in list(ConfigOperation):
+        raise RefusedError(Code.INVALID_REQUEST, f"{name} needs a value and a known operation")
+    if operation != ConfigOperation.SET:
+        key = _config_def(keys, name)
+        if key.type is not ConfigType.LIST:
+            raise RefusedError(Code.INVALID_CONFIG, f"{name} is not a list")
+        old, given = _items(configs.get(name, str(key.default))), _items(value)
+        appends = operation == ConfigOperation.APPEND
+        value = ",".join(old + given if appends else (item for item in old if item not in given))
+    return _validate(keys, name, value)

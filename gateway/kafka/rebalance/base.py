@@ -1,0 +1,126 @@
+"""What the classic and the consumer rebalance protocols have in common.
+
+Methods reject a request by raising RefusedError.
+"""
+
+from __future__ import annotations
+
+import abc
+from collections.abc import Callable
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from corfu.gateway.kafka.messages import JoinGroupResponse, SyncGroupRequest, SyncGroupResponse
+from corfu.gateway.state.errors import Code, RefusedError
+from corfu.gateway.state.groups import KafkaMember, Roster
+
+MEMBERS_MAX = 10_000
+
+JoinCallback = Callable[[JoinGroupResponse], None]
+SyncCallback = Callable[[SyncGroupResponse], None]
+
+
+class JoinAttempt(Struct, frozen=True):
+    """A JoinGroup request, as the rebalance protocols see it."""
+
+    member: KafkaMember
+    protocol_type: str
+    new: bool
+    """Whether the request had no member id, so that the coordinator generated one."""
+    version: int
+    initial_delay_s: float = 0.0
+    """How long the first member waits, so that members that start together share a rebalance."""
+
+    @property
+    def needs_member_id(self) -> bool:
+        """Whether the client must rejoin with its id, so retries add no members (KIP-394)."""
+        return self.new and self.member.instance is None and self.version >= 4
+
+
+class GroupProtocol(abc.ABC):
+    """Base class of both rebalance protocols: a roster, and its members' deadlines.
+
+    No response may be sent before the roster that it is based on has been applied to the gateway
+    state.
+    """
+
+    def __init__(self, roster: Roster, now: float) -> None:
+        self.roster = roster
+        self._session_deadlines: dict[str, float] = {}
+        """The time at which each member's session expires."""
+        self._rebalance_deadlines: dict[str, float] = {}
+        """The time by which a member must complete its step of a rebalance."""
+        for member in roster.members.values():
+            self.renew_session(member, now)
+
+    def renew_session(self, member: KafkaMember, now: float) -> None:
+        """Restart a member's session timeout."""
+        self._session_deadlines[member.id] = now + member.session_ms / 1000
+
+    @property
+    def is_empty(self) -> bool:
+        """Whether the group has no members and expects none."""
+        return not self.roster.members and not self._session_deadlines
+
+    def tick(self, now: float) -> None:
+        """Remove the members whose deadlines have passed."""
+        times = (*self._session_deadlines.items(), *self._rebalance_deadlines.items())
+        if expired := [member_id for member_id, until in times if until <= now]:
+            self._remove_members(expired, now)
+
+    def leave(self, member_id: str, instance: str | None, now: float) -> None:
+        """Remove a member. An operator may identify a static member by its instance id alone."""
+        if not member_id and (static_member := self.roster.static_member(instance)) is not None:
+            member_id = static_member.id
+        self._remove_members([self.roster.member(member_id, instance).id], now)
+
+    @abc.abstractmethod
+    def _remove_members(self, member_ids: list[str], now: float) -> None:
+        """Remove members, and start the rebalance that reassigns their partitions."""
+
+    def _put_members(self, *members: KafkaMember) -> None:
+        known = self.roster.members
+        if changed := {each.id: each for each in members if known.get(each.id) != each}:
+            self.roster = replace(self.roster, members=known | changed)
+
+    def _drop(self, member_id: str) -> None:
+        self._session_deadlines.pop(member_id, None)
+        self._rebalance_deadlines.pop(member_id, None)
+        if member_id in self.roster.members:
+            members = dict(self.roster.members)
+            del members[member_id]
+            self.roster = replace(self.roster, members=members)
+
+    def _common_protocols(self, member: KafkaMember) -> list[str]:
+        """Return those of a member's protocols that all classic members support."""
+        names = [name for name, _ in member.protocols]
+        for other in self.roster.members.values():
+            if supported := dict(other.protocols):
+                names = [name for name in names if name in supported]
+        return names
+
+    def _check_protocols(self, join: JoinAttempt) -> None:
+        fits = not self.roster.members or join.protocol_type == self.roster.protocol_type
+        if not (join.protocol_type and fits and self._common_protocols(join.member)):
+            raise RefusedError(Code.INCONSISTENT_GROUP_PROTOCOL)
+
+    def _check_size(self) -> None:
+        if len(self.roster.members.keys() | self._session_deadlines.keys()) >= MEMBERS_MAX:
+            raise RefusedError(
+                Code.GROUP_MAX_SIZE_REACHED, f"a group can have at most {MEMBERS_MAX} members"
+            )
+
+
+def check_sync(request: SyncGroupRequest, protocol_type: str, protocol: str) -> None:
+    """Reject a SyncGroup whose protocol differs from the one in the JoinGroup response."""
+    named = (request.protocol_type or protocol_type, request.protocol_name or protocol)
+    if named != (protocol_type, protocol):
+        raise RefusedError(Code.INCONSISTENT_GROUP_PROTOCOL)
+
+
+def sync_response(protocol_type: str, protocol: str, member: KafkaMember) -> SyncGroupResponse:
+    """Return the SyncGroup response that carries a member's assignment."""
+    return SyncGroupResponse(
+        protocol_type=protocol_type, protocol_name=protocol, assignment=member.assignment
+    )

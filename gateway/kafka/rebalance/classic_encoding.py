@@ -1,0 +1,77 @@
+"""The encoding of consumer subscriptions and assignments in the classic group protocol.
+
+These are Kafka's ConsumerProtocolSubscription and ConsumerProtocolAssignment. Newer versions only
+append fields.
+"""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import Mapping, Sequence
+from typing import NamedTuple
+
+from corfu.gateway.state.errors import Code, RefusedError
+
+
+class Subscription(NamedTuple):
+    """The subscribed topics and owned partitions in a classic consumer's JoinGroup metadata."""
+
+    topics: tuple[str, ...]
+    owned: dict[str, list[int]]
+
+
+def read_subscription(data: bytes) -> Subscription:
+    """Decode a classic consumer's JoinGroup metadata, or raise RefusedError."""
+    reader = _Reader(data)
+    version = reader.number(2)
+    topics = {reader.name() for _ in reader.items()}
+    reader.user_data()
+    return Subscription(tuple(sorted(topics)), reader.partitions() if version else {})
+
+
+def read_assignment(data: bytes) -> tuple[dict[str, list[int]], bytes]:
+    """Decode a classic assignment into partitions and user data, or raise RefusedError."""
+    if not data:
+        return {}, b""
+    reader = _Reader(data)
+    reader.number(2)
+    return reader.partitions(), reader.user_data()
+
+
+def write_assignment(named: Mapping[str, Sequence[int]]) -> bytes:
+    """Encode an assignment for a classic consumer."""
+    topics = [
+        struct.pack(f">h{len(name)}si{len(each)}i", len(name), name.encode(), len(each), *each)
+        for name, each in named.items()
+    ]
+    return b"".join([struct.pack(">hi", 0, len(topics)), *topics, struct.pack(">i", -1)])
+
+
+class _Reader:
+    _ITEMS_MAX = 200_000
+
+    def __init__(self, data: bytes) -> None:
+        self._data, self._at, self._items = data, 0, 0
+
+    def _take(self, size: int) -> bytes:
+        self._at += size
+        if size < 0 or self._at > len(self._data) or self._items > self._ITEMS_MAX:
+            raise RefusedError(Code.INCONSISTENT_GROUP_PROTOCOL, "a member's metadata is malformed")
+        return self._data[self._at - size : self._at]
+
+    def number(self, size: int) -> int:
+        return int.from_bytes(self._take(size), signed=True)
+
+    def items(self) -> range:
+        items = range(self.number(4))
+        self._items += len(items)
+        return items
+
+    def name(self) -> str:
+        return self._take(self.number(2)).decode(errors="replace")
+
+    def user_data(self) -> bytes:
+        return self._take(max(self.number(4), 0))
+
+    def partitions(self) -> dict[str, list[int]]:
+        return {self.name(): [self.number(4) for _ in self.items()] for _ in self.items()}
