@@ -399,7 +399,7 @@ class ReadCache:
         if page.note is not None:
             value = await self._broker.log.entry_at(page.note.offset, timeout=_READ_TIMEOUT_S)
             if value.state is State.DATA:
-                command = decode_command(value.records[page.note.index]).note
+                command = decode_command(value.records[page.note.index]).command
                 if isinstance(command, CreateIndexPage):
                     return command.pieces
         extents = reconstruct_page(page, await self._scan(led, page))

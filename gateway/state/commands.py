@@ -90,7 +90,7 @@ class DecodedCommand(NamedTuple):
     it is always applied.
     """
 
-    note: GatewayCommand[object]
+    command: GatewayCommand[object]
     slot: int | None
     fence: int
 
@@ -216,6 +216,9 @@ def _apply_commands(state: GatewayState, applied: AppliedEntry, key: bytes, time
             applied.commands.append(command)
 
 
+# Gateways, slots and the command stream itself.
+
+
 @register_command(1)
 class RegisterNode(GatewayCommand[bool], frozen=True):
     """Assigns a node id to a process, unless it was registered again since the offset `seen`."""
@@ -323,6 +326,9 @@ class CommandChunk(GatewayCommand[None], frozen=True):
         """Do nothing: only the reassembled command has an effect."""
 
 
+# Topics and configs.
+
+
 @register_command(6)
 class CreateTopic(GatewayCommand[bool], frozen=True):
     """Creates a topic or names a native stream, unless another gateway did so first."""
@@ -413,6 +419,9 @@ def _merge_configs(
     return {name: value for name, value in merged.items() if value is not None}
 
 
+# Partitions.
+
+
 @register_command(20)
 class CreateIndexPage(GatewayCommand[IndexPage | None], frozen=True):
     """Lists the oldest extents of an index level, so that a page can replace them in the state.
@@ -484,6 +493,9 @@ def replace_with_page(
     return page
 
 
+# Groups.
+
+
 @register_command(40)
 class UpdateGroup(GatewayCommand[None], frozen=True):
     """Records a coordinator's changes to one group, in order."""
@@ -523,6 +535,9 @@ class ConfigureGroup(GatewayCommand[None], frozen=True):
         merged = state.groups.configs.pop(self.group, {}) | self.changes
         if configs := {name: value for name, value in merged.items() if value is not None}:
             state.groups.configs[self.group] = configs
+
+
+# Producers and transactions.
 
 
 @register_command(60)

@@ -101,7 +101,7 @@ class Coordinator:
             Own("sees a new topic", "topic"),
             *(
                 Own(f"ends the session of {each}", "expiry")
-                for each in self.group.protocol._sessions
+                for each in self.group.protocol._session_deadlines
             ),
         )
 
@@ -119,7 +119,7 @@ class Coordinator:
         elif event.budget == "topic":
             self.later = True
         else:
-            self.group.protocol._sessions[event.name.split()[-1]] = 0
+            self.group.protocol._session_deadlines[event.name.split()[-1]] = 0
             self.group.protocol.tick(0)
         self.noted = RosterChange.between(self.noted, self.group.protocol.roster).apply_to(
             self.noted

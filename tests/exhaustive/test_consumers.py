@@ -18,11 +18,15 @@ TWO, STUCK = "two members hold one partition", "the group never settles"
 BUGS = {
     "a partition is given while it is being revoked": (
         *("failover", TWO),
-        edit(ConsumerProtocol, "_available_partitions", (" | places(other.revoking)", "")),
+        edit(ConsumerProtocol, "_available_partitions", (" | partitions_of(other.revoking)", "")),
     ),
     "a silent member counts as having let go": (
         *("failover", TWO),
-        edit(ConsumerProtocol, "_reconciled", ("(owned, places(", "(owned or set(), places(")),
+        edit(
+            ConsumerProtocol,
+            "_reconciled",
+            ("(owned, partitions_of(", "(owned or set(), partitions_of("),
+        ),
     ),
     "a lost assignment is not told again": (
         *("failover", STUCK),
@@ -30,7 +34,7 @@ BUGS = {
     ),
     "a lost answer fences the member": (
         *("failover", "FENCED_MEMBER_EPOCH"),
-        edit(ConsumerProtocol, "_find_sender", (" and not missed_answer", "")),
+        edit(ConsumerProtocol, "_find_sender", (" and not missed_response", "")),
     ),
     "two lost answers fence the member": (
         *("changes", "FENCED_MEMBER_EPOCH"),
@@ -47,7 +51,7 @@ BUGS = {
         edit(ConsumerProtocol, "_assign", (" and self._assigned_from is self._catalog.topics", "")),
     ),
     "a static member's last process stays": (
-        *("static_member", STUCK),
+        *("static", STUCK),
         edit(ConsumerProtocol, "_admit", ("self._drop(before.id)", "pass")),
     ),
     "a dropped classic member returns with its partitions": (

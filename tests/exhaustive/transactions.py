@@ -223,7 +223,7 @@ class Cluster:
         self.owners, self.copies = owners, copies
         self.gateways = [Gateway(self.state), Gateway(self.state)]
         self.clock, self.leader, self.holder = 0, 0, ""
-        self.gateways[0].on_slots_gained(0)
+        self.gateways[0].lead(0)
         self.copying, self.stream = [], ()
         if epoch:
             self.journal.start(epoch)
@@ -247,7 +247,7 @@ class Cluster:
         match event.name:
             case "the other gateway takes over":
                 self.clock, self.leader, self.copying = self.clock + 1, 1 - self.leader, []
-                self.gateways[self.leader].on_slots_gained(self.clock)
+                self.gateways[self.leader].lead(self.clock)
             case "time is over":
                 self.journal.write(ExpireTransaction(NAME), time_ms=IDLE_MS)
             case "the leader copies":

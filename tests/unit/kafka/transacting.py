@@ -40,7 +40,7 @@ class Journal:
         if slot is not None and self.state.is_fenced(slot, fence):
             return FENCED
         at = self.at(time_ms)
-        result = decode_command(encode_command(command)).note.apply(self.state, at)
+        result = decode_command(encode_command(command)).command.apply(self.state, at)
         # Even with a step of 0, no two producers may get their ids from one position.
         self.offset += new_producer(at).producer in self.state.transactions.names
         return result
