@@ -36,7 +36,7 @@ from corfu.gateway.state.transactions import (
     Transactions,
 )
 from corfu.labels import BATCH_COPY, BATCH_JOINS, BATCH_TRANSACTIONAL, SLOTS
-from tests.unit.kafka.transacting import GROUP, NAME, TIMEOUT_MS, TOPIC, Journal
+from tests.unit.gateway.transaction_harness import GROUP, NAME, TIMEOUT_MS, TOPIC, Journal
 
 from .machine import Envelope, Outcome, Own
 from .planting import Patch

@@ -17,7 +17,7 @@ from corfu.gateway.state.groups import CommittedOffset, KafkaGroup, KafkaMember,
 from corfu.gateway.state.model import GatewayState
 from corfu.gateway.state.transactions import EPOCH_MAX, IDLE_MS, TIMEOUT_MS_MAX, Transactions
 from corfu.labels import BATCH_TRANSACTIONAL
-from tests.unit.kafka.transacting import GROUP, NAME, TIMEOUT_MS, TOPIC, Journal
+from tests.unit.gateway.transaction_harness import GROUP, NAME, TIMEOUT_MS, TOPIC, Journal
 
 FENCED, BAD_STATE = Code.PRODUCER_FENCED, Code.INVALID_TXN_STATE
 
