@@ -73,8 +73,10 @@ class TlsContext:
                 context.load_verify_locations(client_ca)
                 context.verify_mode = ssl.CERT_REQUIRED
         except OSError as error:
-            why = (error.reason or "not PEM") if isinstance(error, ssl.SSLError) else error.strerror
-            raise UsageError(f"TLS needs {wanted}: {why}") from error
+            reason = (
+                (error.reason or "not PEM") if isinstance(error, ssl.SSLError) else error.strerror
+            )
+            raise UsageError(f"TLS needs {wanted}: {reason}") from error
         return context
 
 

@@ -154,10 +154,12 @@ class RecoveringReplayer(StateReplayer):
         pointer, directory = await self.checkpoints.refresh(), self.log.directory
         if self._excess_work() > 0 or self.state.at - pointer.at > _CHECKPOINT_OFFSETS:
             return True
-        kept = (await directory.retention(request_deadline(self.log))).retention
-        if not (kept.time_s or kept.size_bytes):
+        retention = (await directory.retention(request_deadline(self.log))).retention
+        if not (retention.time_s or retention.size_bytes):
             return False
-        half = Retention(kept.revision, (kept.time_s + 1) // 2, (kept.size_bytes + 1) // 2)
+        half = Retention(
+            retention.revision, (retention.time_s + 1) // 2, (retention.size_bytes + 1) // 2
+        )
         return (await directory.retention(request_deadline(self.log), half)).mark > pointer.at
 
     async def checkpoint(self) -> None:
@@ -247,7 +249,7 @@ class _StateRebuild:
         self._replayer = replayer
         self._directory = replayer.log.directory
         self._draft = draft
-        self._anchor = pointer
+        self._pointer = pointer
         self._has_missed = True
         self._inferred: set[int] = set()
 
@@ -263,7 +265,7 @@ class _StateRebuild:
 
     def finish(self) -> None:
         self._skip_if_missed()
-        if self._anchor.era:
+        if self._pointer.era:
             for stream in self._directory.names:
                 self._infer_topic(stream)
                 self._draft.native_topic(stream)
@@ -285,13 +287,13 @@ class _StateRebuild:
         applied = apply_entry(self._draft, parsed._replace(batches=batches))
         self._replayer._log_problem(applied)
         for command in applied.commands:
-            if isinstance(command, RequestRebuild) and command.era == self._anchor.era:
+            if isinstance(command, RequestRebuild) and command.era == self._pointer.era:
                 self.reached[command.member] = command.reached
 
     def _skip_if_missed(self) -> None:
         if self._has_missed:
             self._has_missed = False
-            self._draft.skip_to_floor(self._anchor.floor, self._context())
+            self._draft.skip_to_floor(self._pointer.floor, self._context())
 
     def _infer_topic(self, generation: int) -> None:
         name = self._directory.names.get(stream_of(generation), "")
@@ -302,7 +304,7 @@ class _StateRebuild:
             self._draft.add_topic(spec)
             self._inferred.add(generation)
         elif shape is not None and (topic := self._draft.topic(name)) is not None:
-            self._draft.widen_topic(topic, shape.partitions, self._draft.at)
+            self._draft.add_partitions(topic, shape.partitions, self._draft.at)
 
     def _context(self) -> ApplyContext:
         return ApplyContext(Position(self._draft.at, 0), self._replayer._wall_ms())

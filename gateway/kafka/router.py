@@ -121,7 +121,7 @@ class RequestRouter:
             self.broker.log,
             settings,
             lambda: [each.session for each in self.connections.open],
-            lambda host, why: self.connections.log_close(host, CloseConnectionError(why)),
+            lambda host, reason: self.connections.log_close(host, CloseConnectionError(reason)),
         )
         self._background_tasks.append(handler.run)
         self._routes |= {

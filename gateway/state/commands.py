@@ -395,7 +395,9 @@ class CreatePartitions(GatewayCommand[bool], frozen=True):
     def apply(self, state: GatewayState, at: ApplyContext) -> bool:
         """Add the partitions, and return True on success."""
         topic = state.topics.get(self.generation)
-        return topic is not None and state.widen_topic(topic, self.partitions, at.position.offset)
+        return topic is not None and state.add_partitions(
+            topic, self.partitions, at.position.offset
+        )
 
 
 @register_command(10)

@@ -319,7 +319,7 @@ class GatewayState(Struct, kw_only=True):
             self.transactions.remove_topic(generation)
         return topic is not None
 
-    def widen_topic(self, topic: Topic, partitions: int, at: Offset) -> bool:
+    def add_partitions(self, topic: Topic, partitions: int, at: Offset) -> bool:
         """Increase a topic's partition count from the log offset `at` on.
 
         Returns:

@@ -36,7 +36,13 @@ from corfu.gateway.state.transactions import (
     Transactions,
 )
 from corfu.labels import BATCH_COPY, BATCH_JOINS, BATCH_TRANSACTIONAL, SLOTS
-from tests.unit.gateway.transaction_harness import GROUP, NAME, TIMEOUT_MS, TOPIC, Journal
+from tests.unit.gateway.transaction_harness import (
+    GROUP,
+    NAME,
+    TIMEOUT_MS,
+    TOPIC,
+    TransactionHarness,
+)
 
 from .machine import Envelope, Outcome, Own
 from .planting import Patch
@@ -173,7 +179,7 @@ class Gateway:
         self.held = self.clock = clock
         self.state.fences = [clock] * SLOTS
         for callback in self.on_slots:
-            callback(Journal.SLOTS, frozenset())
+            callback(TransactionHarness.SLOTS, frozenset())
 
     def now(self):
         return 0
@@ -218,7 +224,7 @@ class Cluster:
     """See the module. Entries share their offsets, so that equal ledgers are one state."""
 
     def __init__(self, owners, *, copies, epoch):
-        self.journal = Journal(step=0)
+        self.journal = TransactionHarness(step=0)
         self.state = self.journal.state
         self.owners, self.copies = owners, copies
         self.gateways = [Gateway(self.state), Gateway(self.state)]

@@ -126,13 +126,13 @@ class FetchHandler:
         """
         if request.session_epoch > 0:
             return FetchResponse(Code.FETCH_SESSION_ID_NOT_FOUND)
-        fetch = self._begin(request, Code.NOT_LEADER_OR_FOLLOWER)
+        fetch = self._resolve_request(request, Code.NOT_LEADER_OR_FOLLOWER)
         if fetch.has_error:
             # Another gateway may have shown the client a newer state than ours. Unless we can catch
             # up, do not return an error that makes the consumer reset its offset.
             with suppress(UnavailableError):
                 await self._broker.catch_up()
-                fetch = self._begin(request, Code.OFFSET_OUT_OF_RANGE)
+                fetch = self._resolve_request(request, Code.OFFSET_OUT_OF_RANGE)
         self._advance(fetch, fetch.parts)
         try:
             if fetch.parts and (fetch.bytes_needed > 0 or _is_reading(fetch)):
@@ -153,7 +153,7 @@ class FetchHandler:
                 self._complete(part)
         return FetchResponse(responses=fetch.topics)
 
-    def _begin(self, request: FetchRequest, beyond: Code) -> _Fetch:
+    def _resolve_request(self, request: FetchRequest, beyond: Code) -> _Fetch:
         """Resolve the requested partitions. `beyond` is the error for an offset past the end."""
         bytes_left = min(request.max_bytes, _RESPONSE_BYTES_MAX)
         fetch = _Fetch(
@@ -301,7 +301,7 @@ class FetchHandler:
 
     async def _list_aborted(self, part: _PartitionFetch) -> None:
         try:
-            markers = await self._aborts(part, part.led.partition.extents())
+            markers = await self._abort_markers(part, part.led.partition.extents())
         except RefusedError as error:
             part.response.error_code = error.code
             return
@@ -309,7 +309,9 @@ class FetchHandler:
             FetchResponse.Aborted(marker.producer, marker.aborted_from) for marker in markers
         ]
 
-    async def _aborts(self, part: _PartitionFetch, extents: Sequence[Extent]) -> list[MarkerExtent]:
+    async def _abort_markers(
+        self, part: _PartitionFetch, extents: Sequence[Extent]
+    ) -> list[MarkerExtent]:
         """Return the markers of the aborted transactions that overlap the fetched records."""
         found = []
         for extent in extents:
@@ -326,7 +328,7 @@ class FetchHandler:
                 raise self._cache.storage_error(
                     part.led, f"{reason}; move consumers to {extent.end}"
                 )
-            found += await self._aborts(part, children)
+            found += await self._abort_markers(part, children)
         return found
 
     def _on_applied(self, applied: AppliedEntry) -> None:

@@ -112,8 +112,8 @@ class ProduceHandler:
         self._is_waking = False
         self._delayed: dict[ClientSession, asyncio.Event] = {}
         """Per connection, an event that is set once its last delayed request has been queued."""
-        self._due: dict[PartitionKey, None] = {}
-        self._is_due = asyncio.Event()
+        self._index_due: dict[PartitionKey, None] = {}
+        self._has_index_due = asyncio.Event()
         broker.on_applied.append(self._on_applied)
         broker.on_slots.append(self._on_slots_changed)
 
@@ -129,7 +129,7 @@ class ProduceHandler:
         """Handle Produce. Respond once every batch is durable or rejected, whatever `acks` is."""
         found, before = self._find(request), self._delayed.get(context.session)
         if before is None and Code not in map(type, found):
-            return self._begin(request, context, found)
+            return self._enqueue_request(request, context, found)
         own = self._delayed[context.session] = asyncio.Event()
         return asyncio.get_running_loop().create_task(
             self._catch_up_and_produce(request, context, before, own)
@@ -164,9 +164,9 @@ class ProduceHandler:
             own.set()
             if self._delayed.get(context.session) is own:
                 del self._delayed[context.session]
-        return await self._begin(request, context, self._find(request))
+        return await self._enqueue_request(request, context, self._find(request))
 
-    def _begin(
+    def _enqueue_request(
         self, request: ProduceRequest, context: RequestContext, found: list[LedPartition | Code]
     ) -> asyncio.Future[ProduceResponse]:
         topics: list[ProduceResponse.Topic] = []
@@ -176,7 +176,7 @@ class ProduceHandler:
         led_partitions = iter(found)
         for topic in request.topic_data:
             responses = [
-                self._queue(next(led_partitions), each, context, pending)
+                self._enqueue_batch(next(led_partitions), each, context, pending)
                 for each in topic.partition_data
             ]
             topics.append(ProduceResponse.Topic(topic.name, responses))
@@ -186,7 +186,7 @@ class ProduceHandler:
             pending.done.set_result(pending.response)
         return pending.done
 
-    def _queue(
+    def _enqueue_batch(
         self,
         led: LedPartition | Code,
         requested: ProduceRequest.Partition,
@@ -255,7 +255,7 @@ class ProduceHandler:
         size = 0
         while self._ready and size < _SHARED_BYTES:
             key = self._ready[0]
-            if entry and not self._can_join(key, len(entry), size):
+            if entry and not self._can_share_entry(key, len(entry), size):
                 break
             keys.append(self._ready.popleft())
             size = self._drain_partition(key, entry, size)
@@ -264,7 +264,7 @@ class ProduceHandler:
                 break
         return keys, entry
 
-    def _can_join(self, key: PartitionKey, count: int, size: int) -> bool:
+    def _can_share_entry(self, key: PartitionKey, count: int, size: int) -> bool:
         label = self._queues[key][0].label
         return (
             fit_entry(count + 1, size + label.size) and self._broker.state.validate(label) is None
@@ -324,23 +324,23 @@ class ProduceHandler:
         for key in applied.grown:
             partition = find_partition(self._broker.state, *key)
             if partition and len(partition.levels[0]) >= enough and self._broker.leads(key):
-                self._due[key] = None
-                self._is_due.set()
+                self._index_due[key] = None
+                self._has_index_due.set()
 
     def _on_slots_changed(self, gained: frozenset[int], _lost: frozenset[int]) -> None:
         for topic in self._broker.state.topics.values():
             for number in range(len(topic.partitions)):
                 if topic.slot(number) in gained:
-                    self._due[topic.generation, number] = None
-                    self._is_due.set()
+                    self._index_due[topic.generation, number] = None
+                    self._has_index_due.set()
 
     async def _index_loop(self) -> None:
         while True:
-            await self._is_due.wait()
-            self._is_due.clear()
-            keys, self._due = self._due, {}
+            await self._has_index_due.wait()
+            self._has_index_due.clear()
+            keys, self._index_due = self._index_due, {}
             await asyncio.gather(
-                *map(self._write, filter(None, map(self._next_index_command, keys)))
+                *map(self._write_index_page, filter(None, map(self._next_index_command, keys)))
             )
 
     def _next_index_command(self, key: PartitionKey) -> CreateIndexPage | None:
@@ -349,14 +349,14 @@ class ProduceHandler:
             return None
         return next_index_command(partition, key, settings.page_extents, settings.part_bytes)
 
-    async def _write(self, command: CreateIndexPage) -> None:
+    async def _write_index_page(self, command: CreateIndexPage) -> None:
         # After a failure the extents stay in the state, and the next batch triggers another
         # attempt.
         with suppress(UnavailableError):
             if page := await self._broker.write(command):
                 self._cache.put_page(command.key, page, command.pieces)
-            self._due[command.key] = None
-            self._is_due.set()
+            self._index_due[command.key] = None
+            self._has_index_due.set()
 
 
 def _follows(label: BatchLabel, before: BatchLabel) -> bool:

@@ -175,7 +175,7 @@ class ConsumerProtocol(GroupProtocol):
                 # As in Kafka, named topics are assigned first, and regex matches a heartbeat later.
                 topics = self._catalog.topics
                 named = {topics[name].id for name in member.topics if name in topics}
-                free = {place for place in free if place[0] in named}
+                free = {partition for partition in free if partition[0] in named}
             member = replace(member, given=assignment_of((given & target) | free))
         if member.epoch != self.roster.epoch:
             member = replace(member, epoch=self.roster.epoch, previous_epoch=epoch)
@@ -183,11 +183,11 @@ class ConsumerProtocol(GroupProtocol):
 
     def _available_partitions(self, member: KafkaMember) -> set[TopicPartition]:
         """Return the partitions that a member lacks from its target and no other member holds."""
-        lacking = partitions_of(member.target) - partitions_of(member.given)
+        missing = partitions_of(member.target) - partitions_of(member.given)
         for other in self.roster.members.values():
-            if lacking and other.id != member.id:
-                lacking -= partitions_of(other.given) | partitions_of(other.revoking)
-        return lacking
+            if missing and other.id != member.id:
+                missing -= partitions_of(other.given) | partitions_of(other.revoking)
+        return missing
 
     def _assign(self) -> None:
         """Recompute the target assignments if the members or the topics have changed."""

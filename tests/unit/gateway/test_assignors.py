@@ -29,9 +29,9 @@ def test_every_wanted_partition_goes_to_one_subscriber_and_stays_there(assignor)
         )
         members = assigned([new, *(each for each in members if rng.random() < 0.8)], **sizes)
         wanted = {(t.encode(), n) for each in members for t in each.topics for n in range(sizes[t])}
-        assert sorted(place for each in members for place in partitions_of(each.target)) == sorted(
-            wanted
-        )
+        assert sorted(
+            partition for each in members for partition in partitions_of(each.target)
+        ) == sorted(wanted)
         assert assigned(members[::-1], **sizes) == members[::-1]
         for member in members:
             for topic in map(bytes.decode, member.target):

@@ -36,22 +36,22 @@ TOPIC = (1 << 32) + STREAM
 
 
 def apply(state, entry, codec=CODEC):
-    opened = state.parse_entry(data_value(state.at, entry, codec), codec)
-    most = state.highest + opened.offsets
-    applied = apply_entry(state, opened)
+    parsed = state.parse_entry(data_value(state.at, entry, codec), codec)
+    limit = state.highest + parsed.offsets
+    applied = apply_entry(state, parsed)
     ends = [each.end for topic in state.topics.values() for each in topic.partitions]
-    assert max(ends, default=0) <= state.highest <= most
+    assert max(ends, default=0) <= state.highest <= limit
     return applied
 
 
-def note_entry(command, slot=None, fence=0, key=None):
+def command_entry(command, slot=None, fence=0, key=None):
     return encode_entry(
         [encode_command(command, slot, fence)], 0, encode_headers([Label(1, key=key)])
     )
 
 
 def write(state, *command, **more):
-    return apply(state, note_entry(*command, **more)).results[0]
+    return apply(state, command_entry(*command, **more)).results[0]
 
 
 def batch_entry(fence, partition=0, **more):
@@ -68,7 +68,7 @@ def state():
     return made
 
 
-def test_claim_shuts_out_older_claims_notes_and_batches(state):
+def test_claim_fences_older_claims_commands_and_batches(state):
     write(state, ClaimSlots(2, 12, ((0, 1000, 5),)))
     write(state, ClaimSlots(1, 11, ((0, 1024, 4),)))
     assert [state.leader(slot).id for slot in (999, 1000)] == [2, 1]
@@ -89,7 +89,7 @@ def test_process_whose_node_id_was_taken_changes_nothing(state):
     assert (state.leader(0).member, state.leader(1)) == (13, None)
 
 
-def test_gateways_that_come_and_go_take_bounded_room(state):
+def test_node_and_writer_history_is_bounded(state):
     write(state, ClaimSlots(1, 11, ((0, 1, 1),)))
     for n in range(100, 400):
         write(state, RegisterNode(n, "host", n, n, state.at, ()), key=SERIAL.pack(n, 1))
@@ -97,7 +97,7 @@ def test_gateways_that_come_and_go_take_bounded_room(state):
     assert state.leader(0).id == 1
 
 
-def test_long_note_counts_across_a_checkpoint_but_not_without_a_chunk(state):
+def test_chunked_command_survives_a_checkpoint_but_not_a_missing_chunk(state):
     whole = encode_command(DeleteTopic(TOPIC))
     chunks = [CommandChunk(n, 3, whole[8 * n : 8 * n + 8]) for n in range(3)]
     for serial, number in enumerate((0, 2, 1, 0, 1), 1):
@@ -105,7 +105,7 @@ def test_long_note_counts_across_a_checkpoint_but_not_without_a_chunk(state):
     assert write(GatewayState.unpack(state.pack()), chunks[2], key=SERIAL.pack(11, 6)) is True
 
 
-def test_entry_under_a_dictionary_counts_alike_with_and_without_it(state):
+def test_entry_that_needs_a_dictionary_is_treated_alike_by_all_gateways(state):
     dictionary = zstandard.train_dictionary(
         1024, [b"key %d " % n * 9 for n in range(200)]
     ).as_bytes()
@@ -145,13 +145,13 @@ def arbitrary(kind, rng):
 
 
 @pytest.mark.parametrize("seed", range(sized(4, 20, 1000)))
-def test_any_entries_do_the_same_to_a_ledger_and_to_its_checkpoint(state, seed):
+def test_random_entries_affect_a_state_and_its_checkpoint_identically(state, seed):
     rng, kinds = (
         random.Random(seed),
         [inspect.type_info(COMMAND_TYPES[n]) for n in sorted(COMMAND_TYPES)],
     )
     for _ in range(150):
-        entry = note_entry(arbitrary(rng.choice(kinds), rng))
+        entry = command_entry(arbitrary(rng.choice(kinds), rng))
         if rng.random() < 0.3:
             drawn = {name: rng.choice((0, 0, 1, -1)) for name in ("producer", "epoch", "sequence")}
             entry = batch_entry(9, rng.randrange(3), flags=rng.randrange(8), **drawn)

@@ -30,29 +30,29 @@ def versions(kind):
     return range(kind.versions[0], kind.versions[1] + 1)
 
 
-def arbitrary(annotation, chance, form=None):
+def arbitrary(annotation, rng, form=None):
     """Return a value of one of kio's types; tagged fields too, which we must skip."""
     inner = typing.get_args(annotation)
     if type(None) in inner:
-        null = form != "records" and chance.random() < 0.2
-        return None if null else arbitrary(inner[0], chance, form)
+        null = form != "records" and rng.random() < 0.2
+        return None if null else arbitrary(inner[0], rng, form)
     if inner:
-        return tuple(arbitrary(inner[0], chance, form) for _ in range(chance.randint(1, 2)))
+        return tuple(arbitrary(inner[0], rng, form) for _ in range(rng.randint(1, 2)))
     if dataclasses.is_dataclass(annotation):
         return annotation(
             **{
-                field.name: arbitrary(field.type, chance, field.metadata.get("kafka_type"))
+                field.name: arbitrary(field.type, rng, field.metadata.get("kafka_type"))
                 for field in dataclasses.fields(annotation)
             }
         )
-    number, length = chance.randint(-100, 100), chance.choice([0, 3, 126, 127, 128, 5000])
+    number, length = rng.randint(-100, 100), rng.choice([0, 3, 126, 127, 128, 5000])
     return {
         "string": f"é{number}" + "x" * (length % 200),
-        "bytes": chance.randbytes(length),
-        "records": chance.randbytes(length),
+        "bytes": rng.randbytes(length),
+        "records": rng.randbytes(length),
         "bool": number > 0,
         "uuid": uuid.UUID(int=number + 101),
-        "error_code": ErrorCode(chance.choice(list(Code)).value),
+        "error_code": ErrorCode(rng.choice(list(Code)).value),
         "timedelta_i32": number * MS,
         "timedelta_i64": number * MS,
         "datetime_i64": EPOCH + abs(number) * 1000 * MS,
@@ -86,11 +86,11 @@ def read_by_kio(schema, data):
 def assert_same(ours, theirs, met):
     if isinstance(ours, Struct):
         for name in ours.__struct_fields__:
-            there = hasattr(theirs, name.removesuffix("_ms"))
-            met[type(ours), name] = there or met.get((type(ours), name), False)
+            present = hasattr(theirs, name.removesuffix("_ms"))
+            met[type(ours), name] = present or met.get((type(ours), name), False)
             if name == "log_append_time_ms" and theirs.log_append_time is None:
                 assert ours.log_append_time_ms == -1
-            elif there:
+            elif present:
                 assert_same(getattr(ours, name), getattr(theirs, name.removesuffix("_ms")), met)
     elif isinstance(theirs, tuple):
         for pair in zip(ours, theirs, strict=True):
@@ -123,25 +123,25 @@ def test_codes_have_kafkas_numbers():
 
 @each_kind
 def test_messages_of_each_version_agree_with_kio(kind):
-    chance, met = random.Random(kind.api_key), {}
+    rng, met = random.Random(kind.api_key), {}
     for version in [*versions(kind)] * 2:
-        theirs = arbitrary(load_request_schema(kind.api_key, version), chance)
+        theirs = arbitrary(load_request_schema(kind.api_key, version), rng)
         ours = read(kind, written_by_kio(theirs))
         assert_same(ours, theirs, met)
         assert_same(ours, read_by_kio(type(theirs), wire.write_request(ours, version, 7, "")), met)
         if version >= ONE_RESULT_BEFORE.get(kind, 0):
-            theirs = arbitrary(load_response_schema(kind.api_key, version), chance)
+            theirs = arbitrary(load_response_schema(kind.api_key, version), rng)
             ours = wire.read_response(kind, version, written_by_kio(theirs))
             assert_same(ours, theirs, met)
             assert_same(ours, answered(kind, version, ours), met)
-    assert [field for field, there in met.items() if not there] == [], "no version has these"
+    assert [field for field, present in met.items() if not present] == [], "no version has these"
 
 
 @each_kind
-def test_refusal_of_each_version_carries_the_code(kind):
-    chance = random.Random(kind.api_key)
+def test_error_response_of_each_version_carries_the_code(kind):
+    rng = random.Random(kind.api_key)
     for version in versions(kind):
-        asked = arbitrary(load_request_schema(kind.api_key, version), chance)
+        asked = arbitrary(load_request_schema(kind.api_key, version), rng)
         if getattr(asked, "topics", ()) is not None:
             error = RefusedError(Code.POLICY_VIOLATION, "no")
             refusal = wire.error_response(read(kind, written_by_kio(asked)), error)
@@ -150,14 +150,14 @@ def test_refusal_of_each_version_carries_the_code(kind):
 
 
 @pytest.mark.parametrize("version", [3, 4])
-def test_api_versions_tell_the_features(version):
-    told = answered(m.ApiVersionsRequest, version, m.ApiVersionsResponse())
-    assert {each.name: each.max_version_level for each in told.finalized_features} == m.FEATURES
-    assert {each.name: each.max_version for each in told.supported_features} == m.FEATURES
-    assert told.finalized_features_epoch >= 0
+def test_api_versions_reports_the_features(version):
+    response = answered(m.ApiVersionsRequest, version, m.ApiVersionsResponse())
+    assert {each.name: each.max_version_level for each in response.finalized_features} == m.FEATURES
+    assert {each.name: each.max_version for each in response.supported_features} == m.FEATURES
+    assert response.finalized_features_epoch >= 0
 
 
-def test_refusal_names_each_partition():
+def test_error_response_names_each_partition():
     topic = m.FetchRequest.Topic("t", [m.FetchRequest.Partition(3)])
     code = Code.TOPIC_AUTHORIZATION_FAILED
     assert wire.error_response(
@@ -167,7 +167,7 @@ def test_refusal_names_each_partition():
     )
 
 
-def test_leave_group_of_an_old_version_is_told_its_members_code():
+def test_old_leave_group_version_returns_the_members_error_code():
     response = m.LeaveGroupResponse(
         members=[m.LeaveGroupResponse.Member(error_code=Code.UNKNOWN_MEMBER_ID)]
     )
@@ -176,14 +176,14 @@ def test_leave_group_of_an_old_version_is_told_its_members_code():
 
 @each_kind
 def test_request_that_is_cut_or_changed_is_malformed_or_read(kind):
-    chance = random.Random(kind.api_key)
+    rng = random.Random(kind.api_key)
     for version in kind.versions:
-        frame = written_by_kio(arbitrary(load_request_schema(kind.api_key, version), chance))
+        frame = written_by_kio(arbitrary(load_request_schema(kind.api_key, version), rng))
         for _ in range(40):
             with pytest.raises(wire.MalformedError):
-                read(kind, frame[: chance.randrange(len(frame))])
+                read(kind, frame[: rng.randrange(len(frame))])
             changed = bytearray(frame)
-            changed[chance.randrange(4, min(len(frame), 300))] = chance.choice([0, 127, 128, 255])
+            changed[rng.randrange(4, min(len(frame), 300))] = rng.choice([0, 127, 128, 255])
             with contextlib.suppress(wire.MalformedError):
                 assert isinstance(read(kind, changed), kind)
 

@@ -22,7 +22,7 @@ TIMEOUT_MS = 60_000
 STREAM = 7
 
 
-class Journal:
+class TransactionHarness:
     """Applies notes and batches, `step` offsets apart. A record is told by its time."""
 
     SLOTS = (slot_of_name(NAME), slot_of_name(GROUP))
@@ -78,13 +78,13 @@ class Journal:
     def committed(self, partition=0):
         """Return the records that a marker has committed, in the order of the markers."""
         found, waiting = [], {}
-        for piece in self.state.topic(TOPIC).partitions[partition].extents():
-            if isinstance(piece, BatchExtent):
-                producer = self.writers[partition][piece.offset]
-                waiting.setdefault(producer, []).append(piece.newest_ms)
-            elif isinstance(piece, MarkerExtent):
-                records = waiting.pop(piece.producer, [])
-                found += records if piece.commits else []
+        for extent in self.state.topic(TOPIC).partitions[partition].extents():
+            if isinstance(extent, BatchExtent):
+                producer = self.writers[partition][extent.offset]
+                waiting.setdefault(producer, []).append(extent.newest_ms)
+            elif isinstance(extent, MarkerExtent):
+                records = waiting.pop(extent.producer, [])
+                found += records if extent.commits else []
         return found
 
     def offsets(self):
