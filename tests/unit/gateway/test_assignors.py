@@ -1,4 +1,4 @@
-"""What consumers subscribe to, and how the coordinator shares it out."""
+"""Subscriptions, and the assignors that distribute partitions among members."""
 
 import random
 

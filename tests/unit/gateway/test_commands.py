@@ -1,4 +1,4 @@
-"""The ledger by itself: entries in, verdicts out."""
+"""Applying commands and batches to the gateway state, without a cluster."""
 
 import random
 
@@ -122,7 +122,7 @@ NUMBERS = (*(0, 1, TOPIC) * 6, -1, 2, 3, 11, STREAM, 1024, 2**15, 2**31, 2**63, 
 
 
 def arbitrary(kind, rng):
-    """Return a value of a type, out of so few that notes meet what others have made."""
+    """Return a random value of a type, from a set small enough that commands interact."""
     some = range(rng.choice((0, 1, 1, 2)))
     makers = {
         inspect.IntType: lambda: rng.choice(NUMBERS),

@@ -1,4 +1,4 @@
-"""Order, memory and bad input of connections, with handlers that answer when the test says."""
+"""Ordering, memory limits and bad input on connections. The test decides when handlers respond."""
 
 import asyncio
 import contextlib
@@ -53,7 +53,7 @@ class Harness:
 
 @pytest.fixture
 def harness(monkeypatch):
-    """Has room for two large requests. Whatever a test does, nothing is held in the end."""
+    """Provide memory for two large requests, and check that all of it is released afterwards."""
     monkeypatch.setattr(connection, "RESERVED_BYTES_MAX", 2 * LARGE + 10_000)
     with contextlib.closing(VirtualLoop()) as loop:
         harness = Harness(loop)

@@ -1,4 +1,4 @@
-"""What the ledger keeps of a partition: offsets, producers, pages."""
+"""The state of a partition: offsets, producers and index pages."""
 
 import pytest
 from msgspec import msgpack
@@ -162,7 +162,7 @@ def found(extents, missing=()):
 
 
 @pytest.mark.parametrize(
-    ("gone", "expected"),
+    ("missing", "expected"),
     [
         ([], NATIVES),
         ([15, 35], NATIVES),

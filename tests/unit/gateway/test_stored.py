@@ -1,4 +1,4 @@
-"""docs/formats.md has the fields of every note, and of all that a checkpoint holds."""
+"""docs/formats.md lists the fields of every command and of everything in a checkpoint."""
 
 from pathlib import Path
 
@@ -11,7 +11,7 @@ TEXT = (Path(__file__).parents[3] / "docs" / "formats.md").read_text()
 
 
 def named(kind, values):
-    """Return how the document writes a type; put a row into `values` for each that has a name."""
+    """Return the document's notation for a type, and add a row to `values` per named type."""
     match kind:
         case inspect.ListType() | inspect.VarTupleType():
             return f"[{named(kind.item_type, values)}]"

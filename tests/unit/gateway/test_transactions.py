@@ -1,4 +1,4 @@
-"""The ledger's verdicts on transactions, where the exhaustive search does not reach."""
+"""Transaction commands, in the cases that the exhaustive search does not cover."""
 
 import pytest
 

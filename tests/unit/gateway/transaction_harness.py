@@ -1,4 +1,4 @@
-"""A ledger with one topic, fed entry by entry: for the tests and the model of transactions."""
+"""A gateway state with one topic, driven entry by entry by the transaction tests and model."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ STREAM = 7
 
 
 class TransactionHarness:
-    """Applies notes and batches, `step` offsets apart. A record is told by its time."""
+    """Applies commands and batches `step` offsets apart. A record's timestamp identifies it."""
 
     SLOTS = (slot_of_name(NAME), slot_of_name(GROUP))
 
@@ -49,7 +49,7 @@ class TransactionHarness:
         assert self.write(CreateTopic(TOPIC, self.state.next_generation(STREAM), partitions))
 
     def start(self, epoch=None):
-        """Return the identity of a producer that takes the id, and has got as far as `epoch`."""
+        """Initialize the transactional id, optionally at `epoch`; return its identity."""
         by = self.write(InitTransactionalId(NAME, TIMEOUT_MS))
         if epoch is not None:
             by = self.state.transactions.transactors[NAME].identity = by._replace(epoch=epoch)
