@@ -8,7 +8,7 @@ from corfu.fastpath import native
 from corfu.link import Link
 from corfu.messages import Grant, PaxosMessage, SequencerMessage, members_of
 from corfu.types import Address, Ballot, Epoch, Incarnation, Slot
-from tests.unit.sequencer.replica_bench import CLIENT, Pump, replica_address
+from tests.unit.sequencer.replica_bench import CLIENT, ReplicaCluster, replica_address
 
 from .bounds import LINK, BrokenRuleError, check_link
 from .corpus import Corpus, build
@@ -45,7 +45,7 @@ class GroupTarget:
         self._lives += 1
         # Every third seed has replicas with the compiled path.
         module = native() if self._seed % 3 == 1 else None
-        self.pump = Pump(self._seed * 1000 + self._lives, native=module)
+        self.pump = ReplicaCluster(self._seed * 1000 + self._lives, native=module)
         self.pump.start()
         self.pump.run_until(lambda: self.pump.granting() is not None)
         for client in (1, 2, 3):

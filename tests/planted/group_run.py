@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from corfu.messages import Accept, Accepted, Grant, HeartbeatAck, Message, Promise
 from corfu.sequencer.paxos.proposer import majority
 from corfu.types import Ballot, Incarnation, ReplicaId, Slot
-from tests.unit.sequencer.replica_bench import Pump
+from tests.unit.sequencer.replica_bench import ReplicaCluster
 
 RULES = {
     "agreement": "one value is chosen at a slot",
@@ -104,7 +104,7 @@ class _Run:
     def __init__(self, seed: int, options: GroupRun) -> None:
         self._options = options
         self._rng = random.Random(f"group-{seed}")
-        self._pump = Pump(seed, options.replicas, loss=options.loss)
+        self._pump = ReplicaCluster(seed, options.replicas, loss=options.loss)
         self._witness = Witness(options.replicas)
         self._cut: set[tuple[int, int]] = set()
         self._pump.dropped = lambda source, to, message: (source, to) in self._cut

@@ -15,7 +15,7 @@ from corfu.sequencer.handlers.tokens import TokenHandler
 from corfu.sequencer.settings import TOKENS_PER_REQUEST_MAX, SequencerSettings
 from corfu.sequencer.units.planner import NO_OUTAGE, Outage
 from corfu.types import Address, Epoch, Incarnation, Offset, RequestId
-from tests.unit.sequencer.fast_path_front import Front, as_bytes
+from tests.unit.sequencer.fast_path_front import FastPathFront, as_bytes
 
 SETTINGS = SequencerSettings(
     window_offsets_min=8, answers_max=3, clients_max=2, waiting_max=3, waiting_s=1.0
@@ -84,7 +84,7 @@ def test_answers_and_state_are_the_same_in_both(
     fast_path: ModuleType, steps: list[tuple[GetToken | str | Outage, float]], window_end: int
 ) -> None:
     one, other = Leader(tokens, window_end), Leader(fast_path, window_end)
-    front, now = Front(fast_path), 0.0
+    front, now = FastPathFront(fast_path), 0.0
     until: Offset | None = None
     for step, passed in steps:
         now += passed
@@ -114,7 +114,7 @@ def get(sequence: int, count: int = 1) -> GetToken:
 
 
 def test_python_handler_sees_only_what_the_fast_path_declines(fast_path: ModuleType) -> None:
-    handler, front = Leader(fast_path, 40).handler, Front(fast_path)
+    handler, front = Leader(fast_path, 40).handler, FastPathFront(fast_path)
     for sequence in range(30):
         front.ask(handler, get(sequence), SENDER, 0.0)
     assert (handler.next, front.plain) == (30, 30)
@@ -132,7 +132,7 @@ def test_python_handler_sees_only_what_the_fast_path_declines(fast_path: ModuleT
 def test_messages_other_than_token_requests_are_declined(
     fast_path: ModuleType,
 ) -> None:
-    handler, front = Leader(fast_path, 40).handler, Front(fast_path)
+    handler, front = Leader(fast_path, 40).handler, FastPathFront(fast_path)
     tail = GetTail(get(1).request, linearizable=False)
     assert front.answer(handler.active_handler(), tail, SENDER, 0.0) == b""
 

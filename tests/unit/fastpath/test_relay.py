@@ -11,7 +11,7 @@ from corfu.sequencer.handlers.tokens import RelayHandler, TokenHandler
 from corfu.sequencer.settings import SequencerSettings
 from corfu.types import Address, EntryId, Epoch, Incarnation, Offset, RequestId
 from tests.unit.corfu.client_world import make_layout
-from tests.unit.sequencer.fast_path_front import Front, as_bytes
+from tests.unit.sequencer.fast_path_front import FastPathFront, as_bytes
 
 SETTINGS = SequencerSettings(window_offsets_min=64)
 LAYOUT = make_layout(epoch=3, first_offset=10)
@@ -77,7 +77,7 @@ class Leader:
 )
 def test_leader_sends_the_same_messages_with_the_fast_path(fast_path, steps):
     one, other = Leader(tokens), Leader(fast_path)
-    front, now = Front(fast_path), 0.0
+    front, now = FastPathFront(fast_path), 0.0
     for message, passed in steps:
         now += passed
         if isinstance(message, int):
@@ -90,7 +90,7 @@ def test_leader_sends_the_same_messages_with_the_fast_path(fast_path, steps):
 
 
 def test_small_entry_never_reaches_python(fast_path):
-    leader, front = Leader(fast_path), Front(fast_path)
+    leader, front = Leader(fast_path), FastPathFront(fast_path)
     for sequence in range(20):
         message = relay_append(RequestId(Incarnation(bytes(16)), sequence))
         for _ in range(2):

@@ -36,7 +36,7 @@ def messages_in(data: bytes) -> list[Message]:
     return [decode_body(f.kind, f.request, f.epoch, f.offset, f.payload) for f in frames]
 
 
-class Front:
+class FastPathFront:
     """Takes messages as a driver does; `native` is the compiled path, None to do without."""
 
     def __init__(self, native: ModuleType | None) -> None:
@@ -88,10 +88,10 @@ class Front:
         return grant
 
     def ask(
-        self, desk: TokenHandler, request: GetToken, sender: Address, now: float
+        self, handler: TokenHandler, request: GetToken, sender: Address, now: float
     ) -> list[TokenReply]:
         """Have a request answered, by the desk if it is not plain."""
-        grant = self.grant(desk.active_handler(), request, sender, now)
+        grant = self.grant(handler.active_handler(), request, sender, now)
         if grant is not None:
             return [TokenReply(sender, grant)]
-        return desk.handle(request, sender, now, paused=False)
+        return handler.handle(request, sender, now, paused=False)

@@ -49,7 +49,7 @@ from corfu.types import (
     SyncMode,
     UnitId,
 )
-from tests.unit.sequencer.fast_path_front import Front, messages_in
+from tests.unit.sequencer.fast_path_front import FastPathFront, messages_in
 
 CLUSTER = ClusterId(b"testtest")
 CLIENT = Address("10.9.9.9", 1)
@@ -104,7 +104,7 @@ class Node:
     tick_at: float | None = None
 
 
-class Pump:
+class ReplicaCluster:
     """Runs the group; all that is random follows from the seed."""
 
     def __init__(
@@ -122,7 +122,7 @@ class Pump:
         self.settings = settings
         self.grant = grant
         self.native = native
-        self.front = Front(native)
+        self.front = FastPathFront(native)
         self.now = 0.0
         self._events: list[tuple[float, int, Callable[[], None]]] = []
         self._numbers = itertools.count()
@@ -376,7 +376,7 @@ class Pump:
 class MiniLeader:
     """Makes an epoch of the same chains as soon as it leads, with seals taken as given."""
 
-    def __init__(self, pump: Pump, node: Node) -> None:
+    def __init__(self, pump: ReplicaCluster, node: Node) -> None:
         self._pump = pump
         self._node = node
         self._life = node.life

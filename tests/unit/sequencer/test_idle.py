@@ -13,10 +13,10 @@ from corfu.messages import GetTail, Heartbeat, Message, PreVote
 from corfu.tools.lab.sim.options import Options
 from corfu.tools.lab.sim.world import World
 from tests.unit.sequencer.leader.test_term import client, core, epoch, in_world, leader
-from tests.unit.sequencer.replica_bench import SETTINGS, Pump
+from tests.unit.sequencer.replica_bench import SETTINGS, ReplicaCluster
 
 
-def beats(pump: Pump, seconds: float) -> float:
+def beats(pump: ReplicaCluster, seconds: float) -> float:
     """Let time pass; returns how many heartbeats a second the leader sent to each follower."""
     pump.sent.clear()
     pump.run(seconds)
@@ -24,7 +24,7 @@ def beats(pump: Pump, seconds: float) -> float:
     return len(sent) / (len(pump.nodes) - 1) / seconds
 
 
-def pauses(pump: Pump, seconds: float) -> list[float]:
+def pauses(pump: ReplicaCluster, seconds: float) -> list[float]:
     """Let time pass; returns the times between heartbeats."""
     pump.sent.clear()
     pump.run(seconds)
@@ -32,12 +32,12 @@ def pauses(pump: Pump, seconds: float) -> list[float]:
     return [after - before for before, after in itertools.pairwise(times)]
 
 
-def elections(pump: Pump) -> int:
+def elections(pump: ReplicaCluster) -> int:
     return sum(isinstance(message, PreVote) for _, _, message in pump.sent)
 
 
-def settled(seed: int = 3) -> tuple[Pump, int]:
-    pump = Pump(seed)
+def settled(seed: int = 3) -> tuple[ReplicaCluster, int]:
+    pump = ReplicaCluster(seed)
     pump.start()
     pump.run_until(lambda: pump.granting() is not None)
     pump.run(1.0)
@@ -126,7 +126,7 @@ def test_heartbeat_that_a_follower_did_not_answer_is_repeated_soon() -> None:
     assert beats(pump, 2.0) > 0.85 / SETTINGS.heartbeat_s
 
 
-def test_followers_hear_as_soon_as_ever_what_was_chosen() -> None:
+def test_followers_of_an_idle_leader_learn_chosen_values_without_delay() -> None:
     pump, number = settled()
     pump.ask_token(number, 6)
     pump.run_until(lambda: pump.core(number).state.reserved_until > 8)

@@ -100,8 +100,8 @@ async def test_moved_leader_hands_over_again_when_it_leads_again() -> None:
             core.ballot = 2
 
     driver = SimpleNamespace(run=handed_over.append, now=lambda: 0.0, sleep=sleep)
-    told = {"advertise": None, "sequencers": (), "source_towards": None, "log": print}
-    await AddressUpdater(core, driver, bound=NEW, **told).announce()
+    reported = {"advertise": None, "sequencers": (), "source_towards": None, "log": print}
+    await AddressUpdater(core, driver, bound=NEW, **reported).announce()
     assert handed_over == [1, 2]
 
 
@@ -132,7 +132,7 @@ def test_replicas_that_listen_everywhere_are_found_where_they_have_moved(
     in_world(steps)
 
 
-def test_unit_is_looked_for_where_it_says_it_is_once_it_is_silent() -> None:
+def test_silent_unit_is_probed_at_its_claimed_address() -> None:
     places = UnitLocator()
     assert not places.record_claim(MOVED, UNIT, NEW, 1.0)
     assert places.probe_address(UNIT) == OLD
@@ -159,7 +159,7 @@ def test_unit_that_answers_where_it_was_stays_there() -> None:
     assert places.locate(UNIT) == UNIT
 
 
-def test_name_that_leads_to_where_a_unit_is_tells_nothing_new() -> None:
+def test_name_that_resolves_to_the_known_address_is_not_a_move() -> None:
     named = replace(UNIT, address=Address("unit-1.example", 9710))
     places = UnitLocator()
     assert not places.record_claim(named, UNIT, OLD, 1.0)
@@ -167,7 +167,7 @@ def test_name_that_leads_to_where_a_unit_is_tells_nothing_new() -> None:
     assert places.probe_address(UNIT) == OLD
 
 
-def test_member_that_moves_keeps_its_place_and_takes_nobodys_address() -> None:
+def test_moved_replica_keeps_its_id_and_cannot_take_a_used_address() -> None:
     state = fresh()
     one, two = state.replicas[:2]
     moved = good(state, MoveReplica(one.id, one.incarnation, NEW))

@@ -14,7 +14,7 @@ from corfu.tools.lab.sim.disk import SimDisk
 from corfu.types import Epoch
 
 
-def test_epochs_are_told_with_their_age() -> None:
+def test_epochs_are_reported_with_their_age() -> None:
     times = EpochTimes(Epoch(3), 100.0)
     times.observe(Epoch(3), 120.0, own=True)
     times.observe(Epoch(4), 121.0, own=False)

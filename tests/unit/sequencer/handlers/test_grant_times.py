@@ -9,7 +9,7 @@ from corfu.sequencer.handlers.tokens import SAMPLES_MAX
 from corfu.types import Offset
 
 
-def test_samples_tell_the_tail_before_each_grant(implementation: ModuleType) -> None:
+def test_samples_record_the_tail_before_each_grant(implementation: ModuleType) -> None:
     times = implementation.GrantTimes()
     times.record(Offset(0), 1.0)
     times.record(Offset(10), 1.5)

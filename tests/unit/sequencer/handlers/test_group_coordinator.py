@@ -26,7 +26,7 @@ from corfu.sequencer.state import groups
 from corfu.sequencer.state.groups import ChangeRanges, OwnedRange, RangeTable
 from corfu.sequencer.state.model import decode
 from corfu.types import Position
-from tests.unit.sequencer.replica_bench import Pump
+from tests.unit.sequencer.replica_bench import ReplicaCluster
 
 SETTINGS = SequencerSettings(journal=JournalSettings(file_bytes=256 << 10))
 
@@ -35,7 +35,7 @@ def run(first, end, fence, offset):
     return RangeCursor(first, end, fence, Position(offset, 0))
 
 
-class Bench(Pump):
+class Bench(ReplicaCluster):
     """A cluster with the streams a and b, and the group g, which reads a."""
 
     def __init__(self, replicas=3):
@@ -62,14 +62,14 @@ class Bench(Pump):
 
     def send(self, member, cursors=(), released=(), in_progress=(), leaving=False):
         request = self.request()
-        self.last[member] = word = GroupHeartbeat(
+        self.last[member] = heartbeat = GroupHeartbeat(
             request, "g", self.group, member, request.sequence, f"w{member}",
             tuple(cursors), tuple(released), tuple(in_progress), leaving,
         )  # fmt: skip
-        self.deliver(self.leader(), word)
-        return word
+        self.deliver(self.leader(), heartbeat)
+        return heartbeat
 
-    def say(self, member, **what):
+    def send_heartbeat(self, member, **what):
         return self.answer(self.send(member, **what))
 
     def is_called(self, member):
@@ -79,14 +79,14 @@ class Bench(Pump):
 
     def halves(self):
         """Let members 1 and 2 have half each."""
-        self.say(1)
-        self.say(2)
-        self.say(1, released=[run(512, 1024, 1, 0)])
-        self.say(2)
+        self.send_heartbeat(1)
+        self.send_heartbeat(2)
+        self.send_heartbeat(1, released=[run(512, 1024, 1, 0)])
+        self.send_heartbeat(2)
 
     def live(self, member, seconds):
         for _ in range(seconds):
-            self.say(member)
+            self.send_heartbeat(member)
             self.run(1)
 
     def runs(self):
@@ -112,54 +112,56 @@ def bench():
 @pytest.mark.parametrize("replicas", [1, 3])
 def test_hand_over_waits_for_no_timer(replicas):
     bench = Bench(replicas)
-    first = bench.say(1)
+    first = bench.send_heartbeat(1)
     assert (first.ranges, first.lease_ms, first.next_heartbeat_ms) == (
         (run(0, 1024, 1, 0),),
         7000,
         1000,
     )
-    bench.say(1, cursors=[run(0, 1024, 1, 3)])
+    bench.send_heartbeat(1, cursors=[run(0, 1024, 1, 3)])
     began = bench.now
-    joined = bench.say(2)
+    joined = bench.send_heartbeat(2)
     assert (joined.ranges, joined.target) == ((), (512, 1024))
     assert bench.is_called(1)
-    assert bench.say(1).target == (0, 512)
-    kept = bench.say(1, released=[run(512, 600, 1, 8), run(601, 1024, 1, 8)]).ranges
+    assert bench.send_heartbeat(1).target == (0, 512)
+    kept = bench.send_heartbeat(1, released=[run(512, 600, 1, 8), run(601, 1024, 1, 8)]).ranges
     assert kept == (run(0, 512, 1, 3), run(600, 601, 1, 3))
     assert bench.is_called(2)
-    assert bench.say(2).ranges == (run(512, 600, 2, 8), run(601, 1024, 2, 8))
+    assert bench.send_heartbeat(2).ranges == (run(512, 600, 2, 8), run(601, 1024, 2, 8))
     assert bench.now - began < 0.03
 
 
 def test_member_that_left_has_its_cursor_stored_and_does_not_come_back(bench):
-    bench.say(1)
+    bench.send_heartbeat(1)
     old = bench.last[1]
-    assert bench.say(1, released=[run(0, 1024, 1, 9)], leaving=True).ranges == ()
+    assert bench.send_heartbeat(1, released=[run(0, 1024, 1, 9)], leaving=True).ranges == ()
     bench.deliver(bench.leader(), old)
     assert bench.ask(GetGroup, "g").members == ()
     bench.cut_power(1, 2, 3)
     bench.start()
     bench.run_until(bench.granting)
-    assert bench.say(2).ranges == (run(0, 1024, 3, 9),)
+    assert bench.send_heartbeat(2).ranges == (run(0, 1024, 3, 9),)
 
 
-def test_slots_let_go_for_one_who_left_come_back_under_a_new_fence(bench):
-    bench.say(1)
-    bench.say(2)
-    bench.say(2, leaving=True)
-    assert bench.say(1, released=[run(512, 1024, 1, 4)]).ranges[1] == run(512, 1024, 2, 4)
+def test_slots_released_for_a_departed_member_return_under_a_new_fence(bench):
+    bench.send_heartbeat(1)
+    bench.send_heartbeat(2)
+    bench.send_heartbeat(2, leaving=True)
+    assert bench.send_heartbeat(1, released=[run(512, 1024, 1, 4)]).ranges[1] == run(
+        512, 1024, 2, 4
+    )
 
 
 @pytest.mark.rule("lease-ends-first")
 def test_silent_member_loses_its_slots_after_ten_seconds(bench):
     bench.halves()
     began = bench.now
-    bench.say(2, cursors=[run(512, 1024, 2, 6)])
+    bench.send_heartbeat(2, cursors=[run(512, 1024, 2, 6)])
     bench.live(1, 9)
     bench.run_until(lambda: bench.is_called(1))
     assert 10 < bench.now - began < 10.5
-    assert bench.say(1).ranges == (run(0, 512, 1, 0), run(512, 1024, 3, 6))
-    assert bench.say(2, cursors=[run(512, 1024, 2, 99)]).ranges == ()
+    assert bench.send_heartbeat(1).ranges == (run(0, 512, 1, 0), run(512, 1024, 3, 6))
+    assert bench.send_heartbeat(2, cursors=[run(512, 1024, 2, 99)]).ranges == ()
 
 
 @pytest.mark.rule("lease-ends-first", "leases-void-old-commands")
@@ -168,7 +170,7 @@ def test_new_leader_counts_silence_from_its_own_start(bench):
     bench.live(1, 8)
     bench.kill(bench.leader())
     bench.run_until(bench.leader)
-    assert bench.say(1).target == (0, 512)
+    assert bench.send_heartbeat(1).target == (0, 512)
     core = bench.core(bench.leader())
     assert groups.leasing_ballot(core.directory) == core.ballot
     bench.live(1, 9)
@@ -178,7 +180,7 @@ def test_new_leader_counts_silence_from_its_own_start(bench):
 
 
 @pytest.mark.rule("lease-ends-first")
-def test_leader_that_slept_drops_nobody():
+def test_paused_leader_expires_no_member():
     bench = Bench(1)
     bench.halves()
     bench.now += 60
@@ -188,13 +190,13 @@ def test_leader_that_slept_drops_nobody():
 
 @pytest.mark.rule("word-needs-a-round")
 def test_leader_that_is_cut_off_renews_no_lease(bench):
-    bench.say(1)
+    bench.send_heartbeat(1)
     bench.cut_off.add(bench.leader())
-    assert isinstance(bench.say(1), NotLeader)
+    assert isinstance(bench.send_heartbeat(1), NotLeader)
 
 
 @pytest.mark.rule("word-needs-a-round")
-def test_word_that_comes_while_its_slots_are_taken_gets_none(bench):
+def test_heartbeat_during_reassignment_gets_no_slots(bench):
     bench.halves()
     bench.live(1, 9)
     bench.dropped = lambda source, to, message: isinstance(message, Accept)
@@ -207,8 +209,8 @@ def test_word_that_comes_while_its_slots_are_taken_gets_none(bench):
     assert bench.answer(late).ranges == ()
 
 
-def test_word_that_is_sent_again_is_answered_again(bench):
-    bench.say(1)
+def test_retransmitted_heartbeat_is_answered_again(bench):
+    bench.send_heartbeat(1)
     bench.deliver(bench.leader(), bench.last[1])
     bench.run(0.1)
     assert [type(each) for each in bench.replies(bench.last[1])] == [
@@ -219,11 +221,11 @@ def test_word_that_is_sent_again_is_answered_again(bench):
 
 @pytest.mark.rule("cursors-are-paced")
 def test_many_cursors_go_in_few_small_commands_and_none_is_left_behind(bench):
-    bench.say(1)
+    bench.send_heartbeat(1)
     began = bench.now
     for step in range(1, 21):
         cursors = [run(slot, slot + 1, 1, 2 * step + slot % 2) for slot in range(1024)]
-        bench.say(1, cursors=cursors)
+        bench.send_heartbeat(1, cursors=cursors)
         bench.run(0.1)
     commands = bench.commands(began)
     assert 8 <= len(commands) <= 1 + 4 * (bench.now - began)
@@ -231,76 +233,78 @@ def test_many_cursors_go_in_few_small_commands_and_none_is_left_behind(bench):
     assert min(each.cursor.offset for each in bench.runs()) > 20
     bench.run(1)
     began = bench.now
-    assert list(bench.say(1, cursors=cursors).ranges) == cursors
+    assert list(bench.send_heartbeat(1, cursors=cursors).ranges) == cursors
     bench.run(1)
     assert bench.commands(began) == []
-    assert bench.say(1, released=cursors, leaving=True).ranges == ()
+    assert bench.send_heartbeat(1, released=cursors, leaving=True).ranges == ()
 
 
 def test_skip_calls_only_the_owner(bench):
     bench.halves()
-    bench.say(1)
+    bench.send_heartbeat(1)
     assert isinstance(
         bench.ask(ResetGroup, "g", bench.group, run(600, 601, 2, 5), True, 1), GroupDone
     )
     assert (bench.is_called(1), bench.is_called(2)) == (False, True)
-    assert run(600, 601, 3, 5) in bench.say(2).ranges
+    assert run(600, 601, 3, 5) in bench.send_heartbeat(2).ranges
 
 
-def test_refusals_say_why(bench, monkeypatch):
+def test_refusals_give_their_reason(bench, monkeypatch):
     other = bench.ask(OpenGroup, "g", ("b", "a"), None)
     assert "reads ['a'], not ['a', 'b']" in other.detail
     assert bench.ask(OpenGroup, "h", ("c",), None).reason is GroupRefusal.NO_STREAM
     assert bench.ask(OpenGroup, "h", (), None).reason is GroupRefusal.MALFORMED
-    assert bench.say(1, cursors=[run(0, 2000, 1, 0)]).reason is GroupRefusal.MALFORMED
-    bench.say(1)
+    assert bench.send_heartbeat(1, cursors=[run(0, 2000, 1, 0)]).reason is GroupRefusal.MALFORMED
+    bench.send_heartbeat(1)
     assert bench.ask(RemoveGroup, "g", bench.group).reason is GroupRefusal.HAS_MEMBERS
     monkeypatch.setattr(groups, "SLOT_RANGES_MAX", 1)
-    assert bench.say(2).reason is GroupRefusal.TOO_MANY_RUNS
+    assert bench.send_heartbeat(2).reason is GroupRefusal.TOO_MANY_RUNS
     bench.run(11)
     assert isinstance(bench.ask(RemoveGroup, "g", bench.group), GroupDone)
-    assert bench.say(1).reason is GroupRefusal.NO_GROUP
+    assert bench.send_heartbeat(1).reason is GroupRefusal.NO_GROUP
 
 
-def test_two_who_make_one_group_with_other_streams_one_is_refused(bench):
+def test_concurrent_creation_with_other_streams_is_refused(bench):
     first = OpenGroup(bench.request(), "h", ("a",), None)
     bench.deliver(bench.leader(), first)
     assert bench.ask(OpenGroup, "h", ("b",), None).reason is GroupRefusal.OTHER_STREAMS
     assert isinstance(bench.answer(first), GroupDone)
 
 
-def test_group_of_1024_has_words_later_and_takes_no_more(bench):
+def test_group_of_1024_has_slower_heartbeats_and_admits_no_more(bench):
     for member in range(1, 1025):
         bench.send(member)
-    assert bench.say(1).next_heartbeat_ms == 3000
-    assert bench.say(1025).reason is GroupRefusal.TOO_MANY_MEMBERS
+    assert bench.send_heartbeat(1).next_heartbeat_ms == 3000
+    assert bench.send_heartbeat(1025).reason is GroupRefusal.TOO_MANY_MEMBERS
 
 
-def test_lag_is_told_with_and_without_members(bench):
+def test_lag_is_reported_with_and_without_members(bench):
     bench.ask_token(bench.leader(), 7)
     bench.run(20)
-    (told,) = bench.ask(ListGroups, "").groups
-    assert (told.streams, told.members, told.lag_offsets) == (("a",), 0, 7)
-    assert 19_000 <= told.lag_ms <= 20_100
-    bench.say(1)
+    (reported,) = bench.ask(ListGroups, "").groups
+    assert (reported.streams, reported.members, reported.lag_offsets) == (("a",), 0, 7)
+    assert 19_000 <= reported.lag_ms <= 20_100
+    bench.send_heartbeat(1)
     held = InProgressRecord(0, Position(2, 0), 4000)
-    bench.say(1, cursors=[run(0, 1, 1, 2), run(1, 1024, 1, 7)], in_progress=[held])
+    bench.send_heartbeat(1, cursors=[run(0, 1, 1, 2), run(1, 1024, 1, 7)], in_progress=[held])
     bench.run(0.3)
     shown = bench.ask(GetGroup, "g")
     assert [(each.lag_offsets, each.lag_ms > 0) for each in shown.ranges] == [(5, True), (0, False)]
     assert [(each.label, each.in_progress) for each in shown.members] == [("w1", (held,))]
 
 
-def test_stretches_halve_the_largest_and_even_out_neighbours():
+def test_assignment_halves_the_largest_range_and_evens_out_neighbours():
     targets = TargetAssignment([])
     assert [targets.join(member) for member in (1, 2, 3, 4)] == [0, 1, 1, 2]
     targets.leave(3)
     assert [targets.of(n) for n in (1, 2, 4)] == [(0, 384), (384, 768), (768, 1024)]
-    heirs = [(heir, piece[:2]) for heir, piece in targets.split_by_owner(run(256, 512, 1, 0))]
-    assert heirs == [(1, (256, 384)), (2, (384, 512))]
+    new_owners = [
+        (new_owner, piece[:2]) for new_owner, piece in targets.split_by_owner(run(256, 512, 1, 0))
+    ]
+    assert new_owners == [(1, (256, 384)), (2, (384, 512))]
 
 
-def test_stretches_of_a_new_leader_finish_a_hand_over():
+def test_assignment_of_a_new_leader_finishes_a_hand_over():
     owned = [(0, 512, 1), (512, 700, 2), (700, 701, 1), (701, 1024, 2)]
     targets = TargetAssignment(OwnedRange(*each, 1, Position(0, 0)) for each in owned)
     assert (targets.of(1), targets.of(2)) == ((0, 512), (512, 1024))

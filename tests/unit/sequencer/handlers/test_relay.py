@@ -29,7 +29,7 @@ LAYOUT = make_layout(epoch=3, first_offset=10)
 ID = EntryId(b"i" * 16)
 
 
-class Desk:
+class RelayBench:
     """A leader's desk, with what it has sent."""
 
     def __init__(self, window_end: int = 100_000) -> None:
@@ -55,10 +55,10 @@ def kinds(answers: list[tuple[Address, Message]]) -> list[type[Message]]:
 
 
 def test_leader_sends_an_entry_to_all_units_of_its_chain_in_its_clients_name() -> None:
-    *sent, (to, carried) = Desk().handle(7)
+    *sent, (to, relayed) = RelayBench().handle(7)
     assert to == CLIENT
     request = RequestId(incarnation(1), 7)
-    assert carried == Relayed(request, Epoch(3), Offset(10), Offset(100_000), 0, 0)
+    assert relayed == Relayed(request, Epoch(3), Offset(10), Offset(100_000), 0, 0)
     entry = Deliver(request, Epoch(3), Offset(10), ID, Offset(100_000), CLIENT, bytes(100))
     assert sent == [(unit.address, entry) for unit in LAYOUT.chain_of(Offset(10))]
     assert len(sent) > 1
@@ -66,27 +66,27 @@ def test_leader_sends_an_entry_to_all_units_of_its_chain_in_its_clients_name() -
 
 @pytest.mark.rule("carried-once")
 def test_entry_leaves_with_the_first_answer_or_never() -> None:
-    desk = Desk()
-    *_, first = desk.handle(7)
-    assert desk.handle(7) == [first]
-    assert kinds(desk.handle(8)) == [Deliver, Deliver, Relayed]
+    bench = RelayBench()
+    *_, first = bench.handle(7)
+    assert bench.handle(7) == [first]
+    assert kinds(bench.handle(8)) == [Deliver, Deliver, Relayed]
     # It comes late: its client waits for it no more.
-    assert desk.handle(7) == []
-    assert kinds(desk.handle(9, first=1000)) == [Grant]
-    assert kinds(desk.handle(9)) == [Grant]
-    assert kinds(desk.handle(10, epoch=2)) == [Rejected]
-    assert kinds(desk.handle(10)) == [Grant]
-    assert desk.tokens.next == 14
+    assert bench.handle(7) == []
+    assert kinds(bench.handle(9, first=1000)) == [Grant]
+    assert kinds(bench.handle(9)) == [Grant]
+    assert kinds(bench.handle(10, epoch=2)) == [Rejected]
+    assert kinds(bench.handle(10)) == [Grant]
+    assert bench.tokens.next == 14
 
 
 @pytest.mark.rule("carried-once")
 def test_entry_that_had_to_wait_for_its_offset_is_sent_by_its_client() -> None:
-    desk = Desk(window_end=10)
-    assert desk.handle(7) == []
-    assert [answer.message for answer in desk.tokens.reserved(Offset(50), 0.1)] == [
+    bench = RelayBench(window_end=10)
+    assert bench.handle(7) == []
+    assert [answer.message for answer in bench.tokens.reserved(Offset(50), 0.1)] == [
         Grant(RequestId(incarnation(1), 7), Epoch(3), Offset(10), 1, Offset(50), 0, 0)
     ]
-    assert kinds(desk.handle(7)) == [Grant]
+    assert kinds(bench.handle(7)) == [Grant]
 
 
 @pytest.mark.rule("carried-once")
@@ -94,42 +94,42 @@ def test_what_was_answered_is_kept_for_as_many_clients_as_anything_is_sent_for(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr("corfu.sequencer.handlers.tokens._CLIENTS_MAX", 2)
-    desk = Desk()
-    assert [kinds(desk.handle(7, client=client))[-1] for client in (1, 2, 3)] == [
+    bench = RelayBench()
+    assert [kinds(bench.handle(7, client=client))[-1] for client in (1, 2, 3)] == [
         Relayed,
         Relayed,
         Grant,
     ]
-    assert kinds(desk.handle(7, client=3)) == [Grant]
-    assert kinds(desk.handle(8, client=1))[-1] is Relayed
+    assert kinds(bench.handle(7, client=3)) == [Grant]
+    assert kinds(bench.handle(8, client=1))[-1] is Relayed
 
 
 def test_entry_that_its_client_could_not_find_again_is_not_sent() -> None:
-    desk = Desk()
-    desk.tokens.handle(
+    bench = RelayBench()
+    bench.tokens.handle(
         GetToken(RequestId(incarnation(5), 1), Epoch(3), RELAY_OFFSETS_MAX, 0, 0, 0, 0), CLIENT, 0.0,
         paused=False,
     )  # fmt: skip
-    assert kinds(desk.handle(7, first=10)) == [Grant]
-    assert kinds(desk.handle(8, first=12))[-1] is Relayed
+    assert kinds(bench.handle(7, first=10)) == [Grant]
+    assert kinds(bench.handle(8, first=12))[-1] is Relayed
     # What a client calls the tail, and is none yet.
-    assert kinds(desk.handle(9, first=90_000)) == [Grant]
+    assert kinds(bench.handle(9, first=90_000)) == [Grant]
 
 
 def test_busy_leader_only_grants() -> None:
-    desk = Desk()
+    bench = RelayBench()
     size = 8000
-    sent = [kinds(desk.handle(number, size=size))[-1] for number in range(1, 100)]
+    sent = [kinds(bench.handle(number, size=size))[-1] for number in range(1, 100)]
     assert sent.count(Relayed) == _BURST_BYTES // (2 * size)
-    assert kinds(desk.handle(200, size=size, now=0.1))[-1] is Relayed
+    assert kinds(bench.handle(200, size=size, now=0.1))[-1] is Relayed
 
 
 @pytest.mark.rule("three-times-at-most")
 @pytest.mark.parametrize("size", [0, 1, 30, 1000])
-def test_nobody_gets_more_than_three_times_what_came_in_his_name(size: int) -> None:
+def test_replies_are_at_most_three_times_the_request(size: int) -> None:
     request, epoch, offset = RequestId(incarnation(1), 7), Epoch(3), Offset(10)
     asked = codec.encode(RelayAppend(request, epoch, offset, 0, 0, 0, 0, ID, bytes(size))).size
-    *sent, (_, answer) = Desk().handle(7, size=size)
+    *sent, (_, answer) = RelayBench().handle(7, size=size)
     stored = codec.encode(Stored(request, epoch, offset, ID, UnitId(1))).size
     sizes = [codec.encode(answer).size, *(stored for _ in sent)]
     overhead = codec.HEADER_BYTES

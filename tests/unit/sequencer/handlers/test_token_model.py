@@ -15,7 +15,7 @@ from corfu.sequencer.handlers.tokens import Grants, TokenHandler, TokenReply, _C
 from corfu.sequencer.settings import SequencerSettings
 from corfu.types import Address, Epoch, Offset, RequestId
 from tests.unit.machines import Plant, explore
-from tests.unit.sequencer.fast_path_front import Front
+from tests.unit.sequencer.fast_path_front import FastPathFront
 from tests.unit.sequencer.replica_bench import incarnation
 
 SETTINGS = SequencerSettings(
@@ -32,7 +32,7 @@ class TokenModel(RuleBasedStateMachine):
 
     def __init__(self) -> None:
         super().__init__()
-        self.front = Front(None if self.implementation is tokens else self.implementation)
+        self.front = FastPathFront(None if self.implementation is tokens else self.implementation)
         self.now = 0.0
         self.closed = False
         self.epoch = 0
@@ -54,7 +54,7 @@ class TokenModel(RuleBasedStateMachine):
             Epoch(self.epoch), Offset(first), Offset(self.reserved), SETTINGS,
             self.implementation.WriteReports(), self.implementation.GrantTimes(),
         )  # fmt: skip
-        self.desk = TokenHandler(granted, SETTINGS)
+        self.handler = TokenHandler(granted, SETTINGS)
         self.waiting.clear()
         self.closed = False
 
@@ -85,39 +85,39 @@ class TokenModel(RuleBasedStateMachine):
     @rule(accepted=st.booleans())
     def reserve(self, accepted: bool) -> None:
         """Have more reserved, as far as the desk wants it; not always with success."""
-        until = self.desk.reserve(self.now)
+        until = self.handler.reserve(self.now)
         if until is None:
             return
         assert until >= self.reserved
         if accepted:
             self.reserved = until
-        self._take(self.desk.reserved(until if accepted else None, self.now))
+        self._take(self.handler.reserved(until if accepted else None, self.now))
 
     @precondition(lambda self: not self.closed)
     @rule(seconds=st.sampled_from([0.1, 0.6, 1.1]))
     def wait(self, seconds: float) -> None:
         """Let time pass: nobody waits for more than a second."""
         self.now += seconds
-        self._take(self.desk.serve(self.now))
+        self._take(self.handler.serve(self.now))
 
     @rule()
     def close(self) -> None:
         """Depose the leader: nothing more is granted before the next epoch."""
-        self.desk.close()
-        assert self.desk.serve(self.now) == []
+        self.handler.close()
+        assert self.handler.serve(self.now) == []
         self.waiting.clear()
         self.closed = True
 
     @invariant()
     def window_is_kept(self) -> None:
         """Nothing is granted beyond what was reserved."""
-        assert self.desk.next <= self.reserved
-        assert len(self.desk.waiting()) <= SETTINGS.waiting_max
+        assert self.handler.next <= self.reserved
+        assert len(self.handler.waiting()) <= SETTINGS.waiting_max
 
     def _ask(self, message: GetToken) -> None:
         self.old[message.request] = message
         self.waiting[message.request] = message
-        answers = self.front.ask(self.desk, message, Address("10.9.9.9", 1), self.now)
+        answers = self.front.ask(self.handler, message, Address("10.9.9.9", 1), self.now)
         if message.epoch != self.epoch or not message.count:
             assert len(answers) == 1
             (only,) = answers

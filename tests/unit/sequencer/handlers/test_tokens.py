@@ -19,11 +19,11 @@ CLIENT = Address("10.9.9.9", 1)
 SETTINGS = SequencerSettings(window_offsets_min=8, answers_max=4, clients_max=2, waiting_max=3)
 
 
-MakeDesk = Callable[..., TokenHandler]
+MakeHandler = Callable[..., TokenHandler]
 
 
 @pytest.fixture
-def desk(implementation: ModuleType) -> MakeDesk:
+def handler(implementation: ModuleType) -> MakeHandler:
     def make(window_end: int = 100) -> TokenHandler:
         reports, times = implementation.WriteReports(), implementation.GrantTimes()
         grants = implementation.Grants(
@@ -64,32 +64,32 @@ def reason(answers: list[TokenReply]) -> Rejection:
     return message.reason
 
 
-def test_grants_ascend_without_gap_or_overlap(desk: MakeDesk) -> None:
-    at = desk()
+def test_grants_ascend_without_gap_or_overlap(handler: MakeHandler) -> None:
+    at = handler()
     assert [grant(ask(at, get(n, n))).offset for n in (1, 2, 3)] == [10, 11, 13]
     assert at.next == 16
     assert at.issued == 6
 
 
 @pytest.mark.rule("same-grant-again")
-def test_grant_of_a_repeated_request_is_the_same(desk: MakeDesk) -> None:
-    at = desk()
+def test_grant_of_a_repeated_request_is_the_same(handler: MakeHandler) -> None:
+    at = handler()
     first = grant(ask(at, get(1, 2)))
     grant(ask(at, get(2)))
     assert grant(ask(at, get(1, 2))) == first
 
 
-def test_request_of_another_epoch_is_rejected(desk: MakeDesk) -> None:
-    assert reason(ask(desk(), get(1, epoch=2))) is Rejection.WRONG_EPOCH
+def test_request_of_another_epoch_is_rejected(handler: MakeHandler) -> None:
+    assert reason(ask(handler(), get(1, epoch=2))) is Rejection.WRONG_EPOCH
 
 
-def test_request_for_no_or_too_many_tokens_is_rejected(desk: MakeDesk) -> None:
-    assert reason(ask(desk(), get(1, 0))) is Rejection.MALFORMED
-    assert reason(ask(desk(), get(1, TOKENS_PER_REQUEST_MAX + 1))) is Rejection.MALFORMED
+def test_request_for_no_or_too_many_tokens_is_rejected(handler: MakeHandler) -> None:
+    assert reason(ask(handler(), get(1, 0))) is Rejection.MALFORMED
+    assert reason(ask(handler(), get(1, TOKENS_PER_REQUEST_MAX + 1))) is Rejection.MALFORMED
 
 
-def test_request_below_what_the_client_waits_for_is_too_old(desk: MakeDesk) -> None:
-    at = desk()
+def test_request_below_what_the_client_waits_for_is_too_old(handler: MakeHandler) -> None:
+    at = handler()
     for sequence in (1, 2, 3):
         grant(ask(at, get(sequence)))
     grant(ask(at, get(4, oldest=3)))
@@ -97,8 +97,8 @@ def test_request_below_what_the_client_waits_for_is_too_old(desk: MakeDesk) -> N
     grant(ask(at, get(3)))
 
 
-def test_request_that_waits_and_is_too_old_by_now_is_answered_once(desk: MakeDesk) -> None:
-    at = desk(window_end=10)
+def test_request_that_waits_and_is_too_old_by_now_is_answered_once(handler: MakeHandler) -> None:
+    at = handler(window_end=10)
     assert ask(at, get(1)) == []
     assert ask(at, get(2, oldest=2)) == []
     assert reason(ask(at, get(1))) is Rejection.TOO_OLD
@@ -107,67 +107,67 @@ def test_request_that_waits_and_is_too_old_by_now_is_answered_once(desk: MakeDes
 
 
 @pytest.mark.rule("same-grant-again")
-def test_request_whose_answer_was_dropped_for_room_is_too_old(desk: MakeDesk) -> None:
-    at = desk()
+def test_request_whose_answer_was_dropped_for_room_is_too_old(handler: MakeHandler) -> None:
+    at = handler()
     for sequence in range(1, 7):
         grant(ask(at, get(sequence)))
     assert reason(ask(at, get(1))) is Rejection.TOO_OLD
     assert grant(ask(at, get(6))).offset == 15
 
 
-def test_window_used_up_makes_requests_wait_in_order(desk: MakeDesk) -> None:
-    at = desk(12)
+def test_window_used_up_makes_requests_wait_in_order(handler: MakeHandler) -> None:
+    at = handler(12)
     assert ask(at, get(1, 3)) == []
     assert ask(at, get(2, 1)) == []
     assert [a.message.request.sequence for a in at.reserved(Offset(50), 0.0)] == [1, 2]
     assert at.next == 14
 
 
-def test_waiting_request_sent_again_is_granted_once(desk: MakeDesk) -> None:
-    at = desk(10)
+def test_waiting_request_sent_again_is_granted_once(handler: MakeHandler) -> None:
+    at = handler(10)
     assert ask(at, get(1)) == []
     assert ask(at, get(1)) == []
     assert len(at.reserved(Offset(50), 0.0)) == 1
 
 
-def test_waiting_for_too_long_ends_busy(desk: MakeDesk) -> None:
-    at = desk(10)
+def test_waiting_for_too_long_ends_busy(handler: MakeHandler) -> None:
+    at = handler(10)
     assert ask(at, get(1), 0.0) == []
     assert at.deadline == SETTINGS.waiting_s
     assert reason(at.serve(SETTINGS.waiting_s + 0.1)) is Rejection.BUSY
 
 
-def test_too_many_waiting_are_told_to_come_back(desk: MakeDesk) -> None:
-    at = desk(10)
+def test_requests_beyond_the_queue_limit_are_rejected_as_busy(handler: MakeHandler) -> None:
+    at = handler(10)
     for sequence in range(3):
         assert ask(at, get(sequence)) == []
     assert reason(ask(at, get(9))) is Rejection.BUSY
 
 
-def test_paused_desk_grants_nothing(desk: MakeDesk) -> None:
-    at = desk()
+def test_paused_handler_grants_nothing(handler: MakeHandler) -> None:
+    at = handler()
     assert ask(at, get(1), paused=True) == []
     assert at.next == 10
     assert grant(at.serve(0.0)).offset == 10
 
 
-def test_reserve_is_wanted_at_half_a_window_and_once(desk: MakeDesk) -> None:
-    at = desk(18)
+def test_reserve_is_wanted_at_half_a_window_and_once(handler: MakeHandler) -> None:
+    at = handler(18)
     assert at.reserve(0.0) is None
     grant(ask(at, get(1, 4)))
     assert at.reserve(0.0) == 22
     assert at.reserve(0.0) is None
 
 
-def test_reserve_counts_who_waits(desk: MakeDesk) -> None:
-    at = desk(10)
+def test_reserve_counts_waiting_requests(handler: MakeHandler) -> None:
+    at = handler(10)
     ask(at, get(1, 1000))
     assert at.reserve(0.0) == 10 + 1000 + 8
 
 
 @pytest.mark.rule("reserve-once-applied")
-def test_reserve_counts_only_when_applied(desk: MakeDesk) -> None:
-    at = desk(12)
+def test_reserve_counts_only_when_applied(handler: MakeHandler) -> None:
+    at = handler(12)
     ask(at, get(1, 5))
     assert at.reserve(0.0) == 23
     assert at.reserved(None, 0.0) == []
@@ -175,8 +175,8 @@ def test_reserve_counts_only_when_applied(desk: MakeDesk) -> None:
     assert at.reserve(0.0) == 23
 
 
-def test_reserve_grows_with_the_rate_up_to_the_largest_window(desk: MakeDesk) -> None:
-    at = desk(1 << 40)
+def test_reserve_grows_with_the_rate_up_to_the_largest_window(handler: MakeHandler) -> None:
+    at = handler(1 << 40)
     now = 0.0
     for sequence in range(200):
         now += 0.01
@@ -189,9 +189,9 @@ def test_reserve_grows_with_the_rate_up_to_the_largest_window(desk: MakeDesk) ->
 
 
 def test_windows_that_run_out_during_a_reserve_get_longer_and_then_shorter_again(
-    desk: MakeDesk,
+    handler: MakeHandler,
 ) -> None:
-    at = desk(18)
+    at = handler(18)
     sequence, sizes = 0, []
     for late in (True, True, True, False, False, False):
         until = None
@@ -206,8 +206,8 @@ def test_windows_that_run_out_during_a_reserve_get_longer_and_then_shorter_again
     assert sizes == [8, 16, 32, 64, 64, 56]
 
 
-def test_grant_carries_what_clients_report_of_their_writes(desk: MakeDesk) -> None:
-    at = desk()
+def test_grant_carries_what_clients_report_of_their_writes(handler: MakeHandler) -> None:
+    at = handler()
     ask(at, get(1, p99=500, lost=1, used=10))
     ask(at, get(2, client=2, p99=900, used=90))
     answer = grant(ask(at, get(3), 1.0))
@@ -215,16 +215,16 @@ def test_grant_carries_what_clients_report_of_their_writes(desk: MakeDesk) -> No
     assert grant(ask(at, get(4), 60.0)).write_p99_us == 0
 
 
-def test_median_is_that_of_what_all_clients_said_lately() -> None:
+def test_median_covers_the_recent_reports_of_all_clients() -> None:
     medians = MedianWriteLatency()
     assert medians.usual_us(0.0) == 0
-    for at, told in ((0.0, 9000), (5.0, 700), (6.0, 900), (7.0, 500)):
-        medians.add(told, at)
+    for at, reported in ((0.0, 9000), (5.0, 700), (6.0, 900), (7.0, 500)):
+        medians.add(reported, at)
     assert [medians.usual_us(at) for at in (7.0, 12.0, 16.5, 60.0)] == [900, 700, 500, 0]
 
 
-def test_closed_desk_grants_nothing_more(desk: MakeDesk) -> None:
-    at = desk(12)
+def test_closed_handler_grants_nothing_more(handler: MakeHandler) -> None:
+    at = handler(12)
     ask(at, get(1, 5))
     assert at.close() == [CLIENT]
     assert ask(at, get(2)) == []
@@ -232,8 +232,8 @@ def test_closed_desk_grants_nothing_more(desk: MakeDesk) -> None:
 
 
 @pytest.mark.rule("chain-passed-over")
-def test_offsets_of_a_chain_that_takes_no_appends_are_granted_to_nobody(desk: MakeDesk) -> None:
-    at = desk()
+def test_offsets_of_a_chain_in_outage_are_skipped(handler: MakeHandler) -> None:
+    at = handler()
     at.outage = Outage(frozenset({1}), 3)
     granted = [grant(ask(at, get(n, 4))) for n in (1, 2, 3)]
     assert [(each.offset, each.count) for each in granted] == [(11, 2), (14, 2), (17, 2)]
@@ -244,8 +244,8 @@ def test_offsets_of_a_chain_that_takes_no_appends_are_granted_to_nobody(desk: Ma
     assert grant(ask(at, get(1, 4))) == granted[0]
 
 
-def test_request_waits_for_room_behind_what_is_passed_over(desk: MakeDesk) -> None:
-    at = desk(12)
+def test_request_waits_for_room_behind_what_is_passed_over(handler: MakeHandler) -> None:
+    at = handler(12)
     at.outage = Outage(frozenset({2, 3}), 4, (UnitId(3),))
     assert ask(at, get(1, 1)) == []
     until = at.reserve(0.0)
@@ -253,8 +253,8 @@ def test_request_waits_for_room_behind_what_is_passed_over(desk: MakeDesk) -> No
     assert [grant([each]).offset for each in at.reserved(until, 0.0)] == [12]
 
 
-def test_without_any_chain_nobody_waits_and_the_reason_names_the_units(desk: MakeDesk) -> None:
-    at = desk(10)
+def test_total_outage_rejects_requests_and_names_the_units(handler: MakeHandler) -> None:
+    at = handler(10)
     assert ask(at, get(1)) == []
     at.outage = Outage(frozenset({0, 1}), 2, (UnitId(3), UnitId(5)))
     for answers in (ask(at, get(2)), at.serve(0.0)):

@@ -34,7 +34,7 @@ def settled(*reports: OffsetReport, closed: bool = False) -> State | None:
     return None if result is None else result.state
 
 
-def test_doubt_at_an_offset_that_the_head_holds_soundly_needs_nothing() -> None:
+def test_doubt_at_an_offset_that_the_head_holds_intact_needs_nothing() -> None:
     assert settled(report(1, State.DATA), report(2)) is None
     assert settled(report(1, State.JUNK), report(2)) is None
 
@@ -43,7 +43,7 @@ def test_doubt_at_an_offset_that_the_head_never_held_needs_nothing() -> None:
     assert settled(report(1), report(2, certain=False)) is None
 
 
-def test_doubt_with_a_sound_copy_anywhere_is_restored_from_it() -> None:
+def test_doubt_with_an_intact_copy_anywhere_is_restored_from_it() -> None:
     result = resolution(AT, [DOUBT, report(2), report(3, State.DATA)], closed=False)
     assert result == Resolution(AT, State.DATA, ID, Digest(5), unit(3).address)
 
@@ -70,7 +70,7 @@ def test_doubt_with_junk_at_another_unit_becomes_junk_without_a_source() -> None
     assert result == Resolution(AT, State.JUNK, JUNK_ID, Digest(0), None)
 
 
-def test_doubt_with_another_unit_soundly_empty_was_never_acknowledged() -> None:
+def test_doubt_with_another_unit_certainly_empty_was_never_acknowledged() -> None:
     assert settled(DOUBT, report(2)) is State.EMPTY
     assert settled(NAMED, report(2, certain=False), report(3)) is State.EMPTY
 
@@ -98,7 +98,7 @@ def test_record_that_is_torn_at_every_unit_is_empty() -> None:
     assert settled(one) is State.LOST
 
 
-def test_doubt_everywhere_that_nobody_can_name_is_empty() -> None:
+def test_unidentified_doubt_at_every_unit_is_empty() -> None:
     """An acknowledged record would have to be unreadable on all units at once."""
     assert settled(DOUBT, report(2, certain=False)) is State.EMPTY
     assert settled(DOUBT, report(2, State.DAMAGED, certain=False)) is State.EMPTY

@@ -55,14 +55,14 @@ class Admin:
     async def open(self) -> None:
         await self._run(self._cluster.open(10.0))
 
-    async def ask(self, wish: Goal, *, dry_run: bool = False, undo: bool = False) -> GoalIs:
+    async def ask(self, requested: Goal, *, dry_run: bool = False, undo: bool = False) -> GoalIs:
         reply: GoalIs = await self._run(
-            set_goal(self._cluster, wish, 10.0, dry_run=dry_run, undo=undo)
+            set_goal(self._cluster, requested, 10.0, dry_run=dry_run, undo=undo)
         )
         return reply
 
-    async def end(self, wish: Goal) -> GoalStatus:
-        record = await self._run(watch(self._cluster, wish.id, lambda status: None, 30.0))
+    async def end(self, requested: Goal) -> GoalStatus:
+        record = await self._run(watch(self._cluster, requested.id, lambda status: None, 30.0))
         return GoalStatus(record.status)
 
     async def _run(self, work: Coroutine[Any, Any, Any]) -> Any:
@@ -120,22 +120,22 @@ KINDS = {
 @pytest.mark.parametrize("after_s", sized([0.3], [0.0, 1.2, 3.5], [0.0, 0.3, 1.2, 2.0, 3.5]))
 @pytest.mark.parametrize("kind", KINDS)
 def test_goal_is_finished_by_the_next_leader(kind: str, after_s: float) -> None:
-    wish = KINDS[kind]
+    requested = KINDS[kind]
 
     async def steps(world: World) -> None:
         admin = await admin_of(world)
         read = await entries(world, 40)
         before = await read()
         if kind == "abandon":
-            for id_ in wish.units:
+            for id_ in requested.units:
                 world.units[id_ - 1].cut_power()
             await asyncio.sleep(1.5)
         host = await leader(world)
-        reply = await admin.ask(wish)
+        reply = await admin.ask(requested)
         assert (reply.accepted, reply.reason) == (True, "")
         await asyncio.sleep(after_s)
         host.kill()
-        assert await admin.end(wish) is GoalStatus.DONE
+        assert await admin.end(requested) is GoalStatus.DONE
         host.start()
         after = await read()
         if kind == "abandon":
@@ -145,7 +145,7 @@ def test_goal_is_finished_by_the_next_leader(kind: str, after_s: float) -> None:
             assert after == before
         state = core(await leader(world)).state
         listed = {unit.id for unit in state.active.units}
-        match wish.kind:
+        match requested.kind:
             case GoalKind.DRAIN_UNIT:
                 assert 1 not in listed
             case GoalKind.REPLACE_UNIT:
@@ -159,7 +159,7 @@ def test_goal_is_finished_by_the_next_leader(kind: str, after_s: float) -> None:
     in_world(steps)
 
 
-def test_dry_run_tells_the_plan_and_changes_nothing() -> None:
+def test_dry_run_reports_the_plan_and_changes_nothing() -> None:
     async def steps(world: World) -> None:
         admin = await admin_of(world)
         reply = await admin.ask(KINDS["drain"], dry_run=True)
@@ -189,20 +189,20 @@ def test_command_given_again_finds_the_goal_of_the_first() -> None:
 
 
 @pytest.mark.parametrize("kind", ["add", "abandon"])
-def test_command_given_again_when_all_is_done_says_so(kind: str) -> None:
+def test_repeated_command_reports_that_its_goal_is_done(kind: str) -> None:
     async def steps(world: World) -> None:
         admin = await admin_of(world)
-        wish = KINDS[kind]
+        requested = KINDS[kind]
         if kind == "abandon":
-            for id_ in wish.units:
+            for id_ in requested.units:
                 world.units[id_ - 1].cut_power()
             await asyncio.sleep(1.5)
-        assert (await admin.ask(wish)).accepted
-        assert await admin.end(wish) is GoalStatus.DONE
-        done = await admin.ask(goal(2, wish.kind, *wish.units))
+        assert (await admin.ask(requested)).accepted
+        assert await admin.end(requested) is GoalStatus.DONE
+        done = await admin.ask(goal(2, requested.kind, *requested.units))
         assert (done.accepted, done.reason) == (True, "")
         assert done.record is not None
-        assert (done.record.goal.id, done.record.status) == (wish.id, GoalStatus.DONE)
+        assert (done.record.goal.id, done.record.status) == (requested.id, GoalStatus.DONE)
 
     in_world(steps)
 
@@ -229,7 +229,7 @@ def test_drained_unit_comes_back_as_a_spare_that_is_not_used_before_the_undo() -
     in_world(steps)
 
 
-def test_drain_lifted_under_way_leaves_the_unit_where_it_is() -> None:
+def test_drain_cancelled_in_progress_leaves_the_unit_where_it_is() -> None:
     async def steps(world: World) -> None:
         admin = await admin_of(world)
         reply = await admin.ask(KINDS["drain"])

@@ -56,7 +56,7 @@ def test_chain_of_old_entries_that_is_gone_counts_until_they_are_closed() -> Non
     assert outage({1, 2, 3}, 10, *segments) == NO_OUTAGE
 
 
-def test_next_run_steps_over_the_offsets_of_these_chains() -> None:
+def test_next_range_skips_the_offsets_of_chains_in_outage() -> None:
     found = Outage(frozenset({1, 2}), 4)
     runs = [tuple(found.next_range(Offset(start), 9)) for start in range(5)]
     assert runs == [(0, 1), (3, 5), (3, 5), (3, 5), (4, 5)]

@@ -121,7 +121,7 @@ def test_lost_packets_alone_make_no_epoch_and_no_election(trip_s):
 
 
 @pytest.mark.parametrize("trip_s", TRIPS_S)
-def test_hosts_that_nobody_uses_exchange_little_however_far_apart_they_are(trip_s):
+def test_idle_hosts_exchange_little_however_far_apart_they_are(trip_s):
     async def steps(world):
         await leader(world)
         await asyncio.sleep(5.0)

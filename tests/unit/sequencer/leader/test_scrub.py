@@ -40,10 +40,10 @@ async def scrub(world: World, host: Host) -> ScrubIs:
         return answer
 
     first = await ask(start=True)
-    told = first
-    while told.running or told.passes == first.passes:
-        told = await ask(start=False)
-    return told
+    reported = first
+    while reported.running or reported.passes == first.passes:
+        reported = await ask(start=False)
+    return reported
 
 
 @pytest.mark.rule("head-copies-known")
@@ -56,8 +56,8 @@ def test_rotten_record_at_each_place_of_the_chain_is_healed_in_the_same_epoch(pl
             # The body, whose header still names it; the other two places need no flip.
             rot(host, offset)
         # Names below closed_until are not kept: the head copies by the header's word.
-        told = await scrub(world, host)
-        assert told.damaged == 3
+        reported = await scrub(world, host)
+        assert reported.damaged == 3
         await until(lambda: store(host).suspicion.repaired == 3)
         assert states(host) == {State.DATA}
         assert epoch(world) == before
@@ -74,8 +74,8 @@ def test_record_whose_header_is_rotten_is_healed_at_each_place(place: int) -> No
     async def steps(world: World) -> None:
         host = world.units[place]
         rot(host, AT, at=20)
-        told = await scrub(world, host)
-        assert told.damaged == 1
+        reported = await scrub(world, host)
+        assert reported.damaged == 1
         await until(lambda: states(host) == {State.DATA}, 30.0)
         assert store(host).suspicion.repaired == 1
         assert any("is damaged at byte" in line for line in host.log)
@@ -98,8 +98,8 @@ def test_old_damage_of_a_head_is_settled_without_looking_at_all_that_is_old(
         for offset in (AT, AT + 1, AT + 20):
             rot(head, Offset(offset), at=20)
         monkeypatch.setattr(Repair, "inspect", counted)
-        told = await scrub(world, head)
-        assert told.damaged == 3
+        reported = await scrub(world, head)
+        assert reported.damaged == 3
         await until(lambda: states(head) == {State.DATA}, 30.0)
         old = {offset for offset in looked_at if offset < ENTRIES}
         assert old == {AT, AT + 1, AT + 20}
@@ -114,8 +114,8 @@ def test_deleted_journal_file_is_found_by_the_scrub_and_its_entries_come_back(pl
         serial = store(host).index.get(AT) >> SERIAL_AT
         host.disk.remove(journal_name(serial))
         store(host).memory._cache.clear()
-        told = await scrub(world, host)
-        assert told.damaged > 3
+        reported = await scrub(world, host)
+        assert reported.damaged > 3
         await until(lambda: states(host) == {State.DATA}, 30.0)
 
     in_world(steps, 3)
@@ -152,8 +152,8 @@ def test_entry_rotten_at_every_unit_is_lost_and_readers_step_over_it() -> None:
         for unit in chain:
             assert states(unit) == {State.DATA, State.LOST}
         # It is settled: neither a scrub nor a restart brings it up again.
-        told = await scrub(world, world.units[0])
-        assert told.left == 0
+        reported = await scrub(world, world.units[0])
+        assert reported.left == 0
         before = epoch(world)
         world.units[0].kill()
         world.units[0].start()
@@ -174,8 +174,8 @@ def test_entry_rotten_in_a_chain_of_one_is_lost_unless_it_is_still_in_memory() -
         rot(host, recent)
         held.memory._cache[recent] = entry
         rot(host, AT)
-        told = await scrub(world, host)
-        assert (told.damaged, told.repaired) == (2, 1)
+        reported = await scrub(world, host)
+        assert (reported.damaged, reported.repaired) == (2, 1)
         await until(lambda: store(host).standing.is_lost(AT), 30.0)
         state = core(await leader(world)).state
         assert [tuple(lost) for lost in state.lost] == [(AT, AT + 1)]

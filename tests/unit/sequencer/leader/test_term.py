@@ -323,7 +323,7 @@ def test_unit_wiped_is_never_sealed_as_it_was_and_is_rebuilt() -> None:
 
 
 @pytest.mark.rule("orders-name-incarnation")
-def test_unit_formatted_anew_is_not_sealed_in_place_of_the_old_one() -> None:
+def test_reformatted_unit_is_not_sealed_in_place_of_the_old_one() -> None:
     async def steps(world: World) -> None:
         host = await leader(world)
         old = core(host).state.active.units[0]
@@ -363,7 +363,7 @@ def test_leader_that_cannot_reach_units_which_others_reach_hands_over() -> None:
 
 
 @pytest.mark.rule("trim-at-every-unit")
-def test_trim_closes_trims_every_unit_and_says_where_it_ended() -> None:
+def test_trim_closes_trims_every_unit_and_reports_its_mark() -> None:
     async def steps(world: World) -> None:
         host = await leader(world)
         log, call = await client(world)
@@ -385,19 +385,19 @@ def test_trim_closes_trims_every_unit_and_says_where_it_ended() -> None:
     in_world(steps, chains=2)
 
 
-def test_trim_that_counts_tells_what_the_units_have_freed() -> None:
+def test_trim_that_counts_reports_what_the_units_have_freed() -> None:
     async def steps(world: World) -> None:
         await leader(world)
         log, call = await client(world)
         for _ in range(4):
             await asyncio.gather(*(call(log.append(bytes(100_000))) for _ in range(5)))
         tail = await call(log.tail())
-        told = await call(log.trim_counting(tail))
-        assert (told.mark_before, told.mark, told.units) == (0, tail, 2)
+        reported = await call(log.trim_counting(tail))
+        assert (reported.mark_before, reported.mark, reported.units) == (0, tail, 2)
         # Two units held 2 MB each, in files of 512 KiB, of which they keep the last.
-        assert told.freed_files >= 2 * 3
-        assert told.freed_bytes == told.freed_files * world.options.unit_journal_bytes
-        assert not told.at_least
+        assert reported.freed_files >= 2 * 3
+        assert reported.freed_bytes == reported.freed_files * world.options.unit_journal_bytes
+        assert not reported.at_least
         again = await call(log.trim_counting(tail))
         assert (again.mark_before, again.mark, again.freed_files) == (tail, tail, 0)
 
@@ -405,7 +405,7 @@ def test_trim_that_counts_tells_what_the_units_have_freed() -> None:
 
 
 @pytest.mark.rule("trim-answered-alike")
-def test_trim_whose_answer_was_lost_is_told_the_same_again() -> None:
+def test_trim_whose_reply_was_lost_gets_the_same_reply_again() -> None:
     async def steps(world: World) -> None:
         host = await leader(world)
         log, call = await client(world)
@@ -422,10 +422,10 @@ def test_trim_whose_answer_was_lost_is_told_the_same_again() -> None:
             await group.run(asyncio.ensure_future, driver.ask(host.address, request, 5.0))
         world.network.heal()
         assert core(host).state.trim_mark == tail
-        told = await group.run(asyncio.ensure_future, driver.ask(host.address, request, 5.0))
-        assert isinstance(told, TrimReached)
-        assert (told.mark_before, told.mark, told.at_least) == (0, tail, False)
-        assert told.freed_files >= 2 * 3
+        reported = await group.run(asyncio.ensure_future, driver.ask(host.address, request, 5.0))
+        assert isinstance(reported, TrimReached)
+        assert (reported.mark_before, reported.mark, reported.at_least) == (0, tail, False)
+        assert reported.freed_files >= 2 * 3
 
     in_world(steps)
 
@@ -439,10 +439,10 @@ def test_trim_that_counts_waits_for_no_unit_that_is_dropped() -> None:
             await asyncio.gather(*(call(log.append(bytes(100_000))) for _ in range(5)))
         tail = await call(log.tail())
         world.units[1].kill()
-        told = await call(log.trim_counting(tail, timeout=20.0))
-        assert told.mark == tail
+        reported = await call(log.trim_counting(tail, timeout=20.0))
+        assert reported.mark == tail
         # The spare took its place, and what that had freed by then nobody asked.
-        assert (told.units, told.freed_files >= 2 * 3, told.at_least) == (3, True, True)
+        assert (reported.units, reported.freed_files >= 2 * 3, reported.at_least) == (3, True, True)
         assert UnitId(2) not in {unit.id for unit in core(host).state.active.units}
         world.units[1].start()
 

@@ -14,7 +14,7 @@ from corfu.sequencer.paxos.acceptor import Acceptor, AcceptorDoubt
 from corfu.sequencer.paxos.context import PaxosContext
 from corfu.types import Ballot, ReplicaId, Slot
 from tests.unit.machines import Plant, explore
-from tests.unit.sequencer.paxos.test_voting import Solo, value
+from tests.unit.sequencer.paxos.test_voting import SingleReplica, value
 
 BASE = 1 << 20
 BALLOTS = st.builds(
@@ -27,28 +27,28 @@ class AcceptorModel(RuleBasedStateMachine):
 
     def __init__(self) -> None:
         super().__init__()
-        self.solo = Solo()
-        self.promised = self.solo.member.acceptor.promised
+        self.single = SingleReplica()
+        self.promised = self.single.member.acceptor.promised
         self.votes: dict[int, tuple[Ballot, bytes]] = {}
         self.proposed: dict[tuple[int, Ballot], bytes] = {}
 
     @rule(ballot=BALLOTS)
     def prepare(self, ballot: Ballot) -> None:
         """Phase 1: promised if nothing higher is, and all votes are told."""
-        reply = self._ask(self.solo.prepare(ballot))
+        reply = self._ask(self.single.prepare(ballot))
         if self._refused(reply, ballot):
             return
         assert isinstance(reply, Promise)
         assert (reply.ballot, reply.doubt) == (ballot, False)
-        told = tuple(OpenSlot(Slot(slot), *self.votes[slot]) for slot in sorted(self.votes))
-        assert reply.accepted == told
+        reported = tuple(OpenSlot(Slot(slot), *self.votes[slot]) for slot in sorted(self.votes))
+        assert reply.accepted == reported
 
     @rule(ballot=BALLOTS, slot=st.integers(1, 4), number=st.integers(40, 43))
     def accept(self, ballot: Ballot, slot: int, number: int) -> None:
         """Phase 2: accepted unless something higher is promised."""
         # A proposer proposes one value under one ballot.
         what = self.proposed.setdefault((slot, ballot), value(number))
-        reply = self._ask(self.solo.accept(ballot, slot, what))
+        reply = self._ask(self.single.accept(ballot, slot, what))
         if self._refused(reply, ballot):
             return
         assert isinstance(reply, Accepted)
@@ -58,7 +58,7 @@ class AcceptorModel(RuleBasedStateMachine):
     @rule(ballot=BALLOTS)
     def heartbeat(self, ballot: Ballot) -> None:
         """A leader's heartbeat is promised, too; an old one's is refused."""
-        reply = self._ask(self.solo.beat(ballot, 0))
+        reply = self._ask(self.single.beat(ballot, 0))
         if not self._refused(reply, ballot):
             assert isinstance(reply, HeartbeatAck)
             assert reply.ballot == ballot
@@ -66,21 +66,21 @@ class AcceptorModel(RuleBasedStateMachine):
     @rule(power=st.booleans())
     def restart(self, power: bool) -> None:
         """Stop at once. Every answer was durable, so there is nothing to be in doubt about."""
-        self.solo.restart(power=power)
-        if self.solo.doubt() is not AcceptorDoubt.NONE:
+        self.single.restart(power=power)
+        if self.single.doubt() is not AcceptorDoubt.NONE:
             # It was nobody's fault: settle as a process does, and see that nothing is missing.
-            self.solo.settle()
-            self.promised = max(self.promised, self.solo.member.acceptor.promised)
+            self.single.settle()
+            self.promised = max(self.promised, self.single.member.acceptor.promised)
 
     @invariant()
     def nothing_is_forgotten(self) -> None:
         """Promise and votes are what was answered."""
-        acceptor = self.solo.member.acceptor
+        acceptor = self.single.member.acceptor
         assert acceptor.promised == self.promised
         assert acceptor.accepted == self.votes
 
     def _ask(self, message: Message) -> Message:
-        (send,) = self.solo.take(message, message.replica)  # type: ignore[union-attr]
+        (send,) = self.single.take(message, message.replica)  # type: ignore[union-attr]
         return send.message
 
     def _refused(self, reply: Message, ballot: Ballot) -> bool:

@@ -27,46 +27,46 @@ from corfu.sequencer.state.model import (
 )
 from corfu.types import Ballot, ReplicaId
 from tests.size import some
-from tests.unit.sequencer.replica_bench import Pump, incarnation
+from tests.unit.sequencer.replica_bench import ReplicaCluster, incarnation
 from tests.unit.sequencer.state.test_machine import unit
 
 
-def started(seed: int = 1, replicas: int = 3, *, loss: float = 0.0) -> Pump:
-    pump = Pump(seed, replicas, loss=loss)
+def started(seed: int = 1, replicas: int = 3, *, loss: float = 0.0) -> ReplicaCluster:
+    pump = ReplicaCluster(seed, replicas, loss=loss)
     pump.start()
     pump.run_until(lambda: pump.granting() is not None)
     return pump
 
 
-def granting(pump: Pump) -> int:
+def granting(pump: ReplicaCluster) -> int:
     leader = pump.granting()
     assert leader is not None
     return leader
 
 
-def follower(pump: Pump) -> int:
+def follower(pump: ReplicaCluster) -> int:
     leader = granting(pump)
     return next(n for n in pump.nodes if n != leader)
 
 
-def change(pump: Pump, old: int, new: Replica) -> list[ApplyResult | None]:
-    told: list[ApplyResult | None] = []
+def change(pump: ReplicaCluster, old: int, new: Replica) -> list[ApplyResult | None]:
+    reported: list[ApplyResult | None] = []
     command = ReplaceReplica(ReplicaId(old), incarnation(old), new)
-    pump.act(granting(pump), lambda core: core.propose(command, told.append, pump.now))
-    return told
+    pump.act(granting(pump), lambda core: core.propose(command, reported.append, pump.now))
+    return reported
 
 
 def members(core: Core) -> set[int]:
     return {replica.id for replica in core.state.replicas}
 
 
-def is_changed(pump: Pump, new: int) -> bool:
+def is_changed(pump: ReplicaCluster, new: int) -> bool:
     """The group has a leader that grants, and the new member votes."""
     leader = pump.granting()
     return leader is not None and new in members(pump.core(leader)) and pump.core(new).paxos.votes
 
 
-def check_agreement(pump: Pump) -> None:
+def check_agreement(pump: ReplicaCluster) -> None:
     """Replicas that applied equally much are in equal states."""
     states: dict[int, int] = {}
     for _, core in pump.cores():
@@ -74,7 +74,7 @@ def check_agreement(pump: Pump) -> None:
         assert digest == core.state.digest()
 
 
-def test_new_members_votes_make_a_majority() -> None:
+def test_votes_of_a_new_replica_count_towards_a_majority() -> None:
     pump = started()
     old = follower(pump)
     new = pump.join(4, granting(pump))
@@ -95,7 +95,7 @@ def test_new_members_votes_make_a_majority() -> None:
 
 
 @pytest.mark.rule("admitted-before-voting")
-def test_joining_replica_neither_votes_nor_asks_before_it_is_a_member() -> None:
+def test_joining_replica_neither_votes_nor_campaigns_before_admission() -> None:
     pump = started()
     pump.join(4, granting(pump))
     pump.run(3.0)
@@ -149,7 +149,7 @@ def test_no_slot_behind_a_change_is_opened_before_it_is_applied() -> None:
 
 
 @pytest.mark.rule("change-ends-the-term")
-def test_term_ends_with_a_change_and_the_next_one_has_the_new_members_promises() -> None:
+def test_membership_change_ends_the_term_and_needs_new_promises() -> None:
     pump = started()
     leader, old = granting(pump), follower(pump)
     ballot = pump.core(leader).ballot
@@ -171,7 +171,7 @@ def test_term_ends_with_a_change_and_the_next_one_has_the_new_members_promises()
 
 
 @pytest.mark.rule("replaced-is-told")
-def test_replaced_replica_is_told_and_never_elected() -> None:
+def test_replaced_replica_is_notified_and_never_elected() -> None:
     pump = started()
     old = follower(pump)
     new = pump.join(4, granting(pump))
@@ -186,7 +186,7 @@ def test_replaced_replica_is_told_and_never_elected() -> None:
 
 
 @pytest.mark.rule("unknown-leader-is-asked")
-def test_member_that_missed_a_change_learns_it_from_a_leader_that_it_does_not_know() -> None:
+def test_replica_that_missed_a_change_learns_it_from_an_unknown_leader() -> None:
     pump = started()
     leader, old = granting(pump), follower(pump)
     late = next(n for n in (1, 2, 3) if n not in (leader, old))
@@ -216,7 +216,7 @@ def test_leader_can_replace_itself() -> None:
 
 
 @pytest.mark.rule("change-ends-the-term")
-def test_candidate_of_the_old_group_finishes_the_change_and_proposes_nothing_behind_it() -> None:
+def test_candidate_of_the_old_membership_finishes_the_change_and_stops() -> None:
     """The change is voted for by a majority, known to nobody; its leader is gone."""
     pump = started()
     leader, old = granting(pump), follower(pump)
@@ -233,7 +233,7 @@ def test_candidate_of_the_old_group_finishes_the_change_and_proposes_nothing_beh
     check_agreement(pump)
 
 
-def test_acceptor_in_doubt_votes_again_in_the_new_group() -> None:
+def test_acceptor_in_doubt_votes_again_in_the_new_membership() -> None:
     pump = started(seed=3)
     leader, old = granting(pump), follower(pump)
     new = pump.join(4, leader)
@@ -250,31 +250,31 @@ def test_acceptor_in_doubt_votes_again_in_the_new_group() -> None:
 def test_transfer_hands_over_to_the_one_that_was_named() -> None:
     pump = started()
     leader = granting(pump)
-    heir = follower(pump)
+    successor = follower(pump)
     ballot = pump.core(leader).ballot
-    pump.deliver(leader, Transfer(pump.request(), ReplicaId(heir)))
+    pump.deliver(leader, Transfer(pump.request(), ReplicaId(successor)))
     assert any(isinstance(message, Transferring) for _, _, message in pump.to_client)
-    pump.run_until(lambda: pump.granting() == heir, seconds=1.0)
-    assert pump.core(heir).ballot > ballot
+    pump.run_until(lambda: pump.granting() == successor, seconds=1.0)
+    assert pump.core(successor).ballot > ballot
 
 
 @pytest.mark.rule("leader-hands-over")
 def test_take_over_in_an_old_leaders_name_changes_nothing() -> None:
     pump = started()
     leader = granting(pump)
-    heir = follower(pump)
+    successor = follower(pump)
     core = pump.core(leader)
     old = Ballot(0, core.ballot.replica)
     ask = TakeOver(pump.request(), ReplicaId(leader), core.identity.incarnation, old)
     ballot = core.ballot
-    pump.deliver(heir, ask)
+    pump.deliver(successor, ask)
     pump.run(1.0)
     assert granting(pump) == leader
     assert pump.core(leader).ballot == ballot
 
 
 @pytest.mark.parametrize("seed", range(some(40)))
-def test_members_replaced_one_after_the_other_amid_loss_and_power_cuts_agree(seed: int) -> None:
+def test_replicas_replaced_in_turn_amid_loss_and_power_cuts_agree(seed: int) -> None:
     pump = started(seed, loss=0.05)
     for new_id in (4, 5, 6):
         leader = granting(pump)

@@ -11,14 +11,14 @@ from corfu.sequencer.state.model import ApplyResult, Command, RegisterUnit, Repl
 from corfu.types import Ballot, ReplicaId, Slot
 from tests.unit.sequencer.paxos.test_membership import check_agreement, members
 from tests.unit.sequencer.paxos.test_node import spoil_last_record
-from tests.unit.sequencer.replica_bench import Pump, incarnation, replica_address
+from tests.unit.sequencer.replica_bench import ReplicaCluster, incarnation, replica_address
 from tests.unit.sequencer.state.test_machine import unit
 
 
-def propose(pump: Pump, at: int, command: Command) -> list[ApplyResult | None]:
-    told: list[ApplyResult | None] = []
-    pump.act(at, lambda core: core.propose(command, told.append, pump.now))
-    return told
+def propose(pump: ReplicaCluster, at: int, command: Command) -> list[ApplyResult | None]:
+    reported: list[ApplyResult | None] = []
+    pump.act(at, lambda core: core.propose(command, reported.append, pump.now))
+    return reported
 
 
 def replacement(old: int, new: Replica) -> ReplaceReplica:
@@ -28,7 +28,7 @@ def replacement(old: int, new: Replica) -> ReplaceReplica:
 @pytest.mark.rule("forgotten-behind-a-change")
 def test_value_chosen_behind_a_slot_that_becomes_a_change_is_not_applied() -> None:
     """A majority of the old members may choose a slot behind one that turns out to be a change."""
-    pump = Pump(1, grant=False)
+    pump = ReplicaCluster(1, grant=False)
     pump.start()
     pump.run_until(lambda: pump.leader() is not None)
     pump.run(0.3)
@@ -65,7 +65,7 @@ def test_value_chosen_behind_a_slot_that_becomes_a_change_is_not_applied() -> No
     assert len({core.state.digest() for number, core in pump.cores() if number != third}) == 1
 
 
-def ask_for_promises(pump: Pump, candidate: int, others: list[int]) -> None:
+def ask_for_promises(pump: ReplicaCluster, candidate: int, others: list[int]) -> None:
     """Have these replicas journal something, all at the same time."""
     core = pump.core(candidate)
     ballot = Ballot(core.ballot.round + 7, ReplicaId(candidate))
@@ -80,7 +80,7 @@ def ask_for_promises(pump: Pump, candidate: int, others: list[int]) -> None:
 @pytest.mark.rule("doubt-may-end")
 def test_torn_acceptors_that_hold_a_vote_for_a_change_vote_again() -> None:
     """No majority remembers all, so what is torn was never answered: a change stops nobody."""
-    pump = Pump(1, grant=False)
+    pump = ReplicaCluster(1, grant=False)
     pump.start()
     pump.run_until(lambda: pump.leader() is not None)
     pump.run(0.3)
@@ -106,15 +106,15 @@ def test_torn_acceptors_that_hold_a_vote_for_a_change_vote_again() -> None:
     check_agreement(pump)
 
 
-def is_changed_everywhere(pump: Pump, *numbers: int) -> bool:
+def is_changed_everywhere(pump: ReplicaCluster, *numbers: int) -> bool:
     cores = [pump.core(n) for n in numbers]
     return all(core.paxos.votes and members(core) == {*numbers} for core in cores)
 
 
 @pytest.mark.rule("unknown-leader-is-asked")
-def test_member_that_missed_a_change_learns_it_from_a_candidate_that_it_does_not_know() -> None:
+def test_replica_that_missed_a_change_learns_it_from_an_unknown_candidate() -> None:
     """The new member and the late one are a majority, and nobody leads them yet."""
-    pump = Pump(1, grant=False)
+    pump = ReplicaCluster(1, grant=False)
     pump.start()
     pump.run_until(lambda: pump.leader() is not None)
     pump.run(0.3)
@@ -133,15 +133,15 @@ def test_member_that_missed_a_change_learns_it_from_a_candidate_that_it_does_not
     check_agreement(pump)
 
 
-def is_member_that_votes(pump: Pump, number: int) -> bool:
+def is_member_that_votes(pump: ReplicaCluster, number: int) -> bool:
     core = pump.core(number)
     return core.paxos.votes and number in members(core)
 
 
 @pytest.mark.rule("replaced-is-told")
-def test_replaced_replica_stays_until_the_new_members_have_made_an_epoch() -> None:
+def test_replaced_replica_stays_until_the_new_replicas_have_created_an_epoch() -> None:
     """Before that it may be the only one left who knows that the change was chosen."""
-    pump = Pump(1, grant=False)
+    pump = ReplicaCluster(1, grant=False)
     pump.start()
     pump.run_until(lambda: pump.leader() is not None)
     pump.run(0.3)
@@ -162,9 +162,9 @@ def test_replaced_replica_stays_until_the_new_members_have_made_an_epoch() -> No
 
 
 @pytest.mark.rule("ballots-above-old-ones")
-def test_late_accept_of_the_old_members_leader_counts_not_among_the_new_ones() -> None:
+def test_late_accept_from_the_old_membership_does_not_count_in_the_new_one() -> None:
     """Two majorities of different groups need have nobody in common who knows both ballots."""
-    pump = Pump(1, grant=False)
+    pump = ReplicaCluster(1, grant=False)
     pump.start()
     pump.run_until(lambda: pump.leader() is not None)
     pump.run(0.3)

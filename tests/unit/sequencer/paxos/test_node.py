@@ -28,7 +28,7 @@ from corfu.types import Epoch, Incarnation, Slot
 from tests.size import some
 from tests.unit.sequencer.replica_bench import (
     SETTINGS,
-    Pump,
+    ReplicaCluster,
     bootstrap,
     incarnation,
     replica_address,
@@ -36,15 +36,15 @@ from tests.unit.sequencer.replica_bench import (
 )
 
 
-def started(seed: int = 1, replicas: int = 3) -> Pump:
-    pump = Pump(seed, replicas)
+def started(seed: int = 1, replicas: int = 3) -> ReplicaCluster:
+    pump = ReplicaCluster(seed, replicas)
     pump.start()
     pump.run_until(lambda: pump.granting() is not None)
     return pump
 
 
 @pytest.mark.parametrize("replicas", [1, 3, 5])
-def test_group_fresh_elects_a_leader_that_grants(replicas: int) -> None:
+def test_new_cluster_elects_a_leader_that_grants(replicas: int) -> None:
     pump = started(replicas=replicas)
     leader = pump.granting()
     assert leader is not None
@@ -52,13 +52,13 @@ def test_group_fresh_elects_a_leader_that_grants(replicas: int) -> None:
     assert [grant.count for grant in pump.grants()] == [3]
 
 
-def test_group_with_two_of_three_replicas_started_elects_a_leader() -> None:
-    pump = Pump(4)
+def test_two_of_three_replicas_elect_a_leader() -> None:
+    pump = ReplicaCluster(4)
     pump.start(1, 3)
     pump.run_until(lambda: pump.granting() is not None)
 
 
-def test_group_leader_lost_another_one_takes_over_above_the_old_window() -> None:
+def test_new_leader_takes_over_above_the_old_window() -> None:
     pump = started()
     first = pump.granting()
     assert first is not None
@@ -72,7 +72,7 @@ def test_group_leader_lost_another_one_takes_over_above_the_old_window() -> None
 
 
 @pytest.mark.rule("seeker-waits")
-def test_who_asks_for_a_token_while_nobody_leads_is_told_as_soon_as_somebody_does() -> None:
+def test_token_request_during_an_election_is_answered_once_there_is_a_leader() -> None:
     pump = started()
     pump.run(1.0)
     dead = pump.granting()
@@ -93,7 +93,7 @@ def test_who_asks_for_a_token_while_nobody_leads_is_told_as_soon_as_somebody_doe
 
 
 @pytest.mark.rule("seeker-waits")
-def test_who_asks_for_a_token_where_nobody_can_lead_is_told_that_soon() -> None:
+def test_token_request_without_a_possible_leader_is_answered_soon() -> None:
     pump = started()
     pump.kill(1, 2)
     pump.run(3.0)
@@ -107,7 +107,7 @@ def test_who_asks_for_a_token_where_nobody_can_lead_is_told_that_soon() -> None:
     assert at - asked_at == pytest.approx(LEADER_WAIT_S)
 
 
-def test_group_leader_without_a_majority_stops_leading() -> None:
+def test_leader_without_a_majority_stops_leading() -> None:
     pump = started()
     leader = pump.granting()
     assert leader is not None
@@ -116,7 +116,7 @@ def test_group_leader_without_a_majority_stops_leading() -> None:
     assert not pump.core(leader).leads
 
 
-def test_group_replica_cut_off_and_back_does_not_depose_the_leader() -> None:
+def test_replica_returning_from_a_partition_does_not_depose_the_leader() -> None:
     """The pre-vote: nobody promises while a leader is heard."""
     pump = started()
     leader = pump.granting()
@@ -201,7 +201,7 @@ def test_tail_of_a_leader_that_a_successor_replaced_is_not_answered() -> None:
 
 
 def test_follower_serves_the_activated_layout_and_never_the_first() -> None:
-    pump = Pump(1)
+    pump = ReplicaCluster(1)
     pump.start()
     pump.deliver(1, GetLayout(pump.request(), Epoch(0)))
     first = pump.to_client[-1][2]
@@ -218,8 +218,8 @@ def test_follower_serves_the_activated_layout_and_never_the_first() -> None:
 
 
 @pytest.mark.rule("layout-told-once-active")
-def test_layout_of_a_pending_intent_is_told_to_nobody() -> None:
-    pump = Pump(1, grant=False)
+def test_layout_of_a_pending_intent_is_never_served() -> None:
+    pump = ReplicaCluster(1, grant=False)
     pump.start()
     pump.run_until(lambda: pump.leader() is not None)
     leader = pump.leader()
@@ -235,8 +235,8 @@ def test_layout_of_a_pending_intent_is_told_to_nobody() -> None:
         assert answer.layout is None
 
 
-def test_token_requests_are_plain_only_while_a_leader_grants(fast_path: ModuleType) -> None:
-    pump = Pump(1, native=fast_path)
+def test_token_requests_use_the_fast_path_only_while_a_leader_grants(fast_path: ModuleType) -> None:
+    pump = ReplicaCluster(1, native=fast_path)
     pump.start()
     pump.run_until(lambda: pump.granting() is not None)
     leader = pump.granting()
@@ -342,7 +342,7 @@ def test_notice_at_another_ballot_than_the_vote_is_fetched_not_applied() -> None
     assert group.applied == slot - 1
 
 
-def spoil_last_record(pump: Pump, number: int) -> None:
+def spoil_last_record(pump: ReplicaCluster, number: int) -> None:
     """Flip a bit of the last thing that a killed replica wrote."""
     disk = pump.nodes[number].disk
     name = max(name for name in disk.names() if name.startswith("journal-"))
@@ -406,7 +406,7 @@ def test_acceptor_with_damage_before_its_last_mark_does_not_start() -> None:
         pump.start(1)
 
 
-def check_agreement(pump: Pump) -> None:
+def check_agreement(pump: ReplicaCluster) -> None:
     """Fail if replicas hold different states at one slot, or an offset was granted twice."""
     assert not pump.log
     by_slot: dict[Slot, set[int]] = {}
@@ -421,10 +421,10 @@ def check_agreement(pump: Pump) -> None:
 
 
 @pytest.mark.parametrize("seed", range(some(40)))
-def test_group_under_faults_agrees_and_grants_no_offset_twice(seed: int) -> None:
+def test_cluster_under_faults_agrees_and_grants_no_offset_twice(seed: int) -> None:
     """Loss, duplicates, late messages, cuts, kills and power cuts; then calm, and it grants."""
     module = native() if seed % 2 else None
-    pump = Pump(seed, replicas=3 if seed % 4 else 5, loss=0.15, native=module)
+    pump = ReplicaCluster(seed, replicas=3 if seed % 4 else 5, loss=0.15, native=module)
     pump.start()
     for _ in range(60):
         pump.run(pump.rng.uniform(0.0, 0.3))
@@ -462,7 +462,7 @@ def test_group_under_faults_agrees_and_grants_no_offset_twice(seed: int) -> None
     assert len({core.state.digest() for _, core in pump.cores()}) == 1
 
 
-def test_group_formatted_anew_under_its_old_identity_votes_only_after_fetching() -> None:
+def test_replica_reformatted_under_its_old_identity_votes_only_after_fetching() -> None:
     """A folder lost and made again from the same bootstrap has forgotten its votes."""
     pump = started(seed=9)
     leader = pump.granting()
@@ -471,7 +471,7 @@ def test_group_formatted_anew_under_its_old_identity_votes_only_after_fetching()
     pump.run(0.3)
     victim = next(n for n in pump.nodes if n != leader)
     pump.kill(victim)
-    fresh = Pump(1).nodes[victim]
+    fresh = ReplicaCluster(1).nodes[victim]
     pump.nodes[victim].disk = fresh.disk
     pump.start(victim)
     assert pump.core(victim).paxos.doubt is AcceptorDoubt.BLANK

@@ -6,7 +6,7 @@ from corfu.messages import Catchup, Chosen, ChosenValue
 from corfu.sequencer.paxos.proposer import Proposals
 from corfu.sequencer.state.model import Noop, encode
 from corfu.types import Ballot, ReplicaId, RequestId, Slot
-from tests.unit.sequencer.replica_bench import Pump, incarnation, replica_address
+from tests.unit.sequencer.replica_bench import ReplicaCluster, incarnation, replica_address
 
 BALLOT = Ballot(3, ReplicaId(1))
 
@@ -14,8 +14,8 @@ BALLOT = Ballot(3, ReplicaId(1))
 def test_proposal_is_finished_only_by_its_own_value() -> None:
     proposals = Proposals()
     proposals.begin(BALLOT, Slot(7))
-    told: list[object] = []
-    proposals.add(b"own", told.append, 0.0)
+    reported: list[object] = []
+    proposals.add(b"own", reported.append, 0.0)
     assert proposals.finish(Slot(7), b"other") is None
     assert proposals.overtaken(Slot(7))
     assert not proposals.overtaken(Slot(6))
@@ -27,7 +27,7 @@ def test_proposal_is_finished_only_by_its_own_value() -> None:
 
 def test_reserve_overtaken_by_a_successors_value_grants_nothing() -> None:
     """A catch-up sent long ago is answered late, by the successor: it opens no window."""
-    pump = Pump(1)
+    pump = ReplicaCluster(1)
     pump.start()
     pump.run_until(lambda: pump.granting() is not None)
     first = pump.granting()
@@ -60,7 +60,7 @@ def test_reserve_overtaken_by_a_successors_value_grants_nothing() -> None:
 
 def test_leader_that_learns_of_a_successors_epoch_stops_leading() -> None:
     """It had nothing proposed: only what was chosen tells that somebody else leads."""
-    pump = Pump(1)
+    pump = ReplicaCluster(1)
     pump.start()
     pump.run_until(lambda: pump.granting() is not None)
     first = pump.granting()

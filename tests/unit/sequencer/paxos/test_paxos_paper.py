@@ -53,7 +53,7 @@ def test_acceptor_accepting_raises_the_promise() -> None:
 
 
 @pytest.mark.rule("promise-tells-accepted")
-def test_acceptor_tells_the_accepted_ballot_never_the_promised() -> None:
+def test_acceptor_reports_the_accepted_ballot_never_the_promised() -> None:
     """Section 2.2, phase 1b: "the highest-numbered proposal that it has accepted"."""
     one = acceptor()
     one.accept(LOW, Slot(1), b"v")
@@ -61,7 +61,7 @@ def test_acceptor_tells_the_accepted_ballot_never_the_promised() -> None:
     assert one.open_slots(Slot(1)) == (OpenSlot(Slot(1), LOW, b"v"),)
 
 
-def test_acceptor_tells_slots_in_order_from_the_asked_one() -> None:
+def test_acceptor_reports_slots_in_order_from_the_requested_one() -> None:
     one = acceptor()
     for slot in (3, 1, 2):
         one.accept(LOW, Slot(slot), b"v")
@@ -125,7 +125,7 @@ def test_proposer_behind_a_snapshot_must_catch_up_with_it_first() -> None:
 
 
 @pytest.mark.rule("quorum-at-one-ballot")
-def test_quorum_counts_distinct_members_at_exactly_one_ballot() -> None:
+def test_quorum_counts_distinct_replicas_at_exactly_one_ballot() -> None:
     """Section 2.2: a value is chosen when a majority has accepted one proposal."""
     proposals = Proposals()
     proposals.begin(HIGH, Slot(5))
@@ -161,7 +161,7 @@ def test_doubt_counts_as_torn_when_no_majority_of_the_others_is_free_of_it() -> 
     assert votes(promise(ONE, doubt=True), promise(TWO, doubt=True), others=4)
 
 
-def test_doubt_of_a_group_of_one_ends_at_once() -> None:
+def test_doubt_of_a_single_replica_ends_at_once() -> None:
     assert votes(others=0)
     assert votes(others=0, blank=True)
 

@@ -65,7 +65,7 @@ def value(number: int) -> bytes:
     return encode(RegisterUnit(unit(number)))
 
 
-class Solo:
+class SingleReplica:
     """Replica 1; its disk is synced after each event unless `lazy`."""
 
     def __init__(self, *, settled: bool = True) -> None:
@@ -105,8 +105,8 @@ class Solo:
 
     def run(self, effects: Sequence[Effect]) -> list[Send]:
         """Commit, then deliver what it sends to itself; returns all sends but those to units."""
-        told = [effect.what for effect in effects if isinstance(effect, Tell)]
-        self.alarms += [what.text for what in told if isinstance(what, Alarm)]
+        reported = [effect.what for effect in effects if isinstance(effect, Tell)]
+        self.alarms += [what.text for what in reported if isinstance(what, Alarm)]
         sends = [
             effect
             for effect in effects
@@ -206,113 +206,113 @@ def ordered(effects: list[Effect], kind: type[Message]) -> list[bool]:
 
 @pytest.mark.rule("vote-journalled")
 def test_promise_waits_for_the_journal_and_survives_a_power_cut() -> None:
-    solo = Solo()
+    single = SingleReplica()
     ballot = Ballot(1 << 20, ReplicaId(2))
-    effects = solo.core.handle(solo.prepare(ballot), replica_address(2), solo.now)
+    effects = single.core.handle(single.prepare(ballot), replica_address(2), single.now)
     assert Persist() in effects
     assert ordered(effects, Promise) == [True]
-    solo.commit()
-    solo.restart()
-    assert solo.member.acceptor.promised == ballot
+    single.commit()
+    single.restart()
+    assert single.member.acceptor.promised == ballot
 
 
 @pytest.mark.rule("vote-journalled")
 def test_vote_waits_for_the_journal_and_survives_a_power_cut() -> None:
-    solo = Solo()
+    single = SingleReplica()
     ballot = Ballot(1 << 20, ReplicaId(2))
-    accept = solo.accept(ballot, 1, value(40))
-    effects = solo.core.handle(accept, replica_address(2), solo.now)
+    accept = single.accept(ballot, 1, value(40))
+    effects = single.core.handle(accept, replica_address(2), single.now)
     assert ordered(effects, Accepted) == [True]
     # The same again is not journalled again, but its answer waits for the first all the same.
-    again = solo.core.handle(accept, replica_address(2), solo.now)
+    again = single.core.handle(accept, replica_address(2), single.now)
     assert ordered(again, Accepted) == [True]
     assert Persist() not in again
-    solo.commit()
-    solo.restart()
-    assert solo.member.acceptor.accepted == {1: (ballot, value(40))}
-    assert solo.member.acceptor.promised == ballot
+    single.commit()
+    single.restart()
+    assert single.member.acceptor.accepted == {1: (ballot, value(40))}
+    assert single.member.acceptor.promised == ballot
 
 
 def test_heartbeat_of_a_higher_ballot_is_promised_durably_before_its_answer() -> None:
-    solo = Solo()
+    single = SingleReplica()
     ballot = Ballot(1 << 20, ReplicaId(2))
-    effects = solo.core.handle(solo.beat(ballot, 0), replica_address(2), solo.now)
+    effects = single.core.handle(single.beat(ballot, 0), replica_address(2), single.now)
     assert Persist() in effects
     assert ordered(effects, HeartbeatAck) == [True]
-    solo.commit()
-    solo.restart()
-    assert solo.member.acceptor.promised == ballot
+    single.commit()
+    single.restart()
+    assert single.member.acceptor.promised == ballot
 
 
-def candidate(solo: Solo) -> Prepare:
+def candidate(single: SingleReplica) -> Prepare:
     """Win the pre-vote; returns the Prepare."""
-    ask = solo.until(PreVote)
+    ask = single.until(PreVote)
     assert isinstance(ask, PreVote)
     granted = PreVoted(
         ask.request, ReplicaId(2), incarnation(2), ask.ballot, granted=True,
         promised=Ballot(0, ReplicaId(0)),
     )  # fmt: skip
-    prepare = solo.only(Prepare, solo.take(granted))
+    prepare = single.only(Prepare, single.take(granted))
     assert isinstance(prepare, Prepare)
     return prepare
 
 
 @pytest.mark.rule("vote-journalled")
 def test_ballot_is_durable_at_its_owner_before_anybody_sees_it() -> None:
-    solo = Solo()
-    ask = solo.until(PreVote)
+    single = SingleReplica()
+    ask = single.until(PreVote)
     assert isinstance(ask, PreVote)
     granted = PreVoted(
         ask.request, ReplicaId(2), incarnation(2), ask.ballot, granted=True,
         promised=Ballot(0, ReplicaId(0)),
     )  # fmt: skip
-    effects = solo.core.handle(granted, replica_address(2), solo.now)
+    effects = single.core.handle(granted, replica_address(2), single.now)
     assert Persist() in effects
     assert set(ordered(effects, Prepare)) == {True}
-    solo.commit()
-    solo.restart()
-    assert solo.member.acceptor.promised >= ask.ballot
+    single.commit()
+    single.restart()
+    assert single.member.acceptor.promised >= ask.ballot
 
 
 # Refusals.
 
 
 def test_lower_ballot_is_refused_with_the_promised_one() -> None:
-    solo = Solo()
+    single = SingleReplica()
     high = Ballot(1 << 20, ReplicaId(3))
     low = Ballot(1 << 19, ReplicaId(2))
-    solo.take(solo.prepare(high), 3)
-    for message in (solo.prepare(low), solo.accept(low, 1, NOOP), solo.beat(low, 0)):
-        (send,) = solo.take(message)
+    single.take(single.prepare(high), 3)
+    for message in (single.prepare(low), single.accept(low, 1, NOOP), single.beat(low, 0)):
+        (send,) = single.take(message)
         assert isinstance(send.message, Nack)
         assert send.message.promised == high
 
 
 @pytest.mark.rule("snapshot-first")
 def test_accept_at_or_below_the_snapshot_is_answered_with_what_is_chosen() -> None:
-    solo = Solo()
-    solo.take(solo.chosen((1, value(40)), (2, value(41)), until=2))
-    execute_all(solo.disk, snapshot_operations(Slot(2), solo.core.state))
-    solo.core.snapshot_saved(Slot(2), solo.now)
-    (send,) = solo.take(solo.accept(Ballot(1 << 20, ReplicaId(2)), 1, NOOP))
+    single = SingleReplica()
+    single.take(single.chosen((1, value(40)), (2, value(41)), until=2))
+    execute_all(single.disk, snapshot_operations(Slot(2), single.core.state))
+    single.core.snapshot_saved(Slot(2), single.now)
+    (send,) = single.take(single.accept(Ballot(1 << 20, ReplicaId(2)), 1, NOOP))
     assert isinstance(send.message, Chosen)
     assert [each.slot for each in send.message.values] == [1, 2]
 
 
 def test_accept_of_another_value_than_was_chosen_alarms() -> None:
-    solo = Solo()
-    solo.take(solo.chosen((1, value(40)), until=1))
-    assert solo.take(solo.accept(Ballot(1 << 20, ReplicaId(2)), 1, NOOP)) == []
-    assert solo.alarms
+    single = SingleReplica()
+    single.take(single.chosen((1, value(40)), until=1))
+    assert single.take(single.accept(Ballot(1 << 20, ReplicaId(2)), 1, NOOP)) == []
+    assert single.alarms
 
 
 @pytest.mark.rule("doubt-does-not-vote")
 def test_replica_in_doubt_neither_votes_nor_confirms_a_leader() -> None:
-    solo = Solo(settled=False)
+    single = SingleReplica(settled=False)
     ballot = Ballot(1 << 20, ReplicaId(2))
-    assert solo.take(solo.accept(ballot, 1, NOOP)) == []
-    assert HeartbeatAck not in kinds(solo.take(solo.beat(ballot, 0)))
-    (send,) = solo.take(solo.prepare(ballot._replace(round=ballot.round + 1)))
+    assert single.take(single.accept(ballot, 1, NOOP)) == []
+    assert HeartbeatAck not in kinds(single.take(single.beat(ballot, 0)))
+    (send,) = single.take(single.prepare(ballot._replace(round=ballot.round + 1)))
     assert isinstance(send.message, Promise)
     assert send.message.doubt
 
@@ -321,51 +321,51 @@ def test_replica_in_doubt_neither_votes_nor_confirms_a_leader() -> None:
 
 
 def test_new_leader_behind_what_is_known_chosen_fetches_before_it_proposes() -> None:
-    solo = Solo()
-    prepare = candidate(solo)
-    sends = solo.take(solo.promise(2, prepare, chosen_until=3))
+    single = SingleReplica()
+    prepare = candidate(single)
+    sends = single.take(single.promise(2, prepare, chosen_until=3))
     assert Catchup in kinds(sends)
     assert Accept not in kinds(sends)
     values = tuple((slot, value(40 + slot)) for slot in (1, 2, 3))
-    sends = solo.take(solo.chosen(*values, until=3))
+    sends = single.take(single.chosen(*values, until=3))
     slots = [send.message.slot for send in sends if isinstance(send.message, Accept)]
     assert set(slots) == {4}
 
 
 def test_new_leader_whose_source_has_forgotten_what_is_chosen_proposes_its_votes() -> None:
     """The source restarted after its promise: nobody else would ever tell the value."""
-    solo = Solo()
-    prepare = candidate(solo)
+    single = SingleReplica()
+    prepare = candidate(single)
     vote = OpenSlot(Slot(1), LOW, value(41))
-    assert Accept not in kinds(solo.take(solo.promise(2, prepare, vote, chosen_until=1)))
-    sends = solo.take(solo.chosen(until=0))
+    assert Accept not in kinds(single.take(single.promise(2, prepare, vote, chosen_until=1)))
+    sends = single.take(single.chosen(until=0))
     proposed = {
         send.message.slot: send.message.value for send in sends if isinstance(send.message, Accept)
     }
     assert proposed == {1: value(41), 2: NOOP}
 
 
-def test_new_leader_behind_a_snapshot_waits_for_it_whatever_its_holder_says() -> None:
+def test_new_leader_behind_a_snapshot_always_waits_for_it() -> None:
     """At and below a snapshot the votes are forgotten: to propose there could choose anew."""
-    solo = Solo()
-    prepare = candidate(solo)
-    solo.take(solo.promise(2, prepare, chosen_until=3, snapshot=2))
-    assert Accept not in kinds(solo.take(solo.chosen(until=0)))
+    single = SingleReplica()
+    prepare = candidate(single)
+    single.take(single.promise(2, prepare, chosen_until=3, snapshot=2))
+    assert Accept not in kinds(single.take(single.chosen(until=0)))
 
 
 def test_new_leader_proposes_the_highest_votes_fills_gaps_and_adds_its_own() -> None:
-    solo = Solo()
-    prepare = candidate(solo)
+    single = SingleReplica()
+    prepare = candidate(single)
     votes = (OpenSlot(Slot(1), LOW, value(40)), OpenSlot(Slot(3), HIGH, value(41)))
-    sends = solo.take(solo.promise(2, prepare, *votes))
+    sends = single.take(single.promise(2, prepare, *votes))
     proposed = {
         send.message.slot: send.message.value for send in sends if isinstance(send.message, Accept)
     }
     assert proposed == {1: value(40), 2: NOOP, 3: value(41), 4: NOOP}
-    assert solo.group.phase is PaxosPhase.RECOVERING
+    assert single.group.phase is PaxosPhase.RECOVERING
 
 
-def accept_all(solo: Solo, sends: list[Send]) -> list[Send]:
+def accept_all(single: SingleReplica, sends: list[Send]) -> list[Send]:
     """Answer each Accept as replica 2 would."""
     answers: list[Send] = []
     for send in sends:
@@ -374,182 +374,182 @@ def accept_all(solo: Solo, sends: list[Send]) -> list[Send]:
             accepted = Accepted(
                 message.request, ReplicaId(2), incarnation(2), message.ballot, message.slot
             )
-            answers += solo.take(accepted)
+            answers += single.take(accepted)
     return answers
 
 
-def elected(solo: Solo) -> None:
-    prepare = candidate(solo)
-    accept_all(solo, solo.take(solo.promise(2, prepare)))
-    assert solo.group.leads
+def elected(single: SingleReplica) -> None:
+    prepare = candidate(single)
+    accept_all(single, single.take(single.promise(2, prepare)))
+    assert single.group.leads
 
 
 def test_own_vote_counts_only_once_it_is_durable() -> None:
-    solo = Solo()
-    prepare = candidate(solo)
-    solo.lazy = True
-    sends = solo.take(solo.promise(2, prepare))
-    accept_all(solo, sends)
+    single = SingleReplica()
+    prepare = candidate(single)
+    single.lazy = True
+    sends = single.take(single.promise(2, prepare))
+    accept_all(single, sends)
     # Replica 2 has voted; the own vote is on no disk yet.
-    assert solo.group.applied == 0
-    solo.lazy = False
-    solo.commit()
-    own = solo.only(Accepted, [send for send in sends if send.to == replica_address(1)])
-    solo.take(own, 1)
-    assert solo.group.applied == 1
+    assert single.group.applied == 0
+    single.lazy = False
+    single.commit()
+    own = single.only(Accepted, [send for send in sends if send.to == replica_address(1)])
+    single.take(own, 1)
+    assert single.group.applied == 1
 
 
-def test_leader_that_meets_a_higher_ballot_stops_and_tells_who_waits() -> None:
-    solo = Solo()
-    elected(solo)
+def test_leader_that_sees_a_higher_ballot_stops_and_notifies_waiters() -> None:
+    single = SingleReplica()
+    elected(single)
     ended: list[object] = []
-    solo.run(solo.core.propose(Noop(), ended.append, solo.now))
-    solo.take(solo.prepare(Ballot(1 << 20, ReplicaId(3))), 3)
-    assert not solo.group.leads
+    single.run(single.core.propose(Noop(), ended.append, single.now))
+    single.take(single.prepare(Ballot(1 << 20, ReplicaId(3))), 3)
+    assert not single.group.leads
     assert ended == [None]
 
 
-def decided(solo: Solo, command: Command) -> None:
+def decided(single: SingleReplica, command: Command) -> None:
     outcomes: list[object] = []
-    accept_all(solo, solo.run(solo.core.propose(command, outcomes.append, solo.now)))
+    accept_all(single, single.run(single.core.propose(command, outcomes.append, single.now)))
     assert outcomes
 
 
-def granting(solo: Solo) -> None:
-    elected(solo)
-    decided(solo, same_chains(solo.core, solo.core.ballot))
-    intent = solo.core.state.intent
+def granting(single: SingleReplica) -> None:
+    elected(single)
+    decided(single, same_chains(single.core, single.core.ballot))
+    intent = single.core.state.intent
     assert intent is not None
     sealed = tuple(SealedUnit(u.id, u.incarnation) for u in intent.layout.units)
-    decided(solo, ActivateLayout(intent.layout.epoch, sealed, Offset(64)))
-    solo.run(solo.core.begin_granting(solo.now))
+    decided(single, ActivateLayout(intent.layout.epoch, sealed, Offset(64)))
+    single.run(single.core.begin_granting(single.now))
 
 
-def ack(solo: Solo, round_: int) -> HeartbeatAck:
-    learner = solo.member.learner
+def ack(single: SingleReplica, round_: int) -> HeartbeatAck:
+    learner = single.member.learner
     return HeartbeatAck(
-        solo.request(), ReplicaId(2), incarnation(2), solo.core.ballot, round_,
-        solo.group.applied, learner.digest_slot, learner.digest, (),
+        single.request(), ReplicaId(2), incarnation(2), single.core.ballot, round_,
+        single.group.applied, learner.digest_slot, learner.digest, (),
     )  # fmt: skip
 
 
 def test_tail_needs_a_round_begun_after_the_request() -> None:
-    solo = Solo()
-    granting(solo)
-    before = solo.group.heartbeat_round
+    single = SingleReplica()
+    granting(single)
+    before = single.group.heartbeat_round
     ask = GetTail(RequestId(incarnation(1000), 1), linearizable=True)
-    assert TailIs not in kinds(solo.run(solo.core.handle(ask, CLIENT, solo.now)))
+    assert TailIs not in kinds(single.run(single.core.handle(ask, CLIENT, single.now)))
     # The majority's answer to the round of before comes late: it proves nothing.
-    sends = solo.take(ack(solo, before))
+    sends = single.take(ack(single, before))
     assert TailIs not in kinds(sends)
     # It sets off the round that counts.
-    assert solo.group.heartbeat_round == before + 1
-    assert TailIs in kinds(solo.take(ack(solo, before + 1)))
+    assert single.group.heartbeat_round == before + 1
+    assert TailIs in kinds(single.take(ack(single, before + 1)))
 
 
 # What a restart takes for chosen.
 
 
-def test_restart_applies_what_a_later_vote_says_is_chosen() -> None:
-    solo = Solo()
+def test_restart_applies_the_slots_that_a_later_vote_marks_as_chosen() -> None:
+    single = SingleReplica()
     ballot = Ballot(1 << 20, ReplicaId(2))
-    solo.take(solo.accept(ballot, 1, value(40)))
-    solo.take(solo.beat(ballot, 1))
-    assert solo.group.applied == 1
-    solo.take(solo.accept(ballot, 2, value(41)))
-    solo.restart()
-    assert solo.group.applied == 1
-    assert solo.core.state.registered == (unit(40),)
+    single.take(single.accept(ballot, 1, value(40)))
+    single.take(single.beat(ballot, 1))
+    assert single.group.applied == 1
+    single.take(single.accept(ballot, 2, value(41)))
+    single.restart()
+    assert single.group.applied == 1
+    assert single.core.state.registered == (unit(40),)
 
 
 def test_restart_applies_the_fetched_value_not_the_vote_that_lost() -> None:
-    solo = Solo()
+    single = SingleReplica()
     first, second = Ballot(1 << 20, ReplicaId(2)), Ballot(1 << 21, ReplicaId(3))
-    solo.take(solo.accept(first, 1, value(40)))
-    solo.take(solo.chosen((1, value(41)), until=1))
-    solo.take(solo.accept(second, 2, value(42)), 3)
-    solo.restart()
-    assert solo.group.applied == 1
-    assert solo.core.state.registered == (unit(41),)
+    single.take(single.accept(first, 1, value(40)))
+    single.take(single.chosen((1, value(41)), until=1))
+    single.take(single.accept(second, 2, value(42)), 3)
+    single.restart()
+    assert single.group.applied == 1
+    assert single.core.state.registered == (unit(41),)
 
 
 def test_restart_before_an_installed_state_is_saved_takes_no_vote_for_chosen() -> None:
-    solo = Solo()
+    single = SingleReplica()
     first, second = Ballot(1 << 20, ReplicaId(2)), Ballot(1 << 21, ReplicaId(3))
-    solo.take(solo.accept(first, 1, value(40)))
-    solo.take(solo.chosen(snapshot=3, until=3))
-    assert solo.group.applied == 3
-    solo.take(solo.accept(second, 4, value(42)), 3)
-    solo.restart()
-    assert solo.group.applied == 0
+    single.take(single.accept(first, 1, value(40)))
+    single.take(single.chosen(snapshot=3, until=3))
+    assert single.group.applied == 3
+    single.take(single.accept(second, 4, value(42)), 3)
+    single.restart()
+    assert single.group.applied == 0
 
 
 def test_restart_with_a_torn_vote_takes_no_hint_for_true() -> None:
     """The vote that held the chosen value may be the one that is missing."""
-    solo = Solo()
+    single = SingleReplica()
     first, second = Ballot(1 << 20, ReplicaId(2)), Ballot(1 << 21, ReplicaId(3))
-    solo.take(solo.accept(first, 1, value(40)))
+    single.take(single.accept(first, 1, value(40)))
     # One batch: the vote for what is chosen (torn below), and a vote with the hint.
-    solo.lazy = True
-    solo.take(solo.accept(second, 1, value(41)), 3)
-    solo.take(solo.beat(second, 1), 3)
-    solo.take(solo.accept(second, 2, value(42)), 3)
-    solo.commit()
-    solo.lazy = False
-    name = max(name for name in solo.disk.names() if name.startswith("journal-"))
-    data = solo.disk.read(name, 0, solo.disk.size(name))
-    solo.disk.flip(name, data.rindex(value(41)), 0)
-    solo.restart()
-    assert solo.doubt() is AcceptorDoubt.TORN
-    assert solo.group.applied == 0
+    single.lazy = True
+    single.take(single.accept(second, 1, value(41)), 3)
+    single.take(single.beat(second, 1), 3)
+    single.take(single.accept(second, 2, value(42)), 3)
+    single.commit()
+    single.lazy = False
+    name = max(name for name in single.disk.names() if name.startswith("journal-"))
+    data = single.disk.read(name, 0, single.disk.size(name))
+    single.disk.flip(name, data.rindex(value(41)), 0)
+    single.restart()
+    assert single.doubt() is AcceptorDoubt.TORN
+    assert single.group.applied == 0
     # The doubt ends, the hint of before stays worthless: also at the restart after that.
-    prepare = solo.until(Prepare)
-    solo.take(solo.promise(2, prepare, doubt=True), 2)
-    assert solo.doubt() is AcceptorDoubt.NONE
-    solo.restart()
-    assert solo.doubt() is AcceptorDoubt.NONE
-    assert solo.group.applied == 0
+    prepare = single.until(Prepare)
+    single.take(single.promise(2, prepare, doubt=True), 2)
+    assert single.doubt() is AcceptorDoubt.NONE
+    single.restart()
+    assert single.doubt() is AcceptorDoubt.NONE
+    assert single.group.applied == 0
 
 
 # The end of doubt.
 
 
 def test_doubt_does_not_end_before_what_the_others_know_is_in_the_own_snapshot() -> None:
-    solo = Solo(settled=False)
-    prepare = solo.until(Prepare)
+    single = SingleReplica(settled=False)
+    prepare = single.until(Prepare)
     vote = OpenSlot(Slot(4), HIGH, value(44))
-    solo.take(solo.promise(2, prepare, chosen_until=3))
-    sends = solo.take(solo.promise(3, prepare, vote, chosen_until=2), 3)
-    assert solo.doubt() is AcceptorDoubt.BLANK
-    solo.now += SETTINGS.heartbeat_s
+    single.take(single.promise(2, prepare, chosen_until=3))
+    sends = single.take(single.promise(3, prepare, vote, chosen_until=2), 3)
+    assert single.doubt() is AcceptorDoubt.BLANK
+    single.now += SETTINGS.heartbeat_s
     values = tuple((slot, value(40 + slot)) for slot in (1, 2, 3))
-    sends = solo.take(solo.chosen(*values, until=3))
+    sends = single.take(single.chosen(*values, until=3))
     assert Accepted not in kinds(sends)
-    assert solo.doubt() is AcceptorDoubt.BLANK
-    wanted = solo.group.snapshot_wanted()
+    assert single.doubt() is AcceptorDoubt.BLANK
+    wanted = single.group.snapshot_wanted()
     assert wanted is not None
-    execute_all(solo.disk, snapshot_operations(*wanted))
-    solo.run(solo.core.snapshot_saved(wanted[0], solo.now))
-    assert solo.doubt() is AcceptorDoubt.NONE
-    assert solo.member.acceptor.accepted == {4: (HIGH, value(44))}
-    solo.restart()
-    assert solo.doubt() is AcceptorDoubt.NONE
-    assert solo.group.applied == 3
-    assert solo.member.acceptor.accepted == {4: (HIGH, value(44))}
+    execute_all(single.disk, snapshot_operations(*wanted))
+    single.run(single.core.snapshot_saved(wanted[0], single.now))
+    assert single.doubt() is AcceptorDoubt.NONE
+    assert single.member.acceptor.accepted == {4: (HIGH, value(44))}
+    single.restart()
+    assert single.doubt() is AcceptorDoubt.NONE
+    assert single.group.applied == 3
+    assert single.member.acceptor.accepted == {4: (HIGH, value(44))}
 
 
 def test_pre_vote_is_refused_while_a_leader_is_heard() -> None:
-    solo = Solo()
+    single = SingleReplica()
     ballot = Ballot(1 << 20, ReplicaId(2))
-    solo.take(solo.beat(ballot, 0))
+    single.take(single.beat(ballot, 0))
     ask = PreVote(
-        solo.request(), ReplicaId(3), incarnation(3), FORMATTED, Ballot(1 << 21, ReplicaId(3))
+        single.request(), ReplicaId(3), incarnation(3), FORMATTED, Ballot(1 << 21, ReplicaId(3))
     )
-    (send,) = solo.take(ask, 3)
+    (send,) = single.take(ask, 3)
     assert isinstance(send.message, PreVoted)
     assert not send.message.granted
-    solo.now += SETTINGS.election_s_min
-    (send,) = solo.take(ask, 3)
+    single.now += SETTINGS.election_s_min
+    (send,) = single.take(ask, 3)
     assert isinstance(send.message, PreVoted)
     assert send.message.granted
-    assert solo.member.acceptor.promised == ballot
+    assert single.member.acceptor.promised == ballot

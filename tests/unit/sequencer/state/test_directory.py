@@ -30,10 +30,10 @@ from corfu.sequencer.state.directory import (
 )
 from corfu.sequencer.state.model import decode, encode
 from corfu.sequencer.state.retention import STEP_S_MAX, OffsetAges, RecordTailSample, samples_of
-from tests.unit.sequencer.replica_bench import SETTINGS, Pump
+from tests.unit.sequencer.replica_bench import SETTINGS, ReplicaCluster
 
 
-def test_digest_follows_the_rows_and_not_the_way_to_them():
+def test_digest_depends_on_the_rows_and_not_on_their_history():
     rng, directory, seen = random.Random(1), Directory(), {}
     for _ in range(500):
         kind, name = rng.choice((Kind.RANGES, 200)), rng.choice((b"", b"a"))
@@ -81,8 +81,8 @@ def test_each_limit_has_its_own_error(kind, most, what):
     assert f"at most {most:,} {what}: " in Directory().full(kind, most + 1)
 
 
-def test_leader_that_is_cut_off_does_not_say_that_a_stream_does_not_exist():
-    pump = Pump(1)
+def test_partitioned_leader_does_not_report_a_stream_as_missing():
+    pump = ReplicaCluster(1)
     pump.start()
     pump.run_until(lambda: pump.granting() is not None)
     pump.cut_off.add(leader := pump.leader())
@@ -95,7 +95,7 @@ def test_leader_that_is_cut_off_does_not_say_that_a_stream_does_not_exist():
 @pytest.mark.parametrize("commands", [0, 3])
 def test_old_replica_that_is_asked_to_lead_does_not_keep_the_others_from_it(commands):
     """With later commands it drops the promises; without, it wins and cannot catch up."""
-    pump = Pump(1)
+    pump = ReplicaCluster(1)
     pump.start()
     pump.run_until(lambda: pump.granting() is not None)
     pump.run(1)
@@ -113,8 +113,10 @@ def test_old_replica_that_is_asked_to_lead_does_not_keep_the_others_from_it(comm
 
 
 @pytest.mark.rule("votes-fit-a-promise")
-def test_replica_whose_snapshots_are_late_takes_no_more_votes_than_it_can_tell():
-    pump = Pump(1, 1, settings=replace(SETTINGS, journal=JournalSettings(file_bytes=2 << 20)))
+def test_replica_with_late_snapshots_accepts_only_what_fits_a_promise():
+    pump = ReplicaCluster(
+        1, 1, settings=replace(SETTINGS, journal=JournalSettings(file_bytes=2 << 20))
+    )
     pump.start()
     pump.run_until(lambda: pump.granting() is not None)
     group, outcomes = pump.core(1).paxos, []
@@ -130,7 +132,7 @@ def test_replica_whose_snapshots_are_late_takes_no_more_votes_than_it_can_tell()
 
 
 def folder_and_two_snapshots():
-    disk = Pump(1).nodes[1].disk
+    disk = ReplicaCluster(1).nodes[1].disk
     identity = read_identity(disk)
     learner = restore(disk, identity, SETTINGS).learner
     operations, rows = (), {0: b""}

@@ -66,12 +66,12 @@ def test_goal_that_the_state_does_not_allow_is_rejected(
     bad(spare_cluster(), AddGoal(goal(1, kind, *units)), reason)
 
 
-def test_unit_that_left_meanwhile_is_told_from_one_that_never_was() -> None:
+def test_departed_unit_is_distinguished_from_an_unknown_one() -> None:
     state = replace(spare_cluster(), left=(LeftUnit(5, bytes(16), None),))
     bad(state, AddGoal(goal(1, GoalKind.DRAIN_UNIT, 5)), "unit 5 left the layout")
 
 
-def test_unit_stands_in_one_goal_under_way_at_most() -> None:
+def test_unit_is_in_at_most_one_active_goal() -> None:
     state = stated(spare_cluster(), 1, GoalKind.REPLACE_UNIT, 1, 7)
     bad(state, AddGoal(goal(2, GoalKind.DRAIN_UNIT, 1)), "unit 1 stands in a goal")
     bad(state, AddGoal(goal(2, GoalKind.ADD_CHAIN, 7, 8)), "unit 7 stands in a goal")
@@ -104,7 +104,7 @@ def test_goal_that_is_not_reached_cannot_be_ended_as_done() -> None:
     assert state.drained == (1, 7)
 
 
-def test_drain_that_is_lifted_under_way_or_when_done_gives_the_unit_free() -> None:
+def test_cancelling_an_active_or_completed_drain_frees_the_unit() -> None:
     state = stated(spare_cluster(), 1, GoalKind.DRAIN_UNIT, 1)
     state = stated(state, 2, GoalKind.DRAIN_UNIT, 7)
     state = good(state, ended(2, done=True))
@@ -115,7 +115,7 @@ def test_drain_that_is_lifted_under_way_or_when_done_gives_the_unit_free() -> No
     bad(state, ended(1, done=True), "not reached")
 
 
-def test_drain_of_a_unit_that_is_drained_anew_is_not_lifted_by_the_old_goal() -> None:
+def test_second_drain_of_a_unit_is_not_cancelled_by_the_old_goal() -> None:
     state = stated(spare_cluster(), 1, GoalKind.DRAIN_UNIT, 7)
     state = good(good(state, ended(1, done=True)), ended(1, done=False))
     state = stated(state, 2, GoalKind.DRAIN_UNIT, 7)

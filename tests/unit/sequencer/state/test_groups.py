@@ -24,8 +24,8 @@ def run(first, end, fence, offset):
     return RangeCursor(first, end, fence, Position(offset, 0))
 
 
-def state(directory, member, heir, *stated, round_=1):
-    return ChangeRanges(Ballot(round_, 1), (RangeUpdate.of(1, member, heir, stated),)).apply(
+def state(directory, member, new_owner, *stated, round_=1):
+    return ChangeRanges(Ballot(round_, 1), (RangeUpdate.of(1, member, new_owner, stated),)).apply(
         directory
     )
 
@@ -97,11 +97,11 @@ def test_group_made_again_has_another_id_and_no_lower_fence(directory):
 
 def test_limit_of_groups_has_its_own_error():
     directory = Directory()
-    told = [CreateGroup(f"g{n}", (7,), Position(0, 0)).apply(directory) for n in range(10_001)]
-    assert told == [None] * GROUPS_MAX + [groups.TOO_MANY_GROUPS]
+    reported = [CreateGroup(f"g{n}", (7,), Position(0, 0)).apply(directory) for n in range(10_001)]
+    assert reported == [None] * GROUPS_MAX + [groups.TOO_MANY_GROUPS]
 
 
-def test_limit_of_runs_stops_splits_and_no_hand_over(directory, monkeypatch):
+def test_range_limit_stops_splits_but_not_hand_overs(directory, monkeypatch):
     monkeypatch.setattr(groups, "SLOT_RANGES_MAX", 1)
     assert CreateGroup("h", (7,), Position(0, 0)).apply(directory) == groups.TOO_MANY_RANGES
     assert ResetRanges(1, run(5, 6, 1, 7), True, 1).apply(directory) == groups.TOO_MANY_RANGES
@@ -135,7 +135,7 @@ def test_senseless_command_changes_nothing(directory, command):
 def test_random_statements_agree_with_a_list_of_all_slots(directory, seed):
     rng, slots, highest = random.Random(seed), [(A, 1, 0)] * 1024, 1
     for step in range(400):
-        member, heir = rng.choice((A, B)), rng.choice((None, None, A, B))
+        member, new_owner = rng.choice((A, B)), rng.choice((None, None, A, B))
         borders = sorted(rng.sample(range(0, 1025, 32), 4))
         stated = [
             run(*ends, max(0, highest + rng.randint(-3, 1)), step // 20 + rng.randrange(2))
@@ -144,12 +144,16 @@ def test_random_statements_agree_with_a_list_of_all_slots(directory, seed):
         if step % 2:
             whole, other = rng.choices(stored(directory), k=2)
             stated = [run(*whole[:2], *other[3:])]
-        state(directory, member, heir, *stated)
+        state(directory, member, new_owner, *stated)
         for first, end, fence, (offset, _) in stated:
             for slot in range(first, end):
                 owner, own, cursor = slots[slot]
                 if owner == member and own <= fence <= highest:
-                    slots[slot] = heir or owner, highest + 1 if heir else fence, max(cursor, offset)
+                    slots[slot] = (
+                        new_owner or owner,
+                        highest + 1 if new_owner else fence,
+                        max(cursor, offset),
+                    )
         highest = max(each[1] for each in slots)
         found = stored(directory)
         assert [each[2:] for each in found for _ in range(each[0], each[1])] == slots

@@ -76,7 +76,7 @@ def test_state_of_forty_units_stays_small_with_a_full_history() -> None:
     assert len(schema.pack(state)) < HISTORY_BYTES_MAX + (64 << 10)
 
 
-def test_layout_that_replaces_a_unit_is_told_from_the_one_before() -> None:
+def test_layout_that_replaces_a_unit_differs_from_the_previous_one() -> None:
     state = activated(fresh(((1, 2, 3),)))
     shorter: ProposeLayout = proposal(
         state,

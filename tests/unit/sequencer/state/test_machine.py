@@ -194,7 +194,7 @@ def test_intent_computed_from_a_stale_state_is_rejected() -> None:
     bad(pending, proposal(state), "the last epoch is 2")
 
 
-def test_intent_of_a_leader_that_is_no_member_is_rejected() -> None:
+def test_intent_of_a_leader_outside_the_cluster_is_rejected() -> None:
     state = fresh()
     stranger = Leader(ReplicaId(9), Ballot(4, ReplicaId(9)))
     bad(state, proposal(state, leader=stranger), "no member")
@@ -454,7 +454,7 @@ def test_registered_unit_with_a_new_address_replaces_its_old_entry() -> None:
 # Members.
 
 
-def test_replace_replica_changes_one_member_and_remembers_who_left() -> None:
+def test_replace_replica_swaps_one_replica_and_records_the_removed_one() -> None:
     state = fresh()
     after = good(state, ReplaceReplica(ReplicaId(2), incarnation(2), member(4)))
     assert [replica.id for replica in after.replicas] == [1, 3, 4]
@@ -469,7 +469,7 @@ def test_replace_replica_of_another_incarnation_is_rejected() -> None:
 
 
 @pytest.mark.rule("ids-used-once")
-def test_replica_id_or_incarnation_used_before_never_becomes_a_member() -> None:
+def test_replica_id_or_incarnation_used_before_is_never_admitted() -> None:
     state = good(fresh(), ReplaceReplica(ReplicaId(2), incarnation(2), member(4)))
     reused = Replica(ReplicaId(2), incarnation(50), replica_address(50))
     bad(state, ReplaceReplica(ReplicaId(3), incarnation(3), reused), "used before")
@@ -486,7 +486,7 @@ def test_replace_replica_whose_goal_was_lifted_meanwhile_is_rejected() -> None:
     good(good(state, AddGoal(replace(goal, id=GoalId(bytes([1]) * 16)))), command)
 
 
-def test_replace_replica_at_the_address_of_another_member_is_rejected() -> None:
+def test_replace_replica_at_the_address_of_another_replica_is_rejected() -> None:
     other = Replica(ReplicaId(4), incarnation(4), replica_address(1))
     bad(fresh(), ReplaceReplica(ReplicaId(2), incarnation(2), other), "another member")
     # At the address of the one that it replaces it may be.

@@ -197,7 +197,7 @@ def test_chain_wider_than_its_named_units_is_filled_with_spares() -> None:
 
 
 @pytest.mark.rule("abandoned-has-no-bound")
-def test_abandoned_chain_is_empty_below_and_begins_anew_from_spares() -> None:
+def test_abandoned_chain_is_empty_below_and_is_recreated_from_spares() -> None:
     state = stated(begun(((1, 2), (3, 4)), 7, 8), 1, GoalKind.ABANDON_CHAIN, 1, 2)
     gone = survey(dead=(1, 2), keep=(1, 2), spares=(7, 8))
     state = step(state, gone)

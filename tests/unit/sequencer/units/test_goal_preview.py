@@ -29,7 +29,7 @@ def steps(state: ReplicaState, found: UnitSurvey, kind: GoalKind, *units: int) -
 
 
 @pytest.mark.rule("plan-is-run-ahead")
-def test_drain_tells_every_epoch_that_it_takes() -> None:
+def test_drain_preview_lists_every_epoch() -> None:
     state = begun(((1, 2), (3, 4)), 7)
     assert steps(state, survey(spares=(7,)), GoalKind.DRAIN_UNIT, 1) == (
         "new entries go to 2-7 3-4 instead of 1-2 3-4",
@@ -40,7 +40,7 @@ def test_drain_tells_every_epoch_that_it_takes() -> None:
     )
 
 
-def test_replacement_by_the_unit_named_is_told() -> None:
+def test_replacement_preview_uses_the_named_unit() -> None:
     state = begun(((1, 2),), 7, 8)
     found = steps(state, survey(spares=(7, 8)), GoalKind.REPLACE_UNIT, 2, 8)
     assert found[0] == "new entries go to 1-8 instead of 1-2"
@@ -51,13 +51,13 @@ def test_drain_of_a_spare_takes_no_epoch() -> None:
     assert found == ("unit 7 is a spare: it is not used any more",)
 
 
-def test_new_chain_is_told() -> None:
+def test_new_chain_is_previewed() -> None:
     state = begun(((1, 2),), 7, 8)
     found = steps(state, survey(spares=(7, 8)), GoalKind.ADD_CHAIN, 7, 8)
     assert found == ("new entries go to 1-2 7-8 instead of 1-2",)
 
 
-def test_abandon_tells_what_is_lost_from_the_trim_mark_to_the_end() -> None:
+def test_abandon_preview_lists_the_loss_from_the_trim_mark_to_the_end() -> None:
     state = begun(((1, 2), (3, 4)), 7, 8)
     gone = survey(dead=(1, 2), keep=(1, 2), spares=(7, 8))
     assert steps(state, gone, GoalKind.ABANDON_CHAIN, 1, 2) == (
@@ -69,7 +69,7 @@ def test_abandon_tells_what_is_lost_from_the_trim_mark_to_the_end() -> None:
     )
 
 
-def test_abandon_whose_units_are_back_formatted_anew_is_foreseen_to_end() -> None:
+def test_abandon_preview_completes_when_its_units_return_reformatted() -> None:
     state = begun(((1, 2), (3, 4)))
     state = good(good(state, RegisterUnit(reborn(1))), RegisterUnit(reborn(2)))
     gone = UnitSurvey(ids(1, 2), ids(), (reborn(1), reborn(2)))

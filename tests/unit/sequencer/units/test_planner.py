@@ -178,13 +178,13 @@ def test_holders_of_one_chains_entries_that_share_no_chain_find_each_other() -> 
     assert state.active.open_segment.chains == chains((1, 2), (7, 3))
 
 
-def test_chain_that_never_held_an_entry_begins_anew_from_spares() -> None:
+def test_chain_that_never_held_an_entry_is_recreated_from_spares() -> None:
     state = step(fresh(((1, 2),)), survey(dead=(1,)))
     state = step(registered(state, 7, 8, 9), survey(spares=(7, 8, 9)))
     assert state.active.open_segment.chains == chains((7, 8))
 
 
-def test_chain_whose_old_entries_are_out_of_reach_is_not_begun_anew() -> None:
+def test_chain_whose_old_entries_are_unreachable_is_not_recreated() -> None:
     state = step(activated(fresh(((1, 2),))), survey(dead=(1,)))
     state = registered(good(state, CloseUntil(state.active.epoch, Offset(100))), 7, 8)
     proposal = plan(state, survey(dead=(2,), spares=(7, 8)), LEADER)

@@ -45,7 +45,7 @@ class Bench:
 
 
 @pytest.mark.rule("address-probed-first")
-def test_unit_that_answers_where_it_says_it_is_counts_once() -> None:
+def test_unit_that_replies_at_its_claimed_address_counts_once() -> None:
     bench = Bench()
     (probe,) = bench.register(8, 0.0)
     assert bench.newcomers.handle_reply(probed(probe), ELSEWHERE) is None
@@ -71,7 +71,7 @@ def test_another_unit_at_that_address_does_not_count() -> None:
 
 
 @pytest.mark.rule("address-probed-first")
-def test_hosts_that_are_no_units_get_few_probes_whoever_is_said_to_be_there() -> None:
+def test_forged_registrations_cause_few_probes() -> None:
     bench = Bench()
     seconds = 10
     sent = [bench.register(number, at) for at in range(seconds) for number in range(100, 400)]
