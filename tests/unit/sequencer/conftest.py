@@ -1,4 +1,4 @@
-"""Tests of parts that have a compiled twin run with both."""
+"""Runs the tests of the token classes against both the Rust and the Python implementation."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from corfu.sequencer.handlers import tokens
 
 @pytest.fixture(params=["python", "compiled"])
 def implementation(request: pytest.FixtureRequest) -> ModuleType:
-    """What has `Grants`, `GrantTimes` and `WriteReports`."""
+    """The module that provides `Grants`, `GrantTimes` and `WriteReports`."""
     module = tokens if request.param == "python" else native()
     if module is None:
         pytest.skip("the compiled path was not built, or is turned off")

@@ -1,4 +1,4 @@
-"""What stands before a leader: it answers what is plain, if it is compiled."""
+"""A stand-in for the driver, which offers each request to the fast path first."""
 
 from __future__ import annotations
 
@@ -18,12 +18,12 @@ CLUSTER = ClusterId(b"acluster")
 
 
 def as_bytes(message: Message) -> bytes:
-    """Return a message as it travels."""
+    """Return the wire encoding of a message."""
     return encode_whole(encode(message), CLUSTER)
 
 
 def _is_real(sender: Address) -> bool:
-    """Tell whether a socket could name this sender."""
+    """Return True if a real socket could report this sender address."""
     try:
         ipaddress.ip_address(sender.host)
     except ValueError:
@@ -37,7 +37,7 @@ def messages_in(data: bytes) -> list[Message]:
 
 
 class FastPathFront:
-    """Takes messages as a driver does; `native` is the compiled path, None to do without."""
+    """Receives messages as a driver does. `native` is the fast-path module, or None."""
 
     def __init__(self, native: ModuleType | None) -> None:
         self._endpoint = None
@@ -46,12 +46,12 @@ class FastPathFront:
                 CLUSTER, datagram_bytes_max=1200, reassembly_bytes_max=1, reassembly_s_max=1.0
             )
         self.plain = 0
-        """How many it has answered."""
+        """The number of messages that the fast path has answered."""
 
     def answer(
         self, handler: FastPathHandler | None, message: Message, sender: Address, now: float
     ) -> bytes:
-        """Return the answer to a message; empty: it is left to Python, and nothing has changed."""
+        """Return the fast path's reply; empty if it left the message, unchanged, to Python."""
         sent = self.sent(handler, message, sender, now)
         if sent is None:
             return b""
@@ -62,7 +62,7 @@ class FastPathFront:
     def sent(
         self, handler: FastPathHandler | None, message: Message, sender: Address, now: float
     ) -> list[tuple[bytes, Address]] | None:
-        """Return all that leaves for a message; None: it is left to Python."""
+        """Return all that the fast path sends for a message; None if it is left to Python."""
         if self._endpoint is None or not _is_real(sender):
             return None
         sent = as_bytes(message)
@@ -79,7 +79,7 @@ class FastPathFront:
     def grant(
         self, handler: FastPathHandler | None, message: Message, sender: Address, now: float
     ) -> Grant | None:
-        """Return the answer to a message; None: it is left to Python."""
+        """Return the fast path's reply; None if it left the message to Python."""
         data = self.answer(handler, message, sender, now)
         if not data:
             return None
@@ -90,7 +90,7 @@ class FastPathFront:
     def ask(
         self, handler: TokenHandler, request: GetToken, sender: Address, now: float
     ) -> list[TokenReply]:
-        """Have a request answered, by the desk if it is not plain."""
+        """Answer a request on the fast path, or else through the Python handler."""
         grant = self.grant(handler.active_handler(), request, sender, now)
         if grant is not None:
             return [TokenReply(sender, grant)]

@@ -1,8 +1,7 @@
-"""A group of replica cores on simulated disks, driven in virtual time by one seeded pump.
+"""A cluster of replica cores on simulated disks, run in virtual time from one seed.
 
-Messages are lost, doubled and reordered; disks lose power. The leader's procedures are replaced by
-the shortest possible ones: of storage units there are only answers to probes, and every seal is
-taken as given.
+Messages are lost, duplicated and reordered, and disks lose power. The leader's tasks are replaced
+by minimal ones: storage units only answer probes, and every seal is assumed to succeed.
 """
 
 from __future__ import annotations
@@ -90,7 +89,7 @@ def bootstrap(
 
 @dataclass
 class Node:
-    """One replica: its disk stays, its core comes and goes."""
+    """One replica, whose disk survives restarts of its core."""
 
     number: int
     disk: SimDisk
@@ -105,7 +104,7 @@ class Node:
 
 
 class ReplicaCluster:
-    """Runs the group; all that is random follows from the seed."""
+    """Runs the replicas. All randomness derives from the seed."""
 
     def __init__(
         self,
@@ -145,7 +144,7 @@ class ReplicaCluster:
         self._sequence = 0
 
     def join(self, number: int, source: int) -> Replica:
-        """Format and start a replica that is to take another's place, with `source`'s state."""
+        """Format and start a replacement replica, with the state of `source`."""
         node = self.nodes[number] = Node(number, SimDisk())
         core = self.core(source)
         identity = ReplicaIdentity(CLUSTER, ReplicaId(number), incarnation(number))
@@ -155,7 +154,7 @@ class ReplicaCluster:
         self.start(number)
         return Replica(identity.replica, identity.incarnation, replica_address(number))
 
-    # Life and death.
+    # Starting and stopping.
 
     def start(self, *numbers: int) -> None:
         for number in numbers or tuple(self.nodes):
@@ -210,14 +209,14 @@ class ReplicaCluster:
         heapq.heappush(self._events, (when, next(self._numbers), event))
 
     def deliver(self, number: int, message: Message, sender: Address = CLIENT) -> None:
-        """Hand a message to a replica now."""
+        """Deliver a message to a replica now."""
         node = self.nodes[number]
         if node.core is None:
             return
         sent = self.front.sent(node.core.active_handler(), message, sender, self.now)
         if sent is None:
             self._run(node, node.core.handle(message, sender, self.now))
-        # A carried entry goes to units, too: nobody is there.
+        # A relayed entry is also sent to units, which do not exist here.
         for data in [data for data, to in sent or () if to == sender]:
             self.to_client += [(self.now, number, answer) for answer in messages_in(data)]
 
@@ -374,7 +373,7 @@ class ReplicaCluster:
 
 
 class MiniLeader:
-    """Makes an epoch of the same chains as soon as it leads, with seals taken as given."""
+    """Creates an epoch with the same chains as soon as it leads, assuming all seals succeed."""
 
     def __init__(self, pump: ReplicaCluster, node: Node) -> None:
         self._pump = pump
@@ -432,7 +431,7 @@ class MiniLeader:
 
 
 def probed(probe: Probe) -> Probed:
-    """Return what a unit answers that is well and holds nothing."""
+    """Return the probe reply of a healthy, empty unit."""
     return Probed(
         probe.request, probe.unit, probe.incarnation, incarnation(900 + probe.unit), Epoch(1),
         installed=True, restarted=False, doubt=False, frozen=False, local_tail=Offset(0),

@@ -1,4 +1,4 @@
-"""What nobody uses is quiet, and finds out about failures as soon as ever."""
+"""An idle cluster sends little, and still detects failures as fast as a busy one."""
 
 from __future__ import annotations
 
@@ -90,7 +90,7 @@ def test_leader_is_idle_no_longer_than_a_follower_of_an_older_version_knows(
 ) -> None:
     pump, number = settled()
     follower = min(pump.nodes.keys() - {number})
-    # It never waits longer, and tells with each answer how it sees the units.
+    # It never uses the longer timeout, and reports its view of the units in every reply.
     monkeypatch.setattr(pump.core(follower).paxos, "_leader_is_idle", lambda *_: False)
     pump.run(1.0)
     found = pauses(pump, 10.0)

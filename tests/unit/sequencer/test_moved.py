@@ -26,7 +26,7 @@ MOVED = replace(UNIT, address=NEW)
 
 
 def move(world: World, *hosts: Host) -> list[Address]:
-    """Let machines come back with other addresses; returns those."""
+    """Restart machines at new addresses, and return those."""
     for host in hosts:
         host.kill()
     for host in hosts:
@@ -36,7 +36,7 @@ def move(world: World, *hosts: Host) -> list[Address]:
 
 
 def known_places(world: World) -> set[Address]:
-    """Return the addresses that clients are told by who grants."""
+    """Return the addresses that the granting leader reports to clients."""
     host = granting(world)
     layout = None if host is None else core(host).state.activated
     if layout is None:
@@ -70,7 +70,7 @@ def test_replicas_that_have_moved_are_found_by_all(which: str) -> None:
         await until(lambda: known_places(world) >= {*places}, 30)
         # Each of them counts: without the one that stayed there is still a majority.
         if which == "majority":
-            # A client learns of them from whoever it still reaches.
+            # A client learns them from any replica that it still reaches.
             await call(log.append(b"between", timeout=30))
             others[1].kill()
             await call(log.append(b"more", timeout=30))
@@ -79,7 +79,7 @@ def test_replicas_that_have_moved_are_found_by_all(which: str) -> None:
 
 
 async def test_moved_leader_hands_over_again_when_it_leads_again() -> None:
-    """Who led meanwhile may have moved, too, and have handed over before it looked."""
+    """An interim leader may have moved too, and have handed over before verifying the move."""
     listed = [
         Replica(ReplicaId(n), Incarnation(bytes([n]) * 16), Address("10.0.0.1", n))
         for n in (1, 2, 3)
@@ -139,7 +139,7 @@ def test_silent_unit_is_probed_at_its_claimed_address() -> None:
     places.record_miss(UNIT)
     assert places.probe_address(UNIT) == NEW
     places.record_reply(UNIT, 2.0)
-    # Only a silence at the old place as well tells that it has moved.
+    # The move is accepted only when the old address is silent as well.
     assert (places.locate(UNIT), places.probe_address(UNIT)) == (UNIT, OLD)
     places.record_miss(UNIT)
     assert (places.locate(UNIT), places.probe_address(UNIT)) == (MOVED, NEW)
@@ -152,7 +152,7 @@ def test_unit_that_answers_where_it_was_stays_there() -> None:
     assert not places.record_claim(MOVED, UNIT, NEW, 2.0), "it was asked before it said so"
     places.record_reply(UNIT, 1.5)
     assert places.record_claim(MOVED, UNIT, NEW, 2.0)
-    # It restarts, and answers at both: its own side of a translated address is none for others.
+    # It restarts and replies at both addresses, but others cannot reach its private NAT address.
     places.record_miss(UNIT)
     places.record_reply(UNIT, 3.0)
     places.record_reply(UNIT, 3.5)
@@ -176,5 +176,5 @@ def test_moved_replica_keeps_its_id_and_cannot_take_a_used_address() -> None:
     bad(state, MoveReplica(one.id, one.incarnation, two.address), "another member is at")
     bad(state, MoveReplica(one.id, two.incarnation, NEW), "another incarnation")
     assert changes_membership(encode(MoveReplica(one.id, one.incarnation, NEW)))
-    # What was asked for by its old address, as to put it in the place of another, stays reached.
+    # A replacement goal that named its old address stays reached.
     assert is_listed(moved.replicas, one)

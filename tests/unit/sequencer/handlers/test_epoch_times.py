@@ -1,4 +1,4 @@
-"""When epochs became active, as a replica remembers it."""
+"""A replica's record of when epochs became active."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ def test_a_restarted_replica_recalls_when_epochs_began_and_why() -> None:
     times.record_reason(Epoch(4), "a new leader")
     disk = SimDisk()
     execute_all(disk, past_operations(times.export(-50_000.0)))
-    # Its clock has another start.
+    # The new process's clock has another origin.
     again = EpochTimes(Epoch(4), 7.0)
     again.restore(read_past(disk), -50_124.0)
     assert again.to_messages(7.0) == (EpochTime(Epoch(4), 10_000),)

@@ -1,4 +1,4 @@
-"""The samples from which the age of a hole follows."""
+"""The tail samples from which the age of a hole is estimated."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def test_samples_of_what_is_closed_are_forgotten(implementation: ModuleType) -> 
     for second in range(6):
         times.record(Offset(10 * second), float(second))
     times.forget_below(Offset(35))
-    # The one below tells when the offsets 35 to 39 were granted.
+    # The preceding sample shows when the offsets 35 to 39 were granted.
     assert [tail for tail, _ in times.samples(6.0)] == [30, 40, 50]
 
 

@@ -1,4 +1,4 @@
-"""Groups at three replicas in virtual time, with members that only say their words."""
+"""Consumer groups on three replicas in virtual time, with members that only send heartbeats."""
 
 import pytest
 
@@ -78,7 +78,7 @@ class Bench(ReplicaCluster):
         )
 
     def halves(self):
-        """Let members 1 and 2 have half each."""
+        """Give members 1 and 2 half of the slots each."""
         self.send_heartbeat(1)
         self.send_heartbeat(2)
         self.send_heartbeat(1, released=[run(512, 1024, 1, 0)])
@@ -96,7 +96,7 @@ class Bench(ReplicaCluster):
         return {each.member for each in self.runs()}
 
     def commands(self, since):
-        """Return when each ChangeRuns was first proposed, and its length."""
+        """Return when each `ChangeRanges` was first proposed, and its length."""
         found = {}
         for at, _, sent in self.sent:
             if isinstance(sent, Accept) and isinstance(decode(sent.value), ChangeRanges):

@@ -1,4 +1,4 @@
-"""Entries that a leader sends on: with the first answer, or never; few, and small ones."""
+"""Relayed appends: sent with the first reply or never, and limited in size and rate."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ ID = EntryId(b"i" * 16)
 
 
 class RelayBench:
-    """A leader's desk, with what it has sent."""
+    """A leader's token and relay handlers."""
 
     def __init__(self, window_end: int = 100_000) -> None:
         grants = tokens.Grants(
@@ -70,7 +70,7 @@ def test_entry_leaves_with_the_first_answer_or_never() -> None:
     *_, first = bench.handle(7)
     assert bench.handle(7) == [first]
     assert kinds(bench.handle(8)) == [Deliver, Deliver, Relayed]
-    # It comes late: its client waits for it no more.
+    # A late request, for which its client no longer waits.
     assert bench.handle(7) == []
     assert kinds(bench.handle(9, first=1000)) == [Grant]
     assert kinds(bench.handle(9)) == [Grant]
@@ -112,7 +112,7 @@ def test_entry_that_its_client_could_not_find_again_is_not_sent() -> None:
     )  # fmt: skip
     assert kinds(bench.handle(7, first=10)) == [Grant]
     assert kinds(bench.handle(8, first=12))[-1] is Relayed
-    # What a client calls the tail, and is none yet.
+    # The client's estimate of the tail is too high.
     assert kinds(bench.handle(9, first=90_000)) == [Grant]
 
 

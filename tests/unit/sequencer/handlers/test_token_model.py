@@ -26,7 +26,7 @@ CLIENTS = st.integers(1, 3)
 
 
 class TokenModel(RuleBasedStateMachine):
-    """One desk at a time; a new epoch's desk begins where the reserve of the one before ends."""
+    """One token handler at a time; each epoch starts where the previous reservation ends."""
 
     implementation: ModuleType = tokens
 
@@ -46,7 +46,7 @@ class TokenModel(RuleBasedStateMachine):
 
     @rule(window=st.integers(0, 30))
     def begin(self, window: int) -> None:
-        """Begin the next epoch: who waits is asked anew, nothing that was reserved is used."""
+        """Begin the next epoch: resubmit waiting requests, and skip the old reservation."""
         self.epoch += 1
         first = self.reserved
         self.reserved = first + window
@@ -66,7 +66,7 @@ class TokenModel(RuleBasedStateMachine):
         oldest=st.booleans(),
     )
     def ask(self, client: int, count: int, back: int, oldest: bool) -> None:
-        """Ask for the first time, now and then in the epoch before."""
+        """Send a new request, occasionally for the previous epoch."""
         self.sequences[client] += 1
         request = RequestId(incarnation(client), self.sequences[client])
         low = request.sequence if oldest else 0
@@ -84,7 +84,7 @@ class TokenModel(RuleBasedStateMachine):
     @precondition(lambda self: not self.closed)
     @rule(accepted=st.booleans())
     def reserve(self, accepted: bool) -> None:
-        """Have more reserved, as far as the desk wants it; not always with success."""
+        """Reserve the window that the handler asks for, which may fail."""
         until = self.handler.reserve(self.now)
         if until is None:
             return
@@ -96,7 +96,7 @@ class TokenModel(RuleBasedStateMachine):
     @precondition(lambda self: not self.closed)
     @rule(seconds=st.sampled_from([0.1, 0.6, 1.1]))
     def wait(self, seconds: float) -> None:
-        """Let time pass: nobody waits for more than a second."""
+        """Advance time. No request waits for more than a second."""
         self.now += seconds
         self._take(self.handler.serve(self.now))
 
@@ -134,7 +134,7 @@ class TokenModel(RuleBasedStateMachine):
             key = (Epoch(self.epoch), message.request)
             if isinstance(message, Rejected):
                 assert message.reason in (Rejection.TOO_OLD, Rejection.BUSY)
-                # Too old is only what was granted before, or is below what its client waits for.
+                # A request is too old only if it was granted before, or its client has given it up.
                 continue
             known = self.granted.setdefault(key, message)
             assert known == message, "a repeated request got a second grant"
@@ -145,7 +145,7 @@ class TokenModel(RuleBasedStateMachine):
 
 
 def model(of: ModuleType) -> type[TokenModel]:
-    """Return the model of a desk that is made of these twins."""
+    """Return the model of a token handler built from this implementation."""
 
     class Model(TokenModel):
         implementation = of

@@ -1,4 +1,4 @@
-"""Grants: each offset once, each request one answer, from the applied window only."""
+"""Token grants: each offset once, one reply per request, and only from the applied window."""
 
 from __future__ import annotations
 
@@ -237,7 +237,7 @@ def test_offsets_of_a_chain_in_outage_are_skipped(handler: MakeHandler) -> None:
     at.outage = Outage(frozenset({1}), 3)
     granted = [grant(ask(at, get(n, 4))) for n in (1, 2, 3)]
     assert [(each.offset, each.count) for each in granted] == [(11, 2), (14, 2), (17, 2)]
-    # Nothing above the last one is below the tail yet: a reader would wait for it.
+    # The tail must not pass the last granted offset, or a reader would wait for the rest.
     assert (at.next, at.issued) == (19, 6)
     at.outage = NO_OUTAGE
     assert grant(ask(at, get(4, 4))).offset == 19

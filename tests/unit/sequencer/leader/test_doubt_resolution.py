@@ -1,4 +1,4 @@
-"""How an offset in doubt at a head is settled: the four rules, in their order."""
+"""Resolution of an offset about which a head is in doubt: the four rules, in order."""
 
 from __future__ import annotations
 
@@ -87,7 +87,7 @@ def test_doubt_everywhere_with_a_damaged_record_that_is_named_is_lost() -> None:
 
 @pytest.mark.rule("torn-everywhere-empty")
 def test_record_that_is_torn_at_every_unit_is_empty() -> None:
-    """What a power cut of all leaves: its header reached the disks, its entry did not."""
+    """After a cluster-wide power cut, a header may be on the disks without its entry."""
     torn = InspectedOffset(AT, State.DAMAGED, ID, Digest(5), 10, doubtful=True)
     one, other = (
         OffsetReport(unit(number), torn, certain=False, names_damage=True) for number in (1, 2)

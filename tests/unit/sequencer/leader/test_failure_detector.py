@@ -1,4 +1,4 @@
-"""Who is dead, and who may be left out: one test per rule."""
+"""Which units count as dead, and which may be dropped: one test per rule."""
 
 from __future__ import annotations
 
@@ -76,7 +76,7 @@ def test_silence_of_a_dead_unit_is_no_broken_link() -> None:
     assert links(u1=cut_off_from(2), u2=dead()) == {}
 
 
-# What one replica sees, and what a majority says.
+# One replica's view, and the majority's.
 
 
 def probed(of: Unit) -> Probed:

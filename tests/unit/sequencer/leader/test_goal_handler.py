@@ -1,4 +1,4 @@
-"""Goals from the command to their end, with real units, leaders that die and virtual time."""
+"""Goals from submission to completion, with real units and failing leaders, in virtual time."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ Steps = Callable[[World], Coroutine[Any, Any, None]]
 
 
 def in_world(steps: Steps, *, spares: int = 2, change_gap_s: float = 1.0) -> None:
-    """Run two chains of two units and `steps`; everything that fails in it fails the test."""
+    """Run `steps` on two chains of two units. Any failure in the cluster fails the test."""
     options = Options(chains=2, units_per_chain=2, spares=spares, change_gap_s=change_gap_s)
     world = World(1, options)
     try:
@@ -47,7 +47,7 @@ def goal(number: int, kind: GoalKind, *units: int) -> Goal:
 
 
 class Admin:
-    """One that gives commands, on a machine of its own."""
+    """An admin client on its own machine."""
 
     def __init__(self, world: World) -> None:
         self._cluster, self._group = world.admin()
@@ -83,13 +83,13 @@ async def admin_of(world: World) -> Admin:
 
 
 async def entries(world: World, count: int) -> Callable[[], Coroutine[Any, Any, set[bytes]]]:
-    """Append so many records; return how to read all that is not lost."""
+    """Append records, and return a function that reads all that are not lost."""
     log, call = await client(world)
     for number in range(count):
         await call(log.append(b"record %d" % number))
 
     async def read() -> set[bytes]:
-        # A client of its own each time: one that has read a value keeps it, though it is lost now.
+        # Use a new client each time, since a client caches a value even after it is lost.
         reader, call_reader = await client(world)
 
         async def scan() -> set[bytes]:
@@ -276,7 +276,7 @@ def test_abandon_is_called_off_when_a_unit_answers_after_all() -> None:
             world.network.isolate(host.address)
         await asyncio.sleep(1.5)
         lead = await leader(world)
-        # Units 1 and 2 are cut off from everybody, too: no layout can be made meanwhile.
+        # Units 1 and 2 are partitioned from everything too, so no layout can be created.
         for host in world.units[:2]:
             world.network.isolate(host.address)
         reply = await admin.ask(KINDS["abandon"])

@@ -1,4 +1,4 @@
-"""Which chains are passed over, and what is granted meanwhile."""
+"""Which chains are skipped during an outage, and what is granted meanwhile."""
 
 from __future__ import annotations
 
@@ -88,7 +88,7 @@ def test_appends_go_on_over_the_other_chain_and_a_gap_is_closed_when_units_are_b
         tail = await call(log.tail())
         await until(lambda: core(host).state.closed_until >= tail, 10.0)
         assert len(await call(read_all(log, 5.0))) == 24
-        # Both take appends again.
+        # Both chains accept appends again.
         appended = await asyncio.gather(*(call(log.append(bytes(5000))) for _ in range(20)))
         assert {position.offset % 2 for position in appended} == {0, 1}
 

@@ -1,4 +1,4 @@
-"""Hosts that are cut off are missed within a second, and lost packets alone cost nobody a place."""
+"""Partitioned hosts are detected within a second, and packet loss alone drops no unit."""
 
 from __future__ import annotations
 
@@ -15,12 +15,12 @@ from tests.size import sized, some
 from tests.unit.sequencer.leader.test_term import client, epoch, leader
 
 TRIPS_S = (0.0014, 0.05)
-"""Round trips: between machines in one place, and between places."""
+"""Round-trip times within one site, and between sites."""
 
 
 def between_hosts(steps, trip_s, loss=0.0, seed=1):
-    """Run `steps` with a cluster of three hosts, so far apart: a replica and a unit on each."""
-    # Who answers slowly is waited for longer; a disk that hangs is another matter.
+    """Run `steps` on three hosts at this distance, each with one replica and one unit."""
+    # Slow units get a longer timeout; a hanging disk is a separate case.
     latency = DiskLatency(stall_probability=0.0)
     options = Options(chains=1, units_per_chain=3, spares=0, shared_hosts=True, latency=latency)
     world = World(seed, options)
@@ -37,7 +37,7 @@ def between_hosts(steps, trip_s, loss=0.0, seed=1):
 
 
 async def longest_pause(world, cut):
-    """Append one record after the other while `cut` is cut off; returns the longest time of one."""
+    """Append records serially while `cut` is partitioned; return the highest latency."""
     log, call = await client(world)
     loop, longest = asyncio.get_running_loop(), 0.0
     for number in range(3):
@@ -66,7 +66,7 @@ def test_appends_pause_for_less_than_a_second_where_a_host_is_cut_off(with_leade
     # 19: the client asks the new leader just before it grants.
     for seed in {*range(some(20)), 19}:
         between_hosts(steps, trip_s, seed=seed)
-    # To make an epoch and to learn of it takes a dozen questions in a row.
+    # Creating an epoch and learning of it takes a dozen sequential round trips.
     assert max(found) < 0.9 + 12 * trip_s, found
 
 

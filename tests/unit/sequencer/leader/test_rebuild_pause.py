@@ -1,4 +1,4 @@
-"""How long a rebuild rests between two blocks."""
+"""How long a rebuild pauses between two blocks."""
 
 from __future__ import annotations
 
@@ -13,12 +13,12 @@ SETTINGS = SequencerSettings(rebuild_share=0.5, rebuild_bytes_s=64e6)
 @pytest.mark.parametrize(
     ("worked_s", "copied_bytes", "rest"),
     [
-        # As long as it worked, if that is short, or went into many bytes.
+        # The pause equals the work time, if that is short or copied many bytes.
         (0.02, 100_000, 0.02),
         (0.9, 64_000_000, 0.9),
         # Faster than the rate allows.
         (0.1, 64_000_000, 0.9),
-        # Busy processors: the rest does not grow with them.
+        # Busy CPUs do not lengthen the pause.
         (2.0, 640_000, 0.06),
         (0.0, 0, 0.0),
     ],

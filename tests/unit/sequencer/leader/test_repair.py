@@ -37,11 +37,11 @@ def in_world(steps: Callable[[World], Coroutine[Any, Any, None]], units_per_chai
         for number in range(ENTRIES):
             await call(log.append(b"%04d" % number * 200))
         await until(lambda: core(host).state.closed_until >= ENTRIES)
-        # Until the units have heard it, too.
+        # Wait until the units have learnt it too.
         await asyncio.sleep(1.0)
         await steps(world)
 
-    # Damage is done to what units hold in Python.
+    # The test damages the units' Python data structures.
     options = Options(
         chains=1, units_per_chain=units_per_chain, unit_journal_bytes=16384, native_share=0.0
     )
@@ -80,7 +80,7 @@ def test_head_is_repaired_from_another_unit_if_the_first_ones_copy_is_bad() -> N
             held = store(unit)
             place = cell_place(held.index.get(AT))
             unit.disk.flip(journal_name(place.serial), place.position + 100, 1)
-            # The name is known and the entry is not in memory: only a read shows the damage.
+            # The entry is indexed but not in memory, so only a read reveals the damage.
             entry = held.memory._cache.pop(AT)
             held.memory.remember(AT, entry.name)
         head = store(world.units[0])

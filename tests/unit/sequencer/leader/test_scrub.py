@@ -1,4 +1,4 @@
-"""Rot on any unit's disk, found by a scrub and healed without a reader, in virtual time."""
+"""Bit rot on any unit's disk is found by a scrub and repaired without a reader."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def rot(host: Host, offset: Offset, at: int = 100) -> None:
 
 
 async def scrub(world: World, host: Host) -> ScrubIs:
-    """Have a unit look at all that it holds; returns its word when the pass has ended."""
+    """Have a unit scrub all its entries, and return its report when the pass has ended."""
     _log, driver, _group = world.client()
     driver.link.cluster = world.cluster
     process = host.process
@@ -55,7 +55,7 @@ def test_rotten_record_at_each_place_of_the_chain_is_healed_in_the_same_epoch(pl
         for offset in (AT, Offset(AT + 5), Offset(ENTRIES - 1)):
             # The body, whose header still names it; the other two places need no flip.
             rot(host, offset)
-        # Names below closed_until are not kept: the head copies by the header's word.
+        # Entry ids below closed_until are not kept, so the head copies by the record's header.
         reported = await scrub(world, host)
         assert reported.damaged == 3
         await until(lambda: store(host).suspicion.repaired == 3)

@@ -1,4 +1,4 @@
-"""What a seal's answers show of lost state."""
+"""Detection of lost data from the replies to a seal."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The procedures of a leading term, with real storage units in the simulator's virtual time."""
+"""The leader's tasks, with real storage units in the simulator's virtual time."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def in_world(
     seed: int = 1,
     window_offsets_min: int = 32,
 ) -> None:
-    """Run a cluster and `steps`; everything that fails in it fails the test."""
+    """Run `steps` on a cluster. Any failure in the cluster fails the test."""
     options = Options(
         chains=chains, units_per_chain=units_per_chain, window_offsets_min=window_offsets_min
     )
@@ -79,7 +79,7 @@ def last_epoch(world: World) -> Epoch:
 
 
 def full_width(world: World) -> bool:
-    """Tell whether every chain of every segment has two units again."""
+    """Return True if every chain of every segment has two units again."""
     host = granting(world)
     if host is None or core(host).state.intent is not None:
         return False
@@ -89,7 +89,7 @@ def full_width(world: World) -> bool:
 
 
 async def client(world: World) -> tuple[LogClient, Callable[..., asyncio.Task[Any]]]:
-    """Return a client, and how its calls are run: inside its own simulated process."""
+    """Return a client, and a function that runs its calls inside its simulated process."""
     log, _, group = world.client()
 
     def call(coroutine: Coroutine[Any, Any, Any]) -> asyncio.Task[Any]:
@@ -219,7 +219,7 @@ def test_unit_restarted_gets_a_new_epoch_of_the_same_chains_at_once() -> None:
 def test_unit_whose_folder_is_put_back_as_it_was_before_its_first_epoch_is_left_out(
     straggles: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """To itself it is new, and tells of no restart; but it serves nothing of its epoch."""
+    """The unit considers itself new and reports no restart, but it must not serve its epoch."""
     if straggles:
         _let_all_straggle(monkeypatch)
 
@@ -441,7 +441,7 @@ def test_trim_that_counts_waits_for_no_unit_that_is_dropped() -> None:
         world.units[1].kill()
         reported = await call(log.trim_counting(tail, timeout=20.0))
         assert reported.mark == tail
-        # The spare took its place, and what that had freed by then nobody asked.
+        # The spare replaced the unit, and has no baseline of freed space.
         assert (reported.units, reported.freed_files >= 2 * 3, reported.at_least) == (3, True, True)
         assert UnitId(2) not in {unit.id for unit in core(host).state.active.units}
         world.units[1].start()

@@ -23,7 +23,7 @@ BALLOTS = st.builds(
 
 
 class AcceptorModel(RuleBasedStateMachine):
-    """Replica 1 of three; the machine speaks for the two others, and never chooses anything."""
+    """Replica 1 of three. The state machine plays the other two, and never chooses a value."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -34,7 +34,7 @@ class AcceptorModel(RuleBasedStateMachine):
 
     @rule(ballot=BALLOTS)
     def prepare(self, ballot: Ballot) -> None:
-        """Phase 1: promised if nothing higher is, and all votes are told."""
+        """Phase 1: promised unless a higher ballot is, and all votes are reported."""
         reply = self._ask(self.single.prepare(ballot))
         if self._refused(reply, ballot):
             return
@@ -57,7 +57,7 @@ class AcceptorModel(RuleBasedStateMachine):
 
     @rule(ballot=BALLOTS)
     def heartbeat(self, ballot: Ballot) -> None:
-        """A leader's heartbeat is promised, too; an old one's is refused."""
+        """A leader's heartbeat raises the promise too, and an old leader's is rejected."""
         reply = self._ask(self.single.beat(ballot, 0))
         if not self._refused(reply, ballot):
             assert isinstance(reply, HeartbeatAck)
@@ -68,13 +68,13 @@ class AcceptorModel(RuleBasedStateMachine):
         """Stop at once. Every answer was durable, so there is nothing to be in doubt about."""
         self.single.restart(power=power)
         if self.single.doubt() is not AcceptorDoubt.NONE:
-            # It was nobody's fault: settle as a process does, and see that nothing is missing.
+            # No vote was lost: end the doubt as a process does, and check that nothing is missing.
             self.single.settle()
             self.promised = max(self.promised, self.single.member.acceptor.promised)
 
     @invariant()
     def nothing_is_forgotten(self) -> None:
-        """Promise and votes are what was answered."""
+        """The promise and the votes match the replies."""
         acceptor = self.single.member.acceptor
         assert acceptor.promised == self.promised
         assert acceptor.accepted == self.votes

@@ -1,4 +1,4 @@
-"""One member takes the place of another: they agree, and nobody forgets what was chosen."""
+"""Replacing a replica: the replicas keep agreeing, and no chosen value is forgotten."""
 
 from __future__ import annotations
 
@@ -61,13 +61,13 @@ def members(core: Core) -> set[int]:
 
 
 def is_changed(pump: ReplicaCluster, new: int) -> bool:
-    """The group has a leader that grants, and the new member votes."""
+    """The cluster has a leader that grants tokens, and the new replica votes."""
     leader = pump.granting()
     return leader is not None and new in members(pump.core(leader)) and pump.core(new).paxos.votes
 
 
 def check_agreement(pump: ReplicaCluster) -> None:
-    """Replicas that applied equally much are in equal states."""
+    """Replicas that applied the same slots have equal states."""
     states: dict[int, int] = {}
     for _, core in pump.cores():
         digest = states.setdefault(core.paxos.applied, core.state.digest())
@@ -123,7 +123,7 @@ def test_joining_replica_restarted_still_waits_and_votes_once_admitted() -> None
 
 @pytest.mark.rule("nothing-behind-a-change")
 def test_no_slot_behind_a_change_is_opened_before_it_is_applied() -> None:
-    """A majority of the old members must not choose what is the new members' to choose."""
+    """A majority of the old replicas must not decide slots that belong to the new ones."""
     pump = started()
     leader, old = granting(pump), follower(pump)
     new = pump.join(4, leader)
@@ -159,7 +159,7 @@ def test_membership_change_ends_the_term_and_needs_new_promises() -> None:
     pump.run_until(lambda: 4 in members(pump.core(leader)))
     assert not pump.core(leader).leads
     pump.run_until(lambda: pump.granting() is not None)
-    # It asks the new members at once, and waits for no timeout.
+    # It campaigns among the new replicas at once, without waiting for a timeout.
     assert pump.now - changed_at < 0.25
     after = pump.core(granting(pump))
     assert after.ballot > ballot
@@ -194,7 +194,7 @@ def test_replica_that_missed_a_change_learns_it_from_an_unknown_leader() -> None
     pump.cut_off = {late}
     change(pump, old, new)
     pump.run_until(lambda: is_changed(pump, 4))
-    # The new one leads, and nobody whom the late one knows does.
+    # The new replica leads, which the lagging one does not know.
     pump.deliver(granting(pump), Transfer(pump.request(), ReplicaId(4)))
     pump.run_until(lambda: pump.granting() == 4)
     pump.kill(old)
@@ -217,7 +217,7 @@ def test_leader_can_replace_itself() -> None:
 
 @pytest.mark.rule("change-ends-the-term")
 def test_candidate_of_the_old_membership_finishes_the_change_and_stops() -> None:
-    """The change is voted for by a majority, known to nobody; its leader is gone."""
+    """A majority has accepted the change, but its leader died before learning that."""
     pump = started()
     leader, old = granting(pump), follower(pump)
     third = next(n for n in (1, 2, 3) if n not in (leader, old))
@@ -228,7 +228,7 @@ def test_candidate_of_the_old_membership_finishes_the_change_and_stops() -> None
     pump.run(0.05)
     pump.kill(leader)
     pump.dropped = lambda source, to, message: False
-    # Two of the three new members are left: the one that voted, and the new one.
+    # Two of the three new replicas are left: the one that voted, and the new one.
     pump.run_until(lambda: is_changed(pump, 4) and pump.granting() in (third, 4))
     check_agreement(pump)
 

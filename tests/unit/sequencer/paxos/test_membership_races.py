@@ -1,4 +1,4 @@
-"""Races of a change of the members with slots that others had opened behind it."""
+"""Races between a membership change and later slots that other leaders had opened."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def replacement(old: int, new: Replica) -> ReplaceReplica:
 
 @pytest.mark.rule("forgotten-behind-a-change")
 def test_value_chosen_behind_a_slot_that_becomes_a_change_is_not_applied() -> None:
-    """A majority of the old members may choose a slot behind one that turns out to be a change."""
+    """A majority of the old replicas may choose a slot after one that turns out to be a change."""
     pump = ReplicaCluster(1, grant=False)
     pump.start()
     pump.run_until(lambda: pump.leader() is not None)
@@ -36,7 +36,7 @@ def test_value_chosen_behind_a_slot_that_becomes_a_change_is_not_applied() -> No
     assert first is not None
     second, third = (n for n in (1, 2, 3) if n != first)
     new = pump.join(4, first)
-    # The first leader votes for a change three slots on, and nobody else hears of it.
+    # The first leader votes for a change three slots ahead, and no other replica receives it.
     pump.cut_off = {first}
     change_at = pump.core(first).paxos.applied + 3
     for number in (11, 12):
@@ -79,7 +79,7 @@ def ask_for_promises(pump: ReplicaCluster, candidate: int, others: list[int]) ->
 
 @pytest.mark.rule("doubt-may-end")
 def test_torn_acceptors_that_hold_a_vote_for_a_change_vote_again() -> None:
-    """No majority remembers all, so what is torn was never answered: a change stops nobody."""
+    """No majority is free of doubt, so torn records were never acknowledged and block nothing."""
     pump = ReplicaCluster(1, grant=False)
     pump.start()
     pump.run_until(lambda: pump.leader() is not None)
@@ -91,7 +91,7 @@ def test_torn_acceptors_that_hold_a_vote_for_a_change_vote_again() -> None:
     pump.dropped = lambda source, to, message: isinstance(message, Accepted)
     propose(pump, leader, replacement(others[0], new))
     pump.run(0.05)
-    # The power goes at both while they write their next promise.
+    # Both lose power while they write their next promise.
     pump.cut_off = {leader}
     ask_for_promises(pump, leader, others)
     pump.run(0.01)
@@ -113,7 +113,7 @@ def is_changed_everywhere(pump: ReplicaCluster, *numbers: int) -> bool:
 
 @pytest.mark.rule("unknown-leader-is-asked")
 def test_replica_that_missed_a_change_learns_it_from_an_unknown_candidate() -> None:
-    """The new member and the late one are a majority, and nobody leads them yet."""
+    """The new replica and the lagging one form a majority, and have no leader yet."""
     pump = ReplicaCluster(1, grant=False)
     pump.start()
     pump.run_until(lambda: pump.leader() is not None)
@@ -140,7 +140,7 @@ def is_member_that_votes(pump: ReplicaCluster, number: int) -> bool:
 
 @pytest.mark.rule("replaced-is-told")
 def test_replaced_replica_stays_until_the_new_replicas_have_created_an_epoch() -> None:
-    """Before that it may be the only one left who knows that the change was chosen."""
+    """Until then, it may be the only replica left that knows that the change was chosen."""
     pump = ReplicaCluster(1, grant=False)
     pump.start()
     pump.run_until(lambda: pump.leader() is not None)
@@ -153,7 +153,7 @@ def test_replaced_replica_stays_until_the_new_replicas_have_created_an_epoch() -
     propose(pump, leader, replacement(old, new))
     pump.run(2.0)
     assert members(pump.core(leader)) == {leader, late, 4}
-    # What a process does that hears that it is expelled: it ends.
+    # A process exits when it learns that it was removed.
     pump.kill(leader, *([old] if f"{old}: expelled" in pump.log else []))
     pump.cut_off = set()
     pump.run_until(lambda: pump.leader() in (late, 4))
@@ -163,13 +163,13 @@ def test_replaced_replica_stays_until_the_new_replicas_have_created_an_epoch() -
 
 @pytest.mark.rule("ballots-above-old-ones")
 def test_late_accept_from_the_old_membership_does_not_count_in_the_new_one() -> None:
-    """Two majorities of different groups need have nobody in common who knows both ballots."""
+    """Majorities of different memberships need not share a replica that knows both ballots."""
     pump = ReplicaCluster(1, grant=False)
     pump.start()
     pump.run_until(lambda: pump.leader() is not None)
     pump.run(0.3)
     late, first, old = 1, 2, 3
-    # Two of three go through several ballots, of which the third hears nothing.
+    # Two of the three go through several ballots that the third never sees.
     pump.cut_off = {late}
     pump.dropped = lambda source, to, message: source == old and isinstance(message, PreVote)
     for _ in range(4):
@@ -177,7 +177,7 @@ def test_late_accept_from_the_old_membership_does_not_count_in_the_new_one() -> 
         pump.start(first, old)
         pump.run_until(lambda: pump.core(first).leads)
     ballot = pump.core(first).ballot
-    # One proposes three values. They leave, but its own votes are lost with its power.
+    # One proposes three values. They are sent, but a power cut loses its own votes.
     pump.dropped = lambda source, to, message: isinstance(message, Accept)
     base = pump.core(first).paxos.applied
     for number in (11, 12, 13):
@@ -207,7 +207,7 @@ def test_late_accept_from_the_old_membership_does_not_count_in_the_new_one() -> 
         or (source == 4 and isinstance(message, Heartbeat))
     )
     pump.run_until(lambda: pump.core(4).leads)
-    # Now the old leader's message comes.
+    # Now the old leader's message arrives.
     pump.deliver(late, under_way, replica_address(first))
     pump.cut_off = {4, old}
     pump.dropped = lambda source, to, message: False

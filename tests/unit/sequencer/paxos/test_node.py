@@ -1,4 +1,4 @@
-"""Groups of replicas under loss, reordering, kills and power cuts: they agree, and grant once."""
+"""Under loss, reordering, kills and power cuts, replicas agree and grant each offset once."""
 
 from __future__ import annotations
 
@@ -117,7 +117,7 @@ def test_leader_without_a_majority_stops_leading() -> None:
 
 
 def test_replica_returning_from_a_partition_does_not_depose_the_leader() -> None:
-    """The pre-vote: nobody promises while a leader is heard."""
+    """Pre-vote: no replica promises while a leader is alive."""
     pump = started()
     leader = pump.granting()
     assert leader is not None
@@ -164,7 +164,7 @@ def test_tail_is_answered_only_after_a_round_begun_after_the_request() -> None:
     leader = pump.granting()
     assert leader is not None
     pump.run(0.1)
-    # A round is under way: its answers do not count for a request that comes now.
+    # A round is in flight; its acknowledgements do not count for a request that arrives now.
     pump.dropped = lambda source, to, message: isinstance(message, HeartbeatAck)
     pump.core(leader).paxos.send_heartbeat(pump.now)
     pump.act(leader, lambda core: core.tick(pump.now))
@@ -369,7 +369,7 @@ def test_vote_forgotten_with_a_torn_journal_is_fetched_before_it_counts_again(se
     pump.start(victim)
     assert pump.core(victim).paxos.doubt is AcceptorDoubt.TORN
     pump.run(1.0)
-    # Silence is no answer: while one of two others is cut off it does not vote.
+    # Silence is not a reply: it does not vote while one of the two others is partitioned.
     assert pump.core(victim).paxos.doubt is AcceptorDoubt.TORN
     pump.cut_off = set()
     pump.run_until(lambda: pump.core(victim).paxos.doubt is AcceptorDoubt.NONE)
@@ -383,7 +383,7 @@ def test_vote_forgotten_with_a_torn_journal_is_fetched_before_it_counts_again(se
 
 
 def test_votes_in_doubt_everywhere_count_as_torn() -> None:
-    """The power went in all places at once: nobody waits for somebody free of doubt."""
+    """Power failed everywhere at once, so no replica waits for one that is free of doubt."""
     pump = started(seed=3)
     pump.run(0.2)
     pump.kill(1, 2, 3)
@@ -422,7 +422,7 @@ def check_agreement(pump: ReplicaCluster) -> None:
 
 @pytest.mark.parametrize("seed", range(some(40)))
 def test_cluster_under_faults_agrees_and_grants_no_offset_twice(seed: int) -> None:
-    """Loss, duplicates, late messages, cuts, kills and power cuts; then calm, and it grants."""
+    """After loss, duplicates, delays, partitions, kills and power cuts, granting resumes."""
     module = native() if seed % 2 else None
     pump = ReplicaCluster(seed, replicas=3 if seed % 4 else 5, loss=0.15, native=module)
     pump.start()
@@ -463,7 +463,7 @@ def test_cluster_under_faults_agrees_and_grants_no_offset_twice(seed: int) -> No
 
 
 def test_replica_reformatted_under_its_old_identity_votes_only_after_fetching() -> None:
-    """A folder lost and made again from the same bootstrap has forgotten its votes."""
+    """A lost folder that is reformatted from the same bootstrap has forgotten its votes."""
     pump = started(seed=9)
     leader = pump.granting()
     assert leader is not None

@@ -21,12 +21,12 @@ def test_proposal_is_finished_only_by_its_own_value() -> None:
     assert not proposals.overtaken(Slot(6))
     assert proposals.finish(Slot(7), b"own") is not None
     assert not proposals.overtaken(Slot(7))
-    # At a slot not even proposed yet, another ballot was at work for certain.
+    # A value at a slot not yet proposed must come from another ballot.
     assert proposals.overtaken(Slot(8))
 
 
 def test_reserve_overtaken_by_a_successors_value_grants_nothing() -> None:
-    """A catch-up sent long ago is answered late, by the successor: it opens no window."""
+    """The successor's late reply to an old catch-up request must not open a window."""
     pump = ReplicaCluster(1)
     pump.start()
     pump.run_until(lambda: pump.granting() is not None)
@@ -59,7 +59,7 @@ def test_reserve_overtaken_by_a_successors_value_grants_nothing() -> None:
 
 
 def test_leader_that_learns_of_a_successors_epoch_stops_leading() -> None:
-    """It had nothing proposed: only what was chosen tells that somebody else leads."""
+    """The leader has no open proposal, so only the chosen values reveal its successor."""
     pump = ReplicaCluster(1)
     pump.start()
     pump.run_until(lambda: pump.granting() is not None)

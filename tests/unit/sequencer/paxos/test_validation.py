@@ -1,4 +1,4 @@
-"""What no member's message may bring in, whatever its checksum says."""
+"""Paxos messages that must be dropped although their checksum is valid."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ GARBAGE = (b"", b"\xff", b"\x02\x84\x81\x00", NOOP + b"\0")
 @pytest.mark.rule("known-commands-only")
 @pytest.mark.parametrize("value", GARBAGE)
 def test_accept_of_what_is_no_command_gets_no_vote(value: bytes) -> None:
-    """Chosen, it would stop every replica that comes to apply it, for ever."""
+    """Once chosen, the value would permanently stop every replica that applies it."""
     single = SingleReplica()
     assert single.take(single.accept(FRESH, 1, value), 3) == []
     assert single.member.acceptor.accepted == {}
@@ -60,7 +60,7 @@ def too_high(round_: int) -> list[Message]:
 @pytest.mark.rule("ballot-far-too-high")
 @pytest.mark.parametrize("number", range(4))
 def test_ballot_far_above_all_known_rounds_is_dropped(number: int) -> None:
-    """Of the last round there is no next one: the replica could never propose again."""
+    """The last round has no successor, so the replica could never propose again."""
     single = SingleReplica()
     promised = single.member.acceptor.promised
     for round_ in (2**64 - 1, 2**63, promised.round + 2 * ROUNDS_AHEAD_MAX):

@@ -1,4 +1,4 @@
-"""One replica of three, the others played by the test: what is durable when, what it waits for."""
+"""One replica of three, with the test playing the others: durability and waiting rules."""
 
 from __future__ import annotations
 
@@ -128,7 +128,7 @@ class SingleReplica:
         return self.run(self.core.handle(message, replica_address(source), self.now))
 
     def until(self, kind: type[Message]) -> Message:
-        """Let time pass until it sends a message of this kind; returns that."""
+        """Advance time until the replica sends a message of this kind, and return it."""
         for _ in range(100):
             assert self.core.deadline is not None
             self.now = max(self.now, self.core.deadline)
@@ -154,7 +154,7 @@ class SingleReplica:
     def doubt(self) -> AcceptorDoubt:
         return self.group.doubt
 
-    # What the others say.
+    # Messages from the other replicas.
 
     def promise(
         self,
@@ -223,7 +223,7 @@ def test_vote_waits_for_the_journal_and_survives_a_power_cut() -> None:
     accept = single.accept(ballot, 1, value(40))
     effects = single.core.handle(accept, replica_address(2), single.now)
     assert ordered(effects, Accepted) == [True]
-    # The same again is not journalled again, but its answer waits for the first all the same.
+    # A duplicate is not journalled again, but its reply still waits for the first record.
     again = single.core.handle(accept, replica_address(2), single.now)
     assert ordered(again, Accepted) == [True]
     assert Persist() not in again
@@ -333,7 +333,7 @@ def test_new_leader_behind_what_is_known_chosen_fetches_before_it_proposes() -> 
 
 
 def test_new_leader_whose_source_has_forgotten_what_is_chosen_proposes_its_votes() -> None:
-    """The source restarted after its promise: nobody else would ever tell the value."""
+    """The source restarted after its promise, so no replica would ever report the value."""
     single = SingleReplica()
     prepare = candidate(single)
     vote = OpenSlot(Slot(1), LOW, value(41))
@@ -346,7 +346,7 @@ def test_new_leader_whose_source_has_forgotten_what_is_chosen_proposes_its_votes
 
 
 def test_new_leader_behind_a_snapshot_always_waits_for_it() -> None:
-    """At and below a snapshot the votes are forgotten: to propose there could choose anew."""
+    """Votes up to a snapshot are discarded, so proposing there could choose a second value."""
     single = SingleReplica()
     prepare = candidate(single)
     single.take(single.promise(2, prepare, chosen_until=3, snapshot=2))
@@ -439,15 +439,15 @@ def test_tail_needs_a_round_begun_after_the_request() -> None:
     before = single.group.heartbeat_round
     ask = GetTail(RequestId(incarnation(1000), 1), linearizable=True)
     assert TailIs not in kinds(single.run(single.core.handle(ask, CLIENT, single.now)))
-    # The majority's answer to the round of before comes late: it proves nothing.
+    # The majority's late reply to the previous round proves nothing.
     sends = single.take(ack(single, before))
     assert TailIs not in kinds(sends)
-    # It sets off the round that counts.
+    # It starts the round that counts.
     assert single.group.heartbeat_round == before + 1
     assert TailIs in kinds(single.take(ack(single, before + 1)))
 
 
-# What a restart takes for chosen.
+# Which slots a restart treats as chosen.
 
 
 def test_restart_applies_the_slots_that_a_later_vote_marks_as_chosen() -> None:
@@ -502,7 +502,7 @@ def test_restart_with_a_torn_vote_takes_no_hint_for_true() -> None:
     single.restart()
     assert single.doubt() is AcceptorDoubt.TORN
     assert single.group.applied == 0
-    # The doubt ends, the hint of before stays worthless: also at the restart after that.
+    # The doubt ends, but the earlier hint stays invalid, also after the next restart.
     prepare = single.until(Prepare)
     single.take(single.promise(2, prepare, doubt=True), 2)
     assert single.doubt() is AcceptorDoubt.NONE

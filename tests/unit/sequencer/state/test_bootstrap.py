@@ -1,4 +1,4 @@
-"""The bootstrap of a new cluster depends on its arguments alone: each machine may make it."""
+"""A bootstrap depends only on its arguments, so each machine may generate it."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def made(
 
 
 def incarnations(text: str) -> list[str]:
-    """Return those of the replicas."""
+    """Return the incarnations of the replicas."""
     return [replica["incarnation"] for replica in json.loads(text)["replicas"]]
 
 
@@ -39,7 +39,7 @@ def test_same_arguments_in_any_order_give_the_same_cluster(
     first = made(capfd)
     assert made(capfd) == first
     assert made(capfd, REPLICAS[::-1], UNITS[::-1]) == first
-    # For ever: the machines need not have the same version.
+    # This must never change, since the machines may run different versions.
     assert incarnations(first) == [
         "7b12c45d8b806a2a2ee6e2b048cfeeb7",
         "8874c84d663b4012a9eff0ed3fddf729",

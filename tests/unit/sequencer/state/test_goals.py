@@ -1,4 +1,4 @@
-"""Goals in the state: which may be stated, when they are reached, what lifting them undoes."""
+"""Goals in the state: which may be submitted, when they are reached, and cancelling them."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The commands of groups, on a directory alone."""
+"""The consumer group commands, applied directly to a directory."""
 
 import random
 
@@ -36,7 +36,7 @@ def stored(directory, group=1):
 
 @pytest.fixture
 def directory():
-    """Group 1, all of it A's under fence 1."""
+    """Group 1, with all slots owned by A under fence 1."""
     made = Directory()
     assert CreateGroup("g", (7,), Position(0, 0)).apply(made) is None
     state(made, NO_MEMBER, A, run(0, 1024, 0, 0))

@@ -1,4 +1,4 @@
-"""The past layouts that the sequencer keeps for people."""
+"""The past layouts that the sequencer keeps for operators."""
 
 from __future__ import annotations
 

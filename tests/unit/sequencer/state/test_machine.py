@@ -451,7 +451,7 @@ def test_registered_unit_with_a_new_address_replaces_its_old_entry() -> None:
     bad(state, RegisterUnit(unit(1)), "active layout")
 
 
-# Members.
+# Membership.
 
 
 def test_replace_replica_swaps_one_replica_and_records_the_removed_one() -> None:
@@ -482,14 +482,14 @@ def test_replace_replica_whose_goal_was_lifted_meanwhile_is_rejected() -> None:
     state = good(good(fresh(), AddGoal(goal)), EndGoal(goal.id, done=False, detail=""))
     command = ReplaceReplica(ReplicaId(2), incarnation(2), member(4))
     bad(state, command, "not to become a member")
-    # Stated again it is wanted again.
+    # Submitting the goal again allows the change again.
     good(good(state, AddGoal(replace(goal, id=GoalId(bytes([1]) * 16)))), command)
 
 
 def test_replace_replica_at_the_address_of_another_replica_is_rejected() -> None:
     other = Replica(ReplicaId(4), incarnation(4), replica_address(1))
     bad(fresh(), ReplaceReplica(ReplicaId(2), incarnation(2), other), "another member")
-    # At the address of the one that it replaces it may be.
+    # The new replica may reuse the address of the one that it replaces.
     own = Replica(ReplicaId(4), incarnation(4), replica_address(2))
     good(fresh(), ReplaceReplica(ReplicaId(2), incarnation(2), own))
 

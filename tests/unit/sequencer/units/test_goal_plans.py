@@ -1,4 +1,4 @@
-"""What planning makes of goals: drained units leave when others hold all, chains come and go."""
+"""Plans for goals: drained units leave once they are copied, and chains are added or abandoned."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ def begun(members: tuple[tuple[int, ...], ...], *spares: int) -> ReplicaState:
 
 
 def reborn(number: int) -> Unit:
-    """Return the unit of this id after its folder was formatted anew."""
+    """Return the unit with this id after its folder was reformatted."""
     return replace(unit(number), incarnation=incarnation(200 + number))
 
 
@@ -138,7 +138,7 @@ def test_unit_that_is_drained_no_more_but_has_lost_its_place_becomes_a_spare() -
     state = stated(state, 2, GoalKind.DRAIN_UNIT, 3)
     state = step(rebuild_all(state), survey())
     assert chains_of(state.active) == [chains((2, 7), (3, 4))]
-    # Else it would hold what others hold as well, and unit 3 would wait for a spare for ever.
+    # Otherwise it would duplicate what others hold, and unit 3 would wait for a spare forever.
     state, _ = settled(good(state, RegisterUnit(reborn(1))), _only(reborn(1)))
     assert chains_of(state.active) == [chains((2, 7), (4, 1))]
 
@@ -216,7 +216,7 @@ def test_abandoned_chain_without_spares_leaves_the_others_to_take_appends() -> N
     state = good(state, ended(1, done=True))
     state = good(good(state, RegisterUnit(reborn(1))), RegisterUnit(reborn(2)))
     state = step(state, UnitSurvey(frozenset(), frozenset(), (reborn(1), reborn(2))))
-    # The same ids, formatted anew: new incarnations, which are spares as any other.
+    # The same ids, reformatted: new incarnations, which are ordinary spares.
     assert state.active.open_segment.chains == chains((3, 4), (1, 2))
     assert chains_of(state.active)[0] == chains((), (3, 4))
 
@@ -246,7 +246,7 @@ def test_abandoned_unit_under_a_new_incarnation_is_used_only_when_the_goal_has_e
     state = step(state, survey(dead=(1, 2), keep=(1, 2)))
     state = good(good(state, RegisterUnit(reborn(1))), RegisterUnit(reborn(2)))
     back = UnitSurvey(frozenset(), frozenset(), (reborn(1), reborn(2)))
-    # Else the next plan would give them up, too.
+    # Otherwise the next plan would abandon them too.
     assert not changes(state, plan(state, back, LEADER))
     state = step(good(state, ended(1, done=True)), back)
     assert state.active.open_segment.chains == chains((3, 4), (1, 2))

@@ -1,4 +1,4 @@
-"""What is told and refused before a goal is stated."""
+"""Previews of goals: their steps, and the reasons for refusing them."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The next layout: without the dead, with spares, merged; and always one that the rules accept."""
+"""Planning of the next layout, which the state machine must always accept."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Probes: who is asked when, what counts as an answer, and what as a miss."""
+"""Probe scheduling, and what counts as a reply or as a miss."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ ONE, TWO = STATE.active.units
 
 
 class Bench:
-    """Probes the two units of the layout; time is as the test says."""
+    """Probes the two units of the layout, on a clock that the test controls."""
 
     def __init__(self) -> None:
         self.views = UnitTracker(dead_s=1.0, dead_s_max=5.0, grace_s=30.0)
@@ -101,7 +101,7 @@ def test_silent_unit_is_asked_again_and_again_and_missed_after_each_budget() -> 
                 bench.answer([probe], now)
         assert bench.views.has_suspects == (now >= SETTINGS.probe_budget_s)
     assert [at for at, _ in sent] == pytest.approx([0, 0.05, 0.1, 0.2, 0.4, 0.45, 0.5, 0.6])
-    # So it is known which of them is answered, and how long that took.
+    # This identifies which transmission was answered, and its latency.
     assert len({probe.request for _, probe in sent}) == len(sent)
     bench.answer([sent[-1][1]], 0.76)
     assert not bench.views.has_suspects
@@ -117,7 +117,7 @@ def test_units_are_asked_seldom_while_that_is_enough_and_at_once_when_it_is_not(
     now = 5 * SETTINGS.probe_s
     assert bench.deadline < now
     assert len(bench.tick(now)) == 2
-    # Whom the leader has missed for a while already is missed here as soon as there.
+    # A unit that the leader already misses expires here at the same time.
     assert bench.probing.probe_overdue_since == pytest.approx(now - SETTINGS.heartbeat_s)
     assert bench.deadline == pytest.approx(now + SETTINGS.heartbeat_s)
 
@@ -137,7 +137,7 @@ def test_units_that_answer_late_are_waited_for_longer() -> None:
     late = bench.tick(0.0)
     bench.asked(1.5)
     bench.answer(late[:1], 1.5)
-    # One alone may be in trouble itself.
+    # A single late unit may have a fault of its own.
     assert bench.views.dead_timeout_s(1.5) == 1.0
     bench.answer(late[1:], 1.6)
     assert bench.views.dead_timeout_s(1.6) == pytest.approx(2 * 1.5)
@@ -147,7 +147,7 @@ def test_units_that_answer_late_are_waited_for_longer() -> None:
 def test_units_of_silent_hosts_are_waited_for_longer_where_units_answer_slowly() -> None:
     views = UnitTracker(dead_s=1.0, host_dead_s=0.5, dead_s_max=5.0, grace_s=30.0)
     views.record_latency(ONE.id, 0.12)
-    # One alone may be in trouble itself, and is waited for itself.
+    # A single slow unit may have a fault of its own, and extends only its own timeout.
     assert views.host_down_timeout_s(0.0, TWO.id) == 0.5
     assert views.host_down_timeout_s(0.0, ONE.id) == pytest.approx(6 * 0.12)
     views.record_latency(TWO.id, 0.4)

@@ -1,4 +1,4 @@
-"""A unit that registers counts only once it answers at the address that it names."""
+"""A unit's registration counts only once it replies at the address that it claims."""
 
 from __future__ import annotations
 
@@ -80,6 +80,6 @@ def test_forged_registrations_cause_few_probes() -> None:
         < sum(map(len, sent))
         <= PENDING_REGISTRATIONS_MAX * (1 + seconds / REGISTRATION_TIMEOUT_S)
     )
-    # The same one over and over is asked no more often.
+    # Repeated registrations of one unit cause no further probes.
     again = [bench.register(8, seconds + 3 + n / 100) for n in range(100)]
     assert sum(map(len, again)) == 1
