@@ -264,7 +264,7 @@ def test_fast_path_relays_entries_by_itself(
     async def test(cluster: FakeCluster, log: LogClient) -> None:
         await ready(cluster, log)
         # The Python path does not take them over.
-        monkeypatch.setattr(RelayWriter, "carry", None)
+        monkeypatch.setattr(RelayWriter, "append", None)
         for _ in range(5):
             assert await log.submit(b"a") == Position(Offset(cluster.tail - 1), 0)
         assert asked(cluster) == ["RelayAppend"] * 5
