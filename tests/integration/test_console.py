@@ -233,11 +233,11 @@ async def test_page_reconnects_after_a_console_restart(tmp_path: Path) -> None:
             await page.until("health.textContent == 'healthy' && !problems.textContent")
 
 
-async def send(url: str, path: str, wish: dict[str, object]) -> dict[str, Any]:
+async def send(url: str, path: str, action: dict[str, object]) -> dict[str, Any]:
     headers = {"Authorization": "Bearer secret", "Content-Type": "application/json"}
 
     def post() -> bytes:
-        request = Request(f"{url}/{path}", json.dumps(wish).encode(), headers)
+        request = Request(f"{url}/{path}", json.dumps(action).encode(), headers)
         with urlopen(request, timeout=DEADLINE_S) as answer:
             body: bytes = answer.read()
             return body
@@ -259,7 +259,7 @@ async def test_operator_changes_the_cluster_from_the_page(tmp_path: Path) -> Non
         await page.open(f"{url}/?token=secret")
         await page.until("document.querySelector('#action-form select[name=unit]')?.length == 3")
 
-        async def wish(what: str, *values: tuple[str, str]) -> None:
+        async def submit(what: str, *values: tuple[str, str]) -> None:
             """Fill in the form, and agree to the plan."""
             choose = "(at, to) => { at.value = to; at.dispatchEvent(new Event('change')); }"
             await page.evaluate(
@@ -271,14 +271,14 @@ async def test_operator_changes_the_cluster_from_the_page(tmp_path: Path) -> Non
             await page.until("document.querySelector('dialog[open] li') != null")
             await page.evaluate("document.querySelector('dialog .go').click()")
 
-        await wish("drain", ("unit", "1"))
+        await submit("drain", ("unit", "1"))
         await page.until("document.querySelector('#actions .good')?.textContent.startsWith('done')")
         await page.until("/others.*unit 1 drained/.test(chains.textContent)")
-        await wish("trim", ("offset", "5"))
+        await submit("trim", ("offset", "5"))
         await page.until("/trimmed below 5/.test(document.querySelector('#actions').textContent)")
         assert await log.fill(4) is State.TRIMMED
 
-        # The rest as a program sends it: a plan changes nothing, a deed tells how it ended.
+        # Send the rest through the API. A plan changes nothing; an action reports its outcome.
         for plan, said in (
             ({"do": "undrain", "unit": 1}, "unit 1"),
             ({"do": "replace", "unit": 2, "spare": 1}, "unit 1"),

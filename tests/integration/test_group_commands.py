@@ -89,7 +89,7 @@ async def test_dry_runs_and_refusals_change_nothing(tmp_path):
         assert "did you mean 'mail'" in await shop.refusal(1, "show", "mial")
         assert "outside the log" in await shop.refusal(2, "reset", "mail", "--to", "99999")
         assert "beginning, end" in await shop.refusal(2, "reset", "mail", "--to", "soon")
-        assert "no record" in await shop.refusal(1, "skip", "mail", f"{first.offset}.5")
+        assert "not a record" in await shop.refusal(1, "skip", "mail", f"{first.offset}.5")
         assert "2 earlier records" in await shop.refusal(1, "skip", "mail", last)
         (run,) = (await shop.json("show", "mail"))["runs"]
         assert (run["fence"], run["cursor"], run["member"]) == (0, "0.0", None)
