@@ -191,7 +191,7 @@ class Gateway:
         return Written(note, slot, self.held)
 
     async def answer(self, ask):
-        session = m.ClientSession(None, lambda: None, connection_number=ask.line.connection_number)
+        session = m.ClientSession(None, lambda: None, connection_number=ask.line.opened)
         caller = m.RequestContext(3 if ask.version == 1 else 5, "", "", session)
         desk, by = self.desk, ask.by
         match ask.step:
