@@ -126,7 +126,7 @@ class Clients:
         except AppendUnknownError:
             outcome = Outcome.UNKNOWN
         place = None if position is None else (position.offset, position.index)
-        self._recorder.keep(
+        self._recorder.save(
             Append(invoked, self._recorder.now(), "single", (key,), (place,), outcome)
         )
         return position
