@@ -116,8 +116,8 @@ def _store(host: Host) -> Store | None:
 
 
 def _has_durable(store: Store, offset: Offset) -> bool:
-    sound = store.state(offset) in (State.DATA, State.JUNK)
-    return sound and store.others_durable and not store.memory.pending(offset)
+    intact = store.state(offset) in (State.DATA, State.JUNK)
+    return intact and store.others_durable and not store.memory.pending(offset)
 
 
 def _is_in_use(flipped: _CorruptRecord) -> bool:
