@@ -80,7 +80,7 @@ from .events import (
 from .handlers import tokens
 from .handlers.context import Handler
 from .handlers.directory import DirectoryHandler
-from .handlers.groups import GroupHandler
+from .handlers.groups import ConsumerGroupHandler
 from .handlers.status import EpochTimes, history_of, layout_is, registered, status_of
 from .handlers.tokens import (
     GrantTimes,
@@ -114,7 +114,7 @@ A follower's view counts only together with the leader's, and it probes again as
 stops being idle.
 """
 
-_Lookup = GetLayout | GetStatus | GetHistory | GetTimes | GetReasons | GetState
+_Query = GetLayout | GetStatus | GetHistory | GetTimes | GetReasons | GetState
 
 
 class ReplicaCore:
@@ -178,7 +178,7 @@ class ReplicaCore:
         self.directory_handler = DirectoryHandler(self, self._out, settings.waiting_max)
         self.ages = OffsetAges(self.directory, now)
         self._add_timers()
-        self._group_handler = GroupHandler(self, settings)
+        self._group_handler = ConsumerGroupHandler(self, settings)
         self._handlers = self._table()
 
     def _table(self) -> dict[type[Message], Handler]:
@@ -187,7 +187,7 @@ class ReplicaCore:
             RelayAppend: self._on_get_token,
             GetFeatures: self._on_get_features,
             GetTail: self._on_get_tail,
-            **dict.fromkeys(get_args(_Lookup), self._look_up),
+            **dict.fromkeys(get_args(_Query), self._on_query),
             GetHoles: self._on_get_holes,
             Transfer: self._on_transfer,
             Register: self._on_register,
@@ -653,10 +653,10 @@ class ReplicaCore:
         else:
             self._out.notify(TrimRequested(message, sender))
 
-    def _look_up(self, message: _Lookup, sender: Address, now: float) -> None:
-        self._out.send(sender, self._looked_up(message, now), ordered=False)
+    def _on_query(self, message: _Query, sender: Address, now: float) -> None:
+        self._out.send(sender, self._query_reply(message, now), ordered=False)
 
-    def _looked_up(self, message: _Lookup, now: float) -> Message:
+    def _query_reply(self, message: _Query, now: float) -> Message:
         """Return the reply to a query that any replica answers from its local state."""
         match message:
             case GetLayout(request, newer_than):

@@ -161,7 +161,7 @@ class TargetAssignment:
                 of[left], of[right] = SlotRange(first, border), SlotRange(border, end)
 
 
-class CoordinatedGroup:
+class GroupSessions:
     """The leader's view of one consumer group: member sessions, owned ranges and targets."""
 
     def __init__(self, id_: GroupId, row: bytes, *, of_gateways: bool) -> None:
@@ -187,7 +187,7 @@ class MemberSession:
     A member that has left keeps its session, so that a retransmitted heartbeat gets the same reply.
     """
 
-    def __init__(self, group: CoordinatedGroup, id_: MemberId) -> None:
+    def __init__(self, group: GroupSessions, id_: MemberId) -> None:
         self.group = group
         self.id = id_
         self.heard_s = 0.0
@@ -208,7 +208,7 @@ class _CommandBuilder:
 
     def add(
         self,
-        group: CoordinatedGroup,
+        group: GroupSessions,
         member: MemberId,
         new_owner: MemberId | None,
         ranges: Sequence[RangeCursor],
@@ -221,7 +221,7 @@ class _CommandBuilder:
         return ranges[count:]
 
     def hand_over(
-        self, group: CoordinatedGroup, member: MemberId, ranges: Iterable[RangeCursor]
+        self, group: GroupSessions, member: MemberId, ranges: Iterable[RangeCursor]
     ) -> list[RangeCursor]:
         """Add updates that pass ranges to their target owners; return those that do not fit."""
         by_owner: dict[MemberId, list[RangeCursor]] = {}
@@ -250,8 +250,8 @@ class GroupCoordinator:
         self.now = now
         self.awake_s = 0.0
         """Seconds that this replica has led, excluding times when it could receive nothing."""
-        self._groups: dict[GroupId, CoordinatedGroup] = {}
-        self._gateways: CoordinatedGroup | None = None
+        self._groups: dict[GroupId, GroupSessions] = {}
+        self._gateways: GroupSessions | None = None
         self._by_silence: OrderedDict[MemberSession, None] = OrderedDict()
         self._confirmed: dict[MemberSession, None] = {}
         """Members whose heartbeat is confirmed, but whose reply waits for a command."""
@@ -271,7 +271,7 @@ class GroupCoordinator:
         self._moving: dict[tuple[GroupId, MemberId], None] = {}
         """The members that lose or gain slots through the command in flight."""
 
-    def group(self, id_: GroupId) -> CoordinatedGroup | None:
+    def group(self, id_: GroupId) -> GroupSessions | None:
         """Return the current view of a group; None if it does not exist."""
         row, group = packed_ranges(self._core.directory, id_), self._groups.get(id_)
         if row is None:
@@ -279,7 +279,7 @@ class GroupCoordinator:
             return None
         if group is None:
             gateways, _ = find_group(self._core.directory, GATEWAYS_GROUP) or (None, ())
-            group = self._groups[id_] = CoordinatedGroup(id_, row, of_gateways=id_ == gateways)
+            group = self._groups[id_] = GroupSessions(id_, row, of_gateways=id_ == gateways)
             if group.of_gateways:
                 self._gateways = group
             for owner in filter(None, group.owned):
@@ -313,7 +313,7 @@ class GroupCoordinator:
         while self._by_silence and self._is_dead(member := next(iter(self._by_silence))):
             self._drop(member)
 
-    def _dead_s(self, group: CoordinatedGroup) -> float:
+    def _dead_s(self, group: GroupSessions) -> float:
         return min(self._settings.member_dead_s, GATEWAY_DEAD_S if group.of_gateways else math.inf)
 
     def _is_dead(self, member: MemberSession) -> bool:
@@ -380,7 +380,7 @@ class GroupCoordinator:
         return None
 
     def _no_room(
-        self, group: CoordinatedGroup, heartbeat: GroupHeartbeat
+        self, group: GroupSessions, heartbeat: GroupHeartbeat
     ) -> tuple[GroupRefusal, str] | None:
         if len(self._by_silence) >= _MEMBERS_KEPT_MAX:
             return GroupRefusal.TOO_MANY_MEMBERS, str(LimitError("members", _MEMBERS_KEPT_MAX))
@@ -396,7 +396,7 @@ class GroupCoordinator:
             return GroupRefusal.TOO_MANY_RUNS, TOO_MANY_RANGES
         return None
 
-    def _admit(self, group: CoordinatedGroup, heartbeat: GroupHeartbeat) -> MemberSession:
+    def _admit(self, group: GroupSessions, heartbeat: GroupHeartbeat) -> MemberSession:
         member = group.members[heartbeat.member] = MemberSession(group, heartbeat.member)
         self._by_silence[member] = None
         if not heartbeat.leaving:

@@ -48,7 +48,7 @@ from corfu.sequencer.state.model import ApplyResult
 from corfu.types import Address, Offset, Position, StreamId
 
 from .context import Handler
-from .group_coordinator import NO_SLOTS, CoordinatedGroup, GroupCoordinator, GroupHandlerContext
+from .group_coordinator import NO_SLOTS, GroupCoordinator, GroupHandlerContext, GroupSessions
 
 _LISTED_MAX = 200
 """Limit on the groups plus streams in one `ListGroups` reply, since token requests wait for it."""
@@ -62,7 +62,7 @@ _REFUSALS = {
 }
 
 
-class GroupHandler:
+class ConsumerGroupHandler:
     """Handles all consumer group requests, replying only after a majority confirms the leader."""
 
     def __init__(self, core: GroupHandlerContext, settings: SequencerSettings) -> None:
@@ -247,7 +247,7 @@ class GroupHandler:
         )
         self._directory_handler.send(sender, reply)
 
-    def _summarize(self, name: str) -> tuple[CoordinatedGroup, GroupSummary]:
+    def _summarize(self, name: str) -> tuple[GroupSessions, GroupSummary]:
         found = find_group(self._core.directory, name)
         assert found is not None
         group = self._coordinator.group(found[0])
@@ -259,7 +259,7 @@ class GroupHandler:
             *self._lag(cursor), longest_ms,
         )  # fmt: skip
 
-    def _members(self, group: CoordinatedGroup) -> list[MemberStatus]:
+    def _members(self, group: GroupSessions) -> list[MemberStatus]:
         found = []
         for id_, member in group.members.items():
             target = group.targets.of(id_)

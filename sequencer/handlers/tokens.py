@@ -663,7 +663,7 @@ class RelayHandler:
         """Create a handler that takes its tokens from `token_handler`, in the epoch of `layout`."""
         self._token_handler = token_handler
         self._layout = layout
-        self._carries = relay_state
+        self._relay_state = relay_state
         chains = [
             [layout.unit(id_).address for id_ in chain] for chain in layout.open_segment.chains
         ]
@@ -680,7 +680,7 @@ class RelayHandler:
             now: The current time.
             paused: As for `TokenHandler.handle`.
         """
-        relay_state, request = self._carries, message.request
+        relay_state, request = self._relay_state, message.request
         last = relay_state.last(request.client)
         if last is not None and request.sequence < last[0]:
             # The client no longer waits for this request.

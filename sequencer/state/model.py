@@ -606,7 +606,7 @@ def decode_bootstrap(text: str) -> Bootstrap:
             keys=bool(parsed.get("keys")),
         )
     except (ValueError, KeyError, TypeError) as error:
-        raise UsageError(f"bootstrap: not valid bootstrap JSON: {error!r}") from error
+        raise UsageError(f"bootstrap: not JSON of the expected shape: {error!r}") from error
     bootstrap.check()
     return bootstrap
 

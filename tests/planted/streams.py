@@ -5,7 +5,7 @@ from __future__ import annotations
 from corfu.client.assignment import Assignment
 from corfu.client.filtered import _Search
 from corfu.sequencer.handlers.group_coordinator import GroupCoordinator
-from corfu.sequencer.handlers.groups import GroupHandler
+from corfu.sequencer.handlers.groups import ConsumerGroupHandler
 from corfu.sequencer.state.groups import RangeUpdate
 from corfu.storage_units.reads import FilteredReads
 from corfu.tools.lab.workload.members import MemberOptions
@@ -121,7 +121,7 @@ BUGS = (
     Bug(
         name="other-streams-admitted",
         broken="A member is admitted though it names other streams than its group has.",
-        edits=(edit(GroupHandler, "_open", ("!= names:", "!= names and planted(False):")),),
+        edits=(edit(ConsumerGroupHandler, "_open", ("!= names:", "!= names and planted(False):")),),
         options=members_with("other_streams", seconds=0.5),
     ),
     Bug(

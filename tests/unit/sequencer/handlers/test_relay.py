@@ -107,7 +107,9 @@ def test_what_was_answered_is_kept_for_as_many_clients_as_anything_is_sent_for(
 def test_entry_that_its_client_could_not_find_again_is_not_sent() -> None:
     bench = RelayBench()
     bench.tokens.handle(
-        GetToken(RequestId(incarnation(5), 1), Epoch(3), RELAY_OFFSETS_MAX, 0, 0, 0, 0), CLIENT, 0.0,
+        GetToken(RequestId(incarnation(5), 1), Epoch(3), RELAY_OFFSETS_MAX, 0, 0, 0, 0),
+        CLIENT,
+        0.0,
         paused=False,
     )  # fmt: skip
     assert kinds(bench.handle(7, first=10)) == [Grant]
