@@ -10,7 +10,7 @@ from corfu.sequencer.state import model as state
 from corfu.storage_units.index import entry_digest
 from corfu.types import JUNK_ID, Ballot, EntryId, Incarnation, Offset, ReplicaId, UnitId
 from tests.unit.corfu.client_world import make_layout
-from tests.unit.sequencer import group_bench
+from tests.unit.sequencer import replica_bench
 from tests.unit.storage_units.unit_bench import CLUSTER, entry_id, layout, unit_value
 
 from .values import Maker, Names
@@ -70,7 +70,7 @@ def group_names(formatted: int) -> Names:
     Args:
         formatted: The digest of the bootstrap that all of them were formatted with.
     """
-    bootstrap = group_bench.bootstrap(3)
+    bootstrap = replica_bench.bootstrap(3)
     active = bootstrap.layout()
     ballots = tuple(Ballot(n, ReplicaId(id_)) for n in (1, 2, 3) for id_ in (1, 2, 3))
     plain = Names(
@@ -79,7 +79,7 @@ def group_names(formatted: int) -> Names:
         offsets=tuple(range(40)),
         units=bootstrap.units,
         replicas=bootstrap.replicas,
-        clients=tuple(group_bench.incarnation(1000 + n) for n in range(4)),
+        clients=tuple(replica_bench.incarnation(1000 + n) for n in range(4)),
         layouts=(active,),
         entry_ids=(EntryId(b"entry-id-entryid"), JUNK_ID),
         ballots=ballots,

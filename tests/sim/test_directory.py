@@ -195,7 +195,7 @@ def test_replica_that_has_missed_megabytes_of_commands_can_be_elected():
         world.leader.kill()
         away.start()
         away.process.core.paxos._election.take_over(world.loop.time())
-        away.process.core.group_changed()
+        away.process.core.paxos_changed()
         assert await client.stream_ids(["b"], world.within(), create=True) == (6002,)
         assert world.leader is away
 
