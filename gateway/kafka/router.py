@@ -16,7 +16,7 @@ from corfu.gateway.kafka.handlers.config_defs import TopicDefaults
 from corfu.gateway.kafka.handlers.configs import ConfigHandler
 from corfu.gateway.kafka.handlers.fetch import FetchHandler
 from corfu.gateway.kafka.handlers.group_admin import GroupAdminHandler
-from corfu.gateway.kafka.handlers.groups import GroupHandler
+from corfu.gateway.kafka.handlers.groups import KafkaGroupHandler
 from corfu.gateway.kafka.handlers.metadata import MetadataHandler
 from corfu.gateway.kafka.handlers.offsets import OffsetHandler
 from corfu.gateway.kafka.handlers.produce import ProduceHandler
@@ -78,7 +78,7 @@ class RequestRouter:
         }
 
     def _add_groups(self, cache: ReadCache) -> None:
-        handler = GroupHandler(self.broker)
+        handler = KafkaGroupHandler(self.broker)
         admin = GroupAdminHandler(self.broker, handler, cache)
         self._background_tasks += [handler.run, admin.run]
         self._routes |= {

@@ -35,7 +35,7 @@ from corfu.gateway.state.groups import (
 from corfu.gateway.state.model import slot_of_name
 from corfu.keys import Role
 
-from .groups import CoordinatedGroup, GroupHandler, require_group_id
+from .groups import ActiveKafkaGroup, KafkaGroupHandler, require_group_id
 
 SWEEP_INTERVAL_S = 600.0
 """Interval of the sweep for groups that have no members and no usable committed offsets."""
@@ -46,7 +46,7 @@ _READ, _DELETE, _DESCRIBE, _DESCRIBE_CONFIGS, _ALTER_CONFIGS = (1 << n for n in 
 class GroupAdminHandler:
     """Handles group admin requests. As in Kafka, a gateway serves the groups it coordinates."""
 
-    def __init__(self, broker: Broker, coordinator: GroupHandler, cache: ReadCache) -> None:
+    def __init__(self, broker: Broker, coordinator: KafkaGroupHandler, cache: ReadCache) -> None:
         self._broker, self._coordinator, self._cache = broker, coordinator, cache
 
     def _own_groups(self) -> dict[str, KafkaGroup]:
@@ -224,12 +224,12 @@ class GroupAdminHandler:
         return OffsetDeleteResponse(topics=topics)
 
 
-def _check_exists(group: CoordinatedGroup) -> None:
+def _check_exists(group: ActiveKafkaGroup) -> None:
     if not group.exists:
         raise RefusedError(Code.GROUP_ID_NOT_FOUND, f"Group {group.name} not found.")
 
 
-def _subscribed(group: CoordinatedGroup) -> set[str]:
+def _subscribed(group: ActiveKafkaGroup) -> set[str]:
     """Return the topics that a group subscribes to, or raise RefusedError if that is unknown."""
     roster = group.roster
     members = roster.members.values()

@@ -62,7 +62,7 @@ _BURST_S = 0.1
 _ID_PREFIX_MAX = 255
 
 
-class CoordinatedGroup:
+class ActiveKafkaGroup:
     """The coordinator's in-memory copy of an active group, and its queue of unwritten changes."""
 
     def __init__(self, broker: Broker, name: str) -> None:
@@ -156,12 +156,12 @@ class CoordinatedGroup:
         self.rebalancer.close()
 
 
-class GroupHandler:
+class KafkaGroupHandler:
     """Handles the requests of group members, for the groups whose slots this gateway leads."""
 
     def __init__(self, broker: Broker) -> None:
         self._broker = broker
-        self._open: dict[str, CoordinatedGroup] = {}
+        self._open: dict[str, ActiveKafkaGroup] = {}
         self._has_groups = asyncio.Event()
         self._topics: Mapping[str, TopicInfo] = {}
         self._topics_revision: int | None = None
@@ -190,7 +190,7 @@ class GroupHandler:
             for task in flush_tasks:
                 task.cancel()
 
-    async def _flush_in_background(self, group: CoordinatedGroup) -> None:
+    async def _flush_in_background(self, group: ActiveKafkaGroup) -> None:
         # If the write fails, the next coordinator expires the same members.
         with suppress(RefusedError):
             await group.flush()
@@ -203,17 +203,17 @@ class GroupHandler:
             if stored.roster.members and slot_of_name(name) in gained:
                 self._group(name)
 
-    def _group(self, name: str) -> CoordinatedGroup:
+    def _group(self, name: str) -> ActiveKafkaGroup:
         group = self._open.get(name)
         if group is None or group.closed:
             if self._broker.fence(slot_of_name(name)) is None:
                 raise RefusedError(Code.NOT_COORDINATOR)
-            group = self._open[name] = CoordinatedGroup(self._broker, name)
+            group = self._open[name] = ActiveKafkaGroup(self._broker, name)
             self._has_groups.set()
         return group
 
     @asynccontextmanager
-    async def use_group(self, name: str) -> AsyncIterator[CoordinatedGroup]:
+    async def use_group(self, name: str) -> AsyncIterator[ActiveKafkaGroup]:
         """Provide a group to a request, and flush its changes before any response or rejection.
 
         Raises:
@@ -236,7 +236,7 @@ class GroupHandler:
         finally:
             group.requests -= 1
 
-    async def refresh_catalog(self, group: CoordinatedGroup, regex: str = "") -> None:
+    async def refresh_catalog(self, group: ActiveKafkaGroup, regex: str = "") -> None:
         """Update a group's topic catalog. It stays current until the caller's next await."""
         group.regexes.append(regex)
         try:
@@ -432,7 +432,7 @@ def _validate_commits(
     return tuple(commits), OffsetCommitResponse(topics=topics)
 
 
-def _check_committer(group: CoordinatedGroup, request: OffsetCommitRequest, version: int) -> None:
+def _check_committer(group: ActiveKafkaGroup, request: OffsetCommitRequest, version: int) -> None:
     """Allow commits from current members, or from any client if the group has no members."""
     roster, epoch = group.roster, request.generation_id_or_member_epoch
     if epoch < 0 and not roster.members:
