@@ -1,4 +1,4 @@
-"""What the classic and the consumer rebalance protocols have in common.
+"""The base class and helpers shared by the classic and consumer rebalance protocols.
 
 Methods reject a request by raising RefusedError.
 """
