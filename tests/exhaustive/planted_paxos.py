@@ -174,7 +174,7 @@ def _one_vote_applies() -> tuple[Patch, ...]:
     def on_accepted(self: PaxosTerm, message: Accepted, now: float) -> None:
         value = self._proposals.accepted(message.replica, message.ballot, message.slot, 1)
         if value is not None:
-            self._learning.learn(message.slot, value, now)
+            self._catchup.learn(message.slot, value, now)
 
     return (Patch(PaxosTerm, "on_accepted", on_accepted),)
 
