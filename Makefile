@@ -62,7 +62,7 @@ test-all: check ## Run all tests; some need system packages, which are installed
 		echo "not installed: the extra 'all'; the tests that need it are skipped" >&2
 	CORFU_TESTS=full $(BIN)/pytest $(SPREAD) -n 4 -m ''
 
-rules: ## List the tests that cover each rule of docs/protocol.md
+rules: ## List the tests that cover each rule of docs/reference/protocol.md
 	@"$(PYTHON)" -m tests.rules
 
 demo: $(INSTALLED) ## Append the standard library's sources to a cluster, kill its leader and verify the log

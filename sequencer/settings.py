@@ -128,7 +128,7 @@ class SequencerSettings(Struct, frozen=True, kw_only=True):
     """
 
     carries: bool = True
-    """Whether the leader relays small entries for clients (docs/protocol.md)."""
+    """Whether the leader relays small entries for clients (docs/reference/protocol.md)."""
 
     clients_max: int = 4096
     answers_max: int = 1024

@@ -1,4 +1,4 @@
-"""`make rules`: prints which tests hold each rule of docs/protocol.md.
+"""`make rules`: prints which tests hold each rule of docs/reference/protocol.md.
 
 A test says itself which ones: `@pytest.mark.rule("head-decides")`.
 """
@@ -16,7 +16,7 @@ ROOT = Path(__file__).parents[1]
 
 def section() -> str:
     """Return the part of the page that lists the rules."""
-    return (ROOT / "docs" / "protocol.md").read_text().split("\n## Rules\n")[1]
+    return (ROOT / "docs" / "reference" / "protocol.md").read_text().split("\n## Rules\n")[1]
 
 
 def rules() -> list[tuple[str, str]]:

@@ -1,4 +1,4 @@
-"""docs/formats.md and golden_vectors.md taken apart: examples, their values, and tables.
+"""docs/reference/formats.md and golden_vectors.md taken apart: examples, their values, and tables.
 
 A `hex NAME` block holds bytes, a `python NAME` block the value that they stand for.
 """
@@ -33,7 +33,7 @@ DATA_MESSAGES = {
 }
 """What every append and read needs: the document has a table for them."""
 
-DOCUMENT = (Path(__file__).parents[2] / "docs" / "formats.md").read_text()
+DOCUMENT = (Path(__file__).parents[2] / "docs" / "reference" / "formats.md").read_text()
 VECTORS = Path(__file__).with_name("golden_vectors.md").read_text()
 
 BLOCKS: dict[tuple[str, str], str] = {

@@ -1,4 +1,4 @@
-"""The golden vectors and the examples of docs/formats.md are what the code reads and writes."""
+"""The golden vectors and the examples of docs/reference/formats.md are what the code reads and writes."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The odd cases that docs/formats.md spells out: lengths at a boundary, and what is refused."""
+"""The odd cases that docs/reference/formats.md spells out: lengths at a boundary, and what is refused."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The tables and lists of docs/formats.md have the sizes, fields and numbers of the code."""
+"""The tables and lists of docs/reference/formats.md have the sizes, fields and numbers of the code."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""docs/protocol.md lists all messages, and the rules that tests say they hold."""
+"""docs/reference/protocol.md lists all messages, and the rules that tests say they hold."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from collections import Counter
 from corfu.messages import KINDS
 from tests.rules import ROOT, index, marks, marks_of, rules, section
 
-TEXT = (ROOT / "docs" / "protocol.md").read_text()
+TEXT = (ROOT / "docs" / "reference" / "protocol.md").read_text()
 CODE = (".py", ".rs")
 CITED = re.compile(r"\b[Rr]ule `([\w-]+)`")
 

@@ -98,7 +98,12 @@ def test_golden_datagrams_encrypt_and_decrypt_as_documented(ends):
 
 def documented_roles():
     """Return each message kind's role from the documented tables. Replies follow `->`."""
-    text = (ROOT / "docs" / "protocol.md").read_text().split("## Messages\n")[1].split("\n## ")[0]
+    text = (
+        (ROOT / "docs" / "reference" / "protocol.md")
+        .read_text()
+        .split("## Messages\n")[1]
+        .split("\n## ")[0]
+    )
     found = {number: Role.SERVER for number, kind in KINDS.items() if kind in REPLIES}
     for role, cell in re.findall(r"\| (reader|writer|admin|server) \| (\d[^|]*)", text):
         for number in map(int, re.findall(r"\b(\d+) [A-Z]", cell)):

@@ -1,4 +1,4 @@
-"""docs/formats.md lists the fields of every command and of everything in a checkpoint."""
+"""docs/reference/formats.md lists the fields of every command and of everything in a checkpoint."""
 
 from pathlib import Path
 
@@ -7,7 +7,7 @@ from msgspec import inspect
 from corfu.gateway.state.commands import COMMAND_TYPES
 from corfu.gateway.state.model import GatewayState
 
-TEXT = (Path(__file__).parents[3] / "docs" / "formats.md").read_text()
+TEXT = (Path(__file__).parents[3] / "docs" / "reference" / "formats.md").read_text()
 
 
 def named(kind, values):
