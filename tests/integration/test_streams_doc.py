@@ -1,4 +1,4 @@
-"""The snippets and commands of docs/streams.md and docs/from-kafka.md run as they stand there."""
+"""The examples of docs/streams.md, and the native example of docs/kafka.md, run as written."""
 
 import ast
 import asyncio
@@ -61,6 +61,6 @@ async def test_snippets_and_commands_of_the_manual_do_what_it_says(tmp_path):
             assert [each.data async for each in log.stream("clicks.dead").scan()] == [b"mug"]
         commands = "".join(blocks("streams.md", "sh"))
         assert "mug\ntent\nlamp\n" in output(cluster.cluster, "sh", "-ec", commands)
-        [program] = blocks("from-kafka.md", "python")
+        [_, program] = blocks("kafka.md", "python")
         printed = output(cluster.cluster, sys.executable, "-c", program)
         assert printed == "b'account-7' b'250'\nb'account-7' b'990'\n"

@@ -107,5 +107,5 @@ def test_every_exit_status_is_explained() -> None:
     section = TEXT.partition("## Exit statuses of the servers")[2].partition("\n## ")[0]
     rows = re.findall(r"^\| (\d+) \|", section, re.MULTILINE)
     assert [int(each) for each in rows] == sorted(servers)
-    readme = (ROOT / "README.md").read_text()
-    assert all(re.search(rf"^\|[ 0-9,]*\b{status.value}\b", readme, re.M) for status in Status)
+    page = (ROOT / "docs" / "reference" / "api.md").read_text()
+    assert all(re.search(rf"^\|[ 0-9,]*\b{status.value}\b", page, re.M) for status in Status)

@@ -11,7 +11,7 @@ from corfu.tools.lab.bench.bench_command import COMMANDS, bench
 
 ROOT = Path(__file__).parent.parent.parent.parent
 TEXT = (ROOT / "docs" / "performance.md").read_text()
-README = (ROOT / "README.md").read_text()
+COMMAND_REFERENCE = (ROOT / "docs" / "reference" / "api.md").read_text()
 
 
 def _options(name: str) -> set[str]:
@@ -20,10 +20,10 @@ def _options(name: str) -> set[str]:
     return {option for parameter in command.params for option in parameter.opts}
 
 
-def test_every_command_appears_in_the_document_and_the_readme() -> None:
+def test_every_command_appears_in_the_document_and_the_reference() -> None:
     for name in COMMANDS:
         assert f"`corfu bench {name}" in TEXT
-        assert re.search(rf"^\| `corfu bench [^|]*\b{name}\b", README, re.MULTILINE)
+        assert re.search(rf"^\| `corfu bench [^|]*\b{name}\b", COMMAND_REFERENCE, re.MULTILINE)
 
 
 def test_commands_quoted_in_the_document_have_the_options_quoted_with_them() -> None:
