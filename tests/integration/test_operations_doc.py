@@ -1,4 +1,4 @@
-"""docs/operations.md, "Start by hand": its commands, as they stand there, give a cluster."""
+"""The commands under "Start by hand" in docs/operations.md start a working cluster."""
 
 from __future__ import annotations
 

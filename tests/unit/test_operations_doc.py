@@ -1,4 +1,4 @@
-"""docs/operations.md explains every line that a server can write to its log, and no other."""
+"""The docs list exactly the log messages and exit statuses of the servers."""
 
 from __future__ import annotations
 
@@ -15,18 +15,19 @@ from corfu.storage_units import server as storage
 from corfu.tools.cli.failure import Status
 
 ROOT = Path(__file__).parents[2]
-TEXT = (ROOT / "docs" / "operations.md").read_text()
+OPERATIONS = (ROOT / "docs" / "operations.md").read_text()
+LOG_MESSAGES = (ROOT / "docs" / "reference" / "log-messages.md").read_text()
 FOLDERS = ("sequencer", "storage_units", "corfu/runtime")
 
-SAYING = {"log", "_log", "_say", "_log_once", "warn", "tell", "write_line"}
-ALARMING = {"alarm", "SealProblem"}
-"""What is handed to these is printed behind "ALARM: "."""
+LOG_FUNCTIONS = {"log", "_log", "_say", "_log_once", "warn", "tell", "write_line"}
+ALARM_FUNCTIONS = {"alarm", "SealProblem"}
+"""Callables whose first argument is logged with the prefix "ALARM: "."""
 
 PASSED_ON = {"text", "line", "'; '.join((problem.text for problem in problems))"}
-"""Texts that come from a call that is looked at itself."""
+"""Expressions that forward the text of another call, which is checked separately."""
 
 NOT_SERVING = {"sequencer/server.py", "storage_units/server.py"}
-"""Print what their commands say, not a log."""
+"""Modules that print command output instead of log messages."""
 
 
 def _texts(node: ast.expr) -> Iterator[str]:
@@ -36,7 +37,7 @@ def _texts(node: ast.expr) -> Iterator[str]:
             yield text
         case ast.JoinedStr(values=values):
             parts = [part.value if isinstance(part, ast.Constant) else "…" for part in values]
-            # Two values with nothing between are one for a reader.
+            # Adjacent values read as one.
             yield re.sub("…+", "…", "".join(str(part) for part in parts))
         case ast.BinOp(left=left, op=ast.Add(), right=right):
             for start in _texts(left):
@@ -53,7 +54,7 @@ def _texts(node: ast.expr) -> Iterator[str]:
 
 @functools.cache
 def _logged() -> dict[str, str]:
-    """Return each line that is logged, with where."""
+    """Return each log message with its source location."""
     found: dict[str, str] = {}
     for folder in FOLDERS:
         for path in sorted((ROOT / folder).rglob("*.py")):
@@ -64,20 +65,22 @@ def _logged() -> dict[str, str]:
                 if not isinstance(node, ast.Call) or not node.args:
                     continue
                 called = ast.unparse(node.func).rpartition(".")[2]
-                if called not in SAYING | ALARMING or name == "storage_units/file_book.py":
+                if (
+                    called not in LOG_FUNCTIONS | ALARM_FUNCTIONS
+                    or name == "storage_units/file_book.py"
+                ):
                     continue
                 if name == "storage_units/recovery.py" and called == "_log":
                     continue
                 for text in _texts(node.args[0]):
-                    line = f"ALARM: {text}" if called in ALARMING else text
+                    line = f"ALARM: {text}" if called in ALARM_FUNCTIONS else text
                     if line.replace("ALARM: ", "") != "…":
                         found[line] = f"{name}:{node.lineno}"
     return found
 
 
 def _rows() -> list[str]:
-    table = TEXT.partition("## What the log lines mean")[2].partition("\n## ")[0]
-    return re.findall(r"^\| `([^`]+)` \| [^|]+ \| [^|]+ \|$", table, re.MULTILINE)
+    return re.findall(r"^\| `([^`]+)` \| [^|]+ \| [^|]+ \|$", LOG_MESSAGES, re.MULTILINE)
 
 
 def test_every_line_that_is_logged_has_a_row_with_its_meaning_and_what_to_do() -> None:
@@ -91,7 +94,7 @@ def test_every_row_is_a_line_that_is_logged_once() -> None:
     assert len(set(rows)) == len(rows)
 
 
-def test_alarms_stand_before_all_that_is_less() -> None:
+def test_alarms_are_listed_first() -> None:
     alarms = [row.startswith("ALARM: ") for row in _rows()]
     assert alarms == sorted(alarms, reverse=True)
     assert sum(alarms) >= 10
@@ -104,7 +107,7 @@ def test_every_exit_status_is_explained() -> None:
         for name, value in vars(module).items()
         if name.startswith("STATUS_")
     }
-    section = TEXT.partition("## Exit statuses of the servers")[2].partition("\n## ")[0]
+    section = OPERATIONS.partition("## Server exit statuses")[2].partition("\n## ")[0]
     rows = re.findall(r"^\| (\d+) \|", section, re.MULTILINE)
     assert [int(each) for each in rows] == sorted(servers)
     page = (ROOT / "docs" / "reference" / "api.md").read_text()

@@ -1,4 +1,4 @@
-"""docs/performance.md mentions every benchmark command, and only options that exist."""
+"""The performance pages mention every benchmark command, and only options that exist."""
 
 from __future__ import annotations
 
@@ -10,7 +10,8 @@ import click
 from corfu.tools.lab.bench.bench_command import COMMANDS, bench
 
 ROOT = Path(__file__).parent.parent.parent.parent
-TEXT = (ROOT / "docs" / "performance.md").read_text()
+PAGES = ("performance.md", "reference/benchmarks.md", "reference/feature-costs.md")
+TEXT = "\n".join((ROOT / "docs" / page).read_text() for page in PAGES)
 COMMAND_REFERENCE = (ROOT / "docs" / "reference" / "api.md").read_text()
 
 
