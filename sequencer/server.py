@@ -188,7 +188,7 @@ def _add_start(command: argparse.ArgumentParser) -> None:
         default=[],
         metavar="NAME=VALUE",
         help="override a timeout or size, such as unit_dead_s=3 on a network with long stalls; "
-        "repeatable. Use the same values on all replicas (see docs/operations.md)",
+        "repeatable. Use the same values on all replicas (see docs/reference/settings.md)",
     )
 
 

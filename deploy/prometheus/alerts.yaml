@@ -1,4 +1,4 @@
-# Alert rules for a cluster monitored by `corfu console`. docs/operations.md explains each one.
+# Alert rules for a cluster monitored by `corfu console`. See docs/reference/monitoring.md.
 groups:
   - name: corfu
     rules:
