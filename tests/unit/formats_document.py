@@ -1,6 +1,6 @@
-"""docs/reference/formats.md and golden_vectors.md taken apart: examples, their values, and tables.
+"""Parsers for the examples and tables in docs/reference/formats.md and golden_vectors.md.
 
-A `hex NAME` block holds bytes, a `python NAME` block the value that they stand for.
+A `hex NAME` block holds bytes, a `python NAME` block the value that they encode.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ DATA_MESSAGES = {
     corfu.messages.GetToken,
     corfu.messages.Grant,
 }
-"""What every append and read needs: the document has a table for them."""
+"""The messages of appends and reads, which have their own table in the document."""
 
 DOCUMENT = (Path(__file__).parents[2] / "docs" / "reference" / "formats.md").read_text()
 VECTORS = Path(__file__).with_name("golden_vectors.md").read_text()
@@ -80,7 +80,7 @@ def value_of(name: str) -> Any:
 
 
 def parts_of(name: str) -> dict[str, bytes]:
-    """Return the byte strings of a hex block by their `# label` lines; "" for one without."""
+    """Return the byte strings of a hex block by their `# label` lines; "" if unlabelled."""
     parts: dict[str, bytearray] = {}
     data, skip = bytearray(), False
     for line in BLOCKS["hex", name].splitlines():
@@ -98,7 +98,7 @@ def parts_of(name: str) -> dict[str, bytes]:
             if skip:
                 data += bytes(position - len(data))
                 skip = False
-            assert position == len(data), f"hex {name}: {line!r} stands at {len(data):04x}"
+            assert position == len(data), f"hex {name}: {line!r} is at {len(data):04x}"
             data += bytes.fromhex(found[2])
     return {label: bytes(part) for label, part in parts.items()}
 
@@ -109,7 +109,7 @@ def hex_of(name: str) -> bytes:
 
 
 def rows_of(heading: str) -> list[list[str]]:
-    """Return the cells of the first table below a heading, without its head."""
+    """Return the cells of the first table below a heading, without its header row."""
     section = re.split(rf"^#+ {re.escape(heading)}$", DOCUMENT, maxsplit=1, flags=re.MULTILINE)[1]
     table = re.search(r"^\|.*\n\|[-|]+\|\n((?:\|.*\n)+)", section, re.MULTILINE)
     assert table

@@ -1,4 +1,4 @@
-"""The golden vectors and the examples of docs/reference/formats.md are what the code reads and writes."""
+"""The code reads and writes the golden vectors and the examples in docs/reference/formats.md."""
 
 from __future__ import annotations
 
@@ -51,11 +51,11 @@ CHECKED = {
     *("index", "unit-identity", "replica-identity", "embedded-identity", "commands", "votes"),
     *("snapshot", "entry-zstd", "entry-lz4", "entry-labels", "entry-batches", "embedded-streams"),
 }
-"""Names of the examples that a test below looks at."""
+"""Names of the examples that the tests below check."""
 
 
-def test_examples_all_of_them_are_checked() -> None:
-    """No block stands in the document without a test here."""
+def test_every_example_is_checked() -> None:
+    """Every example block in the documents has a test in this file."""
     assert {name for language, name in BLOCKS if language == "hex"} == CHECKED
     pairs = {name for language, name in BLOCKS if language == "python"}
     assert pairs == {*CHECKED, "names"}
@@ -136,10 +136,10 @@ def test_compressed_entry_examples_agree(codec: CodecName) -> None:
     body, data = value_of(f"entry-{codec}"), hex_of(f"entry-{codec}")
     encoder = EntryCodec(Compression(codec, bytes_min=0))
     assert EntryCodec(Compression()).decode(data) == body
-    made = encoder.encode(body.records, body.timestamp_us)
-    # The same up to what the library makes: other versions of it may make other bytes.
-    assert made[:24] == data[:24]
-    assert encoder.decode(made) == body
+    encoded = encoder.encode(body.records, body.timestamp_us)
+    # Compare only the header: other library versions may compress differently.
+    assert encoded[:24] == data[:24]
+    assert encoder.decode(encoded) == body
 
 
 def test_labels_example_agrees() -> None:
@@ -171,7 +171,7 @@ def test_layout_example_agrees() -> None:
 
 
 def _write_journal() -> bytes:
-    """Return the first file of a unit's journal, written as a unit does."""
+    """Return the first file of a unit's journal, written as a unit writes it."""
     header, *_, record = value_of("journal")
     disk = FakeDisk()
     identity = corfu.storage_units.recovery.UnitIdentity(
@@ -233,9 +233,9 @@ def test_journal_digests_are_seeded_as_stated() -> None:
 
 def test_index_example_agrees() -> None:
     file, index = corfu.storage_units.index, value_of("index")
-    whose = NAMES["unit"], NAMES["incarnation"]
-    assert file.encode_index(index, *whose) == hex_of("index")
-    assert file.decode_index(hex_of("index"), index.serial, *whose) == index
+    owner = NAMES["unit"], NAMES["incarnation"]
+    assert file.encode_index(index, *owner) == hex_of("index")
+    assert file.decode_index(hex_of("index"), index.serial, *owner) == index
 
 
 def test_unit_identity_example_agrees() -> None:

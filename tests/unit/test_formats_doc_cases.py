@@ -1,4 +1,4 @@
-"""The odd cases that docs/reference/formats.md spells out: lengths at a boundary, and what is refused."""
+"""The edge cases in docs/reference/formats.md: boundary lengths and refused input."""
 
 from __future__ import annotations
 
@@ -59,14 +59,14 @@ def test_entry_headers_are_skipped() -> None:
         b"\x81\x18\x05",  # 5, not in its shortest form
         b"\x9f\x05\xff",  # an array of indefinite length
         b"\x81\x05\x00",  # a byte after the value
-        b"\x81\xf5",  # true where a number is wanted
+        b"\x81\xf5",  # true where a number is expected
         b"\x81\x20",  # -1
         b"\x81\xc1\x05",  # a tag
         b"\x81\xf9\x45\x00",  # 5.0
         b"\xa1\x05\x05",  # a map
         b"\x80",
         b"\x82\x05\x05",
-        cbor2.dumps([2**63]),  # no offset
+        cbor2.dumps([2**63]),  # above OFFSET_MAX
     ],
 )
 def test_cbor_other_than_canonical_is_refused(body: bytes) -> None:
@@ -108,6 +108,6 @@ def test_record_that_does_not_fit_the_rest_begins_the_next_file() -> None:
 
 
 @pytest.mark.parametrize("units", [8, 9, 15, 16, 17, 1000, 4095, 4097, 131_081])
-def test_cell_tells_a_length_from_above_by_less_than_a_quarter(units: int) -> None:
+def test_cell_overestimates_a_length_by_less_than_a_quarter(units: int) -> None:
     length = 8 * units
     assert length <= length_bound(length_code(length)) < 1.25 * length

@@ -1,4 +1,4 @@
-"""The tables and lists of docs/reference/formats.md have the sizes, fields and numbers of the code."""
+"""The tables of docs/reference/formats.md match the sizes, fields and numbers in the code."""
 
 from __future__ import annotations
 
@@ -82,7 +82,7 @@ DISPLAYED = {corfu.storage_units.standing._Written: "Standing"}
 
 
 def _text(kind: Any) -> str:
-    """Return a type as the document writes it."""
+    """Return the document's notation for a type."""
     arguments = typing.get_args(kind)
     if typing.get_origin(kind) is tuple:
         (element,) = [each for each in arguments if each is not Ellipsis]
@@ -155,7 +155,7 @@ def test_shapes_of_commands_are_those_of_the_code() -> None:
 
 
 def test_shapes_of_values_are_those_of_the_code() -> None:
-    assert rows_of("Values inside them") == value_rows()
+    assert rows_of("Nested values") == value_rows()
 
 
 def test_data_messages_are_listed_with_their_numbers() -> None:

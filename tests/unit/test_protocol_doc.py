@@ -1,4 +1,4 @@
-"""docs/reference/protocol.md lists all messages, and the rules that tests say they hold."""
+"""docs/reference/protocol.md lists every message, and every rule that a test is marked with."""
 
 from __future__ import annotations
 
@@ -13,11 +13,11 @@ CODE = (".py", ".rs")
 CITED = re.compile(r"\b[Rr]ule `([\w-]+)`")
 
 
-def test_rules_have_a_name_each_and_a_test_that_names_it() -> None:
+def test_every_rule_has_a_unique_name_and_a_test() -> None:
     names = Counter(name for name, _ in rules())
     assert [name for name, times in names.items() if times > 1] == []
     assert [name for name in names if not re.fullmatch(r"[a-z]+(-[a-z]+)+", name)] == []
-    # A row that `rules` does not take for one would be lost.
+    # A row that `rules` fails to parse would be silently skipped.
     listed = section()
     assert len(names) == listed.count("\n| ") - listed.count("\n| name | rule | why |\n") > 0
     marked = {name for name, _ in marks()}
@@ -25,7 +25,7 @@ def test_rules_have_a_name_each_and_a_test_that_names_it() -> None:
     assert marked - names.keys() == set(), "no page has such a rule"
 
 
-def test_comments_cite_rules_that_there_are() -> None:
+def test_comments_cite_existing_rules() -> None:
     folders = (ROOT / folder for folder in ("corfu", "sequencer", "storage_units"))
     files = (path for folder in folders for path in folder.rglob("*.*") if path.suffix in CODE)
     cited = {name for path in files for name in re.findall(CITED, path.read_text())}

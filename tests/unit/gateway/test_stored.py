@@ -45,7 +45,10 @@ def tables():
         f"| {number} | {kind.__name__} | {fields(inspect.type_info(kind), values)} |"
         for number, kind in sorted(COMMAND_TYPES.items())
     ]
-    return {"Kinds of note": commands, "Values in notes and checkpoints": sorted(values)}
+    return {
+        "Gateway commands": commands,
+        "Values in gateway commands and checkpoints": sorted(values),
+    }
 
 
 def test_tables_are_those_of_the_code():
