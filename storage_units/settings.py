@@ -50,7 +50,7 @@ class UnitSettings(Struct, frozen=True, kw_only=True):
     """After that such a wait is given up, unanswered; the asker owns the retry."""
 
     offers: bool = True
-    """Takes entries that clients send to all units of a chain at once (docs/reference/protocol.md)."""
+    """Whether the unit accepts fan-out writes (docs/reference/protocol.md)."""
 
     parallel_persist: bool = True
     """Entries are forwarded before their own fsync, so that a chain costs one fsync time.

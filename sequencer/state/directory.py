@@ -2,7 +2,8 @@
 
 No I/O. `ReplicaState` is small, and each command replaces it. The directory may hold megabytes, so
 commands change it in place and update its digest incrementally. It is empty until `OpenDirectory`
-is applied, which replicas of the first release cannot do (docs/reference/protocol.md, "The directory").
+is applied, which replicas of the first release cannot do (see "The directory" in
+docs/reference/protocol.md).
 """
 
 from __future__ import annotations

@@ -1,7 +1,8 @@
 """Directory data for Kafka gateways: their consumer group, stream shapes, and cells.
 
 A *shape* is a stream's partitioning and compaction setting. A *cell* is a small, versioned value.
-No I/O. Every command tolerates being applied late or twice. The encodings are in docs/reference/formats.md.
+No I/O. Every command tolerates being applied late or twice. The encodings are in
+docs/reference/formats.md.
 """
 
 from __future__ import annotations
