@@ -38,6 +38,7 @@ class Health:
         problems: Descriptions of everything that is degraded, including `lost`.
         remarks: Other things that the operator should know.
         lost: Descriptions of lost offsets. These problems last until the offsets are trimmed.
+        overloaded: The servers that are alive but late; see `with_overload`.
     """
 
     best: StatusIs
@@ -46,6 +47,7 @@ class Health:
     problems: tuple[str, ...]
     remarks: tuple[str, ...] = ()
     lost: tuple[str, ...] = ()
+    overloaded: frozenset[Address] = frozenset()
 
     @property
     def missing(self) -> tuple[str, ...]:
@@ -172,6 +174,51 @@ def _slow(
         usual_s = median(others) if others else math.inf
         if took_s > max(SLOW_S, SLOW_TIMES * usual_s):
             yield unit, took_s, usual_s
+
+
+OVERLOAD_S = 0.5
+"""A server is overloaded if its event loop, its reads or its probe replies are this late."""
+
+
+def with_overload(health: Health, counts: Mapping[Address, Mapping[str, int]]) -> Health:
+    """Report each server that is alive but late as overloaded, and no longer as silent.
+
+    `counts` has the counters of each server that returned them.
+    """
+    leader = counts.get(health.leader_address, {}) if health.leader_address else {}
+    silent = {unit.address: unit for unit in health.best.units if not is_up(unit)}
+    servers = [(f"replica {each.id}", each.address, 0) for each in health.replicas] + [
+        (f"storage unit {each.unit}", each.address, leader.get(f"late_reply_us_{each.unit}", 0))
+        for each in health.best.units
+    ]
+    problems, remarks, overloaded = list(health.problems), list(health.remarks), set()
+    for name, address, late_us in servers:
+        own = counts.get(address, {})
+        delays_us = {
+            "its event loop runs up to {} late": own.get("loop_delay_us", 0),
+            f"{own.get('reads_queued', 0):,} reads are queued for {{}}": own.get("read_wait_us", 0),
+            "it answers probes up to {} late": late_us,
+        }
+        symptoms = [
+            text.format(f"{us / 1e6:.1f} s")
+            for text, us in delays_us.items()
+            if us >= OVERLOAD_S * 1e6
+        ]
+        if not symptoms:
+            continue
+        overloaded.add(address)
+        text = (
+            f"{name} at {address} is overloaded: {', '.join(symptoms)}. Give it more CPU, or "
+            "reduce its load (corfu top shows it)"
+        )
+        if address in silent:
+            as_silent = _unit_problems(health.best, silent[address])
+            problems = [text if each in as_silent else each for each in problems]
+        else:
+            remarks.append(text)
+    return replace(
+        health, problems=tuple(problems), remarks=tuple(remarks), overloaded=frozenset(overloaded)
+    )
 
 
 DISK_WARNING_PERCENT = 60

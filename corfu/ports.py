@@ -11,6 +11,7 @@ from typing import Protocol, runtime_checkable
 
 from msgspec import Struct
 
+from corfu.codec import Encoded
 from corfu.errors import AccessError, PortableError
 from corfu.messages import Message
 from corfu.types import Address, ClusterId, RequestId
@@ -146,6 +147,17 @@ class Datagrams(Protocol):
 
     def listen(self, receive: Callable[[bytes, Address], None]) -> None:
         """Hand every received datagram to `receive`, from now on."""
+        ...
+
+    async def is_port_closed(self, to: Address) -> bool:
+        """Return True if the host reports that no process listens at a numeric address.
+
+        Returns False after a short wait if the process exists, or the host does not respond.
+        """
+        ...
+
+    def has_input(self) -> bool:
+        """Return True if a datagram has arrived that was not handed to `receive` yet."""
         ...
 
     def close(self) -> None:
@@ -287,6 +299,15 @@ class Send(Struct, frozen=True):
     """It is an answer that may leave in one burst, however long: its receiver asked for that."""
 
 
+class SendEncoded(Struct, frozen=True):
+    """A `Send` of a reply that the fast path has already encoded."""
+
+    to: Address
+    wire: Encoded
+    ordered: bool
+    burst: bool
+
+
 class Persist(Struct, frozen=True):
     """The core appended to its journal: every later ordered `Send` waits until that is durable.
 
@@ -317,4 +338,4 @@ class Tell(Struct, frozen=True):
     what: object
 
 
-Effect = Send | Persist | Fetch | Tell
+Effect = Send | SendEncoded | Persist | Fetch | Tell

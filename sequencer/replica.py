@@ -9,6 +9,7 @@ from __future__ import annotations
 import math
 import random
 from collections.abc import Callable
+from functools import partial
 from types import ModuleType
 from typing import TYPE_CHECKING, get_args
 
@@ -19,6 +20,7 @@ from corfu.messages import (
     FEATURE_RELAY,
     FeaturesAre,
     GetFeatures,
+    GetGroup,
     GetHistory,
     GetHoles,
     GetImage,
@@ -32,6 +34,9 @@ from corfu.messages import (
     Heartbeat,
     HolesAre,
     ImagePart,
+    ListGroups,
+    ListKeys,
+    ListStreams,
     Message,
     Moved,
     NotLeader,
@@ -55,6 +60,7 @@ from corfu.messages import (
     members_of,
 )
 from corfu.ports import DiskOperation, Effect
+from corfu.scheduler import Scheduler, WorkKind, WorkLimits
 from corfu.timers import Timers
 from corfu.types import (
     Address,
@@ -116,6 +122,14 @@ stops being idle.
 
 _Query = GetLayout | GetStatus | GetHistory | GetTimes | GetReasons | GetState
 
+_INSPECTIONS = frozenset(
+    (GetStatus, GetHistory, GetState, GetHoles, ListStreams, ListGroups, GetGroup, ListKeys)
+)
+"""Requests with long replies. They yield to tokens and Paxos: rule `bulk-work-yields`."""
+
+_INSPECTION_US = 500
+"""Estimated cost of one of them."""
+
 
 class ReplicaCore:
     """One sequencer replica. It grants tokens only from `begin_granting` until it is deposed."""
@@ -142,6 +156,7 @@ class ReplicaCore:
         )
         self._settings = settings
         self._out = PendingEffects()
+        self._scheduler = Scheduler(WorkLimits())
         self._token_handler: TokenHandler | None = None
         self._issued_before = 0
         """The number of tokens issued in earlier epochs."""
@@ -220,9 +235,34 @@ class ReplicaCore:
         """Handle a message. Never raises because of what a peer sent."""
         handle = self._handlers.get(type(message))
         # Other messages are late replies, or are meant for a unit, and are ignored.
-        if handle is not None:
-            handle(message, sender, now)
+        if handle is None:
+            return self._out.drain()
+        if type(message) in _INSPECTIONS:
+            job = partial(self._inspect, handle, message, sender)
+            return self._scheduler.submit(WorkKind.INSPECTION, message, sender, job, now)
+        handle(message, sender, now)
         return self._out.drain()
+
+    def _inspect(
+        self, handle: Handler, message: Message, sender: Address, now: float
+    ) -> list[Effect]:
+        self._scheduler.charge(_INSPECTION_US)
+        handle(message, sender, now)
+        return self._out.drain()
+
+    @property
+    def has_queued_work(self) -> bool:
+        """True if work waits for its turn. Otherwise `work` only renews the budget."""
+        return self._scheduler.has_queued_work
+
+    @property
+    def has_work(self) -> bool:
+        """True if `work` must be called in a later turn of the event loop."""
+        return self._scheduler.has_work
+
+    def work(self, now: float) -> list[Effect]:
+        """Serve as many queued inspections as the budget of one turn allows."""
+        return self._scheduler.run(now)
 
     def tick(self, now: float) -> list[Effect]:
         """Run the timers that are due."""
@@ -230,17 +270,23 @@ class ReplicaCore:
         return self._out.drain()
 
     def counts(self, now: float) -> dict[str, int]:
-        """Return the counters for `GetCounts`: retention, tokens issued and write latency."""
+        """Return the counters for `GetCounts`: load, retention, tokens and late units."""
         issued = self._issued_before + (
             0 if self._token_handler is None else self._token_handler.issued
         )
         retention = retention_of(self.directory)
         return {
+            "reads_queued": self._scheduler.queued,
+            "read_wait_us": round(1e6 * self._scheduler.wait_s(now)),
             "has_gateways": int(self.directory.has_gateways),
             "retention_s": retention.time_s,
             "retention_bytes": retention.size_bytes,
             "tokens_issued": issued,
             "write_p50_us": self._median_latency.usual_us(now),
+            **{
+                f"late_reply_us_{unit}": round(1e6 * seconds)
+                for unit, seconds in self.tracker.stalled_units(now).items()
+            },
         }
 
     def fetched(self, ticket: int, data: bytes | None, now: float) -> list[Effect]:

@@ -56,6 +56,9 @@ from .standing import Standing, layout_record, seal_record
 _BLOCKS_MAX = 6000
 """Most blocks in one Sealed: some 6 M offsets above closed_until, and it still fits a message."""
 
+_OFFSET_US = 4
+"""Estimated cost of inspecting one offset."""
+
 ControlRequest = Seal | Install | TrimTo | Probe | Resolve | Rebuild | Scrub
 
 
@@ -67,7 +70,7 @@ class Control:
         context: UnitContext,
         *,
         session: Incarnation,
-        on_seal: Callable[[], list[Effect]],
+        on_seal: Callable[[float], None],
         on_install: Callable[[float], None],
         silent: Callable[[float], tuple[SilentUnit, ...]],
     ) -> None:
@@ -76,7 +79,7 @@ class Control:
         Args:
             context: What all handlers share.
             session: 16 bytes that no other process has.
-            on_seal: Ends what waits in the old epoch; returns the answers.
+            on_seal: Ends what waits in the old epoch.
             on_install: Told that the layout is another one.
             silent: Which next units do not answer pings.
         """
@@ -102,7 +105,7 @@ class Control:
         sealed = self._context.standing.sealed
         return [Send(sender, Refused(message.request, sealed, Offset(0), reason))]
 
-    def seal(self, message: Seal, sender: Address) -> list[Effect]:
+    def seal(self, message: Seal, sender: Address, now: float) -> list[Effect]:
         """Handle a Seal: refuse every older epoch for ever.
 
         It stands in the same queue as Writes: what was admitted before it is in the journal
@@ -128,13 +131,12 @@ class Control:
             return self.refuse(message, Reason.LOST_STATE, sender)
         if not store.has_order_room(2 + len(message.lost)):
             return self.refuse(message, context.no_room(), sender)
-        effects: list[Effect] = []
         if message.epoch > standing.sealed:
             standing.epoch_before, standing.sealed = standing.sealed, message.epoch
             store.put_other(seal_record(standing.sealed, standing.epoch_before))
             # Requests admitted and stored still forward and reply in their own epoch. What only
             # waits (held reads, fills that lack values) has changed nothing and ends here.
-            effects = self._on_seal()
+            self._on_seal(now)
         # Else the same Seal again: the same answer, with the epoch held before its first. That
         # holds after a restart as well; but what the process served of this epoch before, it
         # does not serve again (`Standing.serving`).
@@ -153,7 +155,7 @@ class Control:
             store.blocks(_BLOCKS_MAX),
             store.suspicion.unknown,
         )
-        return [*effects, Send(sender, sealed)]
+        return [Send(sender, sealed)]
 
     def install(self, message: Install, sender: Address, now: float) -> list[Effect]:
         """Handle an Install: the activated layout of exactly the sealed epoch."""
@@ -273,6 +275,7 @@ class Repair:
         if not message.start < message.end <= OFFSET_MAX:
             return self._refuse_inspect(message, Reason.MALFORMED, sender)
         end = Offset(min(message.end, message.start + HELD_MAX))
+        context.scheduler.charge(_OFFSET_US * (end - message.start))
         listed: list[InspectedOffset] = []
         unnamed: list[Offset] = []
         for number in range(message.start, end):
@@ -322,9 +325,6 @@ class Repair:
         return self._context.standing.seat_of(offset) is None
 
     def _load_first(self, message: Inspect, offsets: list[Offset], sender: Address) -> list[Effect]:
-        if self._context.loads.full:
-            return self._refuse_inspect(message, Reason.BUSY, sender)
-
         def then(_: Mapping[Offset, StoredEntry], __: float) -> list[Effect]:
             return self.inspect(message, sender)
 
@@ -450,6 +450,7 @@ class Rebuilds:
             return self._refuse(message, context.no_room(), sender)
         if self._copies.busy(message.request, now):
             return []
+        context.scheduler.charge(2 * _OFFSET_US * len(message.items))
         store.raise_marks(message.trim_mark, message.closed_until)
         unnamed = [item.offset for item in message.items if self._must_look(item)]
         if unnamed:

@@ -11,11 +11,12 @@ from __future__ import annotations
 import math
 from bisect import bisect_left
 from collections import deque
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 
 from corfu.journal.format import journal_name
 from corfu.messages import Fill, Scrub, ScrubIs
 from corfu.ports import Effect, Send
+from corfu.scheduler import WorkKind
 from corfu.timers import Timers
 from corfu.types import Address, Offset, RequestId, State
 
@@ -47,7 +48,7 @@ _RECORD_COST_BYTES = 4096
 """What a record counts for beside its bytes: many small ones cost time, not bandwidth."""
 
 _BUSY_S = 0.05
-"""After that it is looked whether the disk has become free for a step."""
+"""A step is postponed by this long while requests are waiting."""
 
 _LISTED_MAX = 1000
 """Most damaged offsets listed in one answer."""
@@ -80,10 +81,16 @@ class Scrubbing:
 
     def _tick(self, now: float) -> list[Effect]:
         """Begin a pass, or take its next step."""
-        if self._context.loads.full:
-            # Requests come first.
+        if self._context.scheduler.is_congested:
+            # Rule `scrub-gives-way`.
             self._timer.set(now + _BUSY_S)
             return []
+        self._timer.set(None)
+        self._waiting = True
+        return self._context.scheduler.step(WorkKind.SCRUB, self._run_step, now)
+
+    def _run_step(self, now: float) -> list[Effect]:
+        self._waiting = False
         if not self._running:
             self._begin(asked=False)
         return self._step(now)
@@ -96,7 +103,6 @@ class Scrubbing:
             self._asked_by = message.request
             self._begin(asked=True)
             if not self._waiting:
-                self._timer.set(now)
                 effects = self._tick(now)
         return [*effects, Send(sender, self._report(message), ordered=False)]
 
@@ -172,14 +178,16 @@ class Scrubbing:
         # An index takes less than the records that it names, whatever their size.
         length = 2 * self._context.settings.journal_file_bytes
 
-        def then(data: bytes | None, now: float) -> list[Effect]:
+        def then(files: Sequence[bytes | None], now: float) -> list[Effect]:
+            (data,) = files
             self._pause(len(data or b""), 1, now)
             self._take_index(serial, data)
             return []
 
         self._waiting = True
         self._timer.set(None)
-        return self._context.loads.read_file(index_name(serial), length, then)
+        whole = (index_name(serial), 0, length, True)
+        return self._context.loads.read_ranges([whole], then)
 
     def _take_index(self, serial: int, data: bytes | None) -> None:
         standing, files = self._context.standing, self._context.store.files

@@ -349,51 +349,81 @@ class ParkedRead(NamedTuple):
 
 
 class ParkedReads:
-    """The book of them, in the order in which they came."""
+    """The parked Reads in order of arrival, and the queue of those that were woken.
+
+    Waking only marks a Read, so that the replies can be spread over several event-loop turns.
+    """
 
     def __init__(self) -> None:
         self.deadline: float | None = None
-        """Before this nobody's time is over. Perhaps it is of one that was answered meanwhile: to
-        look once for nothing costs less than another timer after each answer."""
+        """No Read expires before this time. It may belong to a Read that was answered meanwhile:
+        one needless timer costs less than moving the timer after each reply."""
         self._reads: dict[RequestId, ParkedRead] = {}
+        self._woken: OrderedDict[RequestId, tuple[int, int]] = OrderedDict()
 
     def __len__(self) -> int:
         return len(self._reads)
 
     def put(self, parked: ParkedRead) -> None:
-        """Hold one that is not here."""
+        """Park a Read, replacing one with the same request id."""
+        self.drop(parked.message.request)
         self._reads[parked.message.request] = parked
         if self.deadline is None or parked.until < self.deadline:
             self.deadline = parked.until
 
     def drop(self, request: RequestId) -> None:
-        """Forget one, if it is here: it was answered, or has come again."""
-        self._reads.pop(request, None)
+        """Remove a Read, if it is parked."""
+        if self._reads.pop(request, None) is not None:
+            self._woken.pop(request, None)
 
-    def get(self, request: RequestId) -> ParkedRead:
-        """Return one that is here."""
-        return self._reads[request]
+    def wake(self, start: int, end: int) -> None:
+        """Wake the Reads that wait for offsets in `[start, end)`."""
+        woken = self._woken
+        for request, (message, _, _, _) in self._reads.items():
+            if message.offset < end and start < message.end:
+                low, high = woken.get(request, (0, 0))
+                woken[request] = (min(low, start), max(high, end)) if low < high else (start, end)
 
-    def overlapping(self, start: Offset, end: Offset) -> list[ParkedRead]:
-        """Return those that wait for offsets in `[start, end)`."""
-        found = self._reads.values()
-        return [one for one in found if one.message.offset < end and start < one.message.end]
+    def wake_requests(self, requests: Iterable[RequestId]) -> None:
+        """Wake those of these Reads that are parked."""
+        for request in requests:
+            if request in self._reads:
+                self._woken.setdefault(request, (0, 0))
 
-    def take_due(self, now: float) -> list[ParkedRead]:
-        """Take out those whose time is over."""
-        if self.deadline is None or now < self.deadline:
-            return []
-        due = [parked for parked in self._reads.values() if parked.until <= now]
-        for parked in due:
-            del self._reads[parked.message.request]
-        self.deadline = min((parked.until for parked in self._reads.values()), default=None)
-        return due
+    def expire(self, now: float, below: int) -> int:
+        """Wake the Reads that are due, and expire those that start below an offset.
 
-    def take_all(self) -> list[ParkedRead]:
-        """Take out all."""
-        self.deadline = None
-        taken, self._reads = self._reads, {}
-        return list(taken.values())
+        Returns:
+            The number of the latter.
+        """
+        reads = self._reads
+        early = [request for request, parked in reads.items() if parked.message.offset < below]
+        for request in early:
+            if reads[request].until > now:
+                reads[request] = reads[request]._replace(until=now)
+        self.wake_requests([request for request, parked in reads.items() if parked.until <= now])
+        later = [parked.until for parked in reads.values() if parked.until > now]
+        self.deadline = min(later, default=None)
+        return len(early)
+
+    @property
+    def has_woken(self) -> bool:
+        """True if a Read was woken and has not been served."""
+        return bool(self._woken)
+
+    def first_woken(self) -> tuple[ParkedRead, Offset, Offset] | None:
+        """Return the Read that was woken first, and the range of its new values (maybe empty).
+
+        It stays woken until `put`, `drop` or `sleep`.
+        """
+        for request, (start, end) in self._woken.items():
+            return self._reads[request], Offset(start), Offset(end)
+        return None
+
+    def sleep(self) -> None:
+        """Let the Read that was woken first continue to wait."""
+        if self._woken:
+            self._woken.popitem(last=False)
 
 
 # Where the recent entries of each stream are, and who waits for the next one.

@@ -2,76 +2,40 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Sequence
+from functools import partial
 
-import xxhash
-from msgspec import Struct
 from msgspec.structs import replace
 
 from corfu.config import ENTRY_BYTES_MAX, HELD_MAX, PART_BYTES_MAX
-from corfu.filters import Filter, streams_in
+from corfu.filters import Filter
 from corfu.messages import (
     READ_BURST,
     READ_HEADS,
     Copy,
-    Entries,
-    Entry,
     Read,
     ReadFiltered,
     Reason,
-    WrongEpoch,
 )
-from corfu.ports import Effect, Send
+from corfu.ports import Effect
+from corfu.scheduler import WorkKind
 from corfu.timers import Timers
-from corfu.types import JUNK_ID, OFFSET_MAX, Address, Digest, Epoch, Offset, State
+from corfu.types import OFFSET_MAX, Address, Offset, State
 
 from .context import UnitContext
-from .index import JUNK_NAME, StoredEntry
 from .memory import ParkedRead, ParkedReads
+from .selection import LISTED_MAX, FastSelector, Selection, Selector
 from .standing import ChainPosition
-
-_ENTRY_OVERHEAD_BYTES = 64
-"""What one listed offset takes in a reply beside its entry, and a little more."""
-
-_LISTED_MAX = HELD_MAX
-"""Most offsets listed in one reply."""
 
 _RECENT_REACH = 16
 """Among recent entries a filtered Read looks at so many times `read_offsets_max`: that is cheap."""
 
 
-class _Found(Struct, frozen=True):
-    """What one reply will list: offsets in order, how many bytes they take, and where it ends.
+_PYTHON_REACH_MAX = 8192
+"""Most recent offsets that a filtered Read passes over without the fast path: about 4 ms."""
 
-    `hot` are the entries in memory, kept from now on: the cache may drop them before the `cold`
-    ones are read.
-    """
-
-    offsets: tuple[Offset, ...]
-    size: int
-    end: Offset
-    hot: dict[Offset, StoredEntry]
-    cold: tuple[Offset, ...]
-    durable: bool
-    tentative: frozenset[Offset] = frozenset()
-    """Offsets whose tentative entries the asker may copy."""
-    only: Filter | None = None
-    """Leaves out some of the offsets, once their entries are read."""
-    behind: Offset | None = None
-    """A wanted entry beyond `end`; see `ReadFiltered`."""
-
-
-def _passes(entry: Entry, only: Filter) -> bool:
-    if entry.state is State.DATA:
-        return only.overlaps(streams_in(entry.entry))
-    return entry.state is not State.JUNK
-
-
-def _as_needed(entry: Entry, only: Filter) -> Entry:
-    needed = only.strip_if_unneeded(entry.entry)
-    if needed is entry.entry:
-        return entry
-    return entry._replace(digest=Digest(xxhash.xxh3_64_intdigest(needed)), entry=needed)
+_SCAN_OFFSETS_MIN = 64
+"""A Read is a scan if it starts more than this many offsets of the chain below the local tail."""
 
 
 def _follows(message: Read) -> bool:
@@ -79,19 +43,33 @@ def _follows(message: Read) -> bool:
     return message.wait_ms > 0 and message.bytes_max > PART_BYTES_MAX
 
 
-def _wrong_epoch(held: list[ParkedRead], epoch: Epoch) -> list[Effect]:
-    return [
-        Send(parked.sender, WrongEpoch(parked.message.request, epoch, parked.message.offset))
-        for parked in held
-    ]
-
-
 class Answering:
-    """Answers from what is held; changes nothing."""
+    """Base of both read handlers: admission, scheduling and the parked Reads."""
 
-    def __init__(self, context: UnitContext) -> None:
+    def __init__(self, context: UnitContext, parked: ParkedReads, timers: Timers) -> None:
         self._context = context
-        self._loading: set[tuple[Read | Copy, Address]] = set()
+        self._selector = Selector(context)
+        self.fast_selector: FastSelector | None = None
+        """Set where the fast path is available."""
+        self.parked = parked
+        """Reads that wait for a value."""
+        # The fast path parks only Reads that expire no sooner than this timer is due.
+        self._timer = timers.add(self._expire, lambda: parked.deadline)
+
+    def expire_below(self, offset: Offset, now: float) -> int:
+        """Expire the parked Reads that start below an offset, and return their number."""
+        count = self.parked.expire(now, offset)
+        self._timer.move()
+        return count
+
+    def _expire(self, now: float) -> None:
+        self.parked.expire(now, 0)
+
+    def _is_scan(self, message: Read) -> bool:
+        """Return True if a Read belongs to a reader that is catching up."""
+        behind = self._context.store.index.end - message.offset
+        step = self._context.standing.step
+        return message.end - message.offset > 1 and behind > _SCAN_OFFSETS_MIN * step
 
     def _admit(self, message: Read, sender: Address) -> ChainPosition | list[Effect]:
         """Return the seat for a Read, or its refusal: only the tail unit shows values.
@@ -102,9 +80,6 @@ class Answering:
         refused = context.not_served(message, sender)
         if refused is not None:
             return refused
-        if self._loading and (message, sender) in self._loading:
-            # Its answer is coming. To read it all again would make a slow unit slower still.
-            return []
         if not message.offset < message.end <= OFFSET_MAX:
             return context.refuse(message, Reason.MALFORMED, sender)
         seat = context.standing.seat_of_range(message.offset, message.end)
@@ -114,165 +89,29 @@ class Answering:
             return context.refuse(message, Reason.WRONG_UNIT, sender)
         return seat
 
-    def _seat(self, parked: ParkedRead) -> ChainPosition:
-        """Return the seat that admitted a held Read: none outlives its epoch."""
-        seat = self._context.standing.seat_of_range(parked.message.offset, parked.message.end)
-        assert seat is not None
-        return seat
-
-    def _choose(
-        self,
-        offsets: range | list[Offset],
-        end: Offset,
-        bytes_max: int,
-        *,
-        is_head: bool,
-        tentative: frozenset[Offset] = frozenset(),
-        only: Filter | None = None,
-    ) -> _Found:
-        store = self._context.store
-        state_of = store.state_at_head if is_head else store.state
-        listed: list[Offset] = []
-        hot: dict[Offset, StoredEntry] = {}
-        cold: list[Offset] = []
-        durable = store.others_durable
-        total = 0
-        for number in offsets:
-            offset = Offset(number)
-            state = State.DATA if offset in tentative else state_of(offset)
-            if state in (State.EMPTY, State.TRIMMED):
-                continue
-            size = _ENTRY_OVERHEAD_BYTES
-            held = store.memory.entry(offset) if state is State.DATA else None
-            if held is not None and only is not None:
-                size += len(only.strip_if_unneeded(held.entry))
-            elif state is State.DATA:
-                size += store.length_bound(offset)
-            if listed and (total + size > bytes_max or len(listed) == _LISTED_MAX):
-                end = offset
-                break
-            total += size
-            listed.append(offset)
-            if state is State.DATA:
-                durable = durable and store.durable(offset)
-                if held is None:
-                    cold.append(offset)
-                else:
-                    hot[offset] = held
-        return _Found(tuple(listed), total, end, hot, tuple(cold), durable, tentative, only)
-
-    def _answer(
-        self, message: Read | Copy, found: _Found, sender: Address, now: float
-    ) -> list[Effect]:
-        """Send what was found, after reading from disk what is not in memory."""
-        context = self._context
-        if not found.cold:
-            return self._replies(message, found, found.hot, sender)
-        if context.loads.full:
-            return context.refuse(message, Reason.BUSY, sender)
-
-        def then(values: Mapping[Offset, StoredEntry], _: float) -> list[Effect]:
-            self._loading.discard((message, sender))
-            # In the epoch that admitted it, whatever was sealed meanwhile: values are final, and
-            # what was EMPTY then is only a hint.
-            return self._replies(message, found, {**found.hot, **values}, sender)
-
-        self._loading.add((message, sender))
-        return context.loads.start(found.cold, then)
-
-    def _replies(
-        self,
-        message: Read | Copy,
-        found: _Found,
-        values: Mapping[Offset, StoredEntry],
-        sender: Address,
-    ) -> list[Effect]:
-        """Return the answer, in one message or in parts.
-
-        Parts follow each other without gap, and each leaves in one burst, for nothing but the
-        fragments of a larger body is acknowledged. The last one reaches the end that was asked
-        for; an answer that stops before says so by one more part, without length.
-        """
-        listed = [
-            entry
-            for offset in found.offsets
-            if (entry := self._entry(offset, values, found.tentative)) is not None
-        ]
-        if found.only is not None:
-            listed = [_as_needed(each, found.only) for each in listed if _passes(each, found.only)]
-        if found.behind is not None:
-            listed.append(Entry(found.behind, State.EMPTY, JUNK_ID, Digest(0), b""))
-        in_parts = isinstance(message, Read) and message.bytes_max > PART_BYTES_MAX
-        start, end = message.offset, found.end
-        parts: list[tuple[Offset, Offset, list[Entry]]] = []
-        group: list[Entry] = []
-        size = 0
-        for entry in listed if in_parts else ():
-            size += len(entry.entry) + _ENTRY_OVERHEAD_BYTES
-            if group and size > PART_BYTES_MAX:
-                parts.append((start, entry.offset, group))
-                start, group = entry.offset, []
-                size = len(entry.entry) + _ENTRY_OVERHEAD_BYTES
-            group.append(entry)
-        parts.append((start, end, group if in_parts else listed))
-        if isinstance(message, Read) and in_parts and start < end < message.end:
-            parts.append((end, end, []))
-        mark = self._context.standing.trim_mark
-        request, epoch = message.request, message.epoch
-        # Nothing is read from a record that waits for its fsync: then the reply waits, too.
-        ordered = not found.durable
-        burst = isinstance(message, ReadFiltered) and bool(message.flags & READ_BURST)
-        return [
-            Send(sender, Entries(request, epoch, first, last, mark, tuple(group)), ordered, burst)
-            for first, last, group in parts
-        ]
-
-    def _entry(
-        self,
-        offset: Offset,
-        values: Mapping[Offset, StoredEntry],
-        tentative: frozenset[Offset],
-    ) -> Entry | None:
-        """Return how the reply lists an offset now; None if it was trimmed meanwhile."""
-        store = self._context.store
-        state = store.state(offset)
-        if offset in tentative and offset in store.tentative:
-            state = State.DATA
-        match state:
-            case State.DATA:
-                held = values.get(offset)
-                if held is not None:
-                    name = held.name
-                    return Entry(offset, state, name.entry_id, name.digest, held.entry)
-                # Repaired while the reply was being read: the reader comes again.
-                return Entry(offset, State.DAMAGED, JUNK_ID, Digest(0), b"")
-            case State.JUNK | State.LOST:
-                return Entry(offset, state, JUNK_ID, Digest(0), b"")
-            case State.DAMAGED | State.EMPTY:
-                # It was listed, so EMPTY means the doubt of a head that cannot name it.
-                name = store.suspect(offset) or JUNK_NAME
-                return Entry(offset, State.DAMAGED, name.entry_id, name.digest, b"")
-            case State.TRIMMED:
-                return None
-
 
 class Reads(Answering):
-    """Takes Reads and Copies."""
-
-    def __init__(self, context: UnitContext, parked: ParkedReads, timers: Timers) -> None:
-        super().__init__(context)
-        # The compiled path parks only Reads that end no sooner than this is due.
-        self._timer = timers.add(self._expire, lambda: parked.deadline)
-        self.parked = parked
-        """Reads held until a value comes."""
+    """Handler of Read and Copy."""
 
     def read(self, message: Read, sender: Address, now: float) -> list[Effect]:
-        """Handle a Read."""
+        """Handle a Read when its turn comes."""
+        kind = WorkKind.SCANS if self._is_scan(message) else WorkKind.SHORT_READS
+        job = partial(self._read, message, sender, self.fast_selector)
+        return self._context.scheduler.submit(kind, message, sender, job, now)
+
+    def _read(
+        self, message: Read, sender: Address, fast: FastSelector | None, now: float
+    ) -> list[Effect]:
         context = self._context
         seat = self._admit(message, sender)
         if isinstance(seat, list):
             return seat
         self.parked.drop(message.request)
+        selection = fast and fast.select(message, *self._offsets(seat, message))
+        # A follower that is served from memory stays parked, which the code below arranges.
+        if fast and selection and (selection.extents or not _follows(message)):
+            fallback = partial(self._read, message, sender, None)
+            return fast.answer(message, selection, sender, now, fallback)
         found = self._find(seat, message)
         until = now + min(message.wait_ms / 1000, context.settings.park_s_max)
         parked = ParkedRead(message, sender, until)
@@ -280,9 +119,9 @@ class Reads(Answering):
             self.parked.put(parked)
             self._timer.move()
             return []
-        return self._answer_and_hold(parked, message, found, now)
+        return self._answer_and_hold(parked, message, found)
 
-    def _may_park(self, message: Read, found: _Found) -> bool:
+    def _may_park(self, message: Read, found: Selection) -> bool:
         context = self._context
         return (
             message.wait_ms > 0
@@ -292,30 +131,46 @@ class Reads(Answering):
             and len(self.parked) < context.settings.parked_max
         )
 
-    def wake(self, now: float) -> list[Effect]:
-        """Answer the held Reads that a value just stored has come for.
-
-        At once, though it waits for its fsync: the reply is ordered, so it waits as well.
-        """
+    def wake(self) -> None:
+        """Wake the parked Reads that wait for the values just stored."""
         fresh = self._context.store.fresh
-        effects: list[Effect] = []
         if self.parked.deadline is not None:
-            low = min(run.start for run in fresh)
-            high = max(run.end for run in fresh)
-            for parked in self.parked.overlapping(low, high):
-                asked = parked.message
-                if _follows(asked):
-                    start, end = max(asked.offset, low), min(asked.end, high)
-                    asked = replace(asked, offset=start, end=end)
-                found = self._find(self._seat(parked), asked)
-                if found.offsets:
-                    self.parked.drop(parked.message.request)
-                    effects += self._answer_and_hold(parked, asked, found, now)
-        return effects
+            self.parked.wake(min(run.start for run in fresh), max(run.end for run in fresh))
 
-    def _answer_and_hold(
-        self, parked: ParkedRead, asked: Read, found: _Found, now: float
-    ) -> list[Effect]:
+    def serve_woken(self, now: float) -> list[Effect]:
+        """Serve the Read that was woken first, if there is one.
+
+        A new value need not be committed yet: the reply is ordered, so it waits for the commit.
+        """
+        woken = self.parked.first_woken()
+        if woken is None:
+            return []
+        parked, low, high = woken
+        message = asked = parked.message
+        seat = self._admit(message, parked.sender)
+        if isinstance(seat, list):
+            # Sealed. The reader must find out where the log continues: this unit may have left.
+            self.parked.drop(message.request)
+            return seat
+        if low < high:
+            if _follows(message):
+                asked = replace(
+                    message, offset=max(message.offset, low), end=min(message.end, high)
+                )
+            found = self._find(seat, asked)
+            if found.offsets:
+                self.parked.drop(message.request)
+                return self._answer_and_hold(parked, asked, found)
+        if now < parked.until:
+            self.parked.sleep()
+            return []
+        # Expired. An empty reply is only a hint; after earlier parts, it marks the last one.
+        self.parked.drop(message.request)
+        if parked.answered:
+            message = replace(message, offset=message.end)
+        return self._selector.answer(message, self._find(seat, message), parked.sender)
+
+    def _answer_and_hold(self, parked: ParkedRead, asked: Read, found: Selection) -> list[Effect]:
         """Answer a Read, or a part of its range, with what was found there.
 
         One that follows is held again for what comes next, as long as there is a next part.
@@ -338,33 +193,14 @@ class Reads(Answering):
             asked, found = replace(asked, end=up_to), replace(found, end=up_to)
         else:
             asked = replace(asked, end=message.end)
-        return self._answer(asked, found, parked.sender, now)
-
-    def _expire(self, now: float) -> list[Effect]:
-        """Answer the held Reads whose time is over: nothing yet, which is only a hint.
-
-        Or no more: one that got parts of its answer hears by an empty one that it was the last.
-        """
-        effects: list[Effect] = []
-        for parked in self.parked.take_due(now):
-            message = parked.message
-            if parked.answered:
-                message = replace(message, offset=message.end)
-            found = self._find(self._seat(parked), message)
-            effects += self._answer(message, found, parked.sender, now)
-        return effects
-
-    def sealed(self, epoch: Epoch) -> list[Effect]:
-        """Answer all held Reads with the new epoch: their reader must look where the log goes on.
-
-        Else it would wait for ever at a unit that may have left the chain.
-        """
-        held = self.parked.take_all()
-        self._timer.move()
-        return _wrong_epoch(held, epoch)
+        return self._selector.answer(asked, found, parked.sender)
 
     def copy(self, message: Copy, sender: Address, now: float) -> list[Effect]:
-        """Handle a Copy: exactly these offsets, from any unit of their chain."""
+        """Handle a Copy when its turn comes: exactly these offsets, at any unit of their chain."""
+        job = partial(self._copy, message, sender)
+        return self._context.scheduler.submit(WorkKind.REPAIR, message, sender, job, now)
+
+    def _copy(self, message: Copy, sender: Address, _now: float) -> list[Effect]:
         context = self._context
         refused = context.not_served(message, sender)
         if refused is not None:
@@ -374,14 +210,14 @@ class Reads(Answering):
             return context.refuse(message, Reason.MALFORMED, sender)
         if any(context.standing.seat_of(offset) is None for offset in offsets):
             return context.refuse(message, Reason.WRONG_UNIT, sender)
-        found = self._choose(
+        found = self._selector.select(
             list(offsets),
             Offset(offsets[-1] + 1),
             ENTRY_BYTES_MAX,
             is_head=False,
             tentative=self._for_its_head(offsets, sender),
         )
-        return self._answer(message, found, sender, now)
+        return self._selector.answer(message, found, sender)
 
     def _for_its_head(self, offsets: tuple[Offset, ...], sender: Address) -> frozenset[Offset]:
         """Return which tentative entries are asked for by the head of their chain.
@@ -397,79 +233,75 @@ class Reads(Answering):
                 found.add(offset)
         return frozenset(found)
 
-    def _find(self, seat: ChainPosition, message: Read) -> _Found:
-        """Choose what a reply lists: as much as fits, from the start of the range.
+    def _find(self, seat: ChainPosition, message: Read) -> Selection:
+        """Select as much as fits in one reply, from the start of the range."""
+        offsets, end = self._offsets(seat, message)
+        bytes_max = min(message.bytes_max, ENTRY_BYTES_MAX)
+        return self._selector.select(offsets, end, bytes_max, is_head=seat.previous is None)
 
-        A tail unit that is the head, too, is the one whose EMPTY is acted upon.
+    def _offsets(self, seat: ChainPosition, message: Read) -> tuple[range, Offset]:
+        """Return the offsets to examine for one reply, and where it ends if all of them fit.
+
+        Readers act on the EMPTY of a tail unit that is also the head, so its doubt counts here.
         """
         context = self._context
-        store, standing = context.store, context.standing
-        is_head = seat.previous is None
-        horizon = store.horizon(is_head=is_head)
-        start = max(message.offset, standing.trim_mark)
+        horizon = context.store.horizon(is_head=seat.previous is None)
+        start = max(message.offset, context.standing.trim_mark)
         walk = seat.offsets(start, min(message.end, horizon))
-        looked_at = walk[: context.settings.read_offsets_max]
-        end = Offset(walk[len(looked_at)]) if len(looked_at) < len(walk) else message.end
-        bytes_max = min(message.bytes_max, ENTRY_BYTES_MAX)
-        return self._choose(looked_at, end, bytes_max, is_head=is_head)
+        examined = walk[: context.settings.read_offsets_max]
+        end = Offset(walk[len(examined)]) if len(examined) < len(walk) else message.end
+        return examined, end
 
 
 class FilteredReads(Answering):
-    """Takes filtered Reads. Those that are held sleep until `RecentStreams` wakes them."""
+    """Handler of ReadFiltered. A parked one sleeps until `RecentStreams` wakes it."""
 
     def __init__(self, context: UnitContext, parked: ParkedReads, timers: Timers) -> None:
-        super().__init__(context)
+        super().__init__(context, parked, timers)
         self._streams = context.store.streams
-        self.parked = parked
-        self._timer = timers.add(self._expire, lambda: self.parked.deadline)
 
     def read(self, message: ReadFiltered, sender: Address, now: float) -> list[Effect]:
-        """Handle a ReadFiltered."""
-        seat = self._admit(message, sender)
-        if isinstance(seat, list):
-            return seat
+        """Handle a ReadFiltered when its turn comes."""
+        kind = WorkKind.FILTERED_SCANS if self._is_scan(message) else WorkKind.SHORT_READS
+        job = partial(self._read, message, sender)
+        return self._context.scheduler.submit(kind, message, sender, job, now)
+
+    def _read(self, message: ReadFiltered, sender: Address, now: float) -> list[Effect]:
         if message.flags & ~(READ_HEADS | READ_BURST):
             return self._context.refuse(message, Reason.MALFORMED, sender)
         until = now + min(message.wait_ms / 1000, self._context.settings.park_s_max)
         only = Filter(frozenset(message.streams), message.slots)
         if message.flags & READ_HEADS:
             only = Filter(frozenset(), only.slots, whole=only.streams)
-        return self._serve(ParkedRead(message, sender, until), only, now)
+        return self._serve(ParkedRead(message, sender, until), only, self.fast_selector, now)
 
-    def wake(self, now: float) -> list[Effect]:
-        """Look again for the held Reads that something just stored concerns."""
+    def wake(self) -> None:
+        """Wake the parked Reads whose filter passes an entry just stored."""
         for run in self._context.store.fresh:
             self._streams.wake(*run)
-        return self._serve_again(map(self.parked.get, self._streams.take_woken()), now)
+        self.parked.wake_requests(self._streams.take_woken())
 
-    def answer_all(self, now: float) -> list[Effect]:
-        """Tell all who wait how far nothing has come for them."""
-        held = [parked._replace(until=now) for parked in self.parked.take_all()]
-        self._timer.move()
-        return self._serve_again(held, now)
+    def serve_woken(self, now: float) -> list[Effect]:
+        """Serve the Read that was woken first, if there is one."""
+        woken = self.parked.first_woken()
+        if woken is None:
+            return []
+        only = self._streams.filter_of(woken[0].message.request)
+        return self._serve(woken[0], only, self.fast_selector, now)
 
-    def sealed(self, epoch: Epoch) -> list[Effect]:
-        """See `Reads.sealed`."""
-        held = self.parked.take_all()
-        for parked in held:
-            self._streams.unwatch(parked.message.request)
-        self._timer.move()
-        return _wrong_epoch(held, epoch)
-
-    def _expire(self, now: float) -> list[Effect]:
-        return self._serve_again(self.parked.take_due(now), now)
-
-    def _serve_again(self, held: Iterable[ParkedRead], now: float) -> list[Effect]:
-        effects: list[Effect] = []
-        for parked in held:
-            effects += self._serve(parked, self._streams.filter_of(parked.message.request), now)
-        return effects
-
-    def _serve(self, parked: ParkedRead, only: Filter, now: float) -> list[Effect]:
-        """Answer a Read, or hold it while there is nothing to say."""
-        message, seat = parked.message, self._seat(parked)
+    def _serve(
+        self, parked: ParkedRead, only: Filter, fast: FastSelector | None, now: float
+    ) -> list[Effect]:
+        """Answer a Read, or park it while there is nothing to report."""
+        message, sender = parked.message, parked.sender
         self.parked.drop(message.request)
         self._streams.unwatch(message.request)
+        seat = self._admit(message, sender)
+        if isinstance(seat, list):
+            return seat
+        if fast and (selection := fast.select(message, *self._decided(seat, message, only), only)):
+            fallback = partial(self._serve, parked, only, None)
+            return fast.answer(message, selection, sender, now, fallback)
         offsets, end = self._look(seat, message, only)
         behind = None
         if not offsets and end < message.end and self._state(seat, end) is State.EMPTY:
@@ -484,8 +316,10 @@ class FilteredReads(Answering):
                 return []
         # What is left out may still wait for its fsync: a crash can make only junk of it.
         bytes_max = min(message.bytes_max, ENTRY_BYTES_MAX)
-        found = self._choose(offsets, end, bytes_max, is_head=seat.previous is None, only=only)
-        return self._answer(message, replace(found, behind=behind), parked.sender, now)
+        found = self._selector.select(
+            offsets, end, bytes_max, is_head=seat.previous is None, only=only
+        )
+        return self._selector.answer(message, replace(found, behind=behind), sender)
 
     def _may_wait(self, parked: ParkedRead, now: float) -> bool:
         context = self._context
@@ -494,6 +328,36 @@ class FilteredReads(Answering):
             and context.standing.trim_mark <= parked.message.offset
             and len(self.parked) < context.settings.parked_max
         )
+
+    def _decided(
+        self, seat: ChainPosition, message: Read, only: Filter
+    ) -> tuple[Sequence[int], Offset]:
+        """Return candidates for the fast path, and the end of the decided offsets that they cover.
+
+        Rule `filter-stops-at-empty`, as in `_look`.
+        """
+        start = seat.first(message.offset)
+        if start >= self._streams.start:
+            return self._recent(seat, message, only, start, HELD_MAX)
+        stop = min(message.end, start + seat.step * self._context.settings.read_offsets_max)
+        end = self._context.store.index.stored_until(start, stop, seat.step)
+        return range(start, end, seat.step), end
+
+    def _recent(
+        self, seat: ChainPosition, message: Read, only: Filter, start: Offset, most: int
+    ) -> tuple[list[Offset], Offset]:
+        """Return up to `most` recent offsets that pass a filter, and how far it searched."""
+        context = self._context
+        reach = context.settings.read_offsets_max * _RECENT_REACH
+        if self.fast_selector is None:
+            reach = min(reach, _PYTHON_REACH_MAX)
+        stop = min(message.end, start + seat.step * reach)
+        end = context.store.index.stored_until(start, stop, seat.step)
+        context.scheduler.charge((end - start) / seat.step / (64 if self.fast_selector else 2))
+        offsets = self._streams.matching(only, start, end, most)
+        if len(offsets) == most:
+            end = Offset(offsets[-1] + 1)
+        return list(filter(seat.holds, offsets)), end
 
     def _look(
         self, seat: ChainPosition, message: Read, only: Filter
@@ -509,15 +373,11 @@ class FilteredReads(Answering):
             return [], message.end
         if start < self._streams.start or (standing.lost and start < standing.lost[-1].end):
             return self._look_at_each(seat, message, start)
-        reach = seat.step * context.settings.read_offsets_max * _RECENT_REACH
-        end = context.store.index.stored_until(start, min(message.end, start + reach), seat.step)
-        offsets = self._streams.matching(only, start, end, _LISTED_MAX)
-        if len(offsets) == _LISTED_MAX:
-            end = Offset(offsets[-1] + 1)
-        elif end < message.end and self._state(seat, end) is State.DAMAGED:
+        offsets, end = self._recent(seat, message, only, start, LISTED_MAX)
+        if seat.holds(end) and end < message.end and self._state(seat, end) is State.DAMAGED:
             offsets.append(end)
             end = Offset(end + 1)
-        return list(filter(seat.holds, offsets)), end
+        return offsets, end
 
     def _look_at_each(
         self, seat: ChainPosition, message: Read, start: Offset
@@ -528,7 +388,7 @@ class FilteredReads(Answering):
         room = min(message.bytes_max, ENTRY_BYTES_MAX)
         for count, offset in enumerate(map(Offset, seat.offsets(start, message.end))):
             state = self._state(seat, offset)
-            is_full = room < 0 or len(offsets) == _LISTED_MAX
+            is_full = room < 0 or len(offsets) == LISTED_MAX
             if state is State.EMPTY or is_full or count == context.settings.read_offsets_max:
                 return offsets, offset
             if state is State.DATA:
@@ -540,7 +400,7 @@ class FilteredReads(Answering):
     def _wanted_behind(self, seat: ChainPosition, only: Filter, empty: Offset) -> Offset | None:
         """Return where a wanted entry is held behind an EMPTY offset, which is a hole then."""
         store = self._context.store
-        wanted = self._streams.matching(only, empty, OFFSET_MAX, _LISTED_MAX)
+        wanted = self._streams.matching(only, empty, OFFSET_MAX, LISTED_MAX)
         return next((o for o in wanted if seat.holds(o) and store.state(o) is State.DATA), None)
 
     def _state(self, seat: ChainPosition, offset: Offset) -> State:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from msgspec import Struct, field
 
 from corfu.config import HELD_MAX, LinkSettings
+from corfu.scheduler import WorkLimits
 from corfu.types import Address
 
 from .index import FILE_BYTES_MAX
@@ -34,8 +35,15 @@ class UnitSettings(Struct, frozen=True, kw_only=True):
     """Ids and digests, read back from disk for old offsets, that are kept: at least `HELD_MAX`, or
     an Inspect of so many offsets would read them for ever."""
 
-    loads_max: int = 64
-    """Requests that wait for a read from disk; above it they are answered BUSY."""
+    turn_us: int = WorkLimits().turn_us
+    """Budget for bulk work in one turn of the event loop, in estimated microseconds."""
+
+    queued_max: int = WorkLimits().queued_max
+    """Requests of one kind that wait for their turn; further ones must be retransmitted."""
+
+    loads_max: int = WorkLimits().loads_max
+    """Requests of one kind that read from disk at once. Further reads are queued; further writes,
+    fills and rebuilds that need the disk are answered BUSY."""
 
     parked_max: int = 4096
     """Reads held until a value comes; above it they are answered at once."""
@@ -110,6 +118,8 @@ class UnitSettings(Struct, frozen=True, kw_only=True):
             raise ValueError("spares_wanted must be at least 2: one of them is the reserve")
         if self.journal_file_bytes > FILE_BYTES_MAX:
             raise ValueError(f"journal_file_bytes must be at most {FILE_BYTES_MAX}")
+        if min(self.turn_us, self.queued_max, self.loads_max) < 1:
+            raise ValueError("turn_us, queued_max and loads_max must be at least 1")
         if self.names_loaded_max < HELD_MAX:
             raise ValueError(f"names_loaded_max must be at least {HELD_MAX}")
         if not 0 < self.scrub_bytes_s <= self.scrub_asked_bytes_s or self.scrub_rest_s <= 0:

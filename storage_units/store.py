@@ -50,8 +50,8 @@ from .standing import (
     trim_record,
 )
 
-_RECLAIM_BLOCKS = 64
-"""Index blocks forgotten at once after a trim: some 50 ms of work; the rest waits for ticks."""
+_RECLAIM_BLOCKS = 8
+"""Index blocks dropped in one step after a trim: about 6 ms of work in Python."""
 
 _CLOSED_EVERY = 4096
 """closed_until is journalled each time it has risen by so much, along with other records."""

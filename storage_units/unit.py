@@ -8,8 +8,11 @@ that tell of it are ordered, so the driver sends them when the journal has commi
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from functools import partial
 from types import ModuleType
 from typing import TYPE_CHECKING, Any
+
+from msgspec.structs import replace
 
 from corfu.journal.format import journal_name
 from corfu.journal.planner import Journal
@@ -52,16 +55,19 @@ from corfu.messages import (
     WrongEpoch,
 )
 from corfu.ports import DiskOperation, Effect, Persist, Send, Sync, Tell, WriteAt
+from corfu.scheduler import Scheduler, WorkKind, WorkLimits
 from corfu.timers import Timers
 from corfu.types import OFFSET_MAX, Address, Incarnation, Offset, Range
 
 from . import memory
-from .context import Copies, Loads, UnitContext
+from .context import Copies, UnitContext
 from .control import Control, ControlRequest, Neighbours, Rebuilds, Repair
 from .fills import Fills
 from .healing import Mending, Scrubbing
 from .index import least_bytes
+from .loads import Loads
 from .reads import FilteredReads, Reads
+from .selection import FastSelector
 from .settings import UnitSettings
 from .store import Store
 from .writes import Notices, Writes
@@ -69,9 +75,12 @@ from .writes import Notices, Writes
 if TYPE_CHECKING:
     from corfu.fastpath._native import DiskThread, FastPathHandler, Unit
 
-_STEP_PAUSE_S = 0.1
+_STEP_PAUSE_S = 0.02
 """Between two steps of forgetting what was trimmed, or of a search: requests get their turn."""
 
+
+_FOLLOWER_US = 30
+"""Estimated cost of serving one woken Read in Python, without its entries."""
 
 Take = Callable[[Any, Address, float], list[Effect]]
 """Takes a message of one kind, its sender and the time."""
@@ -102,8 +111,11 @@ class StorageUnit:
             log: Takes alarms, a line each.
             native: The compiled module, whose parts are then used, and do the plain case.
         """
-        loads = Loads(store, settings.loads_max)
-        context = UnitContext(store.standing, store, loads, settings, log)
+        scheduler = self._scheduler = Scheduler(
+            WorkLimits(settings.turn_us, settings.queued_max, settings.loads_max)
+        )
+        loads = Loads(store, scheduler)
+        context = UnitContext(store.standing, store, scheduler, loads, settings, log)
         self._context = context
         self._store = store
         self._loads = loads
@@ -141,6 +153,8 @@ class StorageUnit:
         self._mending = Mending(context, self._copies, timers)
         self._scrubbing = Scrubbing(context, timers)
         self._takers = self._table()
+        self._serving_followers = False
+        """True while a step that serves woken Reads is queued."""
         self._commits_at_rest = -1
         self.resting = False
         """Whether nothing was stored between the last two calls of `maintain`."""
@@ -176,17 +190,31 @@ class StorageUnit:
         return self.timers.deadline
 
     @property
+    def has_queued_work(self) -> bool:
+        """True if work waits for its turn. Otherwise `work` only renews the budget."""
+        return self._scheduler.has_queued_work
+
+    @property
+    def has_work(self) -> bool:
+        """True if `work` must be called in a later turn of the event loop."""
+        return self._scheduler.has_work
+
+    @property
     def fast_handler(self) -> FastPathHandler | None:
         """What takes plain messages by itself; None without the compiled module."""
         return None if self._fast_path is None else self._fast_path.fast_handler
 
-    def counts(self, _now: float) -> dict[str, int]:
-        """Return what `GetCounts` asks for: how full the disk is, and how much of it is the log."""
+    def counts(self, now: float) -> dict[str, int]:
+        """Return the unit's part of the reply to `GetCounts`: disk usage and read queues."""
         files = len(self.journal.live) + 1
         return {
             "disk_bytes": self.disk_bytes,
             "disk_free_bytes": self.free_bytes,
             "journal_bytes": files * self._context.settings.journal_file_bytes,
+            "reads_queued": self._scheduler.queued,
+            "read_wait_us": round(1e6 * self._scheduler.wait_s(now)),
+            "reads_delayed": self._scheduler.reads_delayed,
+            "reads_dropped": self._scheduler.reads_dropped,
         }
 
     def active_handler(self) -> FastPathHandler | None:
@@ -237,6 +265,11 @@ class StorageUnit:
         """Take what a `Fetch` has read; None if it cannot be read."""
         self._begin()
         return self._finish(self._loads.fetched(ticket, data, now), now)
+
+    def work(self, now: float) -> list[Effect]:
+        """Do as much queued bulk work as the budget of one turn allows."""
+        self._begin()
+        return self._finish(self._scheduler.run(now), now)
 
     def tick(self, now: float) -> list[Effect]:
         """Do what is due."""
@@ -302,10 +335,12 @@ class StorageUnit:
             self._context.log(line)
         suspicion.told.clear()
         if self._filtered.parked.deadline is not None:
-            effects += self._filtered.wake(now)
+            self._filtered.wake()
         if self._store.fresh:
-            effects += self._reads.wake(now)
+            self._reads.wake()
             self._store.fresh.clear()
+        if self._reads.parked.has_woken or self._filtered.parked.has_woken:
+            effects += self._schedule_followers(now)
         if suspicion.named or self._damaged:
             self._damaged = bool(suspicion.named)
             self._mending.timer.move()
@@ -316,11 +351,33 @@ class StorageUnit:
             return [Persist(), *effects]
         return effects
 
-    def _end_epoch(self) -> list[Effect]:
+    def _schedule_followers(self, now: float) -> list[Effect]:
+        """Serve the woken Reads now, as far as the budget allows, and the others in later turns."""
+        if self._fast_path is not None and self._fast_path.is_waking:
+            self._scheduler.has_work = True
+        elif not (self._serving_followers or self._scheduler.is_disk_busy(WorkKind.FOLLOWERS)):
+            self._serving_followers = True
+            return self._scheduler.step(WorkKind.FOLLOWERS, self._serve_followers, now)
+        return []
+
+    def _serve_followers(self, now: float) -> list[Effect]:
+        self._serving_followers = False
+        reads, filtered = self._reads, self._filtered
+        effects: list[Effect] = []
+        # At least one, so that there is progress under any budget.
+        while not self._scheduler.is_disk_busy(WorkKind.FOLLOWERS):
+            self._scheduler.charge(_FOLLOWER_US)
+            effects += filtered.serve_woken(now) + reads.serve_woken(now)
+            woken = reads.parked.has_woken or filtered.parked.has_woken
+            if not (woken and self._scheduler.may_start(WorkKind.FOLLOWERS)):
+                break
+        return effects
+
+    def _end_epoch(self, now: float) -> None:
         self._copies.sealed()
         self._notices.sealed()
-        epoch = self._store.standing.sealed
-        return self._reads.sealed(epoch) + self._filtered.sealed(epoch)
+        self._reads.expire_below(OFFSET_MAX, now)
+        self._filtered.expire_below(OFFSET_MAX, now)
 
     def _installed(self, now: float) -> None:
         self._notices.installed()
@@ -330,7 +387,7 @@ class StorageUnit:
 
     def _table(self) -> dict[type[Message], Take]:
         """Return what takes each kind of message."""
-        ordered = (Seal, Install, TrimTo, Probe, Resolve, Rebuild, Scrub)
+        ordered = (Seal, Install, TrimTo, Probe, Resolve, Scrub)
         answers = (Filled, NotWritten, Refused, WrongEpoch)
         offers: dict[type[Message], Take] = {
             FanOutWrite: self._writes.write,
@@ -352,7 +409,8 @@ class StorageUnit:
             ),
             FillList: self._fills.fill_list,
             Copy: self._reads.copy,
-            Inspect: lambda message, sender, _now: self._repair.inspect(message, sender),
+            Inspect: self._inspect,
+            Rebuild: self._rebuild,
             **dict.fromkeys(ordered, self._order),
             # What units say to each other, and what answers this unit's own requests.
             Entries: self._copies.received,
@@ -360,6 +418,16 @@ class StorageUnit:
             Pong: self._pong,
             **dict.fromkeys(answers, self._answered),
         }
+
+    def _inspect(self, message: Inspect, sender: Address, now: float) -> list[Effect]:
+        def job(_: float) -> list[Effect]:
+            return self._repair.inspect(message, sender)
+
+        return self._scheduler.submit(WorkKind.INSPECTION, message, sender, job, now)
+
+    def _rebuild(self, message: Rebuild, sender: Address, now: float) -> list[Effect]:
+        job = partial(self._order, message, sender)
+        return self._scheduler.submit(WorkKind.REPAIR, message, sender, job, now)
 
     def _measure(self, message: Measure, sender: Address, _now: float) -> list[Effect]:
         if message.chain >= message.chains:
@@ -391,9 +459,16 @@ class StorageUnit:
         # answer in between must not look as if all of it were found.
         self._store.gaps.step()
         effects: list[Effect] = []
-        if _trim_mark_in(message) > self._store.standing.trim_mark:
-            # Else the follower of a quiet stream would hear that it has missed something.
-            effects += self._filtered.answer_all(now)
+        mark, own_mark = _trim_mark_in(message), self._store.standing.trim_mark
+        # Followers of quiet streams first learn how far nothing has arrived for them. After the
+        # trim they would be told that they have missed something.
+        if mark > own_mark and self._filtered.expire_below(mark, now):
+            effects += self._schedule_followers(now)
+            if self._filtered.expire_below(mark, now):
+                # Too many for one turn. The order is retransmitted, and a probe must not wait.
+                if not isinstance(message, Probe):
+                    return effects
+                message = replace(message, trim_mark=own_mark)
         effects += self._obey(message, sender, now)
         self._step_timer.move()
         return effects
@@ -405,7 +480,7 @@ class StorageUnit:
                 # Pings leave where a probe has woken this unit anyway, and the next one, too.
                 return [*self._control.probe(message, sender, now), *self._neighbours.join(now)]
             case Seal():
-                return self._control.seal(message, sender)
+                return self._control.seal(message, sender, now)
             case Install():
                 return self._control.install(message, sender, now)
             case TrimTo():
@@ -461,6 +536,7 @@ class UnitFastPath:
             context.settings,
             session,
         )
+        reads.fast_selector = filtered.fast_selector = FastSelector(context, self._unit)
         self.fast_handler = self._unit.handler
         """What does the plain case; it may hold back answers until their commit."""
         self._commits = False
@@ -497,6 +573,11 @@ class UnitFastPath:
     def has_fresh(self) -> bool:
         """Something was stored, and not all who wait for that have their answer."""
         return self._unit.has_fresh
+
+    @property
+    def is_waking(self) -> bool:
+        """True if woken Reads remain that the fast path will serve in the next turn."""
+        return self._unit.waking and self.now() is not None
 
     def catch_up(self) -> None:
         """Note what was done without the handlers; to be called before each of them."""
@@ -535,6 +616,7 @@ class UnitFastPath:
             readable_from=readable_from,
             other_commit=store.other_commit,
         )
+        self._unit.scans_queued = context.scheduler.has_scans
         self._share_file()
         return True
 

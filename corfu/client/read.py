@@ -48,6 +48,9 @@ leave in one datagram, and wake a unit once."""
 _WINDOWS_MIN = 2
 _WINDOWS_MAX = 256
 
+_QUEUED_S = 0.1
+"""A window that takes this much longer than the fastest one has waited in a queue."""
+
 
 class Pace:
     """Sizes the windows of one scan and says whether one more may be asked for.
@@ -64,6 +67,8 @@ class Pace:
         self._offsets = 0
         self._windows = 0
         self._full = False
+        self._windows_max = _WINDOWS_MIN
+        self._fastest_s = math.inf
 
     @property
     def has_room(self) -> bool:
@@ -72,7 +77,9 @@ class Pace:
             return True
         ahead = self._offsets * (self._size + _LISTED_BYTES)
         most = self._settings.ahead_bytes
-        if self._windows >= _WINDOWS_MAX or ahead >= most:
+        if self._windows >= self._windows_max:
+            return False
+        if ahead >= most:
             self._full = True
         elif ahead < most * _REFILL_SHARE:
             self._full = False
@@ -102,6 +109,18 @@ class Pace:
             share = _NEW_SHARE if self._known else 1.0
             self._size += (size - self._size) * share
             self._known = True
+
+    def took(self, seconds: float) -> None:
+        """Adapt the number of windows in flight to the time that one took, as TCP Vegas does.
+
+        Reading further ahead does not help if the unit or this process is the bottleneck. It only
+        lengthens the queues that all readers share.
+        """
+        self._fastest_s = min(self._fastest_s, seconds)
+        if seconds > self._fastest_s + _QUEUED_S:
+            self._windows_max = max(_WINDOWS_MIN, self._windows_max // 2)
+        else:
+            self._windows_max = min(_WINDOWS_MAX, self._windows_max + 1)
 
     def relaunched(self) -> None:
         """Note that what a window left over was asked for again: its offsets count already."""
@@ -216,6 +235,8 @@ class Progress(Struct):
 
     values: dict[Offset, Value] = field(default_factory=dict)
     trouble: Retry | None = None
+    took_s: float | None = None
+    """Time from the first request to the last reply; None if the cache had everything."""
 
 
 class _Window(Struct):
@@ -259,8 +280,15 @@ class Reader:
         wait = HoleWait(deadline)
         backoff = self._cluster.backoff()
         while True:
+            # An attempt may pass the deadline by its requests' budgets, but not by a unit's queue.
+            left = max(0.0, deadline - self._endpoint.now()) + 4 * self._settings.unit_budget_s
             try:
-                return await self._try_offset(offset, wait, deadline)
+                async with asyncio.timeout(left):
+                    return await self._try_offset(offset, wait, deadline)
+            except TimeoutError:
+                raise UnavailableError(
+                    f"read: no answer in time: the unit that holds offset {offset} is overloaded"
+                ) from None
             except Retry as retry:
                 await self.pause(retry, backoff, deadline)
 
@@ -316,14 +344,16 @@ class Reader:
         pending: deque[_Window] = deque()
         launched = start
         pace = Pace(self._settings)
+        # The whole range was granted before the scan began, so its holes wait once, together.
+        wait = HoleWait()
         try:
             while pending or launched < end:
                 while launched < end and pace.has_room:
                     stop = Offset(min(end, launched + pace.window_offsets(self._chains(launched))))
-                    pending.append(self._launch(launched, stop))
+                    pending.append(self._launch(launched, stop, wait))
                     pace.launched(stop - launched)
                     launched = stop
-                yield await self._collect(pending, pace, timeout_s)
+                yield await self._collect(pending, pace, wait, timeout_s)
         finally:
             tasks = [window.task for window in pending]
             for task in tasks:
@@ -335,7 +365,7 @@ class Reader:
                 await ended
 
     async def _collect(
-        self, pending: deque[_Window], pace: Pace, timeout_s: float | None
+        self, pending: deque[_Window], pace: Pace, wait: HoleWait, timeout_s: float | None
     ) -> list[Value]:
         """Return the values of the first window, and of those after it that are there already."""
         collected: list[Value] = []
@@ -348,12 +378,14 @@ class Reader:
             window = pending.popleft()
             values, reached = await window.task
             pace.arrived(reached - window.start, values)
+            if window.progress.took_s is not None:
+                pace.took(window.progress.took_s)
             if window.given > window.start:
                 values = [value for value in values if value.offset >= window.given]
             if reached < window.end:
                 # It ended early, for its byte budget or at the end of a segment. What is read
                 # ahead of here stays good.
-                pending.appendleft(self._launch(reached, window.end))
+                pending.appendleft(self._launch(reached, window.end, wait))
                 pace.relaunched()
             collected += values
             size += sum(value.size for value in values)
@@ -373,21 +405,22 @@ class Reader:
 
         Returns what it has already if the rest takes long.
         """
-        now = self._endpoint.now()
-        ends = math.inf if deadline is None else max(now, deadline)
-        for until in (min(ends, now + self._settings.unit_budget_s), ends):
-            left = None if until == math.inf else until - self._endpoint.now()
-            done, _ = await asyncio.wait({window.task}, timeout=left)
+        while True:
+            left = math.inf if deadline is None else max(0.0, deadline - self._endpoint.now())
+            pause_s = min(left, self._settings.unit_budget_s)
+            done, _ = await asyncio.wait({window.task}, timeout=pause_s)
             if done:
                 return []
             if early := window.take_early():
                 return early
+            if left <= pause_s:
+                break
         why = window.progress.trouble or "it is on its way"
         raise UnavailableError(f"read: no answer in time at offset {window.given}: {why}")
 
-    def _launch(self, start: Offset, end: Offset) -> _Window:
+    def _launch(self, start: Offset, end: Offset, wait: HoleWait) -> _Window:
         progress = Progress()
-        work = self.read_window(start, end, None, progress)
+        work = self.read_window(start, end, None, progress, wait)
         return _Window(start, end, start, asyncio.get_running_loop().create_task(work), progress)
 
     async def read_window(
@@ -396,18 +429,19 @@ class Reader:
         end: Offset,
         deadline: float | None,
         progress: Progress | None = None,
+        wait: HoleWait | None = None,
     ) -> tuple[list[Value], Offset]:
         """Return the values of `[start, reached)` in order, and `reached`, at most `end`.
 
         All of the range must lie below the tail. `reached` is lower than `end` where a segment
         ends or `window_bytes` is used up; it is always above `start`. `progress` tells how it goes.
         """
-        progress = progress or Progress()
+        progress, wait = progress or Progress(), wait or HoleWait(deadline)
         # What is not there is read around it; if all is, nobody is asked.
         values = progress.values = self._cache.among(range(start, end), self._cluster.trim_mark)
         if len(values) == end - start:
             return list(values.values()), end
-        wait = HoleWait(deadline)
+        began = self._endpoint.now()
         backoff = self._cluster.backoff()
         while True:
             try:
@@ -416,6 +450,7 @@ class Reader:
                 progress.trouble = retry
                 await self.pause(retry, backoff, deadline)
                 continue
+            progress.took_s = self._endpoint.now() - began
             found = [values[o] for o in sorted(values) if o < reached]
             self._cache.offer(found, self._cluster.trim_mark)
             return found, reached

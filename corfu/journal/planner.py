@@ -368,7 +368,7 @@ class Journal:
         Raises:
             DamagedRecordError: A digest fails, the data is too short, or the file was released.
         """
-        seed = self._seed_of(serial)
+        seed = self.seed_of(serial)
         header = None if seed is None else decode_record_header(data, 0, position, seed)
         body = None if header is None else body_of(data, 0, header)
         if header is None or body is None:
@@ -533,7 +533,8 @@ class Journal:
         first, last = self._doubt_serials
         return first <= serial <= last
 
-    def _seed_of(self, serial: int) -> int | None:
+    def seed_of(self, serial: int) -> int | None:
+        """Return the seed of a file's digests, or None if the file was released."""
         if serial == self.tail.serial:
             return self.tail.seed
         file = self._live.get(serial)

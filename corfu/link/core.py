@@ -55,13 +55,16 @@ from corfu.link.transfer import (
     gaps_in,
     is_transfer,
 )
-from corfu.messages import KIND_OF, KINDS, REPLIES, Copy, Message, Read, ReadFiltered
+from corfu.messages import KIND_OF, KINDS, REPLIES, Copy, Message, Read, ReadDelayed, ReadFiltered
 from corfu.types import Address, ClusterId, Incarnation, RequestId
 
 # The sending side: requests until they are answered, large bodies until they have arrived.
 
 PEERS_MAX = 4096
 """Peers remembered; beyond it, those with nothing under way are forgotten."""
+
+DELAY_S_MAX = 30.0
+"""A Read times out after this long even if its unit keeps reporting it as queued."""
 
 _READS = {KIND_OF[Read], KIND_OF[ReadFiltered], KIND_OF[Copy]}
 """What is answered with entries, of up to 1 MiB together."""
@@ -158,7 +161,7 @@ class Sending:
         # Karn: the answer to a repeated request measures nothing. Nor does that to a large body,
         # whose transfer has measured already. Who answers does not matter: a chain's tail unit
         # answers what its head was asked, and that is the time to wait for.
-        if ask.frames and not (ask.waiting or ask.repetitions or ask.patience):
+        if ask.frames and not (ask.waiting or ask.repetitions or ask.patience or ask.delayed):
             peer.sample(now - ask.sent_at, now)
         if ask.number:
             peer.answered(ask.number, now)
@@ -204,6 +207,20 @@ class Sending:
         ask = self._asks.get(request)
         if ask is not None and not ask.waiting:
             self.timers.set(ask, min(ask.expires, now + peer.interval(ask.repetitions)))
+
+    def delayed(self, notice: ReadDelayed, sender: Address, now: float) -> None:
+        """See `Link.delayed`."""
+        ask = self._asks.get(notice.request)
+        if ask is None or ask.to != sender or ask.waiting or ask.wire.kind not in _READS:
+            return
+        self.peer(sender, now).heard_at = now
+        wait_s = min(notice.wait_ms / 1000, self._settings.retransmit_s_max)
+        until = min(now + wait_s, ask.sent_at + DELAY_S_MAX)
+        ask.expires = max(ask.expires, until + ask.budget_s)
+        # The unit has it, so earlier retransmissions indicate no loss. And as for a parked Read,
+        # the time until the reply is no sample of the round trip.
+        ask.repetitions, ask.delayed = 0, True
+        self.timers.set(ask, min(ask.expires, now + wait_s))
 
     def acknowledged(self, ack: FragmentAck, frame: Frame, sender: Address, now: float) -> None:
         """Take what a receiver says about a transfer; late and foreign acks change nothing."""
@@ -251,7 +268,7 @@ class Sending:
 
     def _repeat(self, ask: Ask, peer: Peer, now: float) -> None:
         """The answer is overdue: send the request again, if the budget allows."""
-        if peer.is_behind(ask.number, now):
+        if peer.is_behind(ask.number, now) and not ask.delayed:
             self.timers.set(ask, min(ask.expires, now + peer.interval(0)))
             return
         # The first repetition is waited for no longer than the request was: that one datagram was
@@ -260,7 +277,7 @@ class Sending:
         if ask.repetitions:
             # Its own waits grow already.
             peer.lost(ask.size, now)
-        else:
+        elif not ask.delayed:
             peer.timed_out(ask.size, now)
         if not peer.spend_retry(now):
             self._counters.deferred += 1
@@ -568,6 +585,15 @@ class Link:
         wire = codec.encode(message)
         if type(message) not in REPLIES or self._gate.opens(to, wire, now):
             self._sending.send(to, wire, now)
+
+    def send_reply(self, to: Address, wire: Encoded, now: float) -> None:
+        """Send a reply that is already encoded; see `send`."""
+        if self._gate.opens(to, wire, now):
+            self._sending.send(to, wire, now)
+
+    def delayed(self, notice: ReadDelayed, sender: Address, now: float) -> None:
+        """Postpone the retransmission and the timeout of a Read that its unit has queued."""
+        self._sending.delayed(notice, sender, now)
 
     def ask(self, to: Address, message: Message, now: float, budget_s: float) -> bool:
         """Send a request and repeat it until `complete` or `cancel`, or for `budget_s` seconds.

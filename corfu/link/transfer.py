@@ -181,6 +181,7 @@ class Ask(Timed):
 
     __slots__ = (
         "budget_s",
+        "delayed",
         "expires",
         "frames",
         "number",
@@ -205,6 +206,8 @@ class Ask(Timed):
         self.expires = 0.0
         self.patience = patience
         """Seconds for which the peer may rightly be silent (a parked read)."""
+        self.delayed = False
+        """True once the peer has reported that it queued the request."""
         self.frames = frames
         """The whole request; empty if its body goes by transfers."""
         self.size = sum(map(len, frames))

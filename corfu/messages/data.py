@@ -303,6 +303,17 @@ class Entries(DataMessage, frozen=True):
     entries: Annotated[tuple[Entry, ...], U32]
 
 
+@numbered(22, reply=True)
+class ReadDelayed(DataMessage, frozen=True):
+    """Tail unit to client: the unit is overloaded, and the reply to this `Read` will be late.
+
+    It does not complete the request. The client retransmits after `wait_ms`, and does not count
+    the time until then towards its timeout.
+    """
+
+    wait_ms: Annotated[int, U32]
+
+
 @numbered(12, reply=True)
 class WrongEpoch(DataMessage, frozen=True):
     """Unit's reply: it is sealed at a different `epoch`, or still awaits that epoch's layout."""

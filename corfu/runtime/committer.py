@@ -11,7 +11,7 @@ from collections import deque
 from collections.abc import Callable
 from typing import Protocol
 
-from corfu.ports import DiskOperation, DiskWorker, Send
+from corfu.ports import DiskOperation, DiskWorker, Send, SendEncoded
 
 MARK_IDLE_S = 0.05
 """A mark is written when nothing was committed for so long."""
@@ -104,7 +104,7 @@ class Committer:
         worker: DiskWorker,
         loop: asyncio.AbstractEventLoop,
         *,
-        release: Callable[[Send], None],
+        release: Callable[[Send | SendEncoded], None],
         flush: Callable[[], None],
         guarded: Callable[[Callable[[], None]], None],
         durable: Callable[[], None] | None = None,
@@ -132,7 +132,7 @@ class Committer:
         self._durable = durable
         self._begun = begun
         # Each waits until the journal has done so many commits.
-        self._held: deque[tuple[int, Send]] = deque()
+        self._held: deque[tuple[int, Send | SendEncoded]] = deque()
         self._busy = False
         self._begun_at = 0.0
         self._finishing = False
@@ -151,7 +151,7 @@ class Committer:
         self.counts = [0] * (len(COMMIT_BOUNDS_US) + 1)
         """How many took up to each bound, and longer than the last."""
 
-    def send_when_durable(self, send: Send) -> None:
+    def send_when_durable(self, send: Send | SendEncoded) -> None:
         """Release `send` when all that is appended by now is durable; at once if it is."""
         # The journal says what is appended, not the core's Persist effects: one that was forgotten
         # must not let a send out, and others than the core's handlers may append.

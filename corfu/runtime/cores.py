@@ -55,6 +55,25 @@ class CommittedCore(Core, Protocol):
 
 
 @runtime_checkable
+class SchedulingCore(Core, Protocol):
+    """A core that does bulk work in steps, between which the driver reads the socket."""
+
+    @property
+    def has_queued_work(self) -> bool:
+        """True if work waits for its turn. Otherwise `work` only renews the budget."""
+        ...
+
+    @property
+    def has_work(self) -> bool:
+        """True if `work` must be called in a later turn of the event loop."""
+        ...
+
+    def work(self, now: float) -> list[Effect]:
+        """Do as much queued work as the budget of one turn allows."""
+        ...
+
+
+@runtime_checkable
 class CountingCore(Core, Protocol):
     """A core that has something to add to what `GetCounts` asks for."""
 

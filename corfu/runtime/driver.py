@@ -8,6 +8,7 @@ loop's.
 from __future__ import annotations
 
 import asyncio
+import math
 from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
 from functools import cache, partial
@@ -29,6 +30,7 @@ from corfu.messages import (
     GetServer,
     GetSpace,
     Message,
+    ReadDelayed,
     ServerIs,
     SpaceIs,
 )
@@ -43,6 +45,7 @@ from corfu.ports import (
     OtherClusterError,
     Persist,
     Send,
+    SendEncoded,
     Take,
     Tell,
     UnansweredError,
@@ -54,8 +57,10 @@ from corfu.runtime.cores import (
     CountingCore,
     FastPathCore,
     FetchingCore,
+    SchedulingCore,
     WatchedCore,
 )
+from corfu.runtime.load import GRACE_S, LoopDelay, TimeoutGrace
 from corfu.runtime.udp import DirectDatagrams, LookUp, family_of, system_look_up
 from corfu.types import Address, RequestId
 
@@ -74,6 +79,9 @@ DOZE_SHARE = 0.8
 """The least part of its time that a doze lasts."""
 
 _NOT_STRAIGHT_TO_CORE = ROLE_BY_FIELDS | {GetServer, GetCounts, GetSpace}
+
+_INPUT_FIRST_S = 0.004
+"""Queued bulk work waits while the socket has unread datagrams, but no longer than this."""
 
 _DENIAL_GAP_S = 60.0
 """How often a server logs that others refuse it."""
@@ -183,6 +191,10 @@ class Driver:
         # Now: an upgrade may replace the files while this process goes on.
         self._version = "" if core is None else _installed_version()
         self._fetching = core if isinstance(core, FetchingCore) else None
+        self._scheduling = core if isinstance(core, SchedulingCore) else None
+        self._work_handle: asyncio.Handle | None = None
+        self._loop_delay = LoopDelay()
+        self._grace = TimeoutGrace(datagrams.has_input)
         self._committed = core if isinstance(core, CommittedCore) else None
         journal = None if core is None else core.journal
         self._committer = None
@@ -215,7 +227,8 @@ class Driver:
         self._flush_handle: asyncio.Handle | None = None
         self._timer: asyncio.Handle | None = None
         # uvloop's handle of a timer that is due at once does not know its time.
-        self._timer_at = 0.0
+        self._timer_at = self._timer_set_at = 0.0
+        self._link_resumes_at = -math.inf
         self._dozing: dict[asyncio.Future[None], float] = {}
 
     @property
@@ -274,7 +287,7 @@ class Driver:
     def stop(self) -> None:
         """Stop at once, as a kill does. What the worker has begun may still reach the disk."""
         self._stopped = True
-        for handle in (self._flush_handle, self._timer):
+        for handle in (self._flush_handle, self._timer, self._work_handle):
             if handle is not None:
                 handle.cancel()
         if self._committer is not None:
@@ -313,7 +326,7 @@ class Driver:
         """
         now = self._loop.time()
         roused: asyncio.Future[None] = self._loop.create_future()
-        timer = self._loop.call_at(now + seconds, self._rouse, roused)
+        timer = self._loop.call_at(now + seconds, self._rouse, roused, now + seconds)
         self._dozing[roused] = now + seconds * DOZE_SHARE
         try:
             await roused
@@ -321,9 +334,10 @@ class Driver:
             timer.cancel()
             self._dozing.pop(roused, None)
 
-    def _rouse(self, due: asyncio.Future[None] | None = None) -> None:
+    def _rouse(self, due: asyncio.Future[None] | None = None, due_at: float = math.inf) -> None:
         """Let go on who has dozed long enough: the one that is due, and others with it."""
         now = self._loop.time()
+        self._loop_delay.record(now - min(now, due_at), now)
         for roused, from_ in list(self._dozing.items()):
             if roused is due or from_ <= now:
                 del self._dozing[roused]
@@ -355,6 +369,11 @@ class Driver:
         if at is not to and self._names.claim_lookup(to, self._loop.time()):
             self._look_up(to, partial(self._names.record_lookup, to))
         return at
+
+    async def is_port_closed(self, to: Address) -> bool:
+        """Return True if the host reports that no process listens at an address."""
+        at = self.place(to)
+        return at is not None and await self._datagrams.is_port_closed(at)
 
     def send(self, to: Address, message: Message) -> None:
         """Send once, best effort, without waiting for any commit."""
@@ -442,10 +461,12 @@ class Driver:
         try:
             # The first reply ends the repeating; it and all others go to `take`.
             await self.ask(to, message, budget_s)
+            grace = TimeoutGrace(self._datagrams.has_input)
             while not parts.ended.done():
-                seen = parts.seen
+                seen, due = parts.seen, self._loop.time() + gap_s
                 await asyncio.wait({parts.ended}, timeout=gap_s)
-                if parts.seen == seen and not self._brings_more(to, gap_s):
+                silent = parts.seen == seen and not self._brings_more(to, gap_s)
+                if silent and not grace.applies(self._loop.time() - due):
                     break
             return parts.ended.done() and parts.ended.result()
         finally:
@@ -468,7 +489,7 @@ class Driver:
         committer = self._committer
         for effect in effects:
             match effect:
-                case Send():
+                case Send() | SendEncoded():
                     if committer is None or not effect.ordered:
                         self._transmit(effect)
                     else:
@@ -511,15 +532,20 @@ class Driver:
         if not self._stopped:
             self._committer.committed_directly()
 
-    def _transmit(self, send: Send) -> None:
+    def _transmit(self, send: Send | SendEncoded) -> None:
         at = self._names.numeric.get(send.to) or self.place(send.to)
-        # Else it is lost, as a datagram may be: who sent it sends it again.
-        if at is not None:
-            fast_path, now = self._fast_path if send.burst else None, self._loop.time()
-            if fast_path is not None and fast_path.send_reply(at, encode(send.message), now):
-                self._send_waiting()
-            else:
-                self.link.send(at, send.message, now)
+        if at is None:
+            # Lost, as any datagram may be: the request is retransmitted.
+            return
+        now = self._loop.time()
+        if isinstance(send, Send) and not send.burst:
+            self.link.send(at, send.message, now)
+            return
+        wire = encode(send.message) if isinstance(send, Send) else send.wire
+        if send.burst and self._fast_path is not None and self._fast_path.send_reply(at, wire, now):
+            self._send_waiting()
+        else:
+            self.link.send_reply(at, wire, now)
 
     def _fetch(self, fetch: Fetch) -> None:
         assert self._worker is not None
@@ -642,6 +668,10 @@ class Driver:
         if self._names.found_any:
             self._names.record_response(sender, now)
         if type(message) in REPLIES:
+            if type(message) is ReadDelayed:
+                self.link.delayed(message, sender, now)
+                self._wake()
+                return
             future = self._asks.pop(message.request, None)
             parts = self._parts.get(message.request) if self._parts else None
             if parts is not None:
@@ -679,6 +709,7 @@ class Driver:
         counted |= {f"dropped_{reason}": count for reason, count in sorted(drops.items())}
         counted["sends_dropped"] = self.sends_dropped
         counted[f"version_{self._version}"] = 1
+        counted["loop_delay_us"] = round(1e6 * self._loop_delay.recent_s(self._loop.time()))
         counted["compiled"] = int(self._fast_path is not None)
         if self._core is not None and self._core.journal is not None:
             counted["commits"] = self._core.journal.commits_done
@@ -723,8 +754,12 @@ class Driver:
     def _tick(self) -> None:
         now = self._loop.time()
         self._handling = True
+        self._loop_delay.record(now - max(self._timer_at, self._timer_set_at), now)
         deadline = self.link.deadline
-        if deadline is not None and deadline <= now:
+        is_due = deadline is not None and deadline <= now
+        if is_due and self._grace.applies(now - self._timer_at, unsent=self.link.has_outgoing):
+            self._link_resumes_at = now + GRACE_S
+        elif is_due and now >= self._link_resumes_at:
             for request in self.link.tick(now):
                 future = self._asks.pop(request, None)
                 if future is not None and not future.done():
@@ -777,7 +812,37 @@ class Driver:
             self._filter.poll(self._loop.time())
         if self._dozing and min(self._dozing.values()) <= self._loop.time():
             self._rouse()
+        scheduling = self._scheduling
+        if scheduling is not None and scheduling.has_work and self._work_handle is None:
+            self._work_soon()
         self._arm()
+
+    def _work_soon(self, queued_since: float | None = None) -> None:
+        if self._drained is None and not self._stopped:
+            work = partial(self._work, self._loop.time(), queued_since)
+            self._work_handle = self._loop.call_soon(self._guarded, work)
+
+    def _work(self, due_at: float, queued_since: float | None) -> None:
+        """Give the core one turn for bulk work: rule `bulk-work-yields`.
+
+        The budget is renewed only when the socket is empty, or queued work has waited long enough.
+        Otherwise requests would queue in the socket, ahead of probes and with their duplicates.
+        """
+        assert self._scheduling is not None
+        now, self._work_handle = self._loop.time(), None
+        self._loop_delay.record(now - due_at, now)
+        if queued_since is None and self._scheduling.has_queued_work:
+            queued_since = now
+        is_overdue = queued_since is not None and now - queued_since >= _INPUT_FIRST_S
+        if not is_overdue and self._datagrams.has_input():
+            self._work_soon(queued_since)
+            return
+        self._handling = True
+        if self._fast_path is not None:
+            # The fast path continues with the followers that it had no budget for.
+            self._fast_path.process(now, self._take_rest)
+        self._carry_out(self._scheduling.work(now))
+        self._arrivals_done()
 
     def _send_out(self, datagrams: list[tuple[bytes, Address]]) -> None:
         """Send what the compiled path has to send, then these."""
@@ -797,6 +862,8 @@ class Driver:
     def _arm(self) -> None:
         """Let the timer fire no later than the first deadline."""
         deadline = self.link.deadline
+        if deadline is not None and deadline < self._link_resumes_at:
+            deadline = self._link_resumes_at
         if self._core is not None and self._drained is None:
             due = self._core.deadline
             if due is not None and (deadline is None or due < deadline):
@@ -809,7 +876,7 @@ class Driver:
             if 0 <= deadline + TIMER_SLACK_S - self._timer_at <= TIMER_EARLY_S:
                 return
             self._timer.cancel()
-        self._timer_at = deadline + TIMER_SLACK_S
+        self._timer_at, self._timer_set_at = deadline + TIMER_SLACK_S, self._loop.time()
         self._timer = self._loop.call_at(self._timer_at, self._timer_fired)
 
     # Failures.

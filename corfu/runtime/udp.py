@@ -184,6 +184,9 @@ def join_received(own: Options) -> bool:
 BUFFER_BYTES = 4 << 20
 """Asked of the kernel for each direction. The default holds 92 datagrams of 1,200 bytes."""
 
+_ICMP_WAIT_S = 0.1
+"""How long to wait for a host to report a closed port."""
+
 _SO_MEMINFO = 55
 _MEMINFO = struct.Struct("9I")
 """What Linux (asm-generic/socket.h, linux/sock_diag.h) tells of a socket's memory; drops are last.
@@ -278,6 +281,27 @@ def drops(own: Own) -> int:
     return int(_MEMINFO.unpack(told)[-1])
 
 
+def _is_readable(own: socket.socket) -> bool:
+    # Not `select`, which fails for descriptors above 1,023.
+    poll = select.poll()
+    poll.register(own, select.POLLIN)
+    return bool(poll.poll(0))
+
+
+async def _is_port_closed(to: Address) -> bool:
+    """Send an empty datagram from a connected socket, to which ICMP errors are reported."""
+    try:
+        with socket.socket(family_of(to), socket.SOCK_DGRAM) as own:
+            own.setblocking(False)
+            own.connect((to.host, to.port))
+            own.send(b"")
+            await asyncio.sleep(_ICMP_WAIT_S)
+            return own.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR) == errno.ECONNREFUSED
+    except OSError as error:
+        # No route, or no descriptor left: that proves nothing about the process.
+        return error.errno == errno.ECONNREFUSED
+
+
 def overflows() -> int | None:
     """Return how many datagrams found a buffer full, at any UDP socket here; None: not told."""
     try:
@@ -352,6 +376,14 @@ class DirectDatagrams:
     def send(self, datagrams: Sequence[tuple[bytes, Address]]) -> None:
         """Send what the endpoint has to send, then these; errors are counted, never raised."""
         self._socket.send(self._endpoint, list(datagrams))
+
+    async def is_port_closed(self, to: Address) -> bool:
+        """See `Datagrams`."""
+        return await _is_port_closed(to)
+
+    def has_input(self) -> bool:
+        """See `Datagrams`."""
+        return _is_readable(self.own)
 
     def leaving(self) -> Callable[[], None]:
         """Return what sends all that the endpoint fed has to send, in one step without Python."""
@@ -511,6 +543,14 @@ class UdpDatagrams:
         else:
             for data, to in datagrams:
                 self._send(data, to)
+
+    async def is_port_closed(self, to: Address) -> bool:
+        """See `Datagrams`."""
+        return await _is_port_closed(to)
+
+    def has_input(self) -> bool:
+        """See `Datagrams`."""
+        return _is_readable(self.own)
 
     def _send(self, data: bytes, to: Address) -> None:
         counters = self.counters

@@ -171,7 +171,10 @@ class UnitNode:
             # The leader has asked this process for its session: one more step, that settles
             # nothing here.
             message = replace(message, session=self._session)
-        return self._unit.handle(message, sender, 0.0)
+        effects = self._unit.handle(message, sender, 0.0)
+        while self._unit.has_work:
+            effects += self._unit.work(0.0)
+        return effects
 
     def _crash(self, *, kept: bool) -> str:
         self._side.crash(kept=kept)

@@ -1,4 +1,4 @@
-"""Kafka's `group.protocol=consumer`: the real `GroupRebalancer`, and clients that act as Kafka's do.
+"""Model of Kafka's `group.protocol=consumer`: the real `GroupRebalancer` with modelled clients.
 
 A client has one request under way, takes what it is given at once, and lets go when it likes.
 Answers get lost, sessions end, members leave, restart or change their subscription, a topic

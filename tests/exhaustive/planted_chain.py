@@ -20,7 +20,6 @@ from corfu.messages import (
     Message,
     NotWritten,
     Offer,
-    Seal,
     Write,
     Written,
     WrongEpoch,
@@ -32,7 +31,7 @@ from corfu.storage_units import writes as writes_module
 from corfu.storage_units.context import UnitContext
 from corfu.storage_units.control import Control
 from corfu.storage_units.fills import Fills, HeadPlan, work_of_list
-from corfu.storage_units.reads import Answering
+from corfu.storage_units.selection import Selector
 from corfu.storage_units.standing import ChainPosition, RecordKind
 from corfu.storage_units.store import Store
 from corfu.storage_units.writes import Notices, Writes, _confirmation
@@ -145,12 +144,12 @@ def _fill_list_junks_what_lacks() -> tuple[Patch, ...]:
 
 def _read_before_durable() -> tuple[Patch, ...]:
     """A read shows a value that waits for its fsync."""
-    replies = Answering._replies
+    replies = Selector._replies
 
-    def hasty(self: Answering, *arguments: Any) -> list[Effect]:
+    def hasty(self: Selector, *arguments: Any) -> list[Effect]:
         return _unordered(replies(self, *arguments))
 
-    return (Patch(Answering, "_replies", hasty),)
+    return (Patch(Selector, "_replies", hasty),)
 
 
 def _refusal_before_durable() -> tuple[Patch, ...]:
@@ -177,8 +176,8 @@ def _sealed_before_durable() -> tuple[Patch, ...]:
     """Sealed leaves before the seal, and what was admitted before it, is durable."""
     seal = Control.seal
 
-    def hasty(self: Control, message: Seal, sender: Address) -> list[Effect]:
-        return _unordered(seal(self, message, sender))
+    def hasty(self: Control, *arguments: Any) -> list[Effect]:
+        return _unordered(seal(self, *arguments))
 
     return (Patch(Control, "seal", hasty),)
 
@@ -230,14 +229,14 @@ def _silence_settles() -> tuple[Patch, ...]:
 
 def _tentative_read() -> tuple[Patch, ...]:
     """A read shows an entry that is not known to be durable above."""
-    choose = Answering._choose
+    select = Selector.select
 
-    def careless(self: Answering, offsets: Any, *arguments: Any, **options: Any) -> Any:
+    def careless(self: Selector, offsets: Any, *arguments: Any, **options: Any) -> Any:
         book = self._context.store.tentative
         options["tentative"] = frozenset(Offset(at) for at in offsets if Offset(at) in book)
-        return choose(self, offsets, *arguments, **options)
+        return select(self, offsets, *arguments, **options)
 
-    return (Patch(Answering, "_choose", careless),)
+    return (Patch(Selector, "select", careless),)
 
 
 def _written_before_own_fsync() -> tuple[Patch, ...]:

@@ -61,6 +61,9 @@ class _Datagrams:
     def listen(self, receive: Callable[[bytes, Address], None]) -> None:
         self.receive = receive
 
+    def has_input(self):
+        return False
+
     def close(self) -> None:
         self.receive = None
 

@@ -7,6 +7,7 @@ from corfu.client.chain_reader import ChainReader
 from corfu.storage_units import fills, writes
 from corfu.storage_units.fills import Fills
 from corfu.storage_units.reads import Answering
+from corfu.storage_units.selection import Selector
 from corfu.storage_units.writes import Writes
 from corfu.tools.lab.sim.disk_worker import DiskLatency
 from corfu.tools.lab.sim.network import NetworkSettings
@@ -165,7 +166,7 @@ BUGS = (
         broken="A read shows a record that waits for its fsync.",
         edits=(
             edit(
-                Answering,
+                Selector,
                 "_replies",
                 (
                     "ordered = not found.durable",

@@ -46,7 +46,9 @@ BUGS = (
                 "outcome_of_write",
                 (
                     "case _:",
-                    "case WrongEpoch():\n            return planted(WriteOutcome.OTHER)\n        case _:",
+                    "case WrongEpoch():\n"
+                    "            return planted(WriteOutcome.OTHER)\n"
+                    "        case _:",
                 ),
             ),
         ),
@@ -87,8 +89,8 @@ BUGS = (
                 Appender,
                 "__init__",
                 (
-                    "self._writer = Writer(cluster, self._tokens, self._mark_stalled, self._features)",
-                    "self._writer = Writer(cluster, self._tokens, self._mark_stalled, self._features)\n\n"
+                    "self._mark_stalled, self._features)",
+                    "self._mark_stalled, self._features)\n\n"
                     "    def late(entry):\n"
                     "        calls = self._queue.take(self._settings.entry_bytes_target)\n"
                     "        if planted.when(bool(calls)):\n"

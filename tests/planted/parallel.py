@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from corfu.storage_units.reads import Answering
 from corfu.storage_units.recovery import Replayer
+from corfu.storage_units.selection import Selector
 from corfu.storage_units.store import Store
 from corfu.storage_units.writes import Notices, Writes
 from corfu.tools.lab.sim.disk_worker import DiskLatency
@@ -34,15 +34,15 @@ BUGS = (
         broken="A read shows an entry that is not known to be durable above.",
         edits=(
             edit(
-                Answering,
-                "_choose",
+                Selector,
+                "select",
                 (
                     "State.DATA if offset in tentative else state_of(offset)",
                     "State.DATA if planted.when(offset in store.tentative) else state_of(offset)",
                 ),
             ),
             edit(
-                Answering,
+                Selector,
                 "_entry",
                 (
                     "if offset in tentative and offset in store.tentative:",

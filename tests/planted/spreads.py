@@ -7,7 +7,7 @@ from corfu.client.settings import ClientSettings
 from corfu.sequencer.handlers.tokens import RelayHandler
 from corfu.sequencer.settings import SequencerSettings
 from corfu.storage_units import writes
-from corfu.storage_units.reads import Answering
+from corfu.storage_units.selection import Selector
 from corfu.storage_units.writes import Writes
 from corfu.tools.lab.sim.disk_worker import DiskLatency
 from corfu.tools.lab.sim.network import NetworkSettings
@@ -51,15 +51,15 @@ BUGS = (
         broken="A read shows an entry that only its client has sent.",
         edits=(
             edit(
-                Answering,
-                "_choose",
+                Selector,
+                "select",
                 (
                     "State.DATA if offset in tentative else state_of(offset)",
                     "State.DATA if planted.when(offset in store.tentative) else state_of(offset)",
                 ),
             ),
             edit(
-                Answering,
+                Selector,
                 "_entry",
                 (
                     "if offset in tentative and offset in store.tentative:",

@@ -4,10 +4,12 @@ from __future__ import annotations
 
 from corfu.journal import format as journal_format
 from corfu.journal.recovery import _Recovery
+from corfu.scheduler import Scheduler
 from corfu.storage_units.healing import Scrubbing
 from corfu.storage_units.process import UnitProcess
 from corfu.storage_units.recovery import Replayer
 from corfu.storage_units.store import Store
+from corfu.tools.lab.sim.draw import with_storms
 
 from .bug import Bug, run_of
 from .planting import edit
@@ -15,6 +17,18 @@ from .planting import edit
 _ROT = run_of(kinds=("rot",), fault_gap_s=0.3, settle_s=30.0, unit_cache_bytes=0)
 
 BUGS = (
+    Bug(
+        name="reads-without-a-budget",
+        broken="A unit serves every Read when it arrives, however many there are.",
+        edits=(
+            edit(
+                Scheduler,
+                "may_start",
+                ("self._spent_us < self._limits.turn_us and", "planted(True) and"),
+            ),
+        ),
+        options=with_storms(run_of()),
+    ),
     Bug(
         name="acknowledged-from-the-page-cache",
         broken="Units write and reply, and never sync.",

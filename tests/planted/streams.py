@@ -29,7 +29,7 @@ BUGS = (
         edits=(
             edit(
                 FilteredReads,
-                "_look",
+                "_recent",
                 (
                     "offsets = self._streams.matching(",
                     "after = end + seat.step\n"

@@ -71,6 +71,9 @@ class FakeDatagrams:
             self.datagrams += 1
             self.sent.extend(d.message for d in self.peer.receive(data, OWN, 0.0))
 
+    def has_input(self):
+        return False
+
     def listen(self, receive: Callable[[bytes, Address], None]) -> None:
         self.receive = receive
 

@@ -74,6 +74,9 @@ class Socket:
     def __init__(self, net, address):
         self.net, self.address = net, address
 
+    def has_input(self):
+        return False
+
     def listen(self, receive):
         self.net.listeners[self.address] = receive
 

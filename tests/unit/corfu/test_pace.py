@@ -10,6 +10,14 @@ from corfu.types import Offset, State
 SETTINGS = ClientSettings(read_bytes=256 << 10, window_bytes=1 << 20, ahead_bytes=2 << 20)
 
 
+def fast_pace(settings):
+    """Return a pace whose windows have all arrived quickly, so that only bytes limit it."""
+    pace = Pace(settings)
+    for _ in range(300):
+        pace.took(0.001)
+    return pace
+
+
 def arrived(pace: Pace, offsets: int, size: int) -> None:
     values = [Value(Offset(o), State.DATA, (b"",), size) for o in range(offsets)]
     pace.arrived(offsets, values)
@@ -25,14 +33,14 @@ def launched(pace: Pace, chains: int = 2) -> list[int]:
 
 
 def test_first_windows_are_small_and_grow() -> None:
-    windows = launched(Pace(SETTINGS))
+    windows = launched(fast_pace(SETTINGS))
     assert windows[0] == 2
     assert windows == sorted(windows)
     assert windows[-1] == 2 * 4
 
 
 def test_window_is_one_read_of_every_chain_by_the_mean_size_seen() -> None:
-    pace = Pace(SETTINGS)
+    pace = fast_pace(SETTINGS)
     for _ in launched(pace):
         arrived(pace, 2, 1000)
     assert launched(pace)[-1] == 2 * ((256 << 10) // (1000 + 64))
@@ -43,7 +51,7 @@ def test_window_is_one_read_of_every_chain_by_the_mean_size_seen() -> None:
 
 
 def test_budget_bounds_what_is_ahead_and_is_refilled_in_one_go() -> None:
-    pace = Pace(SETTINGS)
+    pace = fast_pace(SETTINGS)
     for window in launched(pace):
         arrived(pace, window, 32_000)
     under_way = launched(pace)
@@ -58,7 +66,7 @@ def test_budget_bounds_what_is_ahead_and_is_refilled_in_one_go() -> None:
 
 def test_small_budget_is_kept_also_by_the_two_windows_that_are_always_asked_for() -> None:
     small = ClientSettings(ahead_bytes=100_000)
-    pace = Pace(small)
+    pace = fast_pace(small)
     launched(pace)
     for _ in range(2):
         arrived(pace, 2, 1000)
@@ -68,8 +76,21 @@ def test_small_budget_is_kept_also_by_the_two_windows_that_are_always_asked_for(
 
 
 def test_entries_larger_than_a_read_come_one_of_each_chain() -> None:
-    pace = Pace(SETTINGS)
+    pace = fast_pace(SETTINGS)
     launched(pace)
     for _ in range(40):
         arrived(pace, 2, 1 << 20)
     assert pace.window_offsets(2) == 2
+
+
+def test_windows_in_flight_grow_while_they_are_fast_and_shrink_when_they_queue():
+    def in_flight(*times):
+        pace = Pace(ClientSettings(read_bytes=1000))
+        for seconds in times:
+            pace.took(seconds)
+        return len(launched(pace))
+
+    assert in_flight() == 2
+    assert in_flight(*[0.3] * 10) == 12
+    assert in_flight(*[0.3] * 10, 0.5) == 6
+    assert in_flight(*[0.3] * 10, *[0.5] * 5) == 2

@@ -12,9 +12,8 @@ from corfu.storage_units.memory import ParkedRead, ParkedReads
 from corfu.types import Address, Epoch, Incarnation, Offset, RequestId
 
 NUMBERS = st.integers(0, 9)
-CALLS = st.tuples(
-    st.sampled_from(["put", "put", "drop", "overlapping", "due", "all"]), NUMBERS, NUMBERS
-)
+NAMES = ["put", "put", "drop", "wake", "wake_requests", "expire", "sleep"]
+CALLS = st.tuples(st.sampled_from(NAMES), NUMBERS, NUMBERS)
 
 
 def parked(number: int, length: int) -> ParkedRead:
@@ -28,23 +27,21 @@ def parked(number: int, length: int) -> ParkedRead:
 def test_parked_reads_are_the_same_in_both(
     fast_path: ModuleType, calls: list[tuple[str, int, int]]
 ) -> None:
-    tables = ParkedReads(), fast_path.ParkedReads()
+    both = ParkedReads(), fast_path.ParkedReads()
     for call, number, length in calls:
-        found = []
-        for table in tables:
-            if call in ("put", "drop"):
-                # A retransmitted read replaces the original.
-                table.drop(parked(number, length).message.request)
-            if call == "put":
-                table.put(parked(number, length))
-            elif call == "overlapping":
-                found.append(table.overlapping(Offset(number), Offset(number + length)))
-            elif call == "due":
-                found.append(table.take_due(length / 8))
-            elif call == "all":
-                found.append(table.take_all())
-        assert len(tables[0]) == len(tables[1])
-        assert tables[0].deadline == tables[1].deadline
-        if found:
-            assert found[0] == found[1]
-            assert all(type(each) is ParkedRead for each in found[1])
+        request = parked(number, length).message.request
+        arguments = {
+            "put": (parked(number, length),),
+            "drop": (request,),
+            "wake": (number, number + length + 1),
+            "wake_requests": ([request, request._replace(sequence=length)],),
+            "expire": (length / 8, number // 2),
+            "sleep": (),
+        }[call]
+        python, fast = (
+            (getattr(each, call)(*arguments), len(each), each.deadline, each.first_woken())
+            for each in both
+        )
+        assert python == fast
+        assert both[0].has_woken == both[1].has_woken == (fast[-1] is not None)
+        assert fast[-1] is None or type(fast[-1][0]) is ParkedRead

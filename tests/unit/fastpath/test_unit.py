@@ -34,6 +34,7 @@ from tests.unit.storage_units.unit_bench import (
     LEADER,
     SETTINGS,
     Bench,
+    decoded,
     entry_id,
     fill,
     layout,
@@ -110,7 +111,7 @@ class Process:
     def _run(self, effects: Iterable[Effect]) -> list[Send]:
         left: list[Send] = []
         journal = self.bench.unit.journal
-        for effect in effects:
+        for effect in map(decoded, effects):
             if isinstance(effect, Fetch):
                 data = self.bench.disk.read(effect.name, effect.position, effect.length)
                 left += self._run(self.bench.unit.fetched(effect.ticket, data, self.now))
@@ -121,6 +122,8 @@ class Process:
                     left.append(effect)
                 else:
                     self._held.append((needed, effect))
+        if self.bench.unit.has_work:
+            left += self.bench.next_turn() + self._run(self.bench.unit.work(self.now))
         return left
 
 

@@ -216,6 +216,8 @@ class ReplicaCluster:
         sent = self.front.sent(node.core.active_handler(), message, sender, self.now)
         if sent is None:
             self._run(node, node.core.handle(message, sender, self.now))
+            while node.core.has_work:
+                self._run(node, node.core.work(self.now))
         # A relayed entry is also sent to units, which do not exist here.
         for data in [data for data, to in sent or () if to == sender]:
             self.to_client += [(self.now, number, answer) for answer in messages_in(data)]

@@ -106,6 +106,8 @@ class Everywhere:
         self.send = own.send
         self.listen = own.listen
         self.close = own.close
+        self.has_input = own.has_input
+        self.is_port_closed = own.is_port_closed
 
 
 class Machine:

@@ -60,6 +60,12 @@ class FastPathBench:
         self._endpoint.process(now, leave)
         return left
 
+    def turn(self, unit, now):
+        """Run a turn in which nothing arrives; return what the role sends."""
+        self._endpoint.handler = unit.active_handler
+        self._endpoint.process(now, lambda *_: True)
+        return self.left(ordered=False)
+
     def release(self, now: float) -> None:
         """Tell the role that a commit is done."""
         if self._fast_handler is not None:

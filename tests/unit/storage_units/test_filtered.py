@@ -8,8 +8,18 @@ from msgspec.structs import replace
 from corfu import codec
 from corfu.entry import encode_entry, head_of
 from corfu.filters import ALL_SLOTS, slot_bits
-from corfu.messages import READ_HEADS, Durable, Entries, Forward, ReadFiltered, Reason, WrongEpoch
+from corfu.messages import (
+    READ_HEADS,
+    Durable,
+    Entries,
+    Forward,
+    ReadDelayed,
+    ReadFiltered,
+    Reason,
+    WrongEpoch,
+)
 from corfu.ports import Fetch, Send
+from corfu.storage_units.selection import LISTED_MAX
 from corfu.storage_units.settings import UnitSettings
 from corfu.types import OFFSET_MAX, Range, State
 from tests.filtering import entry_of
@@ -110,7 +120,7 @@ def test_tentative_entry_is_neither_listed_nor_passed(entry, listed):
 def test_read_that_comes_again_during_its_load_starts_no_other(message):
     bench = holding(MINE, where="disk")
     fetches = bench.effects(message)
-    assert bench.effects(message) == []
+    assert [type(send.message) for send in bench.effects(message)] == [ReadDelayed]
     assert said(bench.run(fetches)) == said(bench.give(message)) == ({0: DATA}, 1)
 
 
@@ -152,7 +162,9 @@ def test_limits_end_an_answer_and_lose_nothing(where, bytes_max):
 
 
 def test_more_entries_than_an_answer_lists_are_not_passed():
-    assert said(holding(*[MINE] * 1025).give(asked())) == (dict.fromkeys(range(1024), DATA), 1024)
+    bench = holding(*[MINE] * 1025)
+    most = LISTED_MAX if bench.native is None else 1024
+    assert said(bench.give(asked())) == (dict.fromkeys(range(most), DATA), most)
 
 
 def test_parked_read_sleeps_through_the_entries_of_others():

@@ -171,6 +171,9 @@ def test_unreadable_cold_value_is_damaged() -> None:
     bench.give(write(3, 1))
     (fetch,) = bench.effects(read(3))
     assert isinstance(fetch, Fetch)
+    if bench.native is not None:
+        # The fast path leaves a failed read to Python, which tries once more.
+        (fetch,) = bench.unit.fetched(fetch.ticket, None, 0.0)
     (send,) = bench.run(bench.unit.fetched(fetch.ticket, None, 0.0))
     assert isinstance(send.message, Entries)
     assert [each.state for each in send.message.entries] == [State.DAMAGED]
@@ -288,7 +291,7 @@ def test_seal_answers_parked_reads_with_the_new_epoch(bench: Bench) -> None:
     parked = read(5, 10, wait_ms=500)
     bench.effects(parked)
     sends = bench.give(bench.seal_message(2), LEADER)
-    assert sends[0].message == WrongEpoch(parked.request, Epoch(2), Offset(5))
+    assert Send(CLIENT, WrongEpoch(parked.request, Epoch(2), Offset(5))) in sends
 
 
 def test_parked_reads_are_bounded() -> None:
@@ -310,14 +313,14 @@ def test_read_admitted_before_seal_is_answered_in_its_own_epoch() -> None:
     assert send.message.epoch == 1
 
 
-def test_too_many_cold_reads_are_busy() -> None:
+def test_cold_read_waits_while_too_many_others_read_from_disk():
     bench = Bench.fresh(1, replace(COLD, loads_max=1))
     bench.epoch(ONE)
     bench.give(write(1, 1))
-    bench.effects(read(1))
-    message = read(1)
-    answer = Refused(message.request, Epoch(1), Offset(1), Reason.BUSY)
-    assert bench.effects(message) == [Send(CLIENT, answer, ordered=False)]
+    first, second = read(1), read(1)
+    fetches = bench.effects(first)
+    assert bench.give(second) == []
+    assert [send.message.request for send in bench.run(fetches)] == [first.request, second.request]
 
 
 def copy(*offsets: int, epoch: int = 1) -> Copy:

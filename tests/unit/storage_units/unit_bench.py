@@ -10,6 +10,7 @@ from typing import ClassVar
 
 from msgspec.structs import replace
 
+from corfu import codec
 from corfu.journal.execute import execute_all
 from corfu.journal.recovery import allocate_spares
 from corfu.layout import Layout, Leader, Replica, Segment, Unit
@@ -24,7 +25,7 @@ from corfu.messages import (
     TrimTo,
     Write,
 )
-from corfu.ports import Effect, Fetch, Persist, Send
+from corfu.ports import Effect, Fetch, Persist, Send, SendEncoded
 from corfu.storage_units.process import format_unit
 from corfu.storage_units.recovery import UnitIdentity, read_identity, recover_store
 from corfu.storage_units.settings import UnitSettings
@@ -111,6 +112,15 @@ def read(start: int, end: int | None = None, epoch: int = 1, wait_ms: int = 0) -
     return Read(request(), Epoch(epoch), Offset(start), Offset(stop), 1 << 20, wait_ms)
 
 
+def decoded(send):
+    """Return a `Send` for a reply that the fast path has encoded; any other effect as it is."""
+    if not isinstance(send, SendEncoded):
+        return send
+    message = codec.decode_body(*send.wire[:4], memoryview(send.wire.body))
+    assert codec.encode(message).body == send.wire.body
+    return Send(send.to, message, send.ordered)
+
+
 @dataclass(slots=True)
 class Bench:
     """One unit: its folder, its process, and what it wants sent."""
@@ -181,7 +191,7 @@ class Bench:
 
     def effects(self, message: Message, sender: Address = CLIENT) -> list[Effect]:
         """Hand a message to the handlers; returns the effects, none of them carried out."""
-        return self.unit.handle(message, sender, self.now)
+        return list(map(decoded, self.unit.handle(message, sender, self.now)))
 
     def give(self, message: Message, sender: Address = CLIENT) -> list[Send]:
         """Hand a message in, carry out fetches and commits; returns all that is then sent."""
@@ -194,11 +204,15 @@ class Bench:
         sends: list[Send] = []
         self.unit.timers.check()
         queue = list(effects)
-        while queue:
+        while queue or self.unit.has_work:
+            if not queue:
+                sends += self.next_turn()
+                queue = self.unit.work(self.now)
+                continue
             effect = queue.pop(0)
             match effect:
-                case Send():
-                    sends.append(effect)
+                case Send() | SendEncoded():
+                    sends.append(decoded(effect))
                 case Fetch():
                     data = self._read(effect)
                     queue += self.unit.fetched(effect.ticket, data, self.now)
@@ -210,6 +224,10 @@ class Bench:
             sends += self.fast_path.left(ordered=True)
         later = self.unit.durable(self.now)
         return sends + self.run(later) if later else sends
+
+    def next_turn(self):
+        """Let the fast path begin a turn of the event loop; return what it sends."""
+        return [] if self.fast_path is None else self.fast_path.turn(self.unit, self.now)
 
     def reply(self, message: Message, sender: Address = CLIENT) -> Message:
         """Hand a message in; returns the one message that is sent, but for pings beside it."""

@@ -30,6 +30,7 @@ from .options import (
     KEYS,
     OUTAGE_KINDS,
     RESTORE_KINDS,
+    STORM_KINDS,
     Options,
 )
 
@@ -59,6 +60,12 @@ OUTAGE_SHARE = 0.04
 LIVENESS_SHARE = 0.05
 """Fraction of the seeds in which clients must make progress with a minority stopped."""
 
+
+LOAD_SHARE, STORM_SHARE = 0.3, 0.02
+"""Fractions of the seeds in which reads take CPU time, and in which readers come in storms."""
+
+READ_BYTE_S = 100e-9
+"""CPU time per byte that is read without the fast path: 20 us for an entry of 100 bytes."""
 
 FAN_OUT_SHARE = 0.5
 """Fraction of the seeds in which clients use fan-out writes."""
@@ -154,7 +161,7 @@ def with_groups(options: Options, seed: int) -> Options:
 def draw_without_streams(seed: int) -> Options:
     """Return the options of a seed without streams, groups or keys."""
     options = _with_restores(seed, _with_settings(seed, _with_length(seed, draw_base(seed))))
-    options = _with_outages(seed, options)
+    options = _with_load(seed, _with_outages(seed, options))
     rng = random.Random(f"parallel-{seed}")  # noqa: S311
     options = replace(options, parallel_persist=rng.random() < PARALLEL_SHARE)
     shared = random.Random(f"hosts-{seed}").random() < SHARED_SHARE  # noqa: S311
@@ -203,6 +210,40 @@ def draw_base(seed: int) -> Options:
         trim_share=0.9 if trims_often else 0.2,
     )
     return _with_replica_goals(seed, _with_goals(seed, _with_rot(seed, options)))
+
+
+def _with_load(seed: int, options: Options) -> Options:
+    """Charge CPU time for reads in some seeds, with budgets so small that requests are queued."""
+    rng = random.Random(f"load-{seed}")  # noqa: S311
+    drawn = rng.random()
+    if drawn >= LOAD_SHARE:
+        return options
+    special = options.goals or options.kinds in (RESTORE_KINDS, OUTAGE_KINDS)
+    if drawn < STORM_SHARE and not special:
+        return with_storms(options)
+    unit = structs.replace(
+        options.unit, turn_us=rng.choice((1, 100, 2000)), queued_max=rng.choice((2, 8192))
+    )
+    return replace(options, unit=unit, read_byte_s=READ_BYTE_S / rng.choice((1, 10)))
+
+
+def with_storms(options: Options) -> Options:
+    """Return the options with storms of readers, which must not stall a unit for 50 ms."""
+    return replace(
+        options,
+        kinds=STORM_KINDS,
+        read_byte_s=READ_BYTE_S,
+        read_stall_s_max=0.05,
+        # Many small entries. The cost per byte is realistic only for those.
+        clients=1,
+        appenders=2,
+        append_gap_s=0.005,
+        record_bytes_max=100,
+        large_share=0.0,
+        trim_clients=0.0,
+        seconds=1.0,
+        fault_gap_s=0.5,
+    )
 
 
 def _with_fan_out(seed: int, options: Options) -> Options:

@@ -68,12 +68,23 @@ class ProcessTasks:
     its code runs again, not even a `finally` block, as after SIGKILL.
     """
 
-    __slots__ = ("_loop", "clock", "context", "deferred", "frozen", "killed", "name", "paused")
+    __slots__ = (
+        "_loop",
+        "busy",
+        "clock",
+        "context",
+        "deferred",
+        "frozen",
+        "killed",
+        "name",
+        "paused",
+    )
 
     def __init__(self, loop: VirtualLoop, name: str) -> None:
         self._loop = loop
         self.name = name
         self.paused = False
+        self.busy = False
         self.killed = False
         self.clock: Clock | None = None
         self.deferred: list[asyncio.Handle] = []
@@ -92,6 +103,15 @@ class ProcessTasks:
     def resume(self) -> None:
         """Resume after `pause`, and run the deferred callbacks in order."""
         self.paused = False
+        self._run_deferred()
+
+    def set_busy(self, busy: bool) -> None:
+        """Defer callbacks as `pause` does, because the process is using its CPU; or stop that."""
+        self.busy = busy
+        if not busy:
+            self._run_deferred()
+
+    def _run_deferred(self) -> None:
         deferred, self.deferred = self.deferred, []
         self._loop.requeue(deferred)
 
@@ -367,7 +387,7 @@ class VirtualLoop(asyncio.BaseEventLoop):
                 if handle._cancelled:
                     continue
                 group = handle._context.get(GROUP)  # type: ignore[attr-defined]
-                if group is not None and (group.paused or group.killed):
+                if group is not None and (group.paused or group.busy or group.killed):
                     if not group.killed:
                         group.deferred.append(handle)
                     continue

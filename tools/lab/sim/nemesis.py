@@ -9,6 +9,7 @@ from dataclasses import dataclass
 
 from .bit_rot import BitRot
 from .faults import FaultFunction
+from .load_faults import LoadFaults
 from .machine_faults import MachineFaults
 from .network_faults import NetworkFaults
 from .options import RELIABLE_NETWORK
@@ -52,6 +53,7 @@ class Nemesis:
         self._kinds: dict[str, FaultFunction] = {
             **MachineFaults(world).kinds(),
             **NetworkFaults(world).kinds(),
+            **LoadFaults(world).kinds(),
             "rot": self._rot,
             **(extra_faults or {}),
         }

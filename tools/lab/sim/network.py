@@ -7,6 +7,7 @@ reproduces the whole run.
 
 from __future__ import annotations
 
+import asyncio
 import contextvars
 import errno
 import random
@@ -17,6 +18,7 @@ from typing import Protocol
 
 from corfu.types import Address
 
+from .cpu import SimCpu
 from .loop import VirtualLoop
 
 Receive = Callable[[bytes, Address], None]
@@ -116,6 +118,7 @@ class SimDatagrams:
         "_receive",
         "_sends_left",
         "closed",
+        "cpu",
         "paused",
     )
 
@@ -123,13 +126,16 @@ class SimDatagrams:
         self._network = network
         self._address = address
         self._receive: Receive | None = None
-        self._buffer: deque[tuple[bytes, Address]] = deque()
+        self._buffer: deque[tuple[bytes, Address, float]] = deque()
+        """Datagrams, their sources, and the CPU time that was used when they arrived."""
         self._emptying = False
         self._backlog = 0.0
         self._backlog_at = 0.0
         self._context = contextvars.Context()
         self._sends_left: int | None = None
         self._on_limit: Callable[[], None] | None = None
+        self.cpu: SimCpu | None = None
+        """Is charged for what is sent; None if sending takes no time."""
         self.closed = False
         self.paused = False
 
@@ -146,6 +152,25 @@ class SimDatagrams:
             datagrams = self._apply_send_limit(datagrams, self._sends_left)
         for data, target in datagrams:
             self._network._send(self._address, target, data)
+        if self.cpu is not None and (until := self.cpu.charge(datagrams)) is not None:
+            self._network.loop.call_at(until, self._finish_work, context=self._network.context)
+
+    def _finish_work(self) -> None:
+        assert self.cpu is not None
+        self._empty_buffer()
+        self.cpu.finish()
+
+    @property
+    def _is_reading(self) -> bool:
+        return not (self.paused or (self.cpu is not None and self.cpu.is_busy))
+
+    async def is_port_closed(self, to: Address) -> bool:
+        """Return True if `to` can be reached and has no socket, as ICMP would report."""
+        network, own = self._network, self._address
+        reachable = not (network._is_cut(own, to) or network._is_cut(to, own))
+        is_closed = reachable and to not in network._endpoints
+        await asyncio.sleep(0.1)
+        return is_closed
 
     def limit_sends(self, count: int | None, on_limit: Callable[[], None] | None = None) -> None:
         """Send only `count` more datagrams, then call `on_limit`. None removes the limit."""
@@ -170,6 +195,10 @@ class SimDatagrams:
         self._context = contextvars.copy_context()
         self._empty_buffer()
 
+    def has_input(self) -> bool:
+        """Return True if datagrams wait in the receive buffer."""
+        return bool(self._buffer)
+
     def close(self) -> None:
         """Stop receiving and free the address."""
         if not self.closed:
@@ -190,9 +219,11 @@ class SimDatagrams:
     def _deliver_oldest(self) -> None:
         self._emptying = False
         # The endpoint may have been paused or closed again in the meantime.
-        if not self._buffer or self.paused or self._receive is None:
+        if not self._buffer or not self._is_reading or self._receive is None:
             return
-        data, source = self._buffer.popleft()
+        data, source, used_s = self._buffer.popleft()
+        if self.cpu is not None:
+            self.cpu.on_wait(self.cpu.used_s - used_s)
         self._network.counters.delivered += 1
         # Schedule the next delivery first, so that an exception cannot strand the rest.
         self._empty_buffer()
@@ -202,11 +233,11 @@ class SimDatagrams:
         network = self._network
         settings = network.settings
         receive = self._receive
-        if receive is None or self.paused or self._buffer:
+        if receive is None or not self._is_reading or self._buffer:
             if len(self._buffer) >= settings.buffer_datagrams_max:
                 network.counters.overflowed += 1
             else:
-                self._buffer.append((data, source))
+                self._buffer.append((data, source, 0.0 if self.cpu is None else self.cpu.used_s))
             return
         # A leaky bucket models the receive buffer: each datagram takes receive_s to drain.
         now = network.loop.now

@@ -55,6 +55,9 @@ then legitimately be lost.
 OUTAGE_KINDS = ("chain_away", "kill", "weather")
 """Fault kinds for runs with chain outages. Kills add new leaders that cannot start an epoch."""
 
+STORM_KINDS = ("reader_storm", "reader_storm", "kill", "pause")
+"""Fault kinds for runs with storms of readers."""
+
 GROUP_KINDS = (
     "member_stops",
     "member_killed",
@@ -117,6 +120,12 @@ class Options:
 
     native_share: float = 0.5
     """Fraction of the processes that use the fast path, if it was built."""
+
+    read_byte_s: float = 0.0
+    """CPU time of a unit without the fast path for each byte that it sends to a reader."""
+
+    read_stall_s_max: float = 0.0
+    """Longest time that reads may keep a unit from its socket, or 0 for no limit."""
 
     spread_share: float = 0.0
     """Fraction of the clients that use fan-out writes for small entries."""

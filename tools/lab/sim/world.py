@@ -46,6 +46,7 @@ from corfu.types import (
     UnitId,
 )
 
+from .cpu import FAST_PATH_SPEEDUP, SimCpu
 from .disk import Crashed, SimDisk
 from .disk_worker import DiskLatency, SimDiskWorker
 from .invariants import RuleBroken, reports_violation, unit_without_mark
@@ -294,6 +295,16 @@ class World:
     def _build_unit(
         self, host: Host, datagrams: SimDatagrams, worker: SimDiskWorker
     ) -> UnitProcess:
+        module = self.native()
+        if self.options.read_byte_s:
+            assert host.group is not None
+            datagrams.cpu = SimCpu(
+                self.loop,
+                host.group,
+                byte_s=self.options.read_byte_s / (1 if module is None else FAST_PATH_SPEEDUP),
+                servers=self.host_at,
+                on_wait=partial(self._check_wait, host),
+            )
         return UnitProcess(
             disk=host.disk,
             worker=worker,
@@ -307,10 +318,16 @@ class World:
             boot_id=f"{host.name}-boot-{host.boot}",
             log=host.on_log,
             on_fatal=host.on_fatal,
-            native=self.native(),
+            native=module,
             on_reborn=host.on_reborn,
             keys=host.keys,
         )
+
+    def _check_wait(self, host: Host, seconds: float) -> None:
+        """Check rule `bulk-work-yields` for a datagram that waited while its unit served reads."""
+        if 0 < self.options.read_stall_s_max < seconds:
+            text = f"reads kept {host.name} from its socket for {1000 * seconds:.0f} ms"
+            self.fail(RuleBroken(f"liveness: {text}"))
 
     def wipe(self, host: Host) -> None:
         """Replace a unit's disk with an empty one and format it, as an operator would."""

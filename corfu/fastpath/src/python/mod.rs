@@ -17,6 +17,7 @@ mod parked;
 mod ready;
 mod recent;
 mod records;
+mod selection;
 mod submitted;
 mod tail;
 mod tentative;
@@ -101,6 +102,7 @@ fn _native(module: &Bound<'_, PyModule>) -> PyResult<()> {
     module.add_class::<tail::JournalTail>()?;
     module.add_class::<early_notices::EarlyNotices>()?;
     module.add_class::<unit::Unit>()?;
+    module.add_class::<selection::Selection>()?;
     module.add_class::<grants::RelayState>()?;
     module.add_class::<grants::Grants>()?;
     module.add_class::<grants::GrantTimes>()?;

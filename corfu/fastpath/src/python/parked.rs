@@ -1,6 +1,5 @@
 //! Bindings of a unit's parked reads.
 
-use pyo3::exceptions::PyKeyError;
 use pyo3::prelude::*;
 
 use crate::link::frame::Request;
@@ -35,19 +34,28 @@ impl ParkedReads {
         self.0.with(|parked| parked.drop(&request));
     }
 
-    fn get(&self, request: Request) -> PyResult<ParkedRead> {
-        self.0.with(|parked| parked.get(&request)).ok_or_else(|| PyKeyError::new_err("not parked"))
+    fn wake(&self, start: u64, end: u64) {
+        self.0.with(|parked| parked.wake(start, end));
     }
 
-    fn overlapping(&self, start: u64, end: u64) -> Vec<ParkedRead> {
-        self.0.with(|parked| parked.overlapping(start, end).copied().collect())
+    fn wake_requests(&self, requests: Vec<Request>) {
+        self.0.with(|parked| parked.wake_requests(&requests));
     }
 
-    fn take_due(&self, now: f64) -> Vec<ParkedRead> {
-        self.0.with(|parked| parked.take_due(now))
+    fn expire(&self, now: f64, below: u64) -> usize {
+        self.0.with(|parked| parked.expire(now, below))
     }
 
-    fn take_all(&self) -> Vec<ParkedRead> {
-        self.0.with(parked::ParkedReads::take_all)
+    #[getter]
+    fn has_woken(&self) -> bool {
+        self.0.with(|parked| parked.has_woken())
+    }
+
+    fn first_woken(&self) -> Option<parked::Woken> {
+        self.0.with(|parked| parked.first_woken())
+    }
+
+    fn sleep(&self) {
+        self.0.with(parked::ParkedReads::sleep);
     }
 }

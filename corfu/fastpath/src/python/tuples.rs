@@ -135,20 +135,26 @@ impl<'py> IntoPyObject<'py> for ParkedRead {
     }
 }
 
-impl<'py> FromPyObject<'_, 'py> for ParkedRead {
+impl<'py> FromPyObject<'_, 'py> for Read {
     type Error = PyErr;
 
-    fn extract(parked: Borrowed<'_, 'py, PyAny>) -> PyResult<Self> {
-        let (message, sender, until, answered): (Bound<'py, PyAny>, Bound<'py, PyAny>, _, _) =
-            parked.extract()?;
-        let read = Read {
+    fn extract(message: Borrowed<'_, 'py, PyAny>) -> PyResult<Self> {
+        Ok(Self {
             request: message.getattr("request")?.extract()?,
             epoch: message.getattr("epoch")?.extract()?,
             offset: message.getattr("offset")?.extract()?,
             end: message.getattr("end")?.extract()?,
             bytes_max: message.getattr("bytes_max")?.extract()?,
             wait_ms: message.getattr("wait_ms")?.extract()?,
-        };
+        })
+    }
+}
+
+impl<'py> FromPyObject<'_, 'py> for ParkedRead {
+    type Error = PyErr;
+
+    fn extract(parked: Borrowed<'_, 'py, PyAny>) -> PyResult<Self> {
+        let (read, sender, until, answered): (_, Bound<'py, PyAny>, _, _) = parked.extract()?;
         Ok(Self { read, sender: address::of_message(&sender)?, until, answered })
     }
 }

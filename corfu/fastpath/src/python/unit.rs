@@ -6,7 +6,7 @@ use std::os::unix::fs::FileExt;
 use std::sync::Arc;
 
 use pyo3::prelude::*;
-use pyo3::types::PyBytes;
+use pyo3::types::{PyBytes, PyRange};
 
 use super::address;
 use super::confirmations::Confirmations;
@@ -16,12 +16,15 @@ use super::endpoint::FastPathHandler;
 use super::index::OffsetIndex;
 use super::parked::ParkedReads;
 use super::recent::{Memory, RecentStreams};
+use super::selection::Selection;
 use super::tail::JournalTail;
 use super::tentative::Tentatives;
 use crate::shared::Shared;
 use crate::unit::chain_position::ChainPosition;
 use crate::unit::disk_thread::Batch;
 use crate::unit::handler::{self, BeginCommit, CommitProgress, JournalFile, Settings};
+use crate::unit::recent_streams::Filter;
+use crate::unit::selection::{self, Limits};
 use crate::unit::store::Store;
 
 /// The window end, the newly readable offsets as (lowest, highest), and the pairs of journal file
@@ -38,6 +41,7 @@ struct UnitSettings {
     read_offsets_max: u64,
     parked_max: usize,
     park_s_max: f64,
+    turn_us: usize,
 }
 
 /// The fields read from the unit's Python state object.
@@ -88,6 +92,7 @@ impl Unit {
             parked_max: settings.parked_max,
             park_s_max: settings.park_s_max,
             session,
+            turn_us: settings.turn_us,
         };
         let (confirmations, early_notices, parked) =
             (confirmations.0.clone(), early_notices.0.clone(), parked.0.clone());
@@ -139,6 +144,12 @@ impl Unit {
         Ok(())
     }
 
+    /// Tells it whether scans wait in Python's queue.
+    #[setter]
+    fn set_scans_queued(&self, queued: bool) {
+        self.0.with(|unit| unit.scans_queued = queued);
+    }
+
     /// Lets the handler start the commits of a journal file, or of none if `serial` is None.
     ///
     /// It takes ownership of `descriptor`. Without a descriptor, `take_batch` returns the batches.
@@ -178,7 +189,34 @@ impl Unit {
     /// True if Python must check for reads that wait for newly stored values.
     #[getter]
     fn has_fresh(&self) -> bool {
-        self.0.with(|unit| unit.store.has_fresh())
+        self.0.with(|unit| unit.has_fresh())
+    }
+
+    /// True if woken Reads remain that it will serve in the next turn.
+    #[getter]
+    fn waking(&self) -> bool {
+        self.0.with(|unit| unit.waking)
+    }
+
+    /// Selects the offsets of one reply from a range or list; None if Python must do it.
+    #[pyo3(signature = (offsets, end, *, bytes_max, empty_from, only))]
+    fn select(
+        &self,
+        offsets: &Bound<'_, PyAny>,
+        end: u64,
+        bytes_max: usize,
+        empty_from: u64,
+        only: Option<Filter>,
+    ) -> PyResult<Option<Selection>> {
+        let offsets: Box<dyn Iterator<Item = u64>> = if offsets.is_instance_of::<PyRange>() {
+            let field = |name| offsets.getattr(name)?.extract::<u64>();
+            Box::new((field("start")?..field("stop")?).step_by(field("step")? as usize))
+        } else {
+            Box::new(offsets.extract::<Vec<u64>>()?.into_iter())
+        };
+        let limits = Limits { end, bytes_max, empty_from, filter: only };
+        let found = self.0.with(|unit| selection::Selection::new(&unit.store, offsets, limits));
+        Ok(found.map(|selection| Selection { selection, unit: self.0.clone() }))
     }
 
     /// Returns the window end and the changes since the last call.

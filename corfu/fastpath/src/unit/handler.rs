@@ -21,8 +21,8 @@ use crate::unit::confirmations::{Confirmation, Confirmations};
 use crate::unit::early_notices::EarlyNotices;
 use crate::unit::fills::{FILL, FILL_LIST, FillList, read_fill};
 use crate::unit::index::{DATA, STATE_MASK, TENTATIVE};
-use crate::unit::parked::{ParkedRead, ParkedReads, Woken};
-use crate::unit::reads::{Found, Replies, follows};
+use crate::unit::parked::{ParkedRead, ParkedReads};
+use crate::unit::reads::{Found, Replies, follows, is_scan};
 use crate::unit::recent::StoredEntry;
 use crate::unit::recent_streams::Filter;
 use crate::unit::store::{Store, Unconfirmed, stored};
@@ -60,6 +60,8 @@ pub struct Settings {
     pub park_s_max: f64,
     /// The prefix of this process's own request ids.
     pub session: [u8; 16],
+    /// Estimated microseconds per event-loop turn for Reads, and again for waking followers.
+    pub turn_us: usize,
 }
 
 /// A received entry that belongs on this unit, and the client that waits for it.
@@ -173,6 +175,12 @@ pub struct Unit {
     /// A batch whose commit has started and that Python must write: file serial, position and
     /// bytes.
     pub python_batch: Option<(u64, u64, Vec<u8>)>,
+    /// Scans wait in Python's queue, so new ones must queue too.
+    pub scans_queued: bool,
+    /// Woken Reads remain only because the budget ran out; the next turn continues with them.
+    pub waking: bool,
+    /// Work done for readers in this turn: rule `bulk-work-yields`.
+    spent_us: usize,
     confirmations: Shared<Confirmations>,
     early_notices: Shared<EarlyNotices>,
     parked: Shared<ParkedReads>,
@@ -211,7 +219,9 @@ impl FastPathHandler for Unit {
     }
 
     fn commit(&mut self, now: f64, out: &mut Outbox) -> io::Result<()> {
+        self.spent_us = 0;
         self.wake(now, out);
+        self.spent_us = 0;
         let Some(file) = &mut self.file else { return Ok(()) };
         let batch = self.store.tail.with(|tail| {
             let due = tail.count > 0 && tail.commits_begun == tail.commits_done;
@@ -241,7 +251,7 @@ impl FastPathHandler for Unit {
         // While a commit is in flight, its completion starts the next one.
         let due =
             |tail: &mut JournalTail| tail.count > 0 && tail.commits_begun == tail.commits_done;
-        self.store.has_fresh() || self.python_batch.is_some() || self.store.tail.with(due)
+        self.has_fresh() || self.python_batch.is_some() || self.store.tail.with(due)
     }
 
     fn release(&mut self, _now: f64, out: &mut Outbox) {
@@ -271,6 +281,9 @@ impl Unit {
             store,
             file: None,
             python_batch: None,
+            scans_queued: false,
+            waking: false,
+            spent_us: 0,
             confirmations,
             early_notices,
             parked,
@@ -279,6 +292,13 @@ impl Unit {
             waiting: VecDeque::new(),
             sequence: OWN_REQUESTS,
         }
+    }
+
+    /// Returns true if parked Reads have yet to be woken or served.
+    pub fn has_fresh(&self) -> bool {
+        self.store.has_fresh()
+            || self.parked.with(|parked| parked.has_woken())
+            || self.filtered.with(|parked| parked.has_woken())
     }
 
     /// Handles a `Write`: rule `head-decides`.
@@ -374,7 +394,7 @@ impl Unit {
             self.can_store(&incoming)?;
             let stored = incoming.stored.clone();
             let early = self.early_notices.with(|table| table.take(offset, &entry_id));
-            if early || planted("offered-entry-held") {
+            if early || planted("offered-entry-stored") {
                 self.store.put(offset, epoch, stored, None);
                 self.acknowledge_fan_out(chain_position, incoming, out);
             } else {
@@ -553,11 +573,10 @@ impl Unit {
         out: &mut Outbox,
     ) -> Option<()> {
         let (read, sender) = (Read::of(message)?, message.sender);
-        if chain_position.next.is_some() || read.offset >= read.end {
-            return None;
-        }
+        self.admit_read(chain_position, &read)?;
         let mut found =
             Found::find(&self.store, chain_position, &read, self.settings.read_offsets_max)?;
+        self.spent_us += found.cost_us();
         let until = now + (f64::from(read.wait_ms) / 1000.0).min(self.settings.park_s_max);
         if read.wait_ms > 0 && found.is_empty() && found.end == read.end {
             return self.park(&self.parked, ParkedRead { read, sender, until, answered: false });
@@ -578,6 +597,13 @@ impl Unit {
         Some(())
     }
 
+    /// Returns None if a Read is invalid here, or must wait for its turn in Python's scheduler.
+    fn admit_read(&self, chain_position: &ChainPosition, read: &Read) -> Option<()> {
+        let valid = chain_position.next.is_none() && read.offset < read.end;
+        let overtakes = || self.scans_queued && is_scan(&self.store, chain_position, read);
+        (valid && self.spent_us < self.settings.turn_us && !overtakes()).then_some(())
+    }
+
     /// Handles a `ReadFiltered`.
     fn read_filtered(
         &mut self,
@@ -587,9 +613,7 @@ impl Unit {
         out: &mut Outbox,
     ) -> Option<()> {
         let ((read, only), sender) = (Read::filtered(message)?, message.sender);
-        if chain_position.next.is_some() || read.offset >= read.end {
-            return None;
-        }
+        self.admit_read(chain_position, &read)?;
         let until = now + (f64::from(read.wait_ms) / 1000.0).min(self.settings.park_s_max);
         self.serve(
             chain_position,
@@ -617,6 +641,8 @@ impl Unit {
             &only,
             self.settings.read_offsets_max,
         )?;
+        let passed_over = found.end.saturating_sub(read.offset) / chain_position.step;
+        self.spent_us += found.cost_us() + passed_over as usize / 64;
         if found.is_empty() && found.end < read.end && now < parked.until {
             self.park(&self.filtered, parked)?;
             let awaited = (read.end < OFFSET_MAX).then_some(found.end);
@@ -631,16 +657,6 @@ impl Unit {
         self.store.streams.with(|streams| streams.unwatch(read.request));
         self.reply(chain_position, replies, out);
         Some(())
-    }
-
-    /// Retries the woken filtered reads. Those that need Python stay woken.
-    fn serve_woken(&mut self, chain_position: &ChainPosition, now: f64, out: &mut Outbox) {
-        for request in self.store.streams.with(|streams| streams.woken()) {
-            let only = self.store.streams.with(|streams| streams.filter_of(&request));
-            let parked = self.filtered.with(|table| table.get(&request));
-            let (parked, only) = parked.zip(only).expect("a woken read is parked and watched");
-            self.serve(chain_position, parked, only, now, out);
-        }
     }
 
     /// Sends a read's reply at once if its values are durable, and otherwise after the commit.
@@ -659,56 +675,84 @@ impl Unit {
             if !watched || parked.len() >= self.settings.parked_max {
                 return None;
             }
-            parked.drop(&read.read.request);
             parked.put(read);
             Some(())
         })
     }
 
-    /// Answers the parked reads that wait for newly stored values.
+    /// Wakes the parked Reads that new values concern, and serves them within the turn's budget.
     ///
-    /// This happens before the commit. The reply then waits for the commit too.
+    /// A value need not be committed yet: the reply then waits for the commit too.
     fn wake(&mut self, now: f64, out: &mut Outbox) {
-        let (Some(chain_position), Some((low, high))) = (self.chain_position, self.store.fresh)
-        else {
-            return;
-        };
-        self.store.streams.with(|streams| streams.wake(low, high + 1));
-        self.serve_woken(&chain_position, now, out);
-        let mut needs_python = false;
-        self.parked.clone().with(|parked| {
-            parked.wake(low, high + 1, |parked| {
-                let (read, most) = (&parked.read, self.settings.read_offsets_max);
-                let mut asked = *read;
-                if follows(read) {
-                    (asked.offset, asked.end) = (read.offset.max(low), read.end.min(high + 1));
-                }
-                let Some(mut found) = Found::find(&self.store, &chain_position, &asked, most)
-                else {
-                    needs_python = true;
-                    return Woken::Waits;
-                };
-                if found.is_empty() {
-                    return Woken::Waits;
-                }
-                let rest = found.rest(read, &mut asked);
-                let replies = found
-                    .replies(&asked, parked.sender, chain_position.trim_mark)
-                    .filter(|replies| replies.may_send(now, out));
-                let Some(replies) = replies else {
-                    needs_python = true;
-                    return Woken::Waits;
-                };
-                self.reply(&chain_position, replies, out);
-                match rest {
-                    Some(read) => Woken::Continues(ParkedRead { read, answered: true, ..*parked }),
-                    None => Woken::Answered,
-                }
+        self.waking = false;
+        let Some(chain_position) = self.chain_position else { return };
+        if let Some((low, high)) = self.store.fresh.take() {
+            self.parked.with(|parked| parked.wake(low, high + 1));
+            let woken = self.store.streams.with(|streams| {
+                streams.wake(low, high + 1);
+                streams.take_woken()
             });
-        });
-        if !needs_python {
-            self.store.fresh = None;
+            self.filtered.with(|parked| parked.wake_requests(&woken));
         }
+        // Both queues advance in each round, so that neither starves the other.
+        while self.serve_woken(&chain_position, now, out).is_some()
+            | self.serve_woken_filtered(&chain_position, now, out).is_some()
+        {
+            if self.spent_us >= self.settings.turn_us {
+                self.waking = true;
+                return;
+            }
+        }
+    }
+
+    /// Serves the first woken Read; returns None if there is none, or Python must serve it.
+    fn serve_woken(
+        &mut self,
+        chain_position: &ChainPosition,
+        now: f64,
+        out: &mut Outbox,
+    ) -> Option<()> {
+        let (parked, start, end) = self.parked.with(|parked| parked.first_woken())?;
+        let (read, mut asked) = (parked.read, parked.read);
+        if read.epoch != chain_position.epoch || parked.until <= now {
+            return None;
+        }
+        if follows(&read) {
+            (asked.offset, asked.end) = (read.offset.max(start), read.end.min(end));
+        }
+        let mut found =
+            Found::find(&self.store, chain_position, &asked, self.settings.read_offsets_max)?;
+        self.spent_us += found.cost_us();
+        if found.is_empty() {
+            self.parked.with(ParkedReads::sleep);
+            return Some(());
+        }
+        let rest = found.rest(&read, &mut asked);
+        let replies = found.replies(&asked, parked.sender, chain_position.trim_mark)?;
+        if !replies.may_send(now, out) {
+            return None;
+        }
+        self.parked.with(|reads| match rest {
+            Some(read) => reads.put(ParkedRead { read, answered: true, ..parked }),
+            None => reads.drop(&read.request),
+        });
+        self.reply(chain_position, replies, out);
+        Some(())
+    }
+
+    /// Does the same for the first woken filtered Read.
+    fn serve_woken_filtered(
+        &mut self,
+        chain_position: &ChainPosition,
+        now: f64,
+        out: &mut Outbox,
+    ) -> Option<()> {
+        let (parked, ..) = self.filtered.with(|parked| parked.first_woken())?;
+        if parked.read.epoch != chain_position.epoch {
+            return None;
+        }
+        let only = self.store.streams.with(|streams| streams.filter_of(&parked.read.request));
+        self.serve(chain_position, parked, only.expect("a parked Read is watched"), now, out)
     }
 
     /// Stores an entry that is durable upstream and forwards it, at once with `parallel_persist`.

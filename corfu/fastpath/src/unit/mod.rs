@@ -12,6 +12,7 @@ pub mod parked;
 pub mod reads;
 pub mod recent;
 pub mod recent_streams;
+pub mod selection;
 pub mod store;
 pub mod tail;
 pub mod tentative;

@@ -1,6 +1,7 @@
 //! Parked reads: long polls that a tail unit holds until it has a value to return. The Python
 //! fallback is in `storage_units/memory.py`.
 
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
 use crate::link::data_messages::Read;
@@ -11,105 +12,141 @@ use crate::link::frame::Request;
 pub struct ParkedRead {
     /// The request.
     pub read: Read,
-    /// The reader's address.
+    /// Its sender.
     pub sender: SocketAddr,
-    /// When the wait expires.
+    /// When it expires.
     pub until: f64,
-    /// True if part of the reply has been sent and the read is waiting for more values.
+    /// A part of its reply was sent, and it is parked for the next one.
     pub answered: bool,
 }
 
-/// The result of waking a parked read.
-pub enum Woken {
-    /// The read keeps waiting.
-    Waits,
-    /// The read was answered completely.
-    Answered,
-    /// The read was answered in part, and this remainder keeps waiting.
-    Continues(ParkedRead),
+/// A Read that was woken, and the range `[start, end)` of its new values, which may be empty.
+pub type Woken = (ParkedRead, u64, u64);
+
+#[derive(Debug)]
+struct Slot {
+    parked: ParkedRead,
+    /// Its key in `woken`, and the range of its new values.
+    woken: Option<(u64, u64, u64)>,
 }
 
-impl ParkedRead {
-    fn waits_for(&self, start: u64, end: u64) -> bool {
-        self.read.offset < end && start < self.read.end
-    }
-}
-
-/// The parked reads, in arrival order.
+/// The parked Reads in order of arrival, and the queue of those that were woken.
+///
+/// Waking only marks a Read, so that the replies can be spread over several event-loop turns.
 #[derive(Debug, Default)]
 pub struct ParkedReads {
-    /// A lower bound for all expiry times. It may belong to a read that was already answered,
-    /// because one needless wake-up costs less than resetting a timer after every reply.
+    /// No Read expires before this time. It may belong to a Read that was answered meanwhile: one
+    /// needless timer costs less than moving the timer after each reply.
     pub deadline: Option<f64>,
-    reads: Vec<ParkedRead>,
+    slots: BTreeMap<u64, Slot>,
+    keys: BTreeMap<Request, u64>,
+    woken: WakeQueue,
+    next_key: u64,
+}
+
+/// Keys of the woken slots, in the order in which they were woken.
+#[derive(Debug, Default)]
+struct WakeQueue {
+    keys: BTreeMap<u64, u64>,
+    next: u64,
+}
+
+impl WakeQueue {
+    fn add(&mut self, key: u64, slot: &mut Slot, start: u64, end: u64) {
+        slot.woken = Some(match slot.woken {
+            None => {
+                self.next += 1;
+                self.keys.insert(self.next, key);
+                (self.next, start, end)
+            }
+            Some(woken) if start == end => woken,
+            Some((turn, low, high)) if low == high => (turn, start, end),
+            Some((turn, low, high)) => (turn, low.min(start), high.max(end)),
+        });
+    }
 }
 
 impl ParkedReads {
-    /// Returns the number of parked reads.
+    /// Returns the number of parked Reads.
     pub fn len(&self) -> usize {
-        self.reads.len()
+        self.slots.len()
     }
 
-    /// Returns true if no read is parked.
+    /// Returns true if no Read is parked.
     pub fn is_empty(&self) -> bool {
-        self.reads.is_empty()
+        self.slots.is_empty()
     }
 
-    /// Parks a read that is not parked yet.
+    /// Parks a Read, replacing one with the same request id.
     pub fn put(&mut self, parked: ParkedRead) {
-        self.reads.push(parked);
-        self.deadline = earlier(self.deadline, parked.until);
+        self.drop(&parked.read.request);
+        self.next_key += 1;
+        self.keys.insert(parked.read.request, self.next_key);
+        self.slots.insert(self.next_key, Slot { parked, woken: None });
+        self.deadline = Some(self.deadline.map_or(parked.until, |at| at.min(parked.until)));
     }
 
-    /// Removes a read, if it is parked, because it was answered or retransmitted.
+    /// Removes a Read, if it is parked.
     pub fn drop(&mut self, request: &Request) {
-        self.reads.retain(|parked| parked.read.request != *request);
-    }
-
-    /// Returns the parked read with this request id, if any.
-    pub fn get(&self, request: &Request) -> Option<ParkedRead> {
-        self.reads.iter().find(|parked| parked.read.request == *request).copied()
-    }
-
-    /// Returns the reads whose ranges overlap `[start, end)`.
-    pub fn overlapping(&self, start: u64, end: u64) -> impl Iterator<Item = &ParkedRead> {
-        self.reads.iter().filter(move |parked| parked.waits_for(start, end))
-    }
-
-    /// Calls `answer` for each read that overlaps `[start, end)`, and removes the answered ones.
-    pub fn wake(&mut self, start: u64, end: u64, mut answer: impl FnMut(&ParkedRead) -> Woken) {
-        let mut rest = Vec::new();
-        self.reads.retain(|parked| {
-            let woken = if parked.waits_for(start, end) { answer(parked) } else { Woken::Waits };
-            if let Woken::Continues(next) = woken {
-                rest.push(next);
-                return false;
-            }
-            matches!(woken, Woken::Waits)
-        });
-        rest.into_iter().for_each(|parked| self.put(parked));
-    }
-
-    /// Removes and returns the expired reads.
-    pub fn take_due(&mut self, now: f64) -> Vec<ParkedRead> {
-        if self.deadline.is_none_or(|deadline| now < deadline) {
-            return Vec::new();
+        let slot = self.keys.remove(request).and_then(|key| self.slots.remove(&key));
+        if let Some((turn, ..)) = slot.and_then(|slot| slot.woken) {
+            self.woken.keys.remove(&turn);
         }
-        let (due, left) = self.reads.iter().partition(|parked| parked.until <= now);
-        self.reads = left;
-        self.deadline = self.reads.iter().map(|parked| parked.until).fold(None, earlier);
-        due
     }
 
-    /// Removes and returns all reads.
-    pub fn take_all(&mut self) -> Vec<ParkedRead> {
+    /// Wakes the Reads that wait for offsets in `[start, end)`.
+    pub fn wake(&mut self, start: u64, end: u64) {
+        for (key, slot) in &mut self.slots {
+            if slot.parked.read.offset < end && start < slot.parked.read.end {
+                self.woken.add(*key, slot, start, end);
+            }
+        }
+    }
+
+    /// Wakes those of these Reads that are parked.
+    pub fn wake_requests(&mut self, requests: &[Request]) {
+        for key in requests.iter().filter_map(|request| self.keys.get(request)) {
+            self.woken.add(*key, self.slots.get_mut(key).expect("each key has a slot"), 0, 0);
+        }
+    }
+
+    /// Wakes the Reads that are due at `now`, and expires those that start below `below`.
+    ///
+    /// Returns the number of the latter.
+    pub fn expire(&mut self, now: f64, below: u64) -> usize {
+        let mut expired = 0;
         self.deadline = None;
-        std::mem::take(&mut self.reads)
+        for (key, slot) in &mut self.slots {
+            let until = slot.parked.until;
+            let is_below = slot.parked.read.offset < below;
+            if until <= now || is_below {
+                slot.parked.until = until.min(now);
+                self.woken.add(*key, slot, 0, 0);
+                expired += usize::from(is_below);
+            } else {
+                self.deadline = Some(self.deadline.map_or(until, |at| at.min(until)));
+            }
+        }
+        expired
     }
-}
 
-fn earlier(deadline: Option<f64>, until: f64) -> Option<f64> {
-    Some(deadline.map_or(until, |deadline| deadline.min(until)))
+    /// Returns true if a Read was woken and has not been served.
+    pub fn has_woken(&self) -> bool {
+        !self.woken.keys.is_empty()
+    }
+
+    /// Returns the Read that was woken first. It stays woken until `put`, `drop` or `sleep`.
+    pub fn first_woken(&self) -> Option<Woken> {
+        let slot = &self.slots[self.woken.keys.values().next()?];
+        slot.woken.map(|(_, start, end)| (slot.parked, start, end))
+    }
+
+    /// Lets the Read that was woken first continue to wait.
+    pub fn sleep(&mut self) {
+        if let Some((_, key)) = self.woken.keys.pop_first() {
+            self.slots.get_mut(&key).expect("each key has a slot").woken = None;
+        }
+    }
 }
 
 #[cfg(test)]
@@ -123,47 +160,48 @@ mod tests {
         ParkedRead { read, sender, until, answered: false }
     }
 
-    fn table() -> ParkedReads {
-        let mut table = ParkedReads::default();
+    fn three_reads() -> ParkedReads {
+        let mut reads = ParkedReads::default();
         for one in [parked(1, (0, 5), 2.0), parked(2, (5, 9), 1.0), parked(3, (2, 9), 3.0)] {
-            table.put(one);
+            reads.put(one);
         }
-        table
+        reads
     }
 
-    #[test]
-    fn reads_that_overlap_new_values_are_woken() {
-        let mut table = table();
-        let mut seen = Vec::new();
-        table.wake(4, 5, |parked| {
-            seen.push(parked.read.request.sequence);
-            if parked.until == 3.0 { Woken::Answered } else { Woken::Waits }
-        });
-        assert_eq!((seen, table.len()), (vec![1, 3], 2));
-        assert_eq!(table.overlapping(0, 9).count(), 2);
-    }
-
-    #[test]
-    fn partly_answered_reads_move_to_the_back() {
-        let mut table = table();
-        table.wake(4, 5, |parked| Woken::Continues(ParkedRead { answered: true, ..*parked }));
-        let order = |table: &ParkedReads| -> Vec<_> {
-            table
-                .reads
-                .iter()
-                .map(|parked| (parked.read.request.sequence, parked.answered))
-                .collect()
+    fn take_woken(reads: &mut ParkedReads) -> Vec<(u64, u64, u64)> {
+        let next = || {
+            let (parked, start, end) = reads.first_woken()?;
+            reads.sleep();
+            Some((parked.read.request.sequence, start, end))
         };
-        assert_eq!(order(&table), [(2, false), (1, true), (3, true)]);
+        std::iter::from_fn(next).collect()
     }
 
     #[test]
-    fn expired_reads_are_removed() {
-        let mut table = table();
-        table.drop(&parked(2, (0, 0), 0.0).read.request);
-        assert_eq!((table.take_due(0.9), table.deadline), (vec![], Some(1.0)));
-        assert_eq!((table.take_due(1.0), table.deadline), (vec![], Some(2.0)));
-        assert_eq!(table.take_due(2.5), [parked(1, (0, 5), 2.0)]);
-        assert_eq!((table.take_all().len(), table.deadline, table.is_empty()), (1, None, true));
+    fn woken_reads_collect_the_range_of_their_new_values() {
+        let mut reads = three_reads();
+        reads.wake(4, 5);
+        reads.wake(7, 8);
+        assert_eq!(take_woken(&mut reads), [(1, 4, 5), (3, 4, 8), (2, 7, 8)]);
+        assert_eq!((reads.len(), reads.has_woken()), (3, false));
+    }
+
+    #[test]
+    fn read_that_was_served_is_woken_after_those_that_were_not() {
+        let mut reads = three_reads();
+        reads.wake(4, 5);
+        reads.put(parked(1, (0, 5), 2.0));
+        reads.wake(3, 4);
+        assert_eq!(take_woken(&mut reads), [(3, 3, 5), (1, 3, 4)]);
+    }
+
+    #[test]
+    fn reads_expire_by_time_and_by_offset() {
+        let mut reads = three_reads();
+        reads.drop(&parked(2, (0, 0), 0.0).read.request);
+        assert_eq!((reads.expire(1.0, 0), reads.deadline), (0, Some(2.0)));
+        assert_eq!((reads.expire(2.5, 0), reads.deadline), (0, Some(3.0)));
+        assert_eq!((reads.expire(2.5, 3), reads.deadline), (2, None));
+        assert_eq!(take_woken(&mut reads), [(1, 0, 0), (3, 0, 0)]);
     }
 }

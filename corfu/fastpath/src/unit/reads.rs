@@ -17,16 +17,19 @@ use crate::unit::recent_streams::Filter;
 use crate::unit::store::{self, Store};
 
 /// An upper bound for the bytes that a listed offset adds to a reply, beyond its entry.
-const ENTRY_OVERHEAD_BYTES: usize = 64;
+pub const ENTRY_OVERHEAD_BYTES: usize = 64;
 
 /// Maximum number of offsets listed in one reply.
-const LISTED_MAX: usize = 1024;
+pub const LISTED_MAX: usize = 1024;
 
 /// Among recent entries, a filtered read may scan this multiple of the usual number of offsets.
 const RECENT_REACH: u64 = 16;
 
 /// Maximum size of one part of a reply, without its header.
 const PART_BYTES_MAX: usize = BURST_BYTES_MAX - 256;
+
+/// A Read is a scan if it starts more than this many offsets of the chain below the local tail.
+const SCAN_OFFSETS_MIN: u64 = 64;
 
 /// Size of the fixed fields of an `Entries` message: end, trim mark and count.
 pub const HEAD_BYTES: usize = 20;
@@ -36,9 +39,11 @@ pub const ROW_BYTES: usize = 37;
 
 /// One offset in a reply. It is junk if it has no entry.
 #[derive(Clone, Debug)]
-struct Listed {
-    offset: u64,
-    stored: Option<StoredEntry>,
+pub struct Listed {
+    /// The offset.
+    pub offset: u64,
+    /// Its entry.
+    pub stored: Option<StoredEntry>,
 }
 
 impl Listed {
@@ -47,7 +52,8 @@ impl Listed {
     }
 }
 
-fn as_needed(stored: &StoredEntry, only: Option<&Filter>) -> StoredEntry {
+/// Returns an entry, or only its head if the filter needs no more.
+pub fn as_needed(stored: &StoredEntry, only: Option<&Filter>) -> StoredEntry {
     let head = only.and_then(|only| only.head_of(&stored.entry));
     head.map_or_else(|| stored.clone(), |head| store::stored(stored.name.entry_id, &head))
 }
@@ -55,6 +61,12 @@ fn as_needed(stored: &StoredEntry, only: Option<&Filter>) -> StoredEntry {
 /// Returns true if a read is answered incrementally, as values arrive.
 pub fn follows(read: &Read) -> bool {
     read.wait_ms > 0 && read.bytes_max as usize > PART_BYTES_MAX
+}
+
+/// Returns true if a Read belongs to a reader that is catching up: `_is_scan` in Python.
+pub fn is_scan(store: &Store, chain_position: &ChainPosition, read: &Read) -> bool {
+    let behind = store.index.with(|index| index.end).saturating_sub(read.offset);
+    read.end - read.offset > 1 && behind > SCAN_OFFSETS_MIN * chain_position.step
 }
 
 /// The values selected for one reply, in offset order.
@@ -196,31 +208,42 @@ impl Found {
         self.listed.is_empty()
     }
 
-    /// Builds the reply, as one message or in parts. Returns None if a part exceeds one burst.
-    ///
-    /// The parts cover adjacent ranges, and the last one reaches the requested end. A reply that
-    /// stops earlier signals this with a final part of length zero.
+    /// Returns the estimated microseconds that it takes to send this reply.
+    pub fn cost_us(&self) -> usize {
+        8 + self.listed.len() / 8 + self.listed.iter().map(Listed::size).sum::<usize>() / 1024
+    }
+
+    /// Returns the reply, in one message or in parts; None if one of them exceeds a burst.
     pub fn replies(self, read: &Read, client: SocketAddr, trim_mark: u64) -> Option<Replies> {
+        let parts = Self::split(self.listed, read, self.end);
+        let bursts = parts.iter().all(|part| part.size() <= BURST_BYTES_MAX);
+        let (request, epoch, durable) = (read.request, read.epoch, self.durable);
+        bursts.then_some(Replies { durable, client, request, epoch, trim_mark, parts })
+    }
+
+    /// Splits a reply that ends at `end` into parts, if the Read allows more than one.
+    ///
+    /// Parts follow each other without a gap. The last one reaches the end of the Read; a reply
+    /// that stops earlier indicates that by one more part, of length zero.
+    pub fn split(all: Vec<Listed>, read: &Read, end: u64) -> Vec<Part> {
         let in_parts = read.bytes_max as usize > PART_BYTES_MAX;
-        let mut parts = vec![Part { start: read.offset, end: self.end, listed: Vec::new() }];
+        let mut parts = vec![Part { start: read.offset, end, listed: Vec::new() }];
         let mut size = 0;
-        for listed in self.listed {
+        for listed in all {
             size += listed.size();
             let last = parts.last_mut().expect("the first one");
             if in_parts && !last.listed.is_empty() && size > PART_BYTES_MAX {
                 last.end = listed.offset;
                 size = listed.size();
-                parts.push(Part { start: listed.offset, end: self.end, listed: vec![listed] });
+                parts.push(Part { start: listed.offset, end, listed: vec![listed] });
             } else {
                 last.listed.push(listed);
             }
         }
-        if in_parts && read.offset < self.end && self.end < read.end {
-            parts.push(Part { start: self.end, end: self.end, listed: Vec::new() });
+        if in_parts && read.offset < end && end < read.end {
+            parts.push(Part { start: end, end, listed: Vec::new() });
         }
-        let bursts = parts.iter().all(|part| part.size() <= BURST_BYTES_MAX);
-        let (request, epoch, durable) = (read.request, read.epoch, self.durable);
-        bursts.then_some(Replies { durable, client, request, epoch, trim_mark, parts })
+        parts
     }
 }
 
@@ -236,9 +259,11 @@ pub struct Replies {
     parts: Vec<Part>,
 }
 
+/// One Entries message of a reply.
 #[derive(Clone, Debug)]
-struct Part {
-    start: u64,
+pub struct Part {
+    /// Its first offset.
+    pub start: u64,
     end: u64,
     listed: Vec<Listed>,
 }
@@ -247,6 +272,27 @@ impl Part {
     fn size(&self) -> usize {
         let entry = |listed: &Listed| listed.stored.as_ref().map_or(0, |stored| stored.entry.len());
         HEAD_BYTES + self.listed.iter().map(|listed| ROW_BYTES + entry(listed)).sum::<usize>()
+    }
+
+    /// Calls `take` with the pieces of the encoded body.
+    pub fn with_body<T>(&self, trim_mark: u64, take: impl FnOnce(&[&[u8]]) -> T) -> T {
+        let mut rows = Vec::with_capacity(HEAD_BYTES + self.listed.len() * ROW_BYTES);
+        rows.extend_from_slice(&self.end.to_be_bytes());
+        rows.extend_from_slice(&trim_mark.to_be_bytes());
+        rows.extend_from_slice(&(self.listed.len() as u32).to_be_bytes());
+        for listed in &self.listed {
+            let name = listed.stored.as_ref().map(|stored| stored.name).unwrap_or_default();
+            let state = if listed.stored.is_some() { DATA } else { JUNK };
+            rows.extend_from_slice(&listed.offset.to_be_bytes());
+            rows.push(state as u8);
+            rows.extend_from_slice(&name.entry_id);
+            rows.extend_from_slice(&name.digest.to_be_bytes());
+            rows.extend_from_slice(&(name.length as u32).to_be_bytes());
+        }
+        let entries = self.listed.iter().filter_map(|listed| listed.stored.as_ref());
+        let mut body: Vec<&[u8]> = vec![&rows];
+        body.extend(entries.map(|stored| &stored.entry[..]));
+        take(&body)
     }
 }
 
@@ -262,25 +308,9 @@ impl Replies {
     pub fn send(&self, out: &mut Outbox) {
         let (request, epoch) = (self.request, self.epoch);
         for part in &self.parts {
-            let mut rows = Vec::with_capacity(HEAD_BYTES + part.listed.len() * ROW_BYTES);
-            rows.extend_from_slice(&part.end.to_be_bytes());
-            rows.extend_from_slice(&self.trim_mark.to_be_bytes());
-            rows.extend_from_slice(&(part.listed.len() as u32).to_be_bytes());
-            for listed in &part.listed {
-                let name = listed.stored.as_ref().map(|stored| stored.name).unwrap_or_default();
-                let state = if listed.stored.is_some() { DATA } else { JUNK };
-                rows.extend_from_slice(&listed.offset.to_be_bytes());
-                rows.push(state as u8);
-                rows.extend_from_slice(&name.entry_id);
-                rows.extend_from_slice(&name.digest.to_be_bytes());
-                rows.extend_from_slice(&(name.length as u32).to_be_bytes());
-            }
-            let entries = part.listed.iter().filter_map(|listed| listed.stored.as_ref());
-            let mut body: Vec<&[u8]> = vec![&rows];
-            body.extend(entries.map(|stored| &stored.entry[..]));
             let head =
                 Head { kind: ENTRIES, request, epoch, offset: part.start, ..Head::default() };
-            out.send(self.client, &head, &body);
+            part.with_body(self.trim_mark, |body| out.send(self.client, &head, body));
         }
     }
 }

@@ -37,6 +37,15 @@ pub struct Filter {
 }
 
 impl Filter {
+    /// Returns true if an entry may have a wanted record: `Filter.overlaps` in `corfu/filters.py`.
+    pub fn passes(&self, entry: &[u8]) -> bool {
+        Self::of_entry(entry).map_or(self.slots != 0, |own| {
+            let any_stream = self.streams.is_empty() || own.streams.is_empty();
+            self.slots & own.slots != 0
+                && (any_stream || own.streams.iter().any(|stream| self.streams.contains(stream)))
+        })
+    }
+
     /// Returns the entry without its records if the reader needs only its head. See `head_of` in
     /// `corfu/entry.py`.
     pub fn head_of(&self, entry: &[u8]) -> Option<Vec<u8>> {
@@ -178,16 +187,6 @@ impl RecentStreams {
     /// Returns the filter of a registered request.
     pub fn filter_of(&self, request: &Request) -> Option<Filter> {
         self.watches.get(request).map(|(only, _)| only.clone())
-    }
-
-    /// Returns the woken requests without clearing them.
-    pub fn woken(&self) -> Vec<Request> {
-        self.woken.iter().copied().collect()
-    }
-
-    /// Returns true if any request is woken.
-    pub fn has_woken(&self) -> bool {
-        !self.woken.is_empty()
     }
 
     /// Returns the requests that were woken since the last call, ascending.

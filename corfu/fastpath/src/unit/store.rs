@@ -63,7 +63,7 @@ impl Store {
 
     /// Returns true if Python must check for reads that wait for newly stored values.
     pub fn has_fresh(&self) -> bool {
-        self.fresh.is_some() || self.streams.with(|streams| streams.has_woken())
+        self.fresh.is_some()
     }
 
     /// Returns the index cell of an offset, or 0 if it is empty.

@@ -34,6 +34,29 @@ pub struct Record<'a> {
     pub body_digest: u64,
 }
 
+impl<'a> Record<'a> {
+    /// Parses the record that `data` begins with, given its file's seed and its position there.
+    ///
+    /// Returns None if bytes are missing, or the header or the body fails its digest.
+    pub fn parse(data: &'a [u8], seed: u64, position: u64) -> Option<Self> {
+        let (header, rest) = data.split_first_chunk::<RECORD_HEADER_BYTES>()?;
+        if header[..4] != RECORD_MAGIC || with_digest(*header, seed, position) != *header {
+            return None;
+        }
+        let number = |at: usize| header[at..].first_chunk().copied().map(u64::from_le_bytes);
+        let record = Self {
+            kind: header[4],
+            flags: header[5],
+            offset: number(16)?,
+            epoch: number(24)?,
+            entry_id: *header[32..].first_chunk()?,
+            body: rest.get(..u32::from_le_bytes(*header[8..].first_chunk()?) as usize)?,
+            body_digest: number(48)?,
+        };
+        (body_digest(record.body) == record.body_digest).then_some(record)
+    }
+}
+
 /// Returns the size on disk of a record with this body size.
 pub fn record_bytes(body_bytes: usize) -> u64 {
     (RECORD_HEADER_BYTES + body_bytes.next_multiple_of(8)) as u64

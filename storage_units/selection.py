@@ -1,0 +1,293 @@
+"""Replies to Read and Copy: select the offsets, load their entries, and split the result."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import TYPE_CHECKING
+
+import xxhash
+from msgspec import Struct
+
+from corfu.codec import Encoded
+from corfu.config import BURST_BYTES_MAX, ENTRY_BYTES_MAX, HELD_MAX, PART_BYTES_MAX
+from corfu.filters import Filter, streams_in
+from corfu.journal.format import journal_name
+from corfu.messages import KIND_OF, READ_BURST, Copy, Entries, Entry, Read, ReadFiltered
+from corfu.ports import Effect, Send, SendEncoded
+from corfu.scheduler import Job
+from corfu.types import JUNK_ID, OFFSET_MAX, Address, Digest, Offset, State
+
+from .context import UnitContext
+from .index import JUNK_NAME, StoredEntry
+
+if TYPE_CHECKING:
+    from corfu.fastpath import _native
+
+_ENTRY_OVERHEAD_BYTES = 64
+"""Upper bound of the bytes that one listed offset takes in a reply, without its entry."""
+
+LISTED_MAX = HELD_MAX // 4
+"""Most offsets in a reply that Python builds, which takes a few milliseconds. The fast path lists
+up to `HELD_MAX`. The reader asks again for the rest."""
+
+_ENTRY_US = 4
+_KILOBYTE_US = 2
+"""Estimated cost of selecting or encoding one entry in Python, and of sending 1 KiB."""
+
+_FAST_ENTRIES_PER_US = 2
+
+
+class Selection(Struct, frozen=True):
+    """What one reply will list: offsets in order, how many bytes they take, and where it ends.
+
+    `hot` are the entries in memory, kept from now on: the cache may drop them before the `cold`
+    ones are read.
+    """
+
+    offsets: tuple[Offset, ...]
+    size: int
+    end: Offset
+    hot: dict[Offset, StoredEntry]
+    cold: tuple[Offset, ...]
+    durable: bool
+    tentative: frozenset[Offset] = frozenset()
+    """Offsets whose tentative entries the asker may copy."""
+    only: Filter | None = None
+    """Leaves out some of the offsets, once their entries are read."""
+    behind: Offset | None = None
+    """A wanted entry beyond `end`; see `ReadFiltered`."""
+
+
+def _passes(entry: Entry, only: Filter) -> bool:
+    if entry.state is State.DATA:
+        return only.overlaps(streams_in(entry.entry))
+    return entry.state is not State.JUNK
+
+
+def _as_needed(entry: Entry, only: Filter) -> Entry:
+    needed = only.strip_if_unneeded(entry.entry)
+    if needed is entry.entry:
+        return entry
+    return entry._replace(digest=Digest(xxhash.xxh3_64_intdigest(needed)), entry=needed)
+
+
+def _asks_for_burst(message: Read | Copy) -> bool:
+    return isinstance(message, ReadFiltered) and bool(message.flags & READ_BURST)
+
+
+class FastSelector:
+    """Builds replies on the fast path, also from entries that are only in the journal files."""
+
+    def __init__(self, context: UnitContext, unit: _native.Unit) -> None:
+        self._context = context
+        self._unit = unit
+
+    def select(
+        self, message: Read, offsets: Sequence[int], end: Offset, only: Filter | None = None
+    ) -> _native.Selection | None:
+        """Select what fits in one reply; return None if anything is unusual or nothing is there."""
+        standing, suspicion = self._context.standing, self._context.store.suspicion
+        if not offsets or message.offset < standing.trim_mark:
+            return None
+        if any(lost.start < end and message.offset < lost.end for lost in standing.lost):
+            return None
+        in_doubt = suspicion.named or suspicion.unknown
+        selection = self._unit.select(
+            offsets,
+            end,
+            bytes_max=min(message.bytes_max, ENTRY_BYTES_MAX),
+            empty_from=OFFSET_MAX if in_doubt else standing.closed_until,
+            only=only,
+        )
+        return selection if selection is not None and selection.count else None
+
+    def answer(
+        self,
+        message: Read,
+        selection: _native.Selection,
+        sender: Address,
+        now: float,
+        fallback: Job,
+    ) -> list[Effect]:
+        """Load a selection's entries and send them.
+
+        `fallback` serves the Read in Python if a record is damaged, or if a trim or a loss was
+        recorded while the disk was read.
+        """
+        context = self._context
+        standing, journal = context.standing, context.store.journal
+        extents, marks = selection.extents, (standing.trim_mark, tuple(standing.lost))
+        # The reply waits for the commit of everything that it lists.
+        ordered = not (selection.durable and context.store.others_durable)
+
+        def reply(data: Sequence[bytes | None], later: float) -> list[Effect]:
+            size = selection.size + sum(length for _, _, length in extents)
+            context.scheduler.charge(selection.count / _FAST_ENTRIES_PER_US + size / 1024)
+            files = [
+                (read or b"", journal.seed_of(serial) or 0)
+                for read, (serial, _, _) in zip(data, extents, strict=True)
+            ]
+            unchanged = marks == (standing.trim_mark, tuple(standing.lost))
+            parts = selection.encode(message, standing.trim_mark, files) if unchanged else None
+            if parts is None:
+                return fallback(later)
+            head, burst = (
+                (KIND_OF[Entries], message.request, message.epoch),
+                _asks_for_burst(message),
+            )
+            return [
+                SendEncoded(
+                    sender,
+                    Encoded(*head, start, (body,), len(body)),
+                    ordered,
+                    burst=burst or len(body) <= BURST_BYTES_MAX,
+                )
+                for start, body in parts
+            ]
+
+        if not extents:
+            return reply((), now)
+        ranges = [(journal_name(serial), at, length, False) for serial, at, length in extents]
+        return context.loads.read_ranges(ranges, reply)
+
+
+class Selector:
+    """Builds replies in Python: the fallback of `FastSelector`, and every unusual case."""
+
+    def __init__(self, context: UnitContext) -> None:
+        self._context = context
+
+    def select(
+        self,
+        offsets: range | list[Offset],
+        end: Offset,
+        bytes_max: int,
+        *,
+        is_head: bool,
+        tentative: frozenset[Offset] = frozenset(),
+        only: Filter | None = None,
+    ) -> Selection:
+        """Select as many of the offsets as fit in one reply."""
+        store = self._context.store
+        state_of = store.state_at_head if is_head else store.state
+        listed: list[Offset] = []
+        hot: dict[Offset, StoredEntry] = {}
+        cold: list[Offset] = []
+        durable = store.others_durable
+        total = 0
+        for number in offsets:
+            offset = Offset(number)
+            state = State.DATA if offset in tentative else state_of(offset)
+            if state in (State.EMPTY, State.TRIMMED):
+                continue
+            size = _ENTRY_OVERHEAD_BYTES
+            held = store.memory.entry(offset) if state is State.DATA else None
+            if held is not None and only is not None:
+                size += len(only.strip_if_unneeded(held.entry))
+            elif state is State.DATA:
+                size += store.length_bound(offset)
+            if listed and (total + size > bytes_max or len(listed) == LISTED_MAX):
+                end = offset
+                break
+            total += size
+            listed.append(offset)
+            if state is State.DATA:
+                durable = durable and store.durable(offset)
+                if held is None:
+                    cold.append(offset)
+                else:
+                    hot[offset] = held
+        self._context.scheduler.charge(
+            _ENTRY_US * len(listed) + min(len(offsets), 4 * HELD_MAX) / 2
+        )
+        return Selection(tuple(listed), total, end, hot, tuple(cold), durable, tentative, only)
+
+    def answer(self, message: Read | Copy, found: Selection, sender: Address) -> list[Effect]:
+        """Send what was found, after reading from disk what is not in memory."""
+        context = self._context
+        if not found.cold:
+            return self._replies(message, found, found.hot, sender)
+
+        def then(values: Mapping[Offset, StoredEntry], _: float) -> list[Effect]:
+            # In the epoch that admitted it, whatever was sealed meanwhile: values are final, and
+            # what was EMPTY then is only a hint.
+            return self._replies(message, found, {**found.hot, **values}, sender)
+
+        return context.loads.start(found.cold, then, keep_names=False)
+
+    def _replies(
+        self,
+        message: Read | Copy,
+        found: Selection,
+        values: Mapping[Offset, StoredEntry],
+        sender: Address,
+    ) -> list[Effect]:
+        """Return the answer, in one message or in parts.
+
+        Parts follow each other without gap, and each leaves in one burst, for nothing but the
+        fragments of a larger body is acknowledged. The last one reaches the end that was asked
+        for; an answer that stops before says so by one more part, without length.
+        """
+        cost_us = 2 * _ENTRY_US * len(found.offsets) + _KILOBYTE_US * found.size / 1024
+        self._context.scheduler.charge(cost_us)
+        listed = [
+            entry
+            for offset in found.offsets
+            if (entry := self._entry(offset, values, found.tentative)) is not None
+        ]
+        if found.only is not None:
+            listed = [_as_needed(each, found.only) for each in listed if _passes(each, found.only)]
+        if found.behind is not None:
+            listed.append(Entry(found.behind, State.EMPTY, JUNK_ID, Digest(0), b""))
+        in_parts = isinstance(message, Read) and message.bytes_max > PART_BYTES_MAX
+        start, end = message.offset, found.end
+        parts: list[tuple[Offset, Offset, list[Entry]]] = []
+        group: list[Entry] = []
+        size = 0
+        for entry in listed if in_parts else ():
+            size += len(entry.entry) + _ENTRY_OVERHEAD_BYTES
+            if group and size > PART_BYTES_MAX:
+                parts.append((start, entry.offset, group))
+                start, group = entry.offset, []
+                size = len(entry.entry) + _ENTRY_OVERHEAD_BYTES
+            group.append(entry)
+        parts.append((start, end, group if in_parts else listed))
+        if isinstance(message, Read) and in_parts and start < end < message.end:
+            parts.append((end, end, []))
+        mark = self._context.standing.trim_mark
+        request, epoch = message.request, message.epoch
+        # Nothing is read from a record that waits for its fsync: then the reply waits, too.
+        ordered = not found.durable
+        burst = _asks_for_burst(message)
+        return [
+            Send(sender, Entries(request, epoch, first, last, mark, tuple(group)), ordered, burst)
+            for first, last, group in parts
+        ]
+
+    def _entry(
+        self,
+        offset: Offset,
+        values: Mapping[Offset, StoredEntry],
+        tentative: frozenset[Offset],
+    ) -> Entry | None:
+        """Return how the reply lists an offset now; None if it was trimmed meanwhile."""
+        store = self._context.store
+        state = store.state(offset)
+        if offset in tentative and offset in store.tentative:
+            state = State.DATA
+        match state:
+            case State.DATA:
+                held = values.get(offset)
+                if held is not None:
+                    name = held.name
+                    return Entry(offset, state, name.entry_id, name.digest, held.entry)
+                # Repaired while the reply was being read: the reader comes again.
+                return Entry(offset, State.DAMAGED, JUNK_ID, Digest(0), b"")
+            case State.JUNK | State.LOST:
+                return Entry(offset, state, JUNK_ID, Digest(0), b"")
+            case State.DAMAGED | State.EMPTY:
+                # It was listed, so EMPTY means the doubt of a head that cannot name it.
+                name = store.suspect(offset) or JUNK_NAME
+                return Entry(offset, State.DAMAGED, name.entry_id, name.digest, b"")
+            case State.TRIMMED:
+                return None

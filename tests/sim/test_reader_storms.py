@@ -1,0 +1,80 @@
+"""Many readers at once, on units whose reads take CPU time."""
+
+import asyncio
+from dataclasses import replace
+
+import pytest
+
+from corfu.messages import GetStatus, StatusIs
+from corfu.storage_units.selection import Selector
+from corfu.tools.lab.sim.draw import READ_BYTE_S, with_storms
+from corfu.tools.lab.sim.seed import simulate
+from corfu.tools.lab.sim.world import World
+from tests.planted.bug import run_of
+from tests.size import sized
+from tests.unit.sequencer.leader.test_term import client, core, epoch, leader
+
+pytestmark = pytest.mark.rule("bulk-work-yields")
+
+
+@pytest.mark.sized
+@pytest.mark.parametrize("native_share", [0.0, 1.0])
+def test_storms_keep_no_unit_from_its_socket(native_share):
+    options = replace(with_storms(run_of(native_share=native_share)), kinds=("reader_storm",))
+    for seed in range(sized(1, 3, 30)):
+        report = simulate(seed, options)
+        assert report.problem is None, seed
+        assert report.faults["reader_storm"]
+
+
+def in_world(steps, **options):
+    world = World(1, run_of(**options))
+    try:
+        world.start()
+        world.loop.run(steps(world))
+        world.check()
+    finally:
+        world.loop.close()
+
+
+def test_readers_that_queue_for_longer_than_their_timeout_are_served_once(monkeypatch):
+    selections, select = [], Selector.select
+
+    def counted(self, offsets, *arguments, **options):
+        selections.append(offsets)
+        return select(self, offsets, *arguments, **options)
+
+    monkeypatch.setattr(Selector, "select", counted)
+
+    async def steps(world):
+        log, call = await client(world)
+        for number in range(100):
+            await call(log.append(b"%100d" % number))
+        readers = [(await client(world))[0] for _ in range(60)]
+        before = epoch(world)
+
+        async def scan(reader):
+            return sum([len(batch) async for batch in reader.scan_batches()])
+
+        await scan(log)
+        alone, began = len(selections), world.loop.now
+        assert await asyncio.gather(*map(scan, readers)) == [100] * 60
+        assert world.loop.now - began > 1.0
+        assert len(selections) - alone == 60 * alone > 0
+        assert epoch(world) == before
+
+    in_world(steps, read_byte_s=12 * READ_BYTE_S)
+
+
+def test_replica_serves_a_flood_of_status_requests_over_several_turns():
+    async def steps(world):
+        replica = core(await leader(world))
+        driver = world.open_driver(None)
+        requests = [GetStatus(driver.new_request()) for _ in range(50)]
+        turns = [[each for one in requests for each in replica.handle(one, driver.address, 0.0)]]
+        while replica.has_work:
+            turns.append(replica.work(0.0))
+        assert max(map(len, turns)) <= 4
+        assert [type(each.message) for turn in turns for each in turn] == [StatusIs] * 50
+
+    in_world(steps)
