@@ -63,6 +63,10 @@ class SequencerSettings(Struct, frozen=True, kw_only=True):
     second_dead_s: float = 5.0
     """How long a unit must be silent to be dropped together with another unit of its chain."""
 
+    last_chain_dead_s: float = 15.0
+    """Failure timeout of a unit without which no chain could take appends, unless its port is
+    closed. It also bounds the timeout after a unit was dropped by mistake."""
+
     boot_grace_s: float = 30.0
     """Replaces `unit_dead_s` for a unit not heard since this replica started, or needed for repair.
 

@@ -37,6 +37,10 @@ class ReplicaDriver(Network, Clock, Protocol):
         """Return the numeric form of an address; None if its name is not resolved (yet)."""
         ...
 
+    async def is_port_closed(self, to: Address) -> bool:
+        """Return True if the host reports that no process listens at an address."""
+        ...
+
     async def doze(self, seconds: float) -> None:
         """Sleep for `seconds`, or slightly less if the process wakes up then anyway."""
         ...

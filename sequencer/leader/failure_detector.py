@@ -7,16 +7,21 @@ mistake costs a rebuild, but no data.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Iterator, Mapping
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from corfu.layout import Layout, Unit
-from corfu.sequencer.units.planner import UnitSurvey
+from corfu.sequencer.units.planner import UnitSurvey, plan
 from corfu.sequencer.units.tracker import UnitKey
 from corfu.types import SyncMode, UnitId
 
 from .context import TermContext
+
+_PATIENCE_TIMES = 2.0
+"""After a mistaken drop, units must be silent for this many times that unit's delay."""
 
 
 class UnitCondition(Struct, frozen=True):
@@ -124,6 +129,9 @@ class FailureDetector:
         self._may_join = may_join
         self._lost: set[UnitKey] = set()
         self._accused: dict[UnitId, UnitId] = {}
+        self._port_closed_at: dict[UnitKey, float] = {}
+        self._checking: set[UnitKey] = set()
+        self._logged_patience_s = 0.0
 
     def mark_state_lost(self, unit: UnitId) -> None:
         """Mark a unit as dead because its seal reply shows that it has lost its data."""
@@ -155,7 +163,7 @@ class FailureDetector:
             boot_grace_s=settings.boot_grace_s,
         )
         dead = frozenset(id_ for id_, condition in conditions.items() if condition.dead)
-        return UnitSurvey(
+        survey = UnitSurvey(
             dead,
             drop,
             self._spares(),
@@ -163,6 +171,75 @@ class FailureDetector:
             doubtful=frozenset(id_ for id_, condition in conditions.items() if condition.doubt),
             frozen=frozenset(id_ for id_, condition in conditions.items() if condition.frozen),
         )
+        return self._without_hasty_drops(survey, links) if drop else survey
+
+    def _without_hasty_drops(self, survey: UnitSurvey, links: dict[UnitId, UnitId]) -> UnitSurvey:
+        """Postpone the drops that overload could have caused: rule `eviction-cannot-cascade`."""
+        state, settings = self._context.state, self._context.settings
+        survey = self._dropping_after(self._patience_s(), survey, links)
+        was_writable = survey.drop and state.active.open_segment.chains
+        if was_writable and not plan(state, survey, state.active.leader).open_chains:
+            return self._dropping_after(settings.last_chain_dead_s, survey, links)
+        return survey
+
+    def _patience_s(self) -> float:
+        """Return the failure timeout that recent mistaken drops call for; 0 if there were none."""
+        context = self._context
+        delay_s = context.core.tracker.mistaken_drop_s(context.now())
+        if not delay_s:
+            self._logged_patience_s = 0.0
+            return 0.0
+        delay_s = max(delay_s, context.settings.unit_dead_s)
+        patience_s = min(_PATIENCE_TIMES * delay_s, context.settings.last_chain_dead_s)
+        if patience_s > self._logged_patience_s:
+            self._logged_patience_s = patience_s
+            context.log(
+                "a unit that was left out of the layout was only slow: a silent unit is now left "
+                f"out after {patience_s:.1f} s, unless its process has ended"
+            )
+        return patience_s
+
+    def _dropping_after(
+        self, timeout_s: float, survey: UnitSurvey, links: dict[UnitId, UnitId]
+    ) -> UnitSurvey:
+        """Return a survey that drops only units that are certainly gone, or missing this long."""
+        units = map(self._context.state.active.unit, sorted(survey.drop))
+        drop = frozenset(
+            unit.id
+            for unit in units
+            if self._missing_s(unit, links.get(unit.id)) >= timeout_s or self._is_gone(unit)
+        )
+        return replace(survey, drop=drop)
+
+    def _missing_s(self, unit: Unit, reporter: UnitId | None) -> float:
+        """Return how long a unit has been silent, or the link that `reporter` reports broken."""
+        context = self._context
+        tracker = context.core.tracker
+        reply = (
+            None if reporter is None else tracker.last_reply(context.state.active.unit(reporter))
+        )
+        links = () if reply is None else reply.probed.silent
+        return max(
+            [tracker.silent_s(unit, context.now()), *(each.silent_ms / 1e3 for each in links)]
+        )
+
+    def _is_gone(self, unit: Unit) -> bool:
+        """Return True if a unit is known not to be merely slow. If unknown, begin to find out."""
+        context, key = self._context, (unit.id, unit.incarnation)
+        last_heard_at = context.now() - context.core.tracker.silent_s(unit, context.now())
+        if key in self._lost or self._port_closed_at.get(key, -math.inf) > last_heard_at:
+            return True
+        if key not in self._checking:
+            self._checking.add(key)
+            context.spawn(self._check_port(unit), f"check the port of unit {unit.id}")
+        return False
+
+    async def _check_port(self, unit: Unit) -> None:
+        context, key = self._context, (unit.id, unit.incarnation)
+        began = context.now()
+        if await context.driver.is_port_closed(context.locate(unit).address):
+            self._port_closed_at[key] = began
+        self._checking.discard(key)
 
     def _is_responsive(self, unit: Unit) -> bool:
         context = self._context

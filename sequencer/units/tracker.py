@@ -35,6 +35,9 @@ _LATE_TIMES = 2.0
 _LATE_KEPT_S = 60.0
 """How long a late reply keeps extending the failure timeout."""
 
+_STALL_SHOWN_S = 5.0
+"""How long after its last late reply a unit is reported as overloaded."""
+
 _SLOW_TIMES = 6.0
 """The timeout for a unit on a silent host, as a multiple of its latency (within bounds)."""
 
@@ -90,6 +93,8 @@ class UnitTracker:
         self._latency_s: dict[UnitId, float] = {}
         self._dead_s_max = dead_s if dead_s_max is None else max(dead_s, dead_s_max)
         self._late: dict[UnitId, tuple[float, float]] = {}
+        self._stalls: dict[UnitKey, tuple[float, float]] = {}
+        """For each unit that replied late without a restart: its longest delay, and when."""
         self._grace_s = grace_s
         self._known_since: dict[UnitKey, float] = {}
         self._missed: dict[UnitKey, int] = {}
@@ -136,8 +141,35 @@ class UnitTracker:
         # A shorter delay would not extend the timeout.
         if took_s >= max(longest_s, self._dead_s / _LATE_TIMES):
             self._late[probed.unit] = took_s, now
-        if (probed.unit, probed.incarnation) in self._known_since:
+        key = (probed.unit, probed.incarnation)
+        if took_s >= self._dead_s / _LATE_TIMES and not probed.restarted:
+            self._stalls = {k: v for k, v in self._stalls.items() if now - v[1] < _LATE_KEPT_S}
+            self._stalls[key] = max(took_s, self._stalls.get(key, (0.0, 0.0))[0]), now
+        if key in self._known_since:
             self.record_reply(probed, asked_at, asked_at)
+
+    def mistaken_drop_s(self, now: float) -> float:
+        """Return the longest recent delay of a unit that was dropped although it was alive.
+
+        Such a unit has answered, from the same process, probes that had already expired. Returns 0
+        if there was none.
+        """
+        return max(
+            (
+                took_s
+                for key, (took_s, at) in self._stalls.items()
+                if key not in self._known_since and now - at < _LATE_KEPT_S
+            ),
+            default=0.0,
+        )
+
+    def stalled_units(self, now: float) -> dict[UnitId, float]:
+        """Return the longest delay of each known unit that has just replied late."""
+        return {
+            key[0]: took_s
+            for key, (took_s, at) in self._stalls.items()
+            if key in self._known_since and now - at < _STALL_SHOWN_S
+        }
 
     def _was_late_recently(self, unit: UnitId, now: float) -> bool:
         return unit in self._late and now - self._late[unit][1] < _LATE_KEPT_S

@@ -205,8 +205,8 @@ BUGS = (
                 Control,
                 "seal",
                 (
-                    "return [*effects, Send(sender, sealed)]",
-                    "return [*effects, Send(sender, sealed, ordered=planted(False))]",
+                    "return [Send(sender, sealed)]",
+                    "return [Send(sender, sealed, ordered=planted(False))]",
                 ),
             ),
         ),
