@@ -33,6 +33,11 @@ groups:
         for: 5m
         annotations:
           summary: The disk of {{ $labels.server }} takes {{ $value | humanizeDuration }} per commit
+      - alert: CorfuOverloaded
+        expr: corfu_overloaded > 0
+        for: 10m
+        annotations:
+          summary: Server {{ $labels.server }} is overloaded (see corfu status)
       - alert: CorfuHoles
         expr: corfu_holes > 0
         for: 2m

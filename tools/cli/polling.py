@@ -14,7 +14,7 @@ import corfu
 from corfu.addresses import parse_addresses
 from corfu.client.log_client import LogClient
 from corfu.errors import CorfuError
-from corfu.health import Health, is_up, with_disk_usage, with_refused
+from corfu.health import Health, is_up, with_disk_usage, with_overload, with_refused
 from corfu.keys import AccessKey
 from corfu.messages import CountsAre, GetCounts, GetHoles, GetTail, HolesAre, TailIs
 from corfu.types import Address, ClusterId, Offset, Range
@@ -45,9 +45,26 @@ class ServerSample:
     @property
     def commit_s(self) -> float | None:
         """Recent mean commit time: 0 before the first commit, None if not reported."""
-        if self.counts is None or COMMIT_US not in self.counts:
-            return None
-        return self.counts[COMMIT_US] / 1e6
+        return self._seconds(COMMIT_US)
+
+    @property
+    def loop_delay_s(self) -> float | None:
+        """Longest event-loop delay of the last 5 to 10 seconds; None if not reported."""
+        return self._seconds("loop_delay_us")
+
+    @property
+    def read_wait_s(self) -> float | None:
+        """Time for which the next queued read has waited; None if not reported."""
+        return self._seconds("read_wait_us")
+
+    @property
+    def reads_queued(self) -> int | None:
+        """Number of reads that wait for their turn; None if not reported."""
+        return (self.counts or {}).get("reads_queued")
+
+    def _seconds(self, counter: str) -> float | None:
+        microseconds = (self.counts or {}).get(counter)
+        return None if microseconds is None else microseconds / 1e6
 
 
 HOLE_AGE_MS = 2000
@@ -247,7 +264,8 @@ async def _take_snapshot(
     holes = await _holes(client, health, tail_reply)
     left = await _departed_units(client, health, before, budget_s)
     health = with_refused(health, refused)
-    health = with_disk_usage(health, {each.address: each.counts or {} for each in found})
+    counts = {each.address: each.counts or {} for each in found}
+    health = with_overload(with_disk_usage(health, counts), counts)
     return ClusterSnapshot(time.monotonic(), health, tail_reply, tuple(found), holes, left)
 
 

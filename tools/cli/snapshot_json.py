@@ -143,6 +143,9 @@ def _servers_json(
                 "p99_ms": None if times is None else times.p99_s * 1000,
                 "commits_s": rate(older.get(each.address), each, "commits", elapsed_s),
                 "commit_ms": each.commit_s * 1000 if each.commit_s else None,
+                "loop_delay_ms": None if each.loop_delay_s is None else each.loop_delay_s * 1000,
+                "reads_queued": each.reads_queued,
+                "overloaded": each.address in after.health.overloaded,
                 **rates,
             }
         )

@@ -14,7 +14,7 @@ import click
 from corfu.addresses import parse_addresses
 from corfu.departures import Departure, departure_text, departures
 from corfu.goals import GoalStatus
-from corfu.health import Health, is_up, with_disk_usage, with_refused, with_slow
+from corfu.health import Health, is_up, with_disk_usage, with_overload, with_refused, with_slow
 from corfu.messages import KeysAre
 from corfu.types import Address, UnitId
 
@@ -95,7 +95,7 @@ async def _collect(client: AdminClient, cluster: str, budget_s: float) -> Status
         client.with_outdated_replicas(health),
     )
     commit_s = {to: us / 1e6 for to in units if (us := counts.get(to, {}).get(COMMIT_US))}
-    health = with_disk_usage(health, counts)
+    health = with_overload(with_disk_usage(health, counts), counts)
     health = with_slow(with_refused(health, refused), answer_s, commit_s)
     if client.key is None and own_key() is not None:
         health = replace(health, remarks=(*health.remarks, _UNAUTHENTICATED_NOTE))
@@ -134,6 +134,7 @@ def as_json(report: StatusReport) -> dict[str, object]:
                 "id": replica.id,
                 "address": str(replica.address),
                 "up": replica.answer is not None,
+                "overloaded": replica.address in health.overloaded,
                 "applied": None if replica.answer is None else replica.answer.applied,
                 "compiled": compiled.get(replica.address),
             }
@@ -144,6 +145,7 @@ def as_json(report: StatusReport) -> dict[str, object]:
                 "id": unit.unit,
                 "address": str(unit.address),
                 "up": is_up(unit),
+                "overloaded": unit.address in health.overloaded,
                 "heard_ms": unit.heard_ms,
                 "epoch": unit.epoch,
                 "local_tail": unit.local_tail,
@@ -216,6 +218,8 @@ def _replica_table(health: Health, compiled: Compiled) -> Table:
     for replica in health.replicas:
         answer = replica.answer
         state = "down" if answer is None else "leads" if answer is health.leader else "up"
+        if replica.address in health.overloaded:
+            state = "leads, overloaded" if state == "leads" else "overloaded"
         table.add_row(
             str(replica.id),
             str(replica.address),
@@ -246,11 +250,12 @@ def _unit_table(health: Health, compiled: Compiled) -> Table:
         if unit is None:
             table.add_row(place, str(id_), str(address), "unknown", "", "", "")
         else:
+            state = "up" if is_up(unit) else "down"
             table.add_row(
                 place,
                 str(id_),
                 str(address),
-                "up" if is_up(unit) else "down",
+                "overloaded" if address in health.overloaded else state,
                 f"{unit.local_tail:,}",
                 gigabytes(unit.free_bytes),
                 _yes_no(compiled.get(unit.address)),

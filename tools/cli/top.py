@@ -137,7 +137,7 @@ def screen(
         if name in view.sections:
             lines += [Text(""), table(best)]
     if "servers" in view.sections:
-        lines += [Text(""), _servers(snapshots, before, elapsed_s)]
+        lines += [Text(""), _servers(snapshots, before, elapsed_s), Text(""), _load(after)]
     if kafka is not None and "kafka" in view.sections:
         lines += [each for t in _kafka_tables(kafka) if t.rows for each in (Text(""), t)]
     return Group(*lines)
@@ -186,6 +186,10 @@ def _problems(snapshot: ClusterSnapshot, *, in_full: bool) -> Iterator[Text]:
     ]
     messages += [(hole_text(each), "red") for each in snapshot.holes]
     messages += [(departure_text(each, at), "yellow") for each, at in snapshot.left]
+    if late := [
+        each.name for each in snapshot.servers if each.address in snapshot.health.overloaded
+    ]:
+        messages.append((f"overloaded: {', '.join(late)} (press s for details)", "yellow"))
     for text, style in messages:
         yield Text(text, style, no_wrap=not in_full, overflow="fold" if in_full else "ellipsis")
 
@@ -251,6 +255,19 @@ def _servers(
     return table
 
 
+def _load(snapshot: ClusterSnapshot) -> Table:
+    table = _table("server", "event-loop delay>", "queued reads>", "read wait>", "load")
+    for each in snapshot.servers:
+        table.add_row(
+            each.name,
+            "" if each.loop_delay_s is None else f"{each.loop_delay_s * 1000:,.0f} ms",
+            "" if each.reads_queued is None else f"{each.reads_queued:,}",
+            "" if each.read_wait_s is None else f"{each.read_wait_s * 1000:,.0f} ms",
+            "overloaded" if each.address in snapshot.health.overloaded else "",
+        )
+    return table
+
+
 def _kafka_summary(kafka: GatewaySnapshot) -> Text:
     if kafka.problem:
         return Text(f"Kafka: {kafka.problem}", "yellow")
@@ -303,6 +320,7 @@ k scroll, space pauses and resumes, q quits.
 
 The p50 and p99 of appends are write latencies reported by clients. In the server table, "median"
 and "p99" are response times to this command, and "commit" is the recent mean time of a disk commit.
+"Event-loop delay" is the longest of the last 5 to 10 seconds.
 "Open" counts offsets not yet confirmed as fully replicated. The leader checks them once a second,
 and blocked ones are listed.
 """

@@ -36,6 +36,11 @@ _COUNTERS = {
     "retransmits": ("corfu_datagrams_retransmitted_total", "Requests and fragments retransmitted."),
     "expired": ("corfu_requests_expired_total", "Requests that timed out without a reply."),
     "commits": ("corfu_commits_total", "Group commits of the journal."),
+    "reads_delayed": ("corfu_reads_delayed_total", "Reads that had to wait in a unit's queue."),
+    "reads_dropped": (
+        "corfu_reads_dropped_total",
+        "Reads dropped because the queue was full, or their client no longer waited.",
+    ),
     "tokens_issued": ("corfu_tokens_issued_total", "Offsets granted to clients."),
 }
 """Metric name and help text of each server counter."""
@@ -62,6 +67,7 @@ def exposition(
     """Return all metrics in the text format. `listing` is None if no leader provided it."""
     gauges = [
         *_gauges(snapshot),
+        *_load_gauges(snapshot),
         *_group_gauges(listing, snapshot.health.best.trim_mark),
         *_key_gauges(keys),
         *([] if kafka is None else _gateway_gauges(kafka) + _consumer_gauges(kafka)),
@@ -217,6 +223,32 @@ def _gauges(snapshot: ClusterSnapshot) -> list[tuple[str, str, list[Sample]]]:
                 for each in snapshot.servers
                 if each.commit_s is not None
             ],
+        ),
+    ]
+
+
+def _load_gauges(snapshot: ClusterSnapshot) -> list[tuple[str, str, list[Sample]]]:
+    servers = [({"server": each.name}, each) for each in snapshot.servers]
+    return [
+        (
+            "corfu_event_loop_delay_seconds",
+            "Longest delay of a server's event loop in the last 5 to 10 seconds.",
+            [(name, each.loop_delay_s) for name, each in servers if each.loop_delay_s is not None],
+        ),
+        (
+            "corfu_reads_queued",
+            "Reads that wait for their turn at a server.",
+            [(name, each.reads_queued) for name, each in servers if each.reads_queued is not None],
+        ),
+        (
+            "corfu_read_wait_seconds",
+            "Time for which the next queued read of a server has waited.",
+            [(name, each.read_wait_s) for name, each in servers if each.read_wait_s is not None],
+        ),
+        (
+            "corfu_overloaded",
+            "Whether `corfu status` reports a server as overloaded.",
+            [(name, each.address in snapshot.health.overloaded) for name, each in servers],
         ),
     ]
 

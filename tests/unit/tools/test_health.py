@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from corfu.health import assess, leader_of, with_disk_usage, with_refused, with_slow
+from corfu.health import assess, leader_of, with_disk_usage, with_overload, with_refused, with_slow
 from corfu.layout import Layout, Leader, Replica, Segment, Unit
 from corfu.messages import RebuildStatus, ReplicaRole, StatusIs, UnitStatus
 from corfu.types import (
@@ -289,3 +289,27 @@ def test_disk_is_noted_from_60_percent_on_with_what_holds_it():
     assert "most of it is other files" in notes(10, 1)[0]
     # Servers of the first release count nothing.
     assert with_disk_usage(assess(ASKED, HEALTHY), {}).remarks == ()
+
+
+def test_server_with_a_late_event_loop_or_queued_reads_is_overloaded_but_healthy():
+    health, (one, two) = assess(ASKED, HEALTHY), (unit.address for unit in UNITS)
+    counts = {
+        ASKED[0]: {"loop_delay_us": 700_000},
+        one: {"loop_delay_us": 4000, "reads_queued": 1200, "read_wait_us": 2_000_000},
+        two: {"loop_delay_us": 4000, "reads_queued": 3, "read_wait_us": 10_000},
+    }
+    found = with_overload(health, counts)
+    assert (found.problems, found.overloaded) == ((), {ASKED[0], one})
+    assert "is overloaded: its event loop runs up to 0.7 s late" in found.remarks[0]
+    assert f"unit 1 at {one} is overloaded: 1,200 reads are queued for 2.0 s" in found.remarks[1]
+
+
+def test_unit_that_answers_probes_late_is_overloaded_and_not_silent():
+    silent = replace(HEALTHY[0].units[0], heard_ms=3000)
+    health = assess(ASKED, [replace(HEALTHY[0], units=(silent, HEALTHY[0].units[1])), *HEALTHY[1:]])
+    assert any("has been silent" in each for each in with_overload(health, {}).problems)
+    found = with_overload(health, {health.leader_address: {"late_reply_us_1": 3_000_000}})
+    assert not any("silent" in each for each in found.problems)
+    assert any(
+        "is overloaded: it answers probes up to 3.0 s late" in each for each in found.problems
+    )

@@ -207,7 +207,9 @@ function showServers(state) {
     cell(each.p99_ms === null ? "" : milliseconds(each.p99_ms), "count"),
     cell(each.bytes_s === null ? "" : bytesRate(each.bytes_s), "count"),
     cell(rate(each.again_s), "count"), cell(rate(each.dropped_s), "count"), cell(rate(each.commits_s), "count"),
-    cell(each.commit_ms === null ? "" : milliseconds(each.commit_ms), "count"))));
+    cell(each.commit_ms === null ? "" : milliseconds(each.commit_ms), "count"),
+    cell(each.loop_delay_ms === null ? "" : milliseconds(each.loop_delay_ms), each.overloaded ? "count bad" : "count"),
+    cell(each.reads_queued === null ? "" : String(each.reads_queued), each.overloaded ? "count bad" : "count"))));
 }
 
 async function showHistory(now) {
