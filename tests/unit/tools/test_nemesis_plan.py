@@ -37,7 +37,7 @@ def test_draw_cycles_keeps_the_durations_of_each_kind() -> None:
             low, high = ABSENCE_S
         elif cycle.kind is FaultKind.STOP_MEMBER:
             low, high = FROZEN_S
-        elif cycle.kind.startswith("stop-"):
+        elif cycle.kind.startswith("stop-") or cycle.kind is FaultKind.READER_STORM:
             low, high = STOP_S
         assert low <= cycle.seconds <= high
         assert 0 <= cycle.draw < 1
@@ -55,6 +55,7 @@ def test_survivable_kinds_omits_what_a_small_cluster_cannot_survive() -> None:
         FaultKind.KILL_CLUSTER,
         FaultKind.RESTART_REPLICA,
         FaultKind.RESTART_UNIT,
+        FaultKind.READER_STORM,
     }
     pairs = survivable_kinds(tuple(FaultKind), sequencers=3, replicas=2, spares=1, members=1)
     assert set(FaultKind) - set(pairs) == {

@@ -29,6 +29,7 @@ from .target import ClusterSpec, Target, target
 COMMANDS: dict[str, str] = {
     "append": "corfu.tools.lab.bench.commands.append:append",
     "read": "corfu.tools.lab.bench.commands.read:read",
+    "readers": "corfu.tools.lab.bench.commands.readers:readers",
     "follow": "corfu.tools.lab.bench.commands.follow:follow",
     "quiet": "corfu.tools.lab.bench.commands.quiet:quiet",
     "tokens": "corfu.tools.lab.bench.commands.tokens:tokens",

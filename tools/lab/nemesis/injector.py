@@ -14,12 +14,14 @@ import sys
 import time
 from collections.abc import Iterable
 
+from corfu.tools.cli.admin_client import ask_health
 from corfu.tools.cli.failure import CommandError, Status
 from corfu.tools.cli.local_cluster import LocalCluster
 from corfu.tools.cli.processes import Process, exit_text, last_line, terminate_with_parent
 from corfu.tools.lab.workload.clients import GROUP
 from corfu.tools.lab.workload.load import Load
 from corfu.tools.lab.workload.members import GroupAdminClient
+from corfu.tools.lab.workload.storm import storm
 from corfu.types import UnitId
 
 from .plan import Cycle, FaultKind
@@ -29,6 +31,10 @@ STALE_STATUS_S = 1.5
 """Time after a process resumes during which the cluster's status of it may be stale."""
 
 CLUSTER_DOWN_S_MAX = 1.0
+
+STORM_READERS = 100
+
+_STATUS_S = 5.0
 
 
 class FaultInjector:
@@ -52,7 +58,8 @@ class FaultInjector:
         """Inject a fault and undo it. On return, every process is running.
 
         Raises:
-            CommandError: A process failed to restart, or to stop on SIGTERM.
+            CommandError: A process failed to restart or to stop on SIGTERM, or a storm of readers
+                was not served or got a unit dropped.
         """
         self._down.update(self._hit(victims, cycle.kind))
         self.at = time.monotonic()
@@ -84,6 +91,8 @@ class FaultInjector:
                 await self._wipe_twice(cycle, victims)
             case FaultKind.RESTART_REPLICA | FaultKind.RESTART_UNIT:
                 await self._restart_gracefully(self._targets(victims), cycle.seconds)
+            case FaultKind.READER_STORM:
+                await self._reader_storm(cycle.seconds)
             case FaultKind.REPLACE:
                 assert victims.spare is not None
                 await replace_unit(self._cluster.cluster, victims.units[0], victims.spare)
@@ -112,6 +121,19 @@ class FaultInjector:
         finally:
             for process in processes:
                 process.resume()
+
+    async def _reader_storm(self, seconds: float) -> None:
+        cluster = self._cluster.cluster
+        before = (await ask_health(cluster, _STATUS_S)).best.layout.units
+        async with storm("scan", STORM_READERS, {"CORFU_CLUSTER": cluster}) as readers:
+            self.at = time.monotonic()
+            readers.start()
+            await asyncio.sleep(seconds)
+            if not any(await readers.records()):
+                raise CommandError("no reader was served", Status.NO)
+        after = (await ask_health(cluster, _STATUS_S)).best.layout.units
+        if dropped := [str(unit.id) for unit in before if unit not in after]:
+            raise CommandError(f"load alone got units dropped: {', '.join(dropped)}", Status.NO)
 
     async def _wipe(self, process: Process, down_s: float) -> Process:
         """Kill a unit, format its folder, restart it, and return the new process."""
@@ -216,6 +238,7 @@ _TEXTS = {
     FaultKind.RESTART_REPLICA: "SIGTERM replica {replica} {down}",
     FaultKind.RESTART_UNIT: "SIGTERM {place} unit {units} {down}",
     FaultKind.REPLACE: "replace {place} unit {units} by unit {spare}",
+    FaultKind.READER_STORM: f"{STORM_READERS} readers scan the log {{down}}",
     FaultKind.KILL_MEMBER: "kill -9 a member, a new one {after}",
     FaultKind.STOP_MEMBER: "SIGSTOP a member {down}",
     FaultKind.RESTART_MEMBER: "SIGTERM a member, a new one {after}",

@@ -41,6 +41,9 @@ class FaultKind(enum.StrEnum):
     REPLACE = "replace"
     """Replace a live unit with a spare, using `corfu unit replace`."""
 
+    READER_STORM = "reader-storm"
+    """Let many new clients scan the log at once. No unit may be dropped for it."""
+
     KILL_MEMBER = "kill-member"
     STOP_MEMBER = "stop-member"
     RESTART_MEMBER = "restart-member"
@@ -149,6 +152,6 @@ def _range(kind: FaultKind) -> tuple[float, float]:
         return ABSENCE_S
     if kind is FaultKind.STOP_MEMBER:
         return FROZEN_S
-    if kind.startswith("stop-"):
+    if kind.startswith("stop-") or kind is FaultKind.READER_STORM:
         return STOP_S
     return DOWN_S

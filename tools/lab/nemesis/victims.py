@@ -91,9 +91,9 @@ def victims(kind: FaultKind, now: ClusterSnapshot) -> tuple[Victims, ...]:
             # A graceful restart may also hit the leader.
             chosen = ids if kind is FaultKind.RESTART_REPLICA else others
             return tuple(Victims(id_) for id_ in chosen)
-        case FaultKind.KILL_CLUSTER:
+        case FaultKind.KILL_CLUSTER | FaultKind.READER_STORM:
             # No disk is lost, but the units of a short chain could restart in doubt, with no other
-            # unit left to resolve it.
+            # unit left to resolve it. During a storm, no earlier fault may get a unit dropped.
             return (Victims(leader),) if now.fully_redundant else ()
         case FaultKind.KILL_SPARE:
             return tuple(Victims(spare=id_) for id_ in _spares(now))

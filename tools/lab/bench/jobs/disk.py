@@ -191,7 +191,7 @@ class UnitWriteJob:
                     self._committer.send_when_durable(effect)
         return wanted > 0
 
-    def _released(self, _: Send) -> None:
+    def _released(self, _: object) -> None:
         self._add_sample(time.monotonic_ns() - self._start_times.popleft())
 
     def _housekeep(self) -> None:
