@@ -34,7 +34,7 @@ from corfu.storage_units.index import (
 )
 from corfu.storage_units.recovery import Replayer, UnitIdentity
 from corfu.storage_units.settings import UnitSettings
-from corfu.storage_units.standing import RecordKind
+from corfu.storage_units.state import RecordKind
 from corfu.storage_units.store import Store
 from corfu.types import JUNK_ID, Epoch, Offset, State, StreamId, SyncMode, UnitId
 

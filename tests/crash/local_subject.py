@@ -24,7 +24,7 @@ from corfu.journal.format import (
     journal_serial,
 )
 from corfu.ports import Disk, WriteAt
-from corfu.storage_units.standing import RecordKind, Standing
+from corfu.storage_units.state import RecordKind, Standing
 from corfu.tools.lab.sim.disk import Crashed
 from corfu.tools.lab.sim.disk_worker import DiskLatency, SimDiskWorker
 from corfu.tools.lab.sim.loop import ProcessTasks, VirtualLoop

@@ -14,7 +14,7 @@ from corfu.storage_units.context import UnitContext
 from corfu.storage_units.control import Control
 from corfu.storage_units.recovery import Replayer
 from corfu.storage_units.settings import UnitSettings
-from corfu.storage_units.standing import Standing
+from corfu.storage_units.state import Standing
 from corfu.storage_units.writes import Writes
 from corfu.tools.lab.sim.disk_worker import DiskLatency
 from corfu.tools.lab.sim.network import NetworkSettings

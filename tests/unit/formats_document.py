@@ -21,7 +21,7 @@ import corfu.sequencer.paxos.storage
 import corfu.sequencer.state.model
 import corfu.storage_units.index
 import corfu.storage_units.recovery
-import corfu.storage_units.standing
+import corfu.storage_units.state
 import corfu.types
 from corfu.sequencer.state import model as state
 from corfu.sequencer.state.groups import RangeUpdate
@@ -57,7 +57,7 @@ MODULES = (
     corfu.sequencer.state.model,
     corfu.storage_units.recovery,
     corfu.storage_units.index,
-    corfu.storage_units.standing,
+    corfu.storage_units.state,
     # Last: its `State` is the one that examples name.
     corfu.types,
 )

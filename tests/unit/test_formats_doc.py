@@ -18,7 +18,7 @@ import corfu.sequencer.paxos.storage
 import corfu.sequencer.state.model
 import corfu.storage_units.index
 import corfu.storage_units.recovery
-import corfu.storage_units.standing
+import corfu.storage_units.state
 import corfu.types
 from corfu import codec, schema
 from corfu.batches import check_batch, encode_batches, open_batch
@@ -178,7 +178,7 @@ def _write_journal() -> bytes:
         header.cluster, header.owner_id, header.incarnation, (), NAMES["SyncMode"].ALWAYS, "", True
     ).journal_identity()
     settings = corfu.journal.format.JournalSettings(
-        header.file_bytes, 2, corfu.storage_units.standing.OFFSET_KINDS
+        header.file_bytes, 2, corfu.storage_units.state.OFFSET_KINDS
     )
     journal = create(disk, identity, settings, lambda: [NAMES["standing"].opening()])
     journal.append(record)
@@ -213,7 +213,7 @@ def test_journal_example_decoded_and_encoded_agrees() -> None:
         assert body is not None
         named = (found.kind, found.flags, found.offset, found.epoch, found.entry_id)
         assert journal.JournalRecord(*named, bytes(body)) == item
-        opening = item.kind == corfu.storage_units.standing.RecordKind.STANDING
+        opening = item.kind == corfu.storage_units.state.RecordKind.STANDING
         encoded = journal.encode_record(item, position, seed, opening=opening)
         assert (found.opening, data[position : position + len(encoded)]) == (opening, encoded)
         position += len(encoded)

@@ -26,7 +26,7 @@ import corfu.sequencer.paxos.storage
 import corfu.sequencer.state.model
 import corfu.storage_units.index
 import corfu.storage_units.recovery
-import corfu.storage_units.standing
+import corfu.storage_units.state
 import corfu.types
 from corfu import codec, config, schema
 from corfu.messages import KINDS
@@ -78,7 +78,7 @@ def test_layout_table_has_the_fields_of_the_struct(heading: str) -> None:
         at += int(row[1])
 
 
-DISPLAYED = {corfu.storage_units.standing._Written: "Standing"}
+DISPLAYED = {corfu.storage_units.state._Written: "Standing"}
 
 
 def _text(kind: Any) -> str:
@@ -135,7 +135,7 @@ def value_rows() -> list[list[str]]:
     outer = [*messages, *state.KINDS.values()]
     files = (
         corfu.storage_units.recovery.UnitIdentity,
-        corfu.storage_units.standing._Written,
+        corfu.storage_units.state._Written,
         corfu.sequencer.paxos.storage.ReplicaIdentity,
         corfu.sequencer.state.model.ReplicaState,
     )
@@ -182,7 +182,7 @@ def test_enumeration_is_listed_with_its_numbers(numbers: type[enum.IntEnum]) -> 
 @pytest.mark.parametrize(
     ("heading", "kinds"),
     [
-        ("Records of a unit", corfu.storage_units.standing.RecordKind),
+        ("Records of a unit", corfu.storage_units.state.RecordKind),
         ("Records of a replica", storage._Kind),
     ],
 )

@@ -11,7 +11,7 @@ from corfu import schema
 from corfu.codec import Frame
 from corfu.layout import Layout, Segment, merged, overlap, problems
 from corfu.link.transfer import FLAG_TRANSFER, LinkCounters, Reassembly
-from corfu.storage_units.standing import seats_of
+from corfu.storage_units.state import seats_of
 from corfu.types import (
     Address,
     ClusterId,
