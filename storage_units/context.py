@@ -32,7 +32,7 @@ from corfu.types import Address, Digest, EntryId, Epoch, Incarnation, Offset, Re
 from .index import entry_digest
 from .loads import Loads
 from .settings import UnitSettings
-from .standing import Standing, frozen_record
+from .standing import UnitState, frozen_record
 from .store import Store
 
 DataRequest = Write | FanOutWrite | Offer | Forward | Fill | FillList | Read | Copy | Durable
@@ -44,7 +44,7 @@ class UnitContext(Struct):
     `free_bytes` is what the file system would still take, as last looked at.
     """
 
-    standing: Standing
+    unit_state: UnitState
     store: Store
     scheduler: Scheduler
     loads: Loads
@@ -64,9 +64,9 @@ class UnitContext(Struct):
         request's turn, in the one queue that seals go through, nothing of an old epoch is
         admitted once the seal is.
         """
-        if message.epoch == self.standing.sealed and self.standing.serving:
+        if message.epoch == self.unit_state.sealed and self.unit_state.serving:
             return None
-        sealed = self.standing.sealed
+        sealed = self.unit_state.sealed
         return [Send(to, WrongEpoch(message.request, sealed, message.offset))]
 
     def refuse(self, message: DataRequest, reason: Reason, to: Address) -> list[Effect]:
@@ -74,14 +74,14 @@ class UnitContext(Struct):
         refused = Refused(message.request, message.epoch, message.offset, reason)
         return [Send(to, refused, ordered=False)]
 
-    def no_seat(self, offset: Offset) -> Reason:
+    def not_in_chain_reason(self, offset: Offset) -> Reason:
         """Return why there is no seat for an offset.
 
         A unit that is being rebuilt says so of old offsets, whatever it holds there: it may hold
         too little, or values that lost.
         """
-        seats = self.standing.seats
-        old = bool(seats) and offset < seats[-1].start
+        chain_positions = self.unit_state.chain_positions
+        old = bool(chain_positions) and offset < chain_positions[-1].start
         return Reason.REBUILDING if old else Reason.WRONG_UNIT
 
     def already(
@@ -102,12 +102,12 @@ class UnitContext(Struct):
         inspection go on, and an operator decides.
         """
         self.log(
-            f"ALARM: CONFLICT at unit {self.standing.unit}: {why}; it takes no writes any more"
+            f"ALARM: CONFLICT at unit {self.unit_state.unit}: {why}; it takes no writes any more"
         )
-        if not self.standing.frozen:
-            self.standing.frozen = True
+        if not self.unit_state.frozen:
+            self.unit_state.frozen = True
             if self.store.has_room(0, reserve=True):
-                self.store.put_other(frozen_record(self.standing.sealed))
+                self.store.put_other(frozen_record(self.unit_state.sealed))
 
     def tell_other_sender(self, sender: Address, known: Address) -> None:
         """Log, once for each, that a forward of this epoch came from an address not in the layout.
@@ -126,9 +126,9 @@ class UnitContext(Struct):
 
         One bad number must not open the way to offsets that nobody will ever grant.
         """
-        standing = self.standing
-        if end > standing.window_end:
-            standing.window_end = min(end, Offset(standing.window_end + WINDOW_OFFSETS_MAX))
+        unit_state = self.unit_state
+        if end > unit_state.window_end:
+            unit_state.window_end = min(end, Offset(unit_state.window_end + WINDOW_OFFSETS_MAX))
 
     def no_room(self) -> Reason:
         """Return why there is no room: a full disk, or a journal file that is not there yet.

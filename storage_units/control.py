@@ -51,7 +51,7 @@ from corfu.types import (
 
 from .context import Copies, UnitContext, Wanted
 from .index import JUNK_NAME, StoredEntry
-from .standing import Standing, layout_record, seal_record
+from .standing import UnitState, layout_record, seal_record
 
 _BLOCKS_MAX = 6000
 """Most blocks in one Sealed: some 6 M offsets above closed_until, and it still fits a message."""
@@ -95,14 +95,14 @@ class Control:
         A wiped and newly formatted folder at the old address must not be sealed into the place
         of the one that held the data.
         """
-        standing = self._context.standing
-        if (message.unit, message.incarnation) == (standing.unit, standing.incarnation):
+        unit_state = self._context.unit_state
+        if (message.unit, message.incarnation) == (unit_state.unit, unit_state.incarnation):
             return None
         return self.refuse(message, Reason.WRONG_INCARNATION, sender)
 
     def refuse(self, message: ControlRequest, reason: Reason, sender: Address) -> list[Effect]:
         """Return a refusal that tells the own epoch."""
-        sealed = self._context.standing.sealed
+        sealed = self._context.unit_state.sealed
         return [Send(sender, Refused(message.request, sealed, Offset(0), reason))]
 
     def seal(self, message: Seal, sender: Address, now: float) -> list[Effect]:
@@ -112,46 +112,46 @@ class Control:
         before it, so `Sealed` leaves only when that is durable, too, and lists it.
         """
         context = self._context
-        standing, store = context.standing, context.store
+        unit_state, store = context.unit_state, context.store
         # Rule `seal-for-one-process`: one that was sent to the process before may come late, and an
         # old copy of the folder, put back meanwhile, would take it for new: it would serve the
         # epoch without what it had acknowledged in it.
         if message.session != self._session:
             return self.refuse(message, Reason.RESTARTED, sender)
-        if message.epoch < standing.sealed:
+        if message.epoch < unit_state.sealed:
             return self.refuse(message, Reason.STALE_EPOCH, sender)
         # Rule `old-folder-not-sealed`: were its epoch raised here, the next seal could not tell any
         # more that its folder is an old copy. Every Seal sent since the recorded one was activated
         # says so again, and the answer stays the same.
-        if standing.sealed < message.sealed_for:
+        if unit_state.sealed < message.sealed_for:
             context.log(
-                f"ALARM: this folder knows epoch {standing.sealed} only, but the unit was sealed "
+                f"ALARM: this folder knows epoch {unit_state.sealed} only, but the unit was sealed "
                 f"for {message.sealed_for}: it is an old copy, and is not served"
             )
             return self.refuse(message, Reason.LOST_STATE, sender)
         if not store.has_order_room(2 + len(message.lost)):
             return self.refuse(message, context.no_room(), sender)
-        if message.epoch > standing.sealed:
-            standing.epoch_before, standing.sealed = standing.sealed, message.epoch
-            store.put_other(seal_record(standing.sealed, standing.epoch_before))
+        if message.epoch > unit_state.sealed:
+            unit_state.epoch_before, unit_state.sealed = unit_state.sealed, message.epoch
+            store.put_other(seal_record(unit_state.sealed, unit_state.epoch_before))
             # Requests admitted and stored still forward and reply in their own epoch. What only
             # waits (held reads, fills that lack values) has changed nothing and ends here.
             self._on_seal(now)
         # Else the same Seal again: the same answer, with the epoch held before its first. That
         # holds after a restart as well; but what the process served of this epoch before, it
-        # does not serve again (`Standing.serving`).
+        # does not serve again (`UnitState.serving`).
         store.raise_marks(message.trim_mark, message.closed_until)
         store.put_lost(message.lost)
         sealed = Sealed(
             message.request,
-            standing.sealed,
-            standing.unit,
-            standing.incarnation,
+            unit_state.sealed,
+            unit_state.unit,
+            unit_state.incarnation,
             self._session,
-            standing.epoch_before,
+            unit_state.epoch_before,
             store.local_tail,
-            standing.trim_mark,
-            standing.closed_until,
+            unit_state.trim_mark,
+            unit_state.closed_until,
             store.blocks(_BLOCKS_MAX),
             store.suspicion.unknown,
         )
@@ -160,42 +160,44 @@ class Control:
     def install(self, message: Install, sender: Address, now: float) -> list[Effect]:
         """Handle an Install: the activated layout of exactly the sealed epoch."""
         context = self._context
-        standing, store = context.standing, context.store
+        unit_state, store = context.unit_state, context.store
         layout = message.layout
         reason = self._cannot_install(layout)
         if reason is not None:
             return self.refuse(message, reason, sender)
         if not store.has_order_room(4 + len(message.lost)):
             return self.refuse(message, context.no_room(), sender)
-        if not standing.installed:
+        if not unit_state.installed:
             record = layout_record(layout)
             if not store.has_room(len(record.body), reserve=True):
                 return self.refuse(message, context.no_room(), sender)
-            standing.take_layout(layout)
-            store.index.expect_step(standing.step)
+            unit_state.take_layout(layout)
+            store.index.expect_step(unit_state.step)
             store.put_other(record)
             store.bound_doubt(layout.first_offset)
             self._on_install(now)
-        standing.window_end = max(standing.window_end, message.window_end)
+        unit_state.window_end = max(unit_state.window_end, message.window_end)
         store.raise_marks(message.trim_mark, message.closed_until)
         store.put_lost(message.lost)
         store.gaps.begin()
-        installed = Installed(message.request, standing.sealed, standing.unit, standing.incarnation)
+        installed = Installed(
+            message.request, unit_state.sealed, unit_state.unit, unit_state.incarnation
+        )
         return [Send(sender, installed)]
 
     def _cannot_install(self, layout: Layout) -> Reason | None:
-        standing = self._context.standing
-        if layout.cluster != standing.cluster or problems(layout):
+        unit_state = self._context.unit_state
+        if layout.cluster != unit_state.cluster or problems(layout):
             return Reason.MALFORMED
-        if layout.epoch != standing.sealed:
+        if layout.epoch != unit_state.sealed:
             return Reason.STALE_EPOCH
         # An acknowledgement promises what the layout says; this folder cannot keep more than
         # it was formatted for.
-        if layout.sync is SyncMode.ALWAYS and standing.sync is not SyncMode.ALWAYS:
+        if layout.sync is SyncMode.ALWAYS and unit_state.sync is not SyncMode.ALWAYS:
             return Reason.SYNC_MODE
-        if standing.installed:
-            assert standing.layout is not None
-            if layout.digest() != standing.layout.digest():
+        if unit_state.installed:
+            assert unit_state.layout is not None
+            if layout.digest() != unit_state.layout.digest():
                 self._context.log(f"ALARM: a second, different layout of epoch {layout.epoch} came")
                 return Reason.OTHER_LAYOUT
         return None
@@ -203,7 +205,7 @@ class Control:
     def trim(self, message: TrimTo, sender: Address) -> list[Effect]:
         """Handle a TrimTo: raise the trim mark, durably; then free files."""
         context = self._context
-        standing, store = context.standing, context.store
+        unit_state, store = context.unit_state, context.store
         if not store.has_mark_room():
             return self.refuse(message, context.no_room(), sender)
         store.raise_marks(message.mark, message.closed_until)
@@ -213,7 +215,7 @@ class Control:
         store.reclaim()
         journal = store.journal
         trimmed = Trimmed(
-            message.request, standing.unit, standing.incarnation, standing.trim_mark,
+            message.request, unit_state.unit, unit_state.incarnation, unit_state.trim_mark,
             journal.freed_files, journal.freed_bytes, store.freeing,
         )  # fmt: skip
         return [Send(sender, trimmed)]
@@ -221,26 +223,26 @@ class Control:
     def probe(self, message: Probe, sender: Address, now: float) -> list[Effect]:
         """Handle a Probe. Ordered like any reply, so a disk that hangs does not look alive."""
         context = self._context
-        standing, store = context.standing, context.store
+        unit_state, store = context.unit_state, context.store
         if store.has_mark_room():
             store.raise_marks(message.trim_mark, message.closed_until)
-        standing.window_end = max(standing.window_end, message.window_end)
+        unit_state.window_end = max(unit_state.window_end, message.window_end)
         probed = Probed(
             message.request,
-            standing.unit,
-            standing.incarnation,
+            unit_state.unit,
+            unit_state.incarnation,
             self._session,
-            standing.sealed,
-            standing.installed,
-            standing.restarted,
+            unit_state.sealed,
+            unit_state.installed,
+            unit_state.restarted,
             self.in_doubt(),
-            standing.frozen,
+            unit_state.frozen,
             store.local_tail,
-            standing.trim_mark,
-            standing.closed_until,
-            standing.window_end,
+            unit_state.trim_mark,
+            unit_state.closed_until,
+            unit_state.window_end,
             store.journal.room(reserve=False) + context.free_bytes,
-            standing.sync,
+            unit_state.sync,
             self._silent(now),
         )
         return [Send(sender, probed)]
@@ -250,11 +252,11 @@ class Control:
 
         Only a head's doubt needs a new epoch: at a later unit the forwarded value is the repair.
         """
-        standing, suspicion = self._context.standing, self._context.store.suspicion
-        heads = [seat for seat in standing.seats if seat.previous is None]
+        unit_state, suspicion = self._context.unit_state, self._context.store.suspicion
+        heads = [position for position in unit_state.chain_positions if position.previous is None]
         if suspicion.unknown and heads:
             return True
-        return any(seat.holds(offset) for offset in suspicion.named for seat in heads)
+        return any(position.holds(offset) for offset in suspicion.named for position in heads)
 
 
 # Inspect and Resolve: what a unit holds, told to others; and how a head's doubt is settled.
@@ -271,7 +273,7 @@ class Repair:
     def inspect(self, message: Inspect, sender: Address) -> list[Effect]:
         """Handle an Inspect, in any epoch: all that is known of up to 1,024 offsets."""
         context = self._context
-        store, standing = context.store, context.standing
+        store, unit_state = context.store, context.unit_state
         if not message.start < message.end <= OFFSET_MAX:
             return self._refuse_inspect(message, Reason.MALFORMED, sender)
         end = Offset(min(message.end, message.start + HELD_MAX))
@@ -304,12 +306,12 @@ class Repair:
             return self._load_first(message, unnamed, sender)
         inspected = Inspected(
             message.request,
-            standing.unit,
-            standing.incarnation,
-            standing.sealed,
+            unit_state.unit,
+            unit_state.incarnation,
+            unit_state.sealed,
             message.start,
             end,
-            standing.trim_mark,
+            unit_state.trim_mark,
             tuple(listed),
         )
         return [Send(sender, inspected)]
@@ -322,7 +324,7 @@ class Repair:
         store = self._context.store
         if store.index.get(offset) or offset in store.suspicion.named:
             return False
-        return self._context.standing.seat_of(offset) is None
+        return self._context.unit_state.chain_position_of(offset) is None
 
     def _load_first(self, message: Inspect, offsets: list[Offset], sender: Address) -> list[Effect]:
         def then(_: Mapping[Offset, StoredEntry], __: float) -> list[Effect]:
@@ -331,7 +333,7 @@ class Repair:
         return self._context.loads.start(offsets, then)
 
     def _refuse_inspect(self, message: Inspect, reason: Reason, sender: Address) -> list[Effect]:
-        sealed = self._context.standing.sealed
+        sealed = self._context.unit_state.sealed
         return [Send(sender, Refused(message.request, sealed, message.start, reason))]
 
     def resolve(self, message: Resolve, sender: Address, now: float) -> list[Effect]:
@@ -341,14 +343,14 @@ class Repair:
         of an older epoch is under way that could still change what the other units answered.
         """
         context = self._context
-        standing = context.standing
-        if message.epoch != standing.sealed or not standing.serving:
-            return [Send(sender, WrongEpoch(message.request, standing.sealed, Offset(0)))]
+        unit_state = context.unit_state
+        if message.epoch != unit_state.sealed or not unit_state.serving:
+            return [Send(sender, WrongEpoch(message.request, unit_state.sealed, Offset(0)))]
         if any(not self._is_head_for(item.offset) for item in message.items):
             return self._control.refuse(message, Reason.WRONG_UNIT, sender)
         # A verdict is about what was granted before this epoch. It opens no way either to offsets
         # that nobody was granted: the local tail would look as if the sequencer lost its state.
-        if any(item.offset >= standing.window_end for item in message.items):
+        if any(item.offset >= unit_state.window_end for item in message.items):
             return self._control.refuse(message, Reason.ABOVE_WINDOW, sender)
         if not context.store.has_order_room(1 + len(message.items)):
             return self._control.refuse(message, context.no_room(), sender)
@@ -374,12 +376,12 @@ class Repair:
             # them, or was never acknowledged.
             context.store.settle_unknown()
         doubt = self._control.in_doubt()
-        resolved = Resolved(message.request, standing.unit, standing.incarnation, doubt)
+        resolved = Resolved(message.request, unit_state.unit, unit_state.incarnation, doubt)
         return [Send(sender, resolved)]
 
     def _is_head_for(self, offset: Offset) -> bool:
-        seat = self._context.standing.seat_of(offset)
-        return seat is not None and seat.previous is None
+        position = self._context.unit_state.chain_position_of(offset)
+        return position is not None and position.previous is None
 
     def _settle(
         self, item: Resolution, message: Resolve, wanted: dict[Address, list[Wanted]]
@@ -397,7 +399,7 @@ class Repair:
             case State.EMPTY:
                 # Below closed_until it was decided, so it cannot have been empty. And what is
                 # sound here is the head's decision, which nobody else's EMPTY can undo.
-                if not sound and offset >= context.standing.closed_until:
+                if not sound and offset >= context.unit_state.closed_until:
                     store.settle_empty(offset)
             case State.JUNK:
                 if not sound:
@@ -437,14 +439,14 @@ class Rebuilds:
     ) -> list[Effect]:
         """Handle a Rebuild; answered when all of it is durable here."""
         context = self._context
-        store, standing = context.store, context.standing
-        if message.epoch != standing.sealed or not standing.serving:
-            return [Send(sender, WrongEpoch(message.request, standing.sealed, Offset(0)))]
+        store, unit_state = context.store, context.unit_state
+        if message.epoch != unit_state.sealed or not unit_state.serving:
+            return [Send(sender, WrongEpoch(message.request, unit_state.sealed, Offset(0)))]
         # Where the unit has a seat its chain has decided with it, and nothing is ever replaced.
-        if any(standing.seat_of(item.offset) is not None for item in message.items):
+        if any(unit_state.chain_position_of(item.offset) is not None for item in message.items):
             return self._refuse(message, Reason.WRONG_UNIT, sender)
         # Old chains lie below T of the layout that is installed here, and T below the window.
-        if any(item.offset >= standing.window_end for item in message.items):
+        if any(item.offset >= unit_state.window_end for item in message.items):
             return self._refuse(message, Reason.ABOVE_WINDOW, sender)
         if not store.has_junk_room(2 + len(message.items)):
             return self._refuse(message, context.no_room(), sender)
@@ -464,10 +466,10 @@ class Rebuilds:
             if wrong:
                 context.log(f"a rebuild left {len(wrong)} offsets wrong, the first {wrong[0]}")
                 return self._refuse(message, Reason.DAMAGED, sender)
-            done = RebuildDone(message.request, standing.unit, standing.incarnation, copied)
+            done = RebuildDone(message.request, unit_state.unit, unit_state.incarnation, copied)
             return [Send(sender, done)]
-        assert standing.layout is not None
-        known = {unit.id: unit.address for unit in standing.layout.units}
+        assert unit_state.layout is not None
+        known = {unit.id: unit.address for unit in unit_state.layout.units}
         source, values = next(iter(wanted.items()))
         if source not in known:
             return self._refuse(message, Reason.MALFORMED, sender)
@@ -488,7 +490,7 @@ class Rebuilds:
         )
 
     def _refuse(self, message: Rebuild, reason: Reason, sender: Address) -> list[Effect]:
-        sealed = self._context.standing.sealed
+        sealed = self._context.unit_state.sealed
         return [Send(sender, Refused(message.request, sealed, Offset(0), reason))]
 
     def _must_look(self, item: RebuildItem) -> bool:
@@ -581,12 +583,12 @@ class Neighbours:
 
     def __init__(
         self,
-        standing: Standing,
+        unit_state: UnitState,
         interval_s: float,
         new_request: Callable[[], RequestId],
         timers: Timers,
     ) -> None:
-        self._standing = standing
+        self._unit_state = unit_state
         self._interval_s = interval_s
         self._new_request = new_request
         self._next: dict[UnitId, _Neighbour] = {}
@@ -600,12 +602,12 @@ class Neighbours:
         """Take the next units from a layout just installed; known ones keep their silence."""
         before = self._next
         self._next = {}
-        for seat in self._standing.seats:
-            if seat.end is not None and seat.end <= self._standing.closed_until:
+        for position in self._unit_state.chain_positions:
+            if position.end is not None and position.end <= self._unit_state.closed_until:
                 continue
-            if seat.next is None:
+            if position.next is None:
                 continue
-            unit = seat.chain[seat.index + 1]
+            unit = position.chain[position.index + 1]
             known = before.get(unit.id)
             if known is None or known.address != unit.address:
                 known = _Neighbour(unit.address, now)
@@ -651,7 +653,7 @@ class Neighbours:
                 each.again_at += each.usual_s
             each.unanswered += 1
         self._timer.move()
-        own = self._standing.unit
+        own = self._unit_state.unit
         return [Send(each.address, Ping(self._new_request(), own), ordered=False) for each in units]
 
     def _deadline(self) -> float:

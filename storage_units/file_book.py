@@ -21,7 +21,7 @@ from .index import (
     OffsetIndex,
 )
 from .memory import Memory, Tentatives
-from .standing import ChainPosition, Standing
+from .standing import ChainPosition, UnitState
 
 # What a unit may have held and cannot read.
 
@@ -306,12 +306,12 @@ class GapSearch:
 
     def __init__(
         self,
-        standing: Standing,
+        unit_state: UnitState,
         index: OffsetIndex,
         suspicion: Suspicion,
         tentative: Tentatives,
     ) -> None:
-        self._standing = standing
+        self._unit_state = unit_state
         self._index = index
         self._suspicion = suspicion
         self._tentative = tentative
@@ -330,16 +330,17 @@ class GapSearch:
         Below closed_until nothing is forgotten without a name: no need to search twice.
         """
         self._searched = {
-            seat: self._searched.get(seat, seat.start) for seat in self._standing.seats
+            position: self._searched.get(position, position.start)
+            for position in self._unit_state.chain_positions
         }
-        self._until = self._standing.closed_until
+        self._until = self._unit_state.closed_until
         self._ended = False
         # What was decided below closed_until this unit knew before it restarted: its head says it
         # again.
-        mark = self._standing.trim_mark
+        mark = self._unit_state.trim_mark
         for offset in self._tentative.in_range(mark, self._until):
-            seated = self._standing.seat_of(offset) is not None
-            if seated and offset not in self._suspicion.named:
+            in_chain = self._unit_state.chain_position_of(offset) is not None
+            if in_chain and offset not in self._suspicion.named:
                 self._suspicion.add(offset, None)
         self.step()
 
@@ -347,31 +348,31 @@ class GapSearch:
         """Search on, up to a bound of work; does nothing unless it `goes_on`."""
         if not self.goes_on:
             return
-        standing, named = self._standing, self._suspicion.named
+        unit_state, named = self._unit_state, self._suspicion.named
         gaps, span = min(_GAPS_STEP, _NAMED_MAX - len(named)), _SPAN_STEP
-        for seat, searched in self._searched.items():
-            until = self._until if seat.end is None else min(seat.end, self._until)
-            start = max(searched, standing.trim_mark)
+        for position, searched in self._searched.items():
+            until = self._until if position.end is None else min(position.end, self._until)
+            start = max(searched, unit_state.trim_mark)
             end = Offset(min(until, start + span))
             span -= max(0, end - start)
             while start < end and gaps:
-                start, gaps = self._name(seat, start, end, gaps)
-            self._searched[seat] = max(start, searched)
+                start, gaps = self._name(position, start, end, gaps)
+            self._searched[position] = max(start, searched)
             if start < until:
                 return
         self._ended = True
 
     def _name(
-        self, seat: ChainPosition, start: Offset, end: Offset, gaps: int
+        self, position: ChainPosition, start: Offset, end: Offset, gaps: int
     ) -> tuple[Offset, int]:
         """Name up to `gaps` gaps, up to a lost range; returns where to go on, and how many more."""
         named = self._suspicion.named
-        for offset in self._index.without_cell(seat.offsets(start, end)):
+        for offset in self._index.without_cell(position.offsets(start, end)):
             if not gaps:
                 return offset, 0
             gaps -= 1
             # A lost range has no end of offsets either: past all of it at once.
-            after = self._standing.lost_until(offset)
+            after = self._unit_state.lost_until(offset)
             if after > offset:
                 return after, gaps
             if offset not in named:

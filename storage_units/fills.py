@@ -71,7 +71,7 @@ class HeadPlan(Struct, frozen=True):
 
 
 def plan_at_head(
-    store: Store, seat: ChainPosition, start: Offset, end: Offset, offsets_max: int
+    store: Store, position: ChainPosition, start: Offset, end: Offset, offsets_max: int
 ) -> HeadPlan:
     """Decide a fill of `[start, end)`.
 
@@ -81,12 +81,12 @@ def plan_at_head(
 
     A record that waits for its fsync counts as held; the list waits with it.
     """
-    junk, empty = Runs(seat.step), Runs(seat.step)
+    junk, empty = Runs(position.step), Runs(position.step)
     held: list[HeldOffset] = []
     unnamed: list[Offset] = []
-    trimmed_below = store.standing.trim_mark
+    trimmed_below = store.unit_state.trim_mark
     horizon = store.horizon(is_head=True)
-    walk = seat.offsets(max(start, trimmed_below), end)
+    walk = position.offsets(max(start, trimmed_below), end)
     for looked_at, number in enumerate(walk):
         offset = Offset(number)
         if offset >= horizon and looked_at < offsets_max and len(held) + len(unnamed) < HELD_MAX:
@@ -142,14 +142,14 @@ class ListWork(Struct):
     conflict: str | None = None
 
 
-def work_of_list(store: Store, seat: ChainPosition, message: FillList) -> ListWork:
+def work_of_list(store: Store, position: ChainPosition, message: FillList) -> ListWork:
     """Compare a list with what is held here."""
     work = ListWork()
     for held in message.held:
         _compare_held(store, held, message.epoch, work)
-    empty = Runs(seat.step)
+    empty = Runs(position.step)
     for run in message.junk:
-        for number in range(run.start, run.end, seat.step):
+        for number in range(run.start, run.end, position.step):
             offset = Offset(number)
             match store.state(offset):
                 case State.EMPTY | State.DAMAGED:
@@ -204,13 +204,13 @@ def _compare_held(store: Store, held: HeldOffset, epoch: Epoch, work: ListWork) 
                 work.conflict = f"{held.offset} holds another entry than the head"
 
 
-def list_is_sane(seat: ChainPosition, message: FillList) -> bool:
+def list_is_sane(position: ChainPosition, message: FillList) -> bool:
     """Tell whether a list is well formed: within the range and the chain, ascending, disjoint."""
     if len(message.held) > HELD_MAX or not message.offset < message.end <= OFFSET_MAX:
         return False
     at = message.offset
     for held in message.held:
-        if held.state not in (State.DATA, State.LOST) or not seat.holds(held.offset):
+        if held.state not in (State.DATA, State.LOST) or not position.holds(held.offset):
             return False
         if held.offset < at or (held.state is State.DATA and held.entry_id == JUNK_ID):
             return False
@@ -219,12 +219,12 @@ def list_is_sane(seat: ChainPosition, message: FillList) -> bool:
         return False
     at, count = message.offset, 0
     for run in message.junk:
-        if not at <= run.start < run.end or not seat.holds(run.start):
+        if not at <= run.start < run.end or not position.holds(run.start):
             return False
-        at, count = run.end, count + (run.end - run.start - 1) // seat.step + 1
+        at, count = run.end, count + (run.end - run.start - 1) // position.step + 1
     if at > message.end or count > LIST_OFFSETS_MAX:
         return False
-    in_junk = {o for run in message.junk for o in range(run.start, run.end, seat.step)}
+    in_junk = {o for run in message.junk for o in range(run.start, run.end, position.step)}
     return in_junk.isdisjoint([held.offset for held in message.held])
 
 
@@ -245,30 +245,30 @@ class Fills:
         start, end = message.offset, message.end
         if not start < end <= OFFSET_MAX or (message.only_if_written and end - start != 1):
             return context.refuse(message, Reason.MALFORMED, sender)
-        seat = self._seat(message)
-        if isinstance(seat, Reason):
-            return context.refuse(message, seat, sender)
+        position = self._chain_position(message)
+        if isinstance(position, Reason):
+            return context.refuse(message, position, sender)
         # Rule `window-end`: an offset nobody could have been granted yet must not be filled, or
         # every append would find junk.
-        if end > context.standing.window_end:
+        if end > context.unit_state.window_end:
             return context.refuse(message, Reason.ABOVE_WINDOW, sender)
-        if message.only_if_written and not seat.holds(start):
+        if message.only_if_written and not position.holds(start):
             return context.refuse(message, Reason.WRONG_UNIT, sender)
-        return self._fill_at(message, seat, sender, now)
+        return self._fill_at(message, position, sender, now)
 
-    def _seat(self, message: Fill) -> ChainPosition | Reason:
+    def _chain_position(self, message: Fill) -> ChainPosition | Reason:
         """Return the head's seat for the range, or why there is none."""
-        standing = self._context.standing
-        seat = standing.seat_of_range(message.offset, message.end)
-        if seat is not None:
-            return seat if seat.previous is None else Reason.WRONG_UNIT
-        assert standing.layout is not None
-        segment = standing.layout.segment_of(message.offset)
+        unit_state = self._context.unit_state
+        position = unit_state.chain_position_of_range(message.offset, message.end)
+        if position is not None:
+            return position if position.previous is None else Reason.WRONG_UNIT
+        assert unit_state.layout is not None
+        segment = unit_state.layout.segment_of(message.offset)
         one_segment = segment.end is None or message.end <= segment.end
         return Reason.WRONG_UNIT if one_segment else Reason.MALFORMED
 
     def _fill_at(
-        self, message: Fill, seat: ChainPosition, sender: Address, now: float
+        self, message: Fill, position: ChainPosition, sender: Address, now: float
     ) -> list[Effect]:
         context = self._context
         store = context.store
@@ -278,18 +278,18 @@ class Fills:
             answer = NotWritten(message.request, message.epoch, message.offset)
             return [Send(sender, answer)]
         offsets_max = context.settings.fill_offsets_max
-        plan = plan_at_head(store, seat, message.offset, message.end, offsets_max)
+        plan = plan_at_head(store, position, message.offset, message.end, offsets_max)
         if plan.unnamed:
             return self._load_first(message, plan.unnamed, sender, sender)
-        if plan.end < message.end and plan.end <= seat.first(message.offset):
+        if plan.end < message.end and plan.end <= position.first(message.offset):
             # Damage at the very first offset: there is no shorter range to answer for.
             return context.refuse(message, Reason.DAMAGED, sender)
         if plan.empty:
             reason = self._cannot_store_junk(len(plan.empty))
             if reason is not None:
                 return context.refuse(message, reason, sender)
-            self._store_junk(plan.empty, seat, message.epoch)
-        return _pass_list_on(message, seat, plan, sender)
+            self._store_junk(plan.empty, position, message.epoch)
+        return _pass_list_on(message, position, plan, sender)
 
     def fill_list(self, message: FillList, sender: Address, now: float) -> list[Effect]:
         """Handle a FillList: apply exactly the head's decision, then pass it on.
@@ -302,25 +302,30 @@ class Fills:
         refused = context.not_served(message, client)
         if refused is not None:
             return refused
-        seat = context.standing.seat_of_range(message.offset, message.end)
-        if seat is None or seat.previous is None or seat.previous != sender:
+        position = context.unit_state.chain_position_of_range(message.offset, message.end)
+        if position is None or position.previous is None or position.previous != sender:
             return context.refuse(message, Reason.WRONG_UNIT, client)
-        if not list_is_sane(seat, message):
+        if not list_is_sane(position, message):
             return context.refuse(message, Reason.MALFORMED, client)
         context.believe_window(message.end)
-        if message.end > context.standing.window_end:
+        if message.end > context.unit_state.window_end:
             return context.refuse(message, Reason.ABOVE_WINDOW, client)
-        work = work_of_list(context.store, seat, message)
+        work = work_of_list(context.store, position, message)
         if work.conflict is not None:
             context.freeze(work.conflict)
             return context.refuse(message, Reason.CONFLICT, client)
         if work.unnamed:
             return self._load_first(message, work.unnamed, sender, client)
         confirmed = self._notices.confirm(work.tentative)
-        return [*confirmed, *self._apply(message, work, seat, sender, now)]
+        return [*confirmed, *self._apply(message, work, position, sender, now)]
 
     def _apply(
-        self, message: FillList, work: ListWork, seat: ChainPosition, sender: Address, now: float
+        self,
+        message: FillList,
+        work: ListWork,
+        position: ChainPosition,
+        sender: Address,
+        now: float,
     ) -> list[Effect]:
         context, client = self._context, message.client
         if work.lacking or work.empty or work.lost:
@@ -343,21 +348,21 @@ class Fills:
                 no_room=lambda _: context.refuse(message, context.no_room(), client),
             )
         context.store.put_lost(Range(o, Offset(o + 1)) for o in work.lost)
-        self._store_junk(work.empty, seat, message.epoch)
-        return _pass_list_on(message, seat, message, client)
+        self._store_junk(work.empty, position, message.epoch)
+        return _pass_list_on(message, position, message, client)
 
     def _cannot_store_junk(self, runs: int) -> Reason | None:
         context = self._context
-        if context.standing.frozen:
+        if context.unit_state.frozen:
             return Reason.CONFLICT
         # Junk may use the reserve: settling must go on when a full unit takes no entries.
         if not context.store.has_junk_room(runs):
             return context.no_room()
         return None
 
-    def _store_junk(self, runs: Sequence[Range], seat: ChainPosition, epoch: Epoch) -> None:
+    def _store_junk(self, runs: Sequence[Range], position: ChainPosition, epoch: Epoch) -> None:
         for run in runs:
-            self._context.store.put_junk(run, seat.step, epoch)
+            self._context.store.put_junk(run, position.step, epoch)
 
     def _load_first(
         self,
@@ -380,14 +385,14 @@ class Fills:
 
 
 def _pass_list_on(
-    message: Fill | FillList, seat: ChainPosition, decided: HeadPlan | FillList, client: Address
+    message: Fill | FillList, position: ChainPosition, decided: HeadPlan | FillList, client: Address
 ) -> list[Effect]:
     """Send the list to the next unit, or the answer to the asker; ordered, in its own epoch."""
     request, epoch, offset = message.request, message.epoch, message.offset
     end, junk, held = decided.end, decided.junk, decided.held
-    if seat.next is None:
-        if client == seat.chain[seat.index].address:
+    if position.next is None:
+        if client == position.chain[position.index].address:
             # This unit had it asked for, to be mended; nobody waits for the answer.
             return []
         return [Send(client, Filled(request, epoch, offset, end, junk, held))]
-    return [Send(seat.next, FillList(request, epoch, offset, end, client, junk, held))]
+    return [Send(position.next, FillList(request, epoch, offset, end, client, junk, held))]

@@ -107,12 +107,14 @@ class Scrubbing:
         return [*effects, Send(sender, self._report(message), ordered=False)]
 
     def _report(self, message: Scrub) -> ScrubIs:
-        standing, suspicion = self._context.standing, self._context.store.suspicion
-        left = sorted(offset for offset in suspicion.named if standing.seat_of(offset) is not None)
+        unit_state, suspicion = self._context.unit_state, self._context.store.suspicion
+        left = sorted(
+            offset for offset in suspicion.named if unit_state.chain_position_of(offset) is not None
+        )
         return ScrubIs(
             message.request,
-            standing.unit,
-            standing.incarnation,
+            unit_state.unit,
+            unit_state.incarnation,
             self._running,
             self._passes,
             self._bytes_done,
@@ -190,13 +192,13 @@ class Scrubbing:
         return self._context.loads.read_ranges([whole], then)
 
     def _take_index(self, serial: int, data: bytes | None) -> None:
-        standing, files = self._context.standing, self._context.store.files
+        unit_state, files = self._context.unit_state, self._context.store.files
         if serial not in files.indexed:
             # Its journal file was freed meanwhile.
             return
         if data is None:
             self._context.log(f"{index_name(serial)} is missing: it is written again")
-        elif not is_sound(data, serial, standing.unit, standing.incarnation):
+        elif not is_sound(data, serial, unit_state.unit, unit_state.incarnation):
             self._context.log(
                 f"{index_name(serial)} is damaged: bytes 0 to {len(data)} fail their digest; "
                 "it is written again"
@@ -232,10 +234,10 @@ class Scrubbing:
     def _is_on_disk(self, offset: Offset, cell: int) -> bool:
         """Tell whether an offset's record must be readable: it counts, and is committed."""
         store, state = self._context.store, cell & STATE_MASK
-        if state not in (State.DATA, State.JUNK) or offset < store.standing.trim_mark:
+        if state not in (State.DATA, State.JUNK) or offset < store.unit_state.trim_mark:
             return False
         # What it stands in no chain for, a unit gives nobody; a rebuild compares it first.
-        if store.standing.is_lost(offset) or store.standing.seat_of(offset) is None:
+        if store.unit_state.is_lost(offset) or store.unit_state.chain_position_of(offset) is None:
             return False
         return store.others_durable if state == State.JUNK else not store.memory.pending(offset)
 
@@ -278,12 +280,12 @@ class Scrubbing:
         """
         store = self._context.store
         held = store.memory.entry(offset)
-        if held is None or store.state(offset) is not State.DAMAGED or store.standing.frozen:
+        if held is None or store.state(offset) is not State.DAMAGED or store.unit_state.frozen:
             return
         name = held.name
         whole = entry_digest(held.entry) == name.digest
         if whole and store.has_room(name.length, reserve=False):
-            epoch = store.standing.sealed
+            epoch = store.unit_state.sealed
             store.put_data(offset, epoch, name.entry_id, name.digest, held.entry)
 
     def _renew_junk(self, offset: Offset, cell: int) -> None:
@@ -307,7 +309,7 @@ class Scrubbing:
         ranges = runs.ranges()
         if store.has_junk_room(len(ranges)):
             for run in ranges:
-                store.put_junk(run, step, store.standing.sealed)
+                store.put_junk(run, step, store.unit_state.sealed)
 
     def _leave_block(self) -> None:
         number = self._blocks.popleft()
@@ -412,8 +414,8 @@ class Mending:
 
     def _is_needed(self) -> bool:
         context = self._context
-        standing = context.standing
-        return bool(context.store.suspicion.named) and standing.serving and not standing.frozen
+        unit_state = context.unit_state
+        return bool(context.store.suspicion.named) and unit_state.serving and not unit_state.frozen
 
     def _next_round(self) -> float:
         # What was found or healed since may let more heal at once.
@@ -436,28 +438,28 @@ class Mending:
     def _mend(self, offset: Offset, now: float) -> list[Effect]:
         context = self._context
         suspicion = context.store.suspicion
-        seat = context.standing.seat_of(offset)
-        if seat is None or offset not in suspicion.named:
+        position = context.unit_state.chain_position_of(offset)
+        if position is None or offset not in suspicion.named:
             return []
-        if seat.previous is not None:
-            return self._ask_head(offset, seat, now)
+        if position.previous is not None:
+            return self._ask_head(offset, position, now)
         name = suspicion.named[offset]
-        if name is None or offset in suspicion.doubtful or seat.next is None:
+        if name is None or offset in suspicion.doubtful or position.next is None:
             return []
         # Another unit each round: the copy of one may be damaged, too.
-        others = seat.chain[1:]
+        others = position.chain[1:]
         source = others[self._round % len(others)].address
         origin = self._copies.new_request()
         self._asked[offset] = (origin, now + _ANSWER_S)
         wanted = [Wanted(offset, name.entry_id, name.digest)]
-        epoch = context.standing.sealed
+        epoch = context.unit_state.sealed
         return self._copies.start(
             origin, source, epoch, wanted, lambda _: [], now, reserve=False
         )  # fmt: skip
 
-    def _ask_head(self, offset: Offset, seat: ChainPosition, now: float) -> list[Effect]:
+    def _ask_head(self, offset: Offset, position: ChainPosition, now: float) -> list[Effect]:
         request = self._copies.new_request()
         self._asked[offset] = (request, now + _ANSWER_S)
-        epoch, end = self._context.standing.sealed, Offset(offset + 1)
+        epoch, end = self._context.unit_state.sealed, Offset(offset + 1)
         fill = Fill(request, epoch, offset, end, only_if_written=True)
-        return [Send(seat.chain[0].address, fill, ordered=False)]
+        return [Send(position.chain[0].address, fill, ordered=False)]

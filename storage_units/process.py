@@ -704,7 +704,7 @@ class UnitProcess:
             self._on_reborn()
 
     def _layout(self) -> Layout | None:
-        return None if self._core is None else self._core.store.standing.layout
+        return None if self._core is None else self._core.store.unit_state.layout
 
     def _replicas(self) -> tuple[Address, ...]:
         layout = self._layout()

@@ -68,7 +68,7 @@ class Answering:
     def _is_scan(self, message: Read) -> bool:
         """Return True if a Read belongs to a reader that is catching up."""
         behind = self._context.store.index.end - message.offset
-        step = self._context.standing.step
+        step = self._context.unit_state.step
         return message.end - message.offset > 1 and behind > _SCAN_OFFSETS_MIN * step
 
     def _admit(self, message: Read, sender: Address) -> ChainPosition | list[Effect]:
@@ -82,12 +82,12 @@ class Answering:
             return refused
         if not message.offset < message.end <= OFFSET_MAX:
             return context.refuse(message, Reason.MALFORMED, sender)
-        seat = context.standing.seat_of_range(message.offset, message.end)
-        if seat is None:
-            return context.refuse(message, context.no_seat(message.offset), sender)
-        if seat.next is not None:
+        position = context.unit_state.chain_position_of_range(message.offset, message.end)
+        if position is None:
+            return context.refuse(message, context.not_in_chain_reason(message.offset), sender)
+        if position.next is not None:
             return context.refuse(message, Reason.WRONG_UNIT, sender)
-        return seat
+        return position
 
 
 class Reads(Answering):
@@ -103,16 +103,16 @@ class Reads(Answering):
         self, message: Read, sender: Address, fast: FastSelector | None, now: float
     ) -> list[Effect]:
         context = self._context
-        seat = self._admit(message, sender)
-        if isinstance(seat, list):
-            return seat
+        position = self._admit(message, sender)
+        if isinstance(position, list):
+            return position
         self.parked.drop(message.request)
-        selection = fast and fast.select(message, *self._offsets(seat, message))
+        selection = fast and fast.select(message, *self._offsets(position, message))
         # A follower that is served from memory stays parked, which the code below arranges.
         if fast and selection and (selection.extents or not _follows(message)):
             fallback = partial(self._read, message, sender, None)
             return fast.answer(message, selection, sender, now, fallback)
-        found = self._find(seat, message)
+        found = self._find(position, message)
         until = now + min(message.wait_ms / 1000, context.settings.park_s_max)
         parked = ParkedRead(message, sender, until)
         if self._may_park(message, found):
@@ -127,7 +127,7 @@ class Reads(Answering):
             message.wait_ms > 0
             and not found.offsets
             and found.end == message.end
-            and context.standing.trim_mark <= message.offset
+            and context.unit_state.trim_mark <= message.offset
             and len(self.parked) < context.settings.parked_max
         )
 
@@ -147,17 +147,17 @@ class Reads(Answering):
             return []
         parked, low, high = woken
         message = asked = parked.message
-        seat = self._admit(message, parked.sender)
-        if isinstance(seat, list):
+        position = self._admit(message, parked.sender)
+        if isinstance(position, list):
             # Sealed. The reader must find out where the log continues: this unit may have left.
             self.parked.drop(message.request)
-            return seat
+            return position
         if low < high:
             if _follows(message):
                 asked = replace(
                     message, offset=max(message.offset, low), end=min(message.end, high)
                 )
-            found = self._find(seat, asked)
+            found = self._find(position, asked)
             if found.offsets:
                 self.parked.drop(message.request)
                 return self._answer_and_hold(parked, asked, found)
@@ -168,7 +168,7 @@ class Reads(Answering):
         self.parked.drop(message.request)
         if parked.answered:
             message = replace(message, offset=message.end)
-        return self._selector.answer(message, self._find(seat, message), parked.sender)
+        return self._selector.answer(message, self._find(position, message), parked.sender)
 
     def _answer_and_hold(self, parked: ParkedRead, asked: Read, found: Selection) -> list[Effect]:
         """Answer a Read, or a part of its range, with what was found there.
@@ -208,7 +208,7 @@ class Reads(Answering):
         offsets = message.offsets
         if not 0 < len(offsets) <= HELD_MAX or list(offsets) != sorted(set(offsets)):
             return context.refuse(message, Reason.MALFORMED, sender)
-        if any(context.standing.seat_of(offset) is None for offset in offsets):
+        if any(context.unit_state.chain_position_of(offset) is None for offset in offsets):
             return context.refuse(message, Reason.WRONG_UNIT, sender)
         found = self._selector.select(
             list(offsets),
@@ -225,29 +225,29 @@ class Reads(Answering):
         It alone may copy them: a head that cannot read what it held, and is told to take this
         copy, decides by taking it. Nobody else may count on them.
         """
-        store, standing = self._context.store, self._context.standing
+        store, unit_state = self._context.store, self._context.unit_state
         found: set[Offset] = set()
         for offset in offsets:
-            seat = standing.seat_of(offset) if offset in store.tentative else None
-            if seat is not None and seat.chain[0].address == sender:
+            position = unit_state.chain_position_of(offset) if offset in store.tentative else None
+            if position is not None and position.chain[0].address == sender:
                 found.add(offset)
         return frozenset(found)
 
-    def _find(self, seat: ChainPosition, message: Read) -> Selection:
+    def _find(self, position: ChainPosition, message: Read) -> Selection:
         """Select as much as fits in one reply, from the start of the range."""
-        offsets, end = self._offsets(seat, message)
+        offsets, end = self._offsets(position, message)
         bytes_max = min(message.bytes_max, ENTRY_BYTES_MAX)
-        return self._selector.select(offsets, end, bytes_max, is_head=seat.previous is None)
+        return self._selector.select(offsets, end, bytes_max, is_head=position.previous is None)
 
-    def _offsets(self, seat: ChainPosition, message: Read) -> tuple[range, Offset]:
+    def _offsets(self, position: ChainPosition, message: Read) -> tuple[range, Offset]:
         """Return the offsets to examine for one reply, and where it ends if all of them fit.
 
         Readers act on the EMPTY of a tail unit that is also the head, so its doubt counts here.
         """
         context = self._context
-        horizon = context.store.horizon(is_head=seat.previous is None)
-        start = max(message.offset, context.standing.trim_mark)
-        walk = seat.offsets(start, min(message.end, horizon))
+        horizon = context.store.horizon(is_head=position.previous is None)
+        start = max(message.offset, context.unit_state.trim_mark)
+        walk = position.offsets(start, min(message.end, horizon))
         examined = walk[: context.settings.read_offsets_max]
         end = Offset(walk[len(examined)]) if len(examined) < len(walk) else message.end
         return examined, end
@@ -296,17 +296,19 @@ class FilteredReads(Answering):
         message, sender = parked.message, parked.sender
         self.parked.drop(message.request)
         self._streams.unwatch(message.request)
-        seat = self._admit(message, sender)
-        if isinstance(seat, list):
-            return seat
-        if fast and (selection := fast.select(message, *self._decided(seat, message, only), only)):
+        position = self._admit(message, sender)
+        if isinstance(position, list):
+            return position
+        if fast and (
+            selection := fast.select(message, *self._decided(position, message, only), only)
+        ):
             fallback = partial(self._serve, parked, only, None)
             return fast.answer(message, selection, sender, now, fallback)
-        offsets, end = self._look(seat, message, only)
+        offsets, end = self._look(position, message, only)
         behind = None
-        if not offsets and end < message.end and self._state(seat, end) is State.EMPTY:
+        if not offsets and end < message.end and self._state(position, end) is State.EMPTY:
             has_end = message.end < OFFSET_MAX
-            behind = None if has_end else self._wanted_behind(seat, only, end)
+            behind = None if has_end else self._wanted_behind(position, only, end)
             if behind is None and self._may_wait(parked, now):
                 # Below its start `RecentStreams` cannot tell whom an entry concerns.
                 awaited = end if has_end or end < self._streams.start else None
@@ -317,7 +319,7 @@ class FilteredReads(Answering):
         # What is left out may still wait for its fsync: a crash can make only junk of it.
         bytes_max = min(message.bytes_max, ENTRY_BYTES_MAX)
         found = self._selector.select(
-            offsets, end, bytes_max, is_head=seat.previous is None, only=only
+            offsets, end, bytes_max, is_head=position.previous is None, only=only
         )
         return self._selector.answer(message, replace(found, behind=behind), sender)
 
@@ -325,69 +327,73 @@ class FilteredReads(Answering):
         context = self._context
         return (
             now < parked.until
-            and context.standing.trim_mark <= parked.message.offset
+            and context.unit_state.trim_mark <= parked.message.offset
             and len(self.parked) < context.settings.parked_max
         )
 
     def _decided(
-        self, seat: ChainPosition, message: Read, only: Filter
+        self, position: ChainPosition, message: Read, only: Filter
     ) -> tuple[Sequence[int], Offset]:
         """Return candidates for the fast path, and the end of the decided offsets that they cover.
 
         Rule `filter-stops-at-empty`, as in `_look`.
         """
-        start = seat.first(message.offset)
+        start = position.first(message.offset)
         if start >= self._streams.start:
-            return self._recent(seat, message, only, start, HELD_MAX)
-        stop = min(message.end, start + seat.step * self._context.settings.read_offsets_max)
-        end = self._context.store.index.stored_until(start, stop, seat.step)
-        return range(start, end, seat.step), end
+            return self._recent(position, message, only, start, HELD_MAX)
+        stop = min(message.end, start + position.step * self._context.settings.read_offsets_max)
+        end = self._context.store.index.stored_until(start, stop, position.step)
+        return range(start, end, position.step), end
 
     def _recent(
-        self, seat: ChainPosition, message: Read, only: Filter, start: Offset, most: int
+        self, position: ChainPosition, message: Read, only: Filter, start: Offset, most: int
     ) -> tuple[list[Offset], Offset]:
         """Return up to `most` recent offsets that pass a filter, and how far it searched."""
         context = self._context
         reach = context.settings.read_offsets_max * _RECENT_REACH
         if self.fast_selector is None:
             reach = min(reach, _PYTHON_REACH_MAX)
-        stop = min(message.end, start + seat.step * reach)
-        end = context.store.index.stored_until(start, stop, seat.step)
-        context.scheduler.charge((end - start) / seat.step / (64 if self.fast_selector else 2))
+        stop = min(message.end, start + position.step * reach)
+        end = context.store.index.stored_until(start, stop, position.step)
+        context.scheduler.charge((end - start) / position.step / (64 if self.fast_selector else 2))
         offsets = self._streams.matching(only, start, end, most)
         if len(offsets) == most:
             end = Offset(offsets[-1] + 1)
-        return list(filter(seat.holds, offsets)), end
+        return list(filter(position.holds, offsets)), end
 
     def _look(
-        self, seat: ChainPosition, message: Read, only: Filter
+        self, position: ChainPosition, message: Read, only: Filter
     ) -> tuple[list[Offset], Offset]:
         """Return the offsets that may have to be listed, and how far that is all of them.
 
         Rule `filter-stops-at-empty`: the reader takes what is not listed for unwanted, for ever.
         """
         context = self._context
-        standing = context.standing
-        start = seat.first(max(message.offset, standing.trim_mark))
+        unit_state = context.unit_state
+        start = position.first(max(message.offset, unit_state.trim_mark))
         if start >= message.end:
             return [], message.end
-        if start < self._streams.start or (standing.lost and start < standing.lost[-1].end):
-            return self._look_at_each(seat, message, start)
-        offsets, end = self._recent(seat, message, only, start, LISTED_MAX)
-        if seat.holds(end) and end < message.end and self._state(seat, end) is State.DAMAGED:
+        if start < self._streams.start or (unit_state.lost and start < unit_state.lost[-1].end):
+            return self._look_at_each(position, message, start)
+        offsets, end = self._recent(position, message, only, start, LISTED_MAX)
+        if (
+            position.holds(end)
+            and end < message.end
+            and self._state(position, end) is State.DAMAGED
+        ):
             offsets.append(end)
             end = Offset(end + 1)
         return offsets, end
 
     def _look_at_each(
-        self, seat: ChainPosition, message: Read, start: Offset
+        self, position: ChainPosition, message: Read, start: Offset
     ) -> tuple[list[Offset], Offset]:
         """Do that among older entries, each of which must be read to tell its streams."""
         context = self._context
         offsets: list[Offset] = []
         room = min(message.bytes_max, ENTRY_BYTES_MAX)
-        for count, offset in enumerate(map(Offset, seat.offsets(start, message.end))):
-            state = self._state(seat, offset)
+        for count, offset in enumerate(map(Offset, position.offsets(start, message.end))):
+            state = self._state(position, offset)
             is_full = room < 0 or len(offsets) == LISTED_MAX
             if state is State.EMPTY or is_full or count == context.settings.read_offsets_max:
                 return offsets, offset
@@ -397,12 +403,12 @@ class FilteredReads(Answering):
                 offsets.append(offset)
         return offsets, message.end
 
-    def _wanted_behind(self, seat: ChainPosition, only: Filter, empty: Offset) -> Offset | None:
+    def _wanted_behind(self, position: ChainPosition, only: Filter, empty: Offset) -> Offset | None:
         """Return where a wanted entry is held behind an EMPTY offset, which is a hole then."""
         store = self._context.store
         wanted = self._streams.matching(only, empty, OFFSET_MAX, LISTED_MAX)
-        return next((o for o in wanted if seat.holds(o) and store.state(o) is State.DATA), None)
+        return next((o for o in wanted if position.holds(o) and store.state(o) is State.DATA), None)
 
-    def _state(self, seat: ChainPosition, offset: Offset) -> State:
+    def _state(self, position: ChainPosition, offset: Offset) -> State:
         store = self._context.store
-        return store.state_at_head(offset) if seat.previous is None else store.state(offset)
+        return store.state_at_head(offset) if position.previous is None else store.state(offset)

@@ -65,7 +65,7 @@ from .index import (
 )
 from .memory import TentativeEntry
 from .settings import UnitSettings
-from .standing import FLAG_TENTATIVE, OFFSET_KINDS, RecordKind, Standing, clip_run, run_of
+from .standing import FLAG_TENTATIVE, OFFSET_KINDS, RecordKind, UnitState, clip_run, run_of
 from .store import Store
 
 # Who a unit is: the identity file of its data folder.
@@ -189,9 +189,9 @@ def journal_settings(settings: UnitSettings) -> JournalSettings:
     return JournalSettings(settings.journal_file_bytes, settings.spares_wanted, OFFSET_KINDS)
 
 
-def new_standing(identity: UnitIdentity) -> Standing:
+def new_unit_state(identity: UnitIdentity) -> UnitState:
     """Return the standing of a unit that was never sealed."""
-    return Standing(identity.cluster, identity.unit, identity.incarnation, identity.sync)
+    return UnitState(identity.cluster, identity.unit, identity.incarnation, identity.sync)
 
 
 def create_journal(disk: Disk, identity: UnitIdentity, settings: UnitSettings) -> None:
@@ -201,12 +201,12 @@ def create_journal(disk: Disk, identity: UnitIdentity, settings: UnitSettings) -
         JournalError: The folder holds a journal already.
         OSError: From the disk.
     """
-    standing = new_standing(identity)
+    unit_state = new_unit_state(identity)
     create(
         disk,
         identity.journal_identity(),
         journal_settings(settings),
-        lambda: [standing.opening()],
+        lambda: [unit_state.opening()],
     )
 
 
@@ -253,7 +253,7 @@ class Replayer:
     def __init__(self, disk: Disk, identity: UnitIdentity, native: ModuleType | None) -> None:
         self._disk = disk
         self._identity = identity
-        self._standing = new_standing(identity)
+        self._unit_state = new_unit_state(identity)
         self._native = native
         self._index: OffsetIndex = (native or memory).OffsetIndex()
         self._suspicion = Suspicion()
@@ -279,7 +279,7 @@ class Replayer:
             if not is_whole(data):
                 self._suspicion.tell(f"{name} is damaged: {journal_name(serial)} is read instead")
             return False
-        self._standing.closed_until = max(self._standing.closed_until, index.closed_until)
+        self._unit_state.closed_until = max(self._unit_state.closed_until, index.closed_until)
         for run in index.runs:
             self._junk(run)
         self._index.load(serial, index.offsets, index.cells)
@@ -305,11 +305,11 @@ class Replayer:
             case RecordKind.CONFIRMED:
                 self._take_confirmed(*run_of(header))
             case RecordKind.LOST:
-                self._standing.add_lost(run_of(header)[0])
+                self._unit_state.add_lost(run_of(header)[0])
             case RecordKind.LAYOUT:
                 self._take_layout(place, body)
-            case RecordKind.STANDING:
-                self._take_standing(place, body)
+            case RecordKind.STATE:
+                self._apply_state_record(place, body)
             case RecordKind.SEAL | RecordKind.TRIM | RecordKind.CLOSED | RecordKind.FROZEN:
                 self._take_small(header)
             case RecordKind.DATA:
@@ -317,7 +317,7 @@ class Replayer:
 
     def opening(self) -> list[JournalRecord]:
         """Return what opens a journal file now."""
-        return [self._standing.opening()]
+        return [self._unit_state.opening()]
 
     def store(self, recovered: Recovered, settings: UnitSettings) -> Store:
         """Return the store, once all records were taken."""
@@ -325,19 +325,19 @@ class Replayer:
         for damage in recovered.damage:
             self._take_damage(damage)
         self._take_doubt(recovered)
-        standing, index = self._standing, self._index
-        standing.restart()
-        index.drop_below(standing.trim_mark, 2**63)
+        unit_state, index = self._unit_state, self._index
+        unit_state.restart()
+        index.drop_below(unit_state.trim_mark, 2**63)
         self._remove_stale_indexes(recovered)
-        first = max(standing.closed_until, standing.trim_mark)
+        first = max(unit_state.closed_until, unit_state.trim_mark)
         names = {offset: name for offset, name in self._names.items() if offset >= first}
         named = self._suspicion.named
         # What is trimmed or lost nobody is given any more; as damage it would never end.
-        for offset in [o for o in named if o < standing.trim_mark or standing.is_lost(o)]:
+        for offset in [o for o in named if o < unit_state.trim_mark or unit_state.is_lost(o)]:
             self._suspicion.drop(offset)
         return Store(
             recovered.journal,
-            standing,
+            unit_state,
             index,
             self._suspicion,
             names=names,
@@ -360,7 +360,7 @@ class Replayer:
         self._index.set(offset, pack_cell(TENTATIVE if tentative else State.DATA, place))
         log = self._logs.get(place.serial) or self._log(place.serial)
         log.blocks.add(offset // INDEX_BLOCK_OFFSETS)
-        if offset >= self._standing.closed_until:
+        if offset >= self._unit_state.closed_until:
             self._names[offset] = _name(header)
         if tentative:
             # All that a recovery reads is durable before the process begins.
@@ -393,7 +393,7 @@ class Replayer:
         for offset, entry in self._tentative.items():
             if self._index.get(offset) & STATE_MASK != TENTATIVE:
                 continue
-            if self._standing.is_lost(offset):
+            if self._unit_state.is_lost(offset):
                 self._index.set(offset, 0)
             else:
                 found[offset] = entry
@@ -408,32 +408,32 @@ class Replayer:
             layout = schema.unpack(Layout, body)
         except WireError as error:
             raise CorruptionError(journal_name(place.serial), str(error)) from error
-        self._standing.layout = layout
-        self._index.expect_step(self._standing.step)
+        self._unit_state.layout = layout
+        self._index.expect_step(self._unit_state.step)
 
-    def _take_standing(self, place: Location, body: bytes) -> None:
+    def _apply_state_record(self, place: Location, body: bytes) -> None:
         try:
-            self._standing.take_opening(body)
+            self._unit_state.take_opening(body)
         except WireError as error:
             raise CorruptionError(journal_name(place.serial), str(error)) from error
-        self._index.expect_step(self._standing.step)
+        self._index.expect_step(self._unit_state.step)
 
     def _take_small(self, header: RecordHeader) -> None:
-        standing = self._standing
-        if header.kind == RecordKind.SEAL and header.epoch > standing.sealed:
-            standing.sealed = Epoch(header.epoch)
-            standing.epoch_before = Epoch(header.offset)
+        unit_state = self._unit_state
+        if header.kind == RecordKind.SEAL and header.epoch > unit_state.sealed:
+            unit_state.sealed = Epoch(header.epoch)
+            unit_state.epoch_before = Epoch(header.offset)
         elif header.kind == RecordKind.TRIM:
-            standing.trim_mark = max(standing.trim_mark, Offset(header.offset))
+            unit_state.trim_mark = max(unit_state.trim_mark, Offset(header.offset))
             # A trim mark is never above closed_until, which is journalled lazily.
-            standing.closed_until = max(standing.closed_until, standing.trim_mark)
+            unit_state.closed_until = max(unit_state.closed_until, unit_state.trim_mark)
         elif header.kind == RecordKind.CLOSED:
-            standing.closed_until = max(standing.closed_until, Offset(header.offset))
+            unit_state.closed_until = max(unit_state.closed_until, Offset(header.offset))
             # Now, and not at the end: a file of small entries has names for 60 MB of memory.
-            first = standing.closed_until
+            first = unit_state.closed_until
             self._names = {known: name for known, name in self._names.items() if known >= first}
         elif header.kind == RecordKind.FROZEN:
-            standing.frozen = True
+            unit_state.frozen = True
 
     def _take_names(self) -> None:
         """Take the names in the index files, of records that still count."""
@@ -442,7 +442,7 @@ class Replayer:
                 continue
             if cell & STATE_MASK == State.DAMAGED:
                 self._suspicion.add(offset, None if name.entry_id == JUNK_ID else name)
-            elif offset >= self._standing.closed_until:
+            elif offset >= self._unit_state.closed_until:
                 self._names[offset] = name
         self._indexed_names.clear()
 
@@ -469,7 +469,7 @@ class Replayer:
             # A sound record came later: it was repaired.
             return
         offset = Offset(header.offset)
-        if offset < self._standing.trim_mark or self._standing.is_lost(offset):
+        if offset < self._unit_state.trim_mark or self._unit_state.is_lost(offset):
             # Nobody is given it any more; as damage it would be reported for ever.
             return
         self._suspicion.tell(
@@ -505,11 +505,11 @@ class Replayer:
 
         The body needs no repair: a unit serves nothing before the next epoch's layout comes.
         """
-        standing = self._standing
-        standing.sealed = max(standing.sealed, Epoch(header.epoch))
-        if header.kind == RecordKind.STANDING:
-            standing.trim_mark = max(standing.trim_mark, Offset(header.offset))
-            standing.closed_until = max(standing.closed_until, standing.trim_mark)
+        unit_state = self._unit_state
+        unit_state.sealed = max(unit_state.sealed, Epoch(header.epoch))
+        if header.kind == RecordKind.STATE:
+            unit_state.trim_mark = max(unit_state.trim_mark, Offset(header.offset))
+            unit_state.closed_until = max(unit_state.closed_until, unit_state.trim_mark)
 
     def _remove_stale_indexes(self, recovered: Recovered) -> None:
         live = set(recovered.journal.live)

@@ -86,17 +86,17 @@ class FastSelector:
         self, message: Read, offsets: Sequence[int], end: Offset, only: Filter | None = None
     ) -> _native.Selection | None:
         """Select what fits in one reply; return None if anything is unusual or nothing is there."""
-        standing, suspicion = self._context.standing, self._context.store.suspicion
-        if not offsets or message.offset < standing.trim_mark:
+        unit_state, suspicion = self._context.unit_state, self._context.store.suspicion
+        if not offsets or message.offset < unit_state.trim_mark:
             return None
-        if any(lost.start < end and message.offset < lost.end for lost in standing.lost):
+        if any(lost.start < end and message.offset < lost.end for lost in unit_state.lost):
             return None
         in_doubt = suspicion.named or suspicion.unknown
         selection = self._unit.select(
             offsets,
             end,
             bytes_max=min(message.bytes_max, ENTRY_BYTES_MAX),
-            empty_from=OFFSET_MAX if in_doubt else standing.closed_until,
+            empty_from=OFFSET_MAX if in_doubt else unit_state.closed_until,
             only=only,
         )
         return selection if selection is not None and selection.count else None
@@ -115,8 +115,8 @@ class FastSelector:
         recorded while the disk was read.
         """
         context = self._context
-        standing, journal = context.standing, context.store.journal
-        extents, marks = selection.extents, (standing.trim_mark, tuple(standing.lost))
+        unit_state, journal = context.unit_state, context.store.journal
+        extents, marks = selection.extents, (unit_state.trim_mark, tuple(unit_state.lost))
         # The reply waits for the commit of everything that it lists.
         ordered = not (selection.durable and context.store.others_durable)
 
@@ -127,8 +127,8 @@ class FastSelector:
                 (read or b"", journal.seed_of(serial) or 0)
                 for read, (serial, _, _) in zip(data, extents, strict=True)
             ]
-            unchanged = marks == (standing.trim_mark, tuple(standing.lost))
-            parts = selection.encode(message, standing.trim_mark, files) if unchanged else None
+            unchanged = marks == (unit_state.trim_mark, tuple(unit_state.lost))
+            parts = selection.encode(message, unit_state.trim_mark, files) if unchanged else None
             if parts is None:
                 return fallback(later)
             head, burst = (
@@ -254,7 +254,7 @@ class Selector:
         parts.append((start, end, group if in_parts else listed))
         if isinstance(message, Read) and in_parts and start < end < message.end:
             parts.append((end, end, []))
-        mark = self._context.standing.trim_mark
+        mark = self._context.unit_state.trim_mark
         request, epoch = message.request, message.epoch
         # Nothing is read from a record that waits for its fsync: then the reply waits, too.
         ordered = not found.durable

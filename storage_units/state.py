@@ -60,7 +60,7 @@ class RecordKind(enum.IntEnum):
     TRIM = 6
     CLOSED = 7
     FROZEN = 8
-    STANDING = 9
+    STATE = 9
     CONFIRMED = 10
 
 
@@ -183,21 +183,23 @@ class ChainPosition(Struct, frozen=True):
         return range(self.first(start), end, self.step)
 
 
-def seats_of(layout: Layout, id_: UnitId, incarnation: Incarnation) -> tuple[ChainPosition, ...]:
+def chain_positions_of(
+    layout: Layout, id_: UnitId, incarnation: Incarnation
+) -> tuple[ChainPosition, ...]:
     """Return the unit's seats, ascending; () if the layout knows another incarnation of it."""
     units = {unit.id: unit for unit in layout.units}
     own = units.get(id_)
     if own is None or own.incarnation != incarnation:
         return ()
     return tuple(
-        _seat(segment, residue, chain, units, id_)
+        _chain_position(segment, residue, chain, units, id_)
         for segment in layout.segments
         for residue, chain in enumerate(segment.chains)
         if id_ in chain
     )
 
 
-def _seat(
+def _chain_position(
     segment: Segment,
     residue: int,
     chain: tuple[UnitId, ...],
@@ -235,7 +237,7 @@ _NO_EPOCH = Epoch(0)
 _START = Offset(0)
 
 
-class Standing(Struct):
+class UnitState(Struct):
     """The unit's small state: all that is not about a single offset. Owned by one unit.
 
     `layout` may be of an epoch below `sealed`: then nothing is served, and it only tells whom
@@ -258,7 +260,7 @@ class Standing(Struct):
     """The epoch this process was sealed for when it started; 0 in a fresh folder."""
     served: bool = False
     """An epoch newer than `recovered_epoch` was sealed and installed since the start."""
-    seats: tuple[ChainPosition, ...] = ()
+    chain_positions: tuple[ChainPosition, ...] = ()
 
     @property
     def serving(self) -> bool:
@@ -287,7 +289,7 @@ class Standing(Struct):
     def take_layout(self, layout: Layout) -> None:
         """Take the layout of the sealed epoch, and the seats that it gives."""
         self.layout = layout
-        self.seats = seats_of(layout, self.unit, self.incarnation)
+        self.chain_positions = chain_positions_of(layout, self.unit, self.incarnation)
         self.window_end = max(self.window_end, layout.first_offset)
         if self.serving:
             self.served = True
@@ -298,22 +300,22 @@ class Standing(Struct):
         open_segment = None if self.layout is None else self.layout.segments[-1]
         return max(1, len(open_segment.chains)) if open_segment is not None else 1
 
-    def seat_of(self, offset: Offset) -> ChainPosition | None:
+    def chain_position_of(self, offset: Offset) -> ChainPosition | None:
         """Return the seat for one offset in the installed layout, None if it has none."""
-        for seat in reversed(self.seats):
-            if seat.start <= offset:
-                return seat if seat.holds(offset) else None
+        for position in reversed(self.chain_positions):
+            if position.start <= offset:
+                return position if position.holds(offset) else None
         return None
 
-    def seat_of_range(self, start: Offset, end: Offset) -> ChainPosition | None:
+    def chain_position_of_range(self, start: Offset, end: Offset) -> ChainPosition | None:
         """Return the seat in the one segment that holds `[start, end)`, None if it has none.
 
         A unit stands in at most one chain of a segment, so the asked unit tells which chain's
         offsets are meant.
         """
-        for seat in reversed(self.seats):
-            if seat.start <= start:
-                return seat if seat.end is None or end <= seat.end else None
+        for position in reversed(self.chain_positions):
+            if position.start <= start:
+                return position if position.end is None or end <= position.end else None
         return None
 
     def is_lost(self, offset: Offset) -> bool:
@@ -358,7 +360,7 @@ class Standing(Struct):
             self.frozen,
         )
         return JournalRecord(
-            RecordKind.STANDING, 0, self.trim_mark, self.sealed, bytes(16), schema.pack(written)
+            RecordKind.STATE, 0, self.trim_mark, self.sealed, bytes(16), schema.pack(written)
         )
 
     def take_opening(self, body: bytes) -> None:
@@ -386,4 +388,4 @@ class Standing(Struct):
         self.recovered_epoch = self.sealed
         self.served = False
         if self.layout is not None:
-            self.seats = seats_of(self.layout, self.unit, self.incarnation)
+            self.chain_positions = chain_positions_of(self.layout, self.unit, self.incarnation)

@@ -41,7 +41,7 @@ from .index import (
 )
 from .memory import ConfirmTo, Memory, RecentStreams, TentativeEntry, Tentatives
 from .standing import (
-    Standing,
+    UnitState,
     closed_record,
     confirmed_record,
     data_record,
@@ -71,7 +71,7 @@ class Store:
     def __init__(
         self,
         journal: Journal,
-        standing: Standing,
+        unit_state: UnitState,
         index: OffsetIndex,
         suspicion: Suspicion,
         *,
@@ -85,7 +85,7 @@ class Store:
     ) -> None:
         parts = native or memory
         self.journal = journal
-        self.standing = standing
+        self.unit_state = unit_state
         self.index = index
         self.suspicion = suspicion
         self.memory: Memory = parts.Memory(
@@ -93,7 +93,7 @@ class Store:
         )
         self.tentative: Tentatives = parts.Tentatives(tentative)
         self.streams: RecentStreams = parts.RecentStreams(index.end, _STREAM_KEYS_MAX)
-        self.gaps = GapSearch(standing, index, suspicion, self.tentative)
+        self.gaps = GapSearch(unit_state, index, suspicion, self.tentative)
         self.files = FileBook(
             journal, index, suspicion, self.memory, self.tentative, logs=logs, indexed=indexed
         )
@@ -103,17 +103,17 @@ class Store:
         """What was put since this was last emptied, for those who wait for values."""
         self.other_commit = -1
         """The commit that the last record went with that was no entry."""
-        self._closed_recorded = standing.closed_until
+        self._closed_recorded = unit_state.closed_until
         self._reclaiming = False
 
     # What is held.
 
     def state(self, offset: Offset) -> State:
         """Return what the unit says of an offset that it is not the head for."""
-        standing = self.standing
-        if offset < standing.trim_mark:
+        unit_state = self.unit_state
+        if offset < unit_state.trim_mark:
             return State.TRIMMED
-        if standing.lost and standing.is_lost(offset):
+        if unit_state.lost and unit_state.is_lost(offset):
             return State.LOST
         cell = self.index.get(offset)
         # Rule `tentative-hidden`: the offset is as EMPTY as without them.
@@ -121,7 +121,7 @@ class Store:
             return _STATES[cell & STATE_MASK]
         # Rule `no-empty-below-closed`: every offset there is decided on the whole chain, so a
         # record that is not here was here and is gone.
-        if offset < standing.closed_until or offset in self.suspicion.named:
+        if offset < unit_state.closed_until or offset in self.suspicion.named:
             return State.DAMAGED
         return State.EMPTY
 
@@ -167,14 +167,14 @@ class Store:
     @property
     def local_tail(self) -> Offset:
         """1 + the highest offset held, at least the trim mark."""
-        return max(self.index.end, self.standing.trim_mark)
+        return max(self.index.end, self.unit_state.trim_mark)
 
     def horizon(self, *, is_head: bool) -> Offset:
         """Return above which offset nothing is held, or in doubt: all is EMPTY there."""
-        standing, suspicion = self.standing, self.suspicion
-        horizon = max(self.local_tail, standing.closed_until)
-        if standing.lost:
-            horizon = max(horizon, standing.lost[-1].end)
+        unit_state, suspicion = self.unit_state, self.suspicion
+        horizon = max(self.local_tail, unit_state.closed_until)
+        if unit_state.lost:
+            horizon = max(horizon, unit_state.lost[-1].end)
         if suspicion.named:
             horizon = max(horizon, Offset(max(suspicion.named) + 1))
         if is_head and suspicion.unknown:
@@ -233,7 +233,7 @@ class Store:
             offset,
             StoredEntry(EntryName(entry_id, digest, len(entry)), entry),
             self.journal.commits_begun,
-            closed=offset < self.standing.closed_until,
+            closed=offset < self.unit_state.closed_until,
         )
         self.fresh.append(Range(offset, Offset(offset + 1)))
         self._record_lazily()
@@ -255,7 +255,7 @@ class Store:
         self.files.put(place.serial, offset)
         self.streams.put(offset, entry)
         commit = self.journal.commits_begun
-        closed = offset < self.standing.closed_until
+        closed = offset < self.unit_state.closed_until
         self.memory.put(offset, StoredEntry(name, entry), commit, closed=closed)
         tentative = TentativeEntry(name, epoch, place.serial, commit, confirm_to, offered)
         self.tentative.add(offset, tentative)
@@ -284,7 +284,7 @@ class Store:
         for run, step in book.take_confirmed(_CONFIRMED_RUNS_MAX):
             if not self.has_room(0, reserve=False):
                 break
-            self._append(confirmed_record(run, step, self.standing.sealed))
+            self._append(confirmed_record(run, step, self.unit_state.sealed))
 
     def put_junk(self, run: Range, step: int, epoch: Epoch) -> None:
         """Make every `step`-th offset of `run`, from its start, junk, by one record."""
@@ -305,8 +305,8 @@ class Store:
     def put_lost(self, lost: Iterable[Range]) -> None:
         """Note ranges that the sequencer declared lost; final, whatever is held there."""
         for each in lost:
-            if self.standing.add_lost(each):
-                self.put_other(lost_record(each, self.standing.sealed))
+            if self.unit_state.add_lost(each):
+                self.put_other(lost_record(each, self.unit_state.sealed))
                 self._forget_tentative(each.start, each.end)
                 self._settled(dropped=self.suspicion.drop_range(each.start, each.end))
                 self.fresh.append(each)
@@ -317,15 +317,15 @@ class Store:
         The mark never rises above closed_until. Below that every offset is decided, so a trim never
         hides one that could still get another value.
         """
-        standing = self.standing
-        if closed_until > standing.closed_until:
-            self.memory.closed(standing.closed_until, closed_until)
-            standing.closed_until = closed_until
+        unit_state = self.unit_state
+        if closed_until > unit_state.closed_until:
+            self.memory.closed(unit_state.closed_until, closed_until)
+            unit_state.closed_until = closed_until
             self._end_unknown_if_closed()
-        mark = min(trim_mark, standing.closed_until)
-        if mark <= standing.trim_mark:
+        mark = min(trim_mark, unit_state.closed_until)
+        if mark <= unit_state.trim_mark:
             return False
-        standing.trim_mark = mark
+        unit_state.trim_mark = mark
         self.put_other(trim_record(mark))
         self._forget_tentative(Offset(0), mark)
         # An index file written before the mark is durable would leave out what is trimmed; after a
@@ -404,7 +404,7 @@ class Store:
 
     def blocks(self, blocks_max: int) -> tuple[Block, ...]:
         """Return what is soundly held at and above closed_until, lowest first."""
-        start = max(self.standing.closed_until, self.standing.trim_mark)
+        start = max(self.unit_state.closed_until, self.unit_state.trim_mark)
         held: dict[int, tuple[bytearray, int, list[Offset]]] = {}
 
         def block_of(number: int) -> tuple[bytearray, int, list[Offset]]:
@@ -413,7 +413,7 @@ class Store:
         for offset, cell in self.index.items(start):
             if cell & STATE_MASK in (State.DAMAGED, TENTATIVE):
                 continue
-            lost = self.standing.is_lost(offset)
+            lost = self.unit_state.is_lost(offset)
             name = JUNK_NAME if lost else self.entry_name(offset)
             assert name is not None
             number, index = divmod(offset, BLOCK_OFFSETS)
@@ -438,7 +438,7 @@ class Store:
     @property
     def closed_due(self) -> bool:
         """The next record that is appended takes closed_until with it."""
-        return self.standing.closed_until - self._closed_recorded >= _CLOSED_EVERY
+        return self.unit_state.closed_until - self._closed_recorded >= _CLOSED_EVERY
 
     @property
     def reclaiming(self) -> bool:
@@ -453,7 +453,7 @@ class Store:
     def reclaim(self) -> int:
         """Forget what was trimmed, up to a bound of work; returns how many files it released."""
         if self._reclaiming:
-            self._reclaiming = not self.index.drop_below(self.standing.trim_mark, _RECLAIM_BLOCKS)
+            self._reclaiming = not self.index.drop_below(self.unit_state.trim_mark, _RECLAIM_BLOCKS)
         return self.release_dead()
 
     def release_dead(self) -> int:
@@ -473,9 +473,9 @@ class Store:
         serial = self.files.next_to_index()
         if serial is None:
             return None
-        standing = self.standing
-        found = self.files.file_index(serial, standing.closed_until)
-        data = encode_index(found, standing.unit, standing.incarnation)
+        unit_state = self.unit_state
+        found = self.files.file_index(serial, unit_state.closed_until)
+        data = encode_index(found, unit_state.unit, unit_state.incarnation)
         return serial, replace_file(index_name(serial), data)
 
     def index_done(self, serial: int, error: OSError | None) -> None:
@@ -512,11 +512,11 @@ class Store:
         if self.tentative.flushed_commit != self.journal.commits_begun:
             self.record_confirmed()
         if self.closed_due and self.has_room(0, reserve=False):
-            self._closed_recorded = self.standing.closed_until
+            self._closed_recorded = self.unit_state.closed_until
             self._append(closed_record(self._closed_recorded))
 
     def _end_unknown_if_closed(self) -> None:
-        if self.suspicion.closed(self.standing.closed_until):
+        if self.suspicion.closed(self.unit_state.closed_until):
             self.settle_unknown()
 
     def _settled(self, *, dropped: bool) -> None:

@@ -115,7 +115,7 @@ class StorageUnit:
             WorkLimits(settings.turn_us, settings.queued_max, settings.loads_max)
         )
         loads = Loads(store, scheduler)
-        context = UnitContext(store.standing, store, scheduler, loads, settings, log)
+        context = UnitContext(store.unit_state, store, scheduler, loads, settings, log)
         self._context = context
         self._store = store
         self._loads = loads
@@ -139,7 +139,7 @@ class StorageUnit:
             )
         )
         self._neighbours = Neighbours(
-            store.standing, settings.ping_interval_s, self._copies.new_request, timers
+            store.unit_state, settings.ping_interval_s, self._copies.new_request, timers
         )
         self._control = Control(
             context,
@@ -441,7 +441,7 @@ class StorageUnit:
         return [Send(sender, FeaturesAre(message.request, ways), ordered=False)]
 
     def _ping(self, message: Ping, sender: Address, _now: float) -> list[Effect]:
-        return [Send(sender, Pong(message.request, self._store.standing.unit), ordered=False)]
+        return [Send(sender, Pong(message.request, self._store.unit_state.unit), ordered=False)]
 
     def _pong(self, message: Pong, sender: Address, now: float) -> list[Effect]:
         self._neighbours.pong(message, sender, now)
@@ -459,7 +459,7 @@ class StorageUnit:
         # answer in between must not look as if all of it were found.
         self._store.gaps.step()
         effects: list[Effect] = []
-        mark, own_mark = _trim_mark_in(message), self._store.standing.trim_mark
+        mark, own_mark = _trim_mark_in(message), self._store.unit_state.trim_mark
         # Followers of quiet streams first learn how far nothing has arrived for them. After the
         # trim they would be told that they have missed something.
         if mark > own_mark and self._filtered.expire_below(mark, now):
@@ -581,10 +581,10 @@ class UnitFastPath:
 
     def catch_up(self) -> None:
         """Note what was done without the handlers; to be called before each of them."""
-        standing, store = self._context.standing, self._context.store
+        unit_state, store = self._context.unit_state, self._context.store
         self._looked = False
         window_end, fresh, blocks = self._unit.take_changes()
-        standing.window_end = max(standing.window_end, Offset(window_end))
+        unit_state.window_end = max(unit_state.window_end, Offset(window_end))
         if fresh is not None:
             low, high = fresh
             store.fresh.append(Range(Offset(low), Offset(high + 1)))
@@ -593,26 +593,26 @@ class UnitFastPath:
 
     def _look(self) -> bool:
         context = self._context
-        standing, store, suspicion = context.standing, context.store, context.store.suspicion
-        seat = standing.seats[-1] if standing.seats else None
+        unit_state, store, suspicion = context.unit_state, context.store, context.store.suspicion
+        position = unit_state.chain_positions[-1] if unit_state.chain_positions else None
         if (
-            not standing.serving
+            not unit_state.serving
             or suspicion.named
             or suspicion.unknown
-            or seat is None
-            or seat.end is not None
+            or position is None
+            or position.end is not None
         ):
             self._unit.close()
             return False
         # About what is newer no mark and no verdict says anything.
-        lost = standing.lost[-1].end if standing.lost else Offset(0)
-        readable_from = max(seat.start, standing.trim_mark, lost)
+        lost = unit_state.lost[-1].end if unit_state.lost else Offset(0)
+        readable_from = max(position.start, unit_state.trim_mark, lost)
         # A unit that takes no entries, or has more to record with the next one, still answers.
-        stores = not (standing.frozen or store.closed_due)
+        stores = not (unit_state.frozen or store.closed_due)
         self._unit.open(
-            standing,
-            seat,
-            start=max(readable_from, standing.closed_until) if stores else OFFSET_MAX,
+            unit_state,
+            position,
+            start=max(readable_from, unit_state.closed_until) if stores else OFFSET_MAX,
             readable_from=readable_from,
             other_commit=store.other_commit,
         )

@@ -39,9 +39,11 @@ class Writes:
 
     def write(self, message: Write | FanOutWrite, sender: Address, now: float) -> list[Effect]:
         """Handle a Write or a Spread: the head decides."""
-        seat = self._admit(message, sender)
+        position = self._admit(message, sender)
         return (
-            self._write_at(message, seat, sender, now) if isinstance(seat, ChainPosition) else seat
+            self._write_at(message, position, sender, now)
+            if isinstance(position, ChainPosition)
+            else position
         )
 
     def _admit(
@@ -52,27 +54,27 @@ class Writes:
         refused = context.not_served(message, sender)
         if refused is not None:
             return refused
-        standing, offset = context.standing, message.offset
+        unit_state, offset = context.unit_state, message.offset
         if message.entry_id == JUNK_ID or not _sane(offset, message.entry):
             return context.refuse(message, Reason.MALFORMED, sender)
-        seat = standing.seat_of(offset)
-        if seat is None or (seat.previous is None) is isinstance(message, Offer):
+        position = unit_state.chain_position_of(offset)
+        if position is None or (position.previous is None) is isinstance(message, Offer):
             return context.refuse(message, Reason.WRONG_UNIT, sender)
-        assert standing.layout is not None
+        assert unit_state.layout is not None
         # Rule `no-write-below-t`: a token is used in its own epoch only, so an older offset here is
         # a client's mistake. Older offsets change by fills alone; a writer that settles by fill
         # could otherwise be told junk first and find its entry stored later.
-        if offset < standing.layout.first_offset:
+        if offset < unit_state.layout.first_offset:
             return context.refuse(message, Reason.BELOW_FIRST_OFFSET, sender)
         context.believe_window(message.window_end)
         # Rule `window-end`: one stray offset would count as the local tail and look as if the
         # sequencer had lost its state.
-        if offset >= standing.window_end:
+        if offset >= unit_state.window_end:
             return context.refuse(message, Reason.ABOVE_WINDOW, sender)
-        return seat
+        return position
 
     def _write_at(
-        self, message: Write | FanOutWrite, seat: ChainPosition, sender: Address, now: float
+        self, message: Write | FanOutWrite, position: ChainPosition, sender: Address, now: float
     ) -> list[Effect]:
         context, offset = self._context, message.offset
         store = context.store
@@ -84,8 +86,8 @@ class Writes:
                 digest = entry_digest(message.entry)
                 store.put_data(offset, message.epoch, message.entry_id, digest, message.entry)
                 if isinstance(message, FanOutWrite):
-                    return self._pass_word_on(message, seat, sender)
-                return self._pass_fresh(message, seat, sender)
+                    return self._pass_word_on(message, position, sender)
+                return self._pass_fresh(message, position, sender)
             case State.DATA:
                 name = store.entry_name(offset)
                 if name is None:
@@ -101,8 +103,8 @@ class Writes:
                 # The same entry again is a retransmission: what was lost on the way down is sent
                 # again. If the record still waits for its fsync, so does this (ordered).
                 if isinstance(message, FanOutWrite):
-                    return self._pass_word_on(message, seat, sender)
-                return _pass_on(message, seat, sender)
+                    return self._pass_word_on(message, position, sender)
+                return _pass_on(message, position, sender)
             case State.JUNK | State.TRIMMED | State.LOST as state:
                 return context.already(message, sender, JUNK_ID, state)
             case State.DAMAGED:
@@ -116,26 +118,26 @@ class Writes:
         Rule `offer-where-empty`: it is a stranger's word. Where anything else stands nothing is
         changed, and nothing said: the head tells what it is.
         """
-        seat = self._admit(message, sender)
-        if not isinstance(seat, ChainPosition):
-            return seat
+        position = self._admit(message, sender)
+        if not isinstance(position, ChainPosition):
+            return position
         context, offset = self._context, message.offset
         store = context.store
         tentative = store.tentative.get(offset)
         if tentative is not None:
-            return [_stored(message, seat, sender)] if _same(tentative.name, message) else []
+            return [_stored(message, position, sender)] if _same(tentative.name, message) else []
         match store.state(offset):
             case State.EMPTY:
                 # What later units keep free is for entries that a head has taken.
                 reason = self._cannot_store(message.entry, at_head=True)
                 if reason is not None:
                     return context.refuse(message, reason, sender)
-                return self._take_offered(message, seat, sender)
+                return self._take_offered(message, position, sender)
             case State.DATA:
                 name = store.entry_name(offset)
                 if name is None:
                     return self._load_first(message, sender, now)
-                return [_stored(message, seat, sender)] if _same(name, message) else []
+                return [_stored(message, position, sender)] if _same(name, message) else []
             case State.DAMAGED:
                 # It may have been junk. What is certain repairs it: a Forward, or a list.
                 return context.refuse(message, Reason.DAMAGED, sender)
@@ -144,8 +146,8 @@ class Writes:
 
     def deliver(self, message: Deliver, now: float) -> list[Effect]:
         """Handle an entry that the leader sends in its client's name, as if that had sent it."""
-        seat = self._context.standing.seat_of(message.offset)
-        is_head = seat is None or seat.previous is None
+        position = self._context.unit_state.chain_position_of(message.offset)
+        is_head = position is None or position.previous is None
         sent = (FanOutWrite if is_head else Offer)(
             message.request,
             message.epoch,
@@ -158,28 +160,36 @@ class Writes:
             return self.write(sent, message.client, now)
         return self.offer(sent, message.client, now)
 
-    def _take_offered(self, message: Offer, seat: ChainPosition, client: Address) -> list[Effect]:
+    def _take_offered(
+        self, message: Offer, position: ChainPosition, client: Address
+    ) -> list[Effect]:
         """Store an entry that its client has sent: held, if the word from above came before it."""
         store, offset, entry_id = self._context.store, message.offset, message.entry_id
         digest = entry_digest(message.entry)
         if self._notices.early_notices.take(offset, entry_id):
             store.put_data(offset, message.epoch, entry_id, digest, message.entry)
-            return self._pass_word_on(message, seat, client)
+            return self._pass_word_on(message, position, client)
         # Whoever waits for the word is the next unit alone: the client is told here and now.
-        confirm_to = None if seat.next is None else ConfirmTo(message.request, client, seat.next)
+        confirm_to = (
+            None if position.next is None else ConfirmTo(message.request, client, position.next)
+        )
         name = EntryName(entry_id, digest, len(message.entry))
         store.put_tentative(offset, message.epoch, name, message.entry, confirm_to, offered=True)
-        return [_stored(message, seat, client)]
+        return [_stored(message, position, client)]
 
     def _pass_word_on(
-        self, message: FanOutWrite | Offer, seat: ChainPosition, client: Address
+        self, message: FanOutWrite | Offer, position: ChainPosition, client: Address
     ) -> list[Effect]:
         """Say that an entry held here is durable: to its client, and to the next unit.
 
         That one has the entry from the client. Ordered, as in `_pass_on`.
         """
-        stored = _stored(message, seat, client)
-        return [stored] if seat.next is None else [stored, self._notices.of_one(message, seat.next)]
+        stored = _stored(message, position, client)
+        return (
+            [stored]
+            if position.next is None
+            else [stored, self._notices.of_one(message, position.next)]
+        )
 
     def forward(self, message: Forward, sender: Address, now: float) -> list[Effect]:
         """Handle a Forward: store what the head decided.
@@ -190,38 +200,38 @@ class Writes:
         refused = context.not_served(message, client)
         if refused is not None:
             return refused
-        standing, offset = context.standing, message.offset
+        unit_state, offset = context.unit_state, message.offset
         if message.entry_id == JUNK_ID or not _sane(offset, message.entry):
             return context.refuse(message, Reason.MALFORMED, client)
-        seat = standing.seat_of(offset)
+        position = unit_state.chain_position_of(offset)
         # Only the unit before it in the chain of this very layout speaks for the head.
-        if seat is None or seat.previous is None:
+        if position is None or position.previous is None:
             return context.refuse(message, Reason.WRONG_UNIT, client)
-        if seat.previous != sender:
-            context.tell_other_sender(sender, seat.previous)
+        if position.previous != sender:
+            context.tell_other_sender(sender, position.previous)
             return context.refuse(message, Reason.WRONG_UNIT, client)
-        assert standing.layout is not None
-        if offset < standing.layout.first_offset:
+        assert unit_state.layout is not None
+        if offset < unit_state.layout.first_offset:
             return context.refuse(message, Reason.BELOW_FIRST_OFFSET, client)
         context.believe_window(Offset(offset + 1))
-        if offset >= standing.window_end:
+        if offset >= unit_state.window_end:
             return context.refuse(message, Reason.ABOVE_WINDOW, client)
-        return self._forward_at(message, seat, sender, now)
+        return self._forward_at(message, position, sender, now)
 
     def _forward_at(
-        self, message: Forward, seat: ChainPosition, sender: Address, now: float
+        self, message: Forward, position: ChainPosition, sender: Address, now: float
     ) -> list[Effect]:
         context, offset, client = self._context, message.offset, message.client
         store = context.store
         tentative = store.tentative.get(offset)
         # Rule `offered-gives-way`: the head knows nothing of another entry that a client has sent.
         if tentative is not None and not (tentative.offered and not _same(tentative.name, message)):
-            return self._forward_again(message, tentative, seat)
+            return self._forward_again(message, tentative, position)
         durable_above = message.durable_above or self._notices.early_notices.take(
             offset, message.entry_id
         )
         if not durable_above and store.state(offset) is not State.DATA:
-            return self._take_tentative(message, seat)
+            return self._take_tentative(message, position)
         match store.state(offset):
             case State.EMPTY | State.DAMAGED:
                 # The forwarded value repairs damage. Rule `held-above-first`: whatever this unit
@@ -231,13 +241,13 @@ class Writes:
                     return context.refuse(message, reason, client)
                 digest = entry_digest(message.entry)
                 store.put_data(offset, message.epoch, message.entry_id, digest, message.entry)
-                return self._pass_fresh(message, seat, client)
+                return self._pass_fresh(message, position, client)
             case State.DATA:
                 name = store.entry_name(offset)
                 if name is None:
                     return self._load_first(message, sender, now)
                 if _same(name, message):
-                    return _pass_on(message, seat, client)
+                    return _pass_on(message, position, client)
                 if not durable_above:
                     # Rule `unflagged-claims-nothing`: it comes late.
                     return []
@@ -250,7 +260,7 @@ class Writes:
                 # Decided since the head sent it: for the client its fate is no longer told.
                 return context.already(message, client, JUNK_ID, state)
 
-    def _take_tentative(self, message: Forward, seat: ChainPosition) -> list[Effect]:
+    def _take_tentative(self, message: Forward, position: ChainPosition) -> list[Effect]:
         """Store an entry that a unit above may still lose; pass it on as such.
 
         Rule `tentative-hidden`: it shows nowhere and answers nobody before the notice has come.
@@ -265,12 +275,16 @@ class Writes:
             return context.refuse(message, reason, client)
         digest = entry_digest(message.entry)
         name = EntryName(message.entry_id, digest, len(message.entry))
-        confirm_to = ConfirmTo(message.request, client, seat.next)
+        confirm_to = ConfirmTo(message.request, client, position.next)
         context.store.put_tentative(offset, message.epoch, name, message.entry, confirm_to)
-        return [] if seat.next is None else [self._notices.forward_at_once(message, seat, client)]
+        return (
+            []
+            if position.next is None
+            else [self._notices.forward_at_once(message, position, client)]
+        )
 
     def _forward_again(
-        self, message: Forward, tentative: TentativeEntry, seat: ChainPosition
+        self, message: Forward, tentative: TentativeEntry, position: ChainPosition
     ) -> list[Effect]:
         """Take the Forward of what is tentative here: sent again, and perhaps certain by now."""
         context, offset, client = self._context, message.offset, message.client
@@ -278,28 +292,36 @@ class Writes:
             # Writes to an offset are of one epoch, in which the head decides once.
             context.freeze(f"{offset} holds {tentative.name.entry_id.hex()}, forwarded was another")
             return context.refuse(message, Reason.CONFLICT, client)
-        confirm_to = ConfirmTo(message.request, client, seat.next)
+        confirm_to = ConfirmTo(message.request, client, position.next)
         context.store.tentative.wait(offset, confirm_to)
         if message.durable_above:
             effects = self._notices.confirm([offset])
             # Further down the first Forward may be missing: it goes again, once durable here.
-            return effects if seat.next is None else [*effects, *_pass_on(message, seat, client)]
-        return [] if seat.next is None else [self._notices.forward_at_once(message, seat, client)]
+            return (
+                effects
+                if position.next is None
+                else [*effects, *_pass_on(message, position, client)]
+            )
+        return (
+            []
+            if position.next is None
+            else [self._notices.forward_at_once(message, position, client)]
+        )
 
     def _pass_fresh(
-        self, message: Write | Forward, seat: ChainPosition, client: Address
+        self, message: Write | Forward, position: ChainPosition, client: Address
     ) -> list[Effect]:
         """Pass on what was stored just now and is durable above, at once if that is wanted."""
-        if seat.next is None or not self._context.settings.parallel_persist:
-            return _pass_on(message, seat, client)
-        self._notices.confirm_later(message, seat)
-        return [self._notices.forward_at_once(message, seat, client)]
+        if position.next is None or not self._context.settings.parallel_persist:
+            return _pass_on(message, position, client)
+        self._notices.confirm_later(message, position)
+        return [self._notices.forward_at_once(message, position, client)]
 
     def _cannot_store(self, entry: bytes, *, at_head: bool) -> Reason | None:
         """Return why a new entry cannot be stored, None if it can."""
         context = self._context
         store = context.store
-        if context.standing.frozen:
+        if context.unit_state.frozen:
             return Reason.CONFLICT
         backlog = store.memory.uncommitted_bytes
         if backlog and backlog + len(entry) > context.settings.backlog_bytes_max:
@@ -344,17 +366,17 @@ def _same(name: EntryName, message: Forward | Offer) -> bool:
     return name.entry_id == message.entry_id and name.digest == entry_digest(message.entry)
 
 
-def _stored(message: FanOutWrite | Offer, seat: ChainPosition, client: Address) -> Send:
+def _stored(message: FanOutWrite | Offer, position: ChainPosition, client: Address) -> Send:
     """Tell a client that its entry is here.
 
     Rule `stored-is-durable`: ordered, so it leaves when exactly this entry is durable here.
     """
-    unit = seat.chain[seat.index].id
+    unit = position.chain[position.index].id
     stored = Stored(message.request, message.epoch, message.offset, message.entry_id, unit)
     return Send(client, stored)
 
 
-def _pass_on(message: Write | Forward, seat: ChainPosition, client: Address) -> list[Effect]:
+def _pass_on(message: Write | Forward, position: ChainPosition, client: Address) -> list[Effect]:
     """Send the entry to the next unit, or the answer to the client.
 
     Rule `request-keeps-epoch`: both carry the message's epoch and follow the seat of that epoch's
@@ -367,10 +389,10 @@ def _pass_on(message: Write | Forward, seat: ChainPosition, client: Address) -> 
         message.offset,
         message.entry_id,
     )
-    if seat.next is None:
+    if position.next is None:
         return [Send(client, Written(request, epoch, offset, entry_id))]
     forward = Forward(request, epoch, offset, entry_id, client, message.entry)
-    return [Send(seat.next, forward)]
+    return [Send(position.next, forward)]
 
 
 # What goes down the chain once entries are durable here: notices, and at its end the answers.
@@ -396,10 +418,10 @@ class Notices:
         self._copies = copies
 
     def forward_at_once(
-        self, message: Write | Forward, seat: ChainPosition, client: Address
+        self, message: Write | Forward, position: ChainPosition, client: Address
     ) -> Send:
         """Return the Forward of an entry that is not known to be durable here and above."""
-        assert seat.next is not None
+        assert position.next is not None
         forward = Forward(
             message.request,
             message.epoch,
@@ -410,14 +432,14 @@ class Notices:
             durable_above=False,
         )
         # It says nothing that a crash could take back: the receiver counts on it for nothing.
-        return Send(seat.next, forward, ordered=False)
+        return Send(position.next, forward, ordered=False)
 
-    def confirm_later(self, message: Write | Forward, seat: ChainPosition) -> None:
+    def confirm_later(self, message: Write | Forward, position: ChainPosition) -> None:
         """Tell the next unit when the entry stored just now, durable above, is durable here."""
-        assert seat.next is not None
+        assert position.next is not None
         commit = self._context.store.journal.commits_begun
         confirmation = Confirmation(
-            seat.next, message.epoch, message.offset, message.entry_id, None
+            position.next, message.epoch, message.offset, message.entry_id, None
         )
         self.confirmations.put(commit, confirmation)
 
@@ -435,13 +457,13 @@ class Notices:
         One of another epoch, or from elsewhere, is nobody's word; there is nobody to answer.
         """
         context = self._context
-        standing, store = context.standing, context.store
+        unit_state, store = context.unit_state, context.store
         if context.not_served(message, sender) is not None:
             return []
         confirmed: list[tuple[Offset, TentativeEntry]] = []
         for offset, entry_id in message.entries:
-            seat = standing.seat_of(offset)
-            if seat is None or seat.previous != sender:
+            position = unit_state.chain_position_of(offset)
+            if position is None or position.previous != sender:
                 continue
             entry = store.tentative.get(offset)
             if entry is None:
@@ -476,12 +498,12 @@ class Notices:
         shown another value, for that one would be here, too.
         """
         context = self._context
-        standing, store = context.standing, context.store
-        if not standing.serving:
+        unit_state, store = context.unit_state, context.store
+        if not unit_state.serving:
             return
         for offset in store.tentative.offsets():
-            seat = standing.seat_of(offset)
-            if seat is not None and seat.previous is None:
+            position = unit_state.chain_position_of(offset)
+            if position is not None and position.previous is None:
                 store.confirm(offset)
         store.record_confirmed()
 

@@ -73,7 +73,7 @@ class LocalReplayer(Replayer):
         )
         super().__init__(disk, unit_identity, native)
         # Every folder has these offsets reserved from the start.
-        self._standing.window_end = Offset(_RESERVE)
+        self._unit_state.window_end = Offset(_RESERVE)
         self.unindexable: dict[Offset, Location] = {}
         """Entries of version 1 at positions that the index cannot hold; see `FILE_BYTES_MAX`."""
         self._last_progress_at = (0, 0)
@@ -103,11 +103,11 @@ class LocalReplayer(Replayer):
     def local_store(self, recovered: Recovered) -> LocalStore:
         """Return the store, after all records have been replayed."""
         store = self.store(recovered, UnitSettings(cache_bytes_max=0))
-        standing = store.standing
-        next_ = max(self._next, store.local_tail, standing.closed_until)
+        unit_state = store.unit_state
+        next_ = max(self._next, store.local_tail, unit_state.closed_until)
         if self._unknown:
-            next_ = max(next_, Offset(standing.window_end + _RESERVE))
-        standing.closed_until = next_
+            next_ = max(next_, Offset(unit_state.window_end + _RESERVE))
+        unit_state.closed_until = next_
         return LocalStore(store)
 
     # Records that an embedded log handles differently from a storage unit.
@@ -122,11 +122,11 @@ class LocalReplayer(Replayer):
         log.blocks.add(offset // INDEX_BLOCK_OFFSETS)
 
     def _take_state(self, body: bytes) -> None:
-        standing = self._standing
+        unit_state = self._unit_state
         trim_mark, next_, reserved = map(Offset, STATE.unpack(body))
-        standing.trim_mark = max(standing.trim_mark, trim_mark)
-        standing.closed_until = max(standing.closed_until, next_)
-        standing.window_end = max(standing.window_end, reserved)
+        unit_state.trim_mark = max(unit_state.trim_mark, trim_mark)
+        unit_state.closed_until = max(unit_state.closed_until, next_)
+        unit_state.window_end = max(unit_state.window_end, reserved)
 
     def _take_damage(self, damage: Damage) -> None:
         header = damage.header
@@ -160,7 +160,7 @@ class LocalStore:
         self._store = store
         self.streams: dict[str, StreamId] = {}
         """The streams that the folder had when it was opened."""
-        self._reserved_durable = store.standing.window_end
+        self._reserved_durable = store.unit_state.window_end
 
     @property
     def journal(self) -> Journal:
@@ -170,18 +170,18 @@ class LocalStore:
     @property
     def trim_mark(self) -> Offset:
         """Offsets below this have been trimmed."""
-        return self._store.standing.trim_mark
+        return self._store.unit_state.trim_mark
 
     @property
     def next(self) -> Offset:
         """The offset of the next entry."""
-        return self._store.standing.closed_until
+        return self._store.unit_state.closed_until
 
     # Appending.
 
     def has_state_room(self) -> bool:
         """Return True if the journal has room for a state record."""
-        needed = len(self._store.standing.opening().body) + _GROWTH_BYTES
+        needed = len(self._store.unit_state.opening().body) + _GROWTH_BYTES
         return self._store.has_room(needed, reserve=True)
 
     def append_state(self) -> None:
@@ -192,14 +192,14 @@ class LocalStore:
         """
         if not self.has_state_room():
             raise JournalFullError("no spare journal file")
-        standing = self._store.standing
-        standing.window_end = Offset(max(standing.window_end, self.next + _RESERVE))
-        self._store.put_other(standing.opening())
+        unit_state = self._store.unit_state
+        unit_state.window_end = Offset(max(unit_state.window_end, self.next + _RESERVE))
+        self._store.put_other(unit_state.opening())
 
     @property
     def needs_reservation(self) -> bool:
         """Whether reserved offsets are running out, so that a state record is due."""
-        return self._store.standing.window_end - self.next < _RESERVE // 2
+        return self._store.unit_state.window_end - self.next < _RESERVE // 2
 
     def entry_room(self, wanted: int) -> int:
         """Return the size of the largest entry that can be appended now, up to `wanted`.
@@ -228,7 +228,7 @@ class LocalStore:
         if not store.has_room(len(entry), reserve=True):
             raise JournalFullError("no spare journal file")
         # Advance first: if the entry starts a new file, that file's opening must count it.
-        store.standing.closed_until = Offset(offset + 1)
+        store.unit_state.closed_until = Offset(offset + 1)
         store.put_data(offset, _EPOCH, JUNK_ID, entry_digest(entry), entry)
         return offset
 
@@ -239,7 +239,7 @@ class LocalStore:
     def committed(self) -> None:
         """Record that everything appended so far is durable."""
         store = self._store
-        self._reserved_durable = store.standing.window_end
+        self._reserved_durable = store.unit_state.window_end
         store.settle()
         store.fresh.clear()
         store.files.drain_finished()

@@ -24,7 +24,7 @@ from corfu.journal.format import (
     journal_serial,
 )
 from corfu.ports import Disk, WriteAt
-from corfu.storage_units.state import RecordKind, Standing
+from corfu.storage_units.state import RecordKind, UnitState
 from corfu.tools.lab.sim.disk import Crashed
 from corfu.tools.lab.sim.disk_worker import DiskLatency, SimDiskWorker
 from corfu.tools.lab.sim.loop import ProcessTasks, VirtualLoop
@@ -101,7 +101,7 @@ def _ever(trace: Trace, incarnation: bytes) -> Ever:
                 ever.note(header.offset, tuple(decode_entry(body).records))
             elif header.kind == RecordKind.TRIM:
                 ever.note_mark(TRIMMED, (header.offset - 1,))
-            elif header.kind in (KIND_STATE, RecordKind.STANDING):
+            elif header.kind in (KIND_STATE, RecordKind.STATE):
                 trim_mark, reserved = _state_in(header, body)
                 ever.note_mark(TRIMMED, (trim_mark - 1,))
                 # So far a log may jump that does not know what it wrote last.
@@ -114,9 +114,9 @@ def _state_in(header: RecordHeader, body: bytes) -> tuple[int, int]:
     if header.kind == KIND_STATE:
         trim_mark, _, reserved = STATE.unpack(body)
         return trim_mark, reserved
-    standing = Standing(ClusterId(bytes(8)), UnitId(0), Incarnation(bytes(16)), SyncMode.ALWAYS)
-    standing.take_opening(body)
-    return standing.trim_mark, standing.window_end
+    unit_state = UnitState(ClusterId(bytes(8)), UnitId(0), Incarnation(bytes(16)), SyncMode.ALWAYS)
+    unit_state.take_opening(body)
+    return unit_state.trim_mark, unit_state.window_end
 
 
 def _records_in(step: WriteAt, incarnation: bytes) -> Iterator[tuple[RecordHeader, bytes]]:

@@ -45,11 +45,11 @@ class UnitSubject(Subject):
         """See `Subject`."""
         identity = unit_identity.read_identity(disk)
         store = recover_store(disk, identity, self._settings)
-        standing, suspicion = store.standing, store.suspicion
+        unit_state, suspicion = store.unit_state, store.suspicion
         values: dict[int, Value] = {}
         suspected = {int(offset) for offset in suspicion.named}
         unreadable: list[str] = []
-        for number in range(standing.trim_mark, self._end):
+        for number in range(unit_state.trim_mark, self._end):
             offset = Offset(number)
             if offset in store.tentative:
                 # It counts as EMPTY until the unit above says again that it is durable there.
@@ -70,10 +70,10 @@ class UnitSubject(Subject):
                     suspected.add(number)
                 case State.EMPTY | State.TRIMMED:
                     pass
-        installed = -1 if standing.layout is None else standing.layout.epoch
+        installed = -1 if unit_state.layout is None else unit_state.layout.epoch
         marks = {
-            TRIMMED: (standing.trim_mark - 1,),
-            "sealed": (int(standing.sealed),),
+            TRIMMED: (unit_state.trim_mark - 1,),
+            "sealed": (int(unit_state.sealed),),
             "layout": (int(installed),),
             "lives": (len(identity.earlier),),
         }

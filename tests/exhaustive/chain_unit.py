@@ -129,7 +129,7 @@ class UnitNode:
 
     def _view(self) -> View:
         store = self._unit.store
-        standing = store.standing
+        unit_state = store.unit_state
         held: list[tuple[Offset, Value]] = []
         for offset in OFFSETS:
             state = store.state(offset)
@@ -143,8 +143,8 @@ class UnitNode:
             for offset in OFFSETS
             if offset in store.tentative
         )
-        installed = Epoch(0) if standing.layout is None else standing.layout.epoch
-        return View(tuple(held), tentative, standing.sealed, installed, standing.frozen)
+        installed = Epoch(0) if unit_state.layout is None else unit_state.layout.epoch
+        return View(tuple(held), tentative, unit_state.sealed, installed, unit_state.frozen)
 
     # Node.
 
@@ -318,7 +318,7 @@ def _store(store: Store) -> tuple[object, ...]:
         sorted(store.tentative._confirmed),
         store.tentative.flushed_commit == journal.commits_begun,
         store.suspicion,
-        store.standing,
+        store.unit_state,
         store.fresh,
     )
 

@@ -61,13 +61,13 @@ def _fill_begins_at_tail() -> tuple[Patch, ...]:
             return held
         return reply if isinstance(reply, NotWritten) else Inconclusive("refused")
 
-    def seat_of(self: Fills, message: Fill) -> ChainPosition | None:
-        return self._context.standing.seat_of_range(message.offset, message.end)
+    def chain_position_of(self: Fills, message: Fill) -> ChainPosition | None:
+        return self._context.unit_state.chain_position_of_range(message.offset, message.end)
 
     return (
         Patch(write_module, "ask_fill", ask_fill),
         Patch(chain_clients, "ask_fill", ask_fill),
-        Patch(Fills, "_seat", seat_of),
+        Patch(Fills, "_seat", chain_position_of),
     )
 
 
@@ -75,7 +75,7 @@ def _fill_junks_data() -> tuple[Patch, ...]:
     """A head fills with junk what it holds."""
 
     def plan(
-        store: Store, seat: ChainPosition, start: Offset, end: Offset, offsets_max: int
+        store: Store, position: ChainPosition, start: Offset, end: Offset, offsets_max: int
     ) -> HeadPlan:
         run = (Range(start, end),)
         return HeadPlan(end, run, run, (), ())
@@ -87,9 +87,9 @@ def _head_acknowledges() -> tuple[Patch, ...]:
     """The head acknowledges a write that the tail unit has not got."""
     pass_on = writes_module._pass_on
 
-    def hasty(message: Write | Forward, seat: ChainPosition, client: Address) -> list[Effect]:
+    def hasty(message: Write | Forward, position: ChainPosition, client: Address) -> list[Effect]:
         done = Written(message.request, message.epoch, message.offset, message.entry_id)
-        return [*pass_on(message, seat, client), Send(client, done)]
+        return [*pass_on(message, position, client), Send(client, done)]
 
     return (Patch(writes_module, "_pass_on", hasty),)
 
@@ -98,8 +98,8 @@ def _forward_before_durable() -> tuple[Patch, ...]:
     """A unit forwards a write that its own disk has not got."""
     pass_on = writes_module._pass_on
 
-    def hasty(message: Write | Forward, seat: ChainPosition, client: Address) -> list[Effect]:
-        return _unordered(pass_on(message, seat, client))
+    def hasty(message: Write | Forward, position: ChainPosition, client: Address) -> list[Effect]:
+        return _unordered(pass_on(message, position, client))
 
     return (Patch(writes_module, "_pass_on", hasty),)
 
@@ -109,9 +109,12 @@ def _fill_list_before_durable() -> tuple[Patch, ...]:
     pass_on = fills_module._pass_list_on
 
     def hasty(
-        message: Fill | FillList, seat: ChainPosition, decided: HeadPlan | FillList, client: Address
+        message: Fill | FillList,
+        position: ChainPosition,
+        decided: HeadPlan | FillList,
+        client: Address,
     ) -> list[Effect]:
-        return _unordered(pass_on(message, seat, decided, client))
+        return _unordered(pass_on(message, position, decided, client))
 
     return (Patch(fills_module, "_pass_list_on", hasty),)
 
@@ -121,10 +124,15 @@ def _fill_list_without_values() -> tuple[Patch, ...]:
     apply = Fills._apply
 
     def careless(
-        self: Fills, message: FillList, work: Any, seat: ChainPosition, sender: Address, now: float
+        self: Fills,
+        message: FillList,
+        work: Any,
+        position: ChainPosition,
+        sender: Address,
+        now: float,
     ) -> list[Effect]:
         work.lacking.clear()
-        return apply(self, message, work, seat, sender, now)
+        return apply(self, message, work, position, sender, now)
 
     return (Patch(Fills, "_apply", careless),)
 
@@ -132,8 +140,8 @@ def _fill_list_without_values() -> tuple[Patch, ...]:
 def _fill_list_junks_what_lacks() -> tuple[Patch, ...]:
     """A later unit makes junk of every offset of a list that is EMPTY there."""
 
-    def careless(store: Store, seat: ChainPosition, message: FillList) -> Any:
-        work = work_of_list(store, seat, message)
+    def careless(store: Store, position: ChainPosition, message: FillList) -> Any:
+        work = work_of_list(store, position, message)
         lacking = tuple(Range(held.offset, Offset(held.offset + 1)) for held in work.lacking)
         work.empty += lacking
         work.lacking.clear()
@@ -167,7 +175,7 @@ def _old_epoch_served() -> tuple[Patch, ...]:
     not_served = UnitContext.not_served
 
     def careless(self: UnitContext, message: Any, to: Address) -> list[Effect] | None:
-        return None if message.epoch < self.standing.sealed else not_served(self, message, to)
+        return None if message.epoch < self.unit_state.sealed else not_served(self, message, to)
 
     return (Patch(UnitContext, "not_served", careless),)
 
@@ -198,12 +206,12 @@ def _second_value_stored() -> tuple[Patch, ...]:
     write_at = Writes._write_at
 
     def careless(
-        self: Writes, message: Write, seat: ChainPosition, sender: Address, now: float
+        self: Writes, message: Write, position: ChainPosition, sender: Address, now: float
     ) -> list[Effect]:
         store = self._context.store
         if store.state_at_head(message.offset) is State.JUNK:
             store.index.set(message.offset, 0)
-        return write_at(self, message, seat, sender, now)
+        return write_at(self, message, position, sender, now)
 
     return (Patch(Writes, "_write_at", careless),)
 
@@ -257,10 +265,10 @@ def _flag_of_the_sender_alone() -> tuple[Patch, ...]:
     """A unit says that an entry is durable above when it is durable at itself."""
     take = Writes._take_tentative
 
-    def careless(self: Writes, message: Forward, seat: ChainPosition) -> list[Effect]:
-        if seat.next is not None:
-            self._notices.confirm_later(message, seat)
-        return take(self, message, seat)
+    def careless(self: Writes, message: Forward, position: ChainPosition) -> list[Effect]:
+        if position.next is not None:
+            self._notices.confirm_later(message, position)
+        return take(self, message, position)
 
     return (Patch(Writes, "_take_tentative", careless),)
 
@@ -300,8 +308,8 @@ def _stored_before_durable() -> tuple[Patch, ...]:
     """Stored leaves before the entry is durable."""
     stored = writes_module._stored
 
-    def hasty(message: Offer | FanOutWrite, seat: ChainPosition, client: Address) -> Send:
-        return replace(stored(message, seat, client), ordered=False)
+    def hasty(message: Offer | FanOutWrite, position: ChainPosition, client: Address) -> Send:
+        return replace(stored(message, position, client), ordered=False)
 
     return (Patch(writes_module, "_stored", hasty),)
 

@@ -215,10 +215,10 @@ def check_journal_file(data: bytes) -> None:
     assert all(a.end <= b.start for a, b in pairwise(pieces))
 
 
-def check_standing(data: bytes) -> None:
+def check_unit_state(data: bytes) -> None:
     """The small state that opens a unit's journal files."""
     try:
-        _BENCH.unit.store.standing.take_opening(data)
+        _BENCH.unit.store.unit_state.take_opening(data)
     except WireError:
         return
 
@@ -283,7 +283,7 @@ DECODERS: dict[str, Check] = {
     "batch-labels": check_batch_labels,
     "record": check_record,
     "journal": check_journal_file,
-    "standing": check_standing,
+    "unit_state": check_unit_state,
     "snapshot": check_snapshot,
     "index": check_index,
     "history": check_history,
@@ -334,8 +334,8 @@ def _other_seeds(name: str, maker: Maker) -> list[bytes]:
         case "record" | "journal":
             record = JournalRecord(1, 0, 5, 2, b"i" * 16, b"body")
             return [encode_record(record, SECTOR_BYTES, _SEED, opening=False)]
-        case "standing":
-            return [_BENCH.unit.store.standing.opening().body]
+        case "unit_state":
+            return [_BENCH.unit.store.unit_state.opening().body]
         case "snapshot":
             return [encode_snapshot(Slot(3), first_state(LAYOUT))]
         case "history":

@@ -148,7 +148,7 @@ class UnitTarget:
             for send in sends:
                 link.send(send.to, send.message, self._now)
                 stages.replies += 1
-        if not bench.unit.store.standing.serving:
+        if not bench.unit.store.unit_state.serving:
             self._idle += 1
         if not self._left % _SWEEP_EVERY:
             link.outgoing()
@@ -181,16 +181,16 @@ class UnitTarget:
 
     def _look(self) -> _Look:
         store = self.bench.unit.store
-        standing = store.standing
-        installed = standing.layout
+        unit_state = store.unit_state
+        installed = unit_state.layout
         return _Look(
-            standing.sealed,
+            unit_state.sealed,
             Epoch(0) if installed is None else installed.epoch,
-            standing.trim_mark,
-            standing.closed_until,
-            standing.window_end,
+            unit_state.trim_mark,
+            unit_state.closed_until,
+            unit_state.window_end,
             store.local_tail,
-            standing.frozen,
+            unit_state.frozen,
         )
 
     def _judge(self, before: _Look, message: Message, sends: list[Send]) -> None:
@@ -205,9 +205,9 @@ class UnitTarget:
 
     def _judge_filtered(self, message: ReadFiltered, reply: Entries) -> None:
         store = self.bench.unit.store
-        seat = store.standing.seat_of_range(message.offset, message.end)
+        position = store.unit_state.chain_position_of_range(message.offset, message.end)
         listed = {entry.offset for entry in reply.entries}
-        for offset in seat.offsets(max(reply.offset, reply.trim_mark), reply.end):
+        for offset in position.offsets(max(reply.offset, reply.trim_mark), reply.end):
             if offset not in listed and store.state(offset) not in (State.DATA, State.JUNK):
                 raise BrokenRuleError(f"{message} passed {offset}: {store.state(offset)}")
 

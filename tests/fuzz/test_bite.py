@@ -86,8 +86,8 @@ def window_is_not_looked_at(monkeypatch: pytest.MonkeyPatch) -> None:
     write = Writes.write
 
     def planted(self: Writes, message: Any, sender: Any, now: float) -> Any:
-        standing = self._context.standing
-        standing.window_end = max(standing.window_end, min(message.offset + 1, Offset(2**40)))
+        unit_state = self._context.unit_state
+        unit_state.window_end = max(unit_state.window_end, min(message.offset + 1, Offset(2**40)))
         return write(self, message, sender, now)
 
     monkeypatch.setattr(Writes, "write", planted)
@@ -98,12 +98,12 @@ def verdicts_reach_above_the_window(monkeypatch: pytest.MonkeyPatch) -> None:
     resolve = Repair.resolve
 
     def planted(self: Repair, message: Any, sender: Any, now: float) -> Any:
-        standing = self._context.standing
-        before, standing.window_end = standing.window_end, Offset(2**63)
+        unit_state = self._context.unit_state
+        before, unit_state.window_end = unit_state.window_end, Offset(2**63)
         try:
             return resolve(self, message, sender, now)
         finally:
-            standing.window_end = before
+            unit_state.window_end = before
 
     monkeypatch.setattr(Repair, "resolve", planted)
 

@@ -44,8 +44,11 @@ BUGS = (
             ),
             edit(
                 Fills,
-                "_seat",
-                ("return seat if seat.previous is None else Reason.WRONG_UNIT", "return seat"),
+                "_chain_position",
+                (
+                    "return position if position.previous is None else Reason.WRONG_UNIT",
+                    "return position",
+                ),
             ),
         ),
         options=_QUIET,
@@ -200,8 +203,8 @@ BUGS = (
                 writes,
                 "_pass_on",
                 (
-                    "return [Send(seat.next, forward)]",
-                    "return [Send(seat.next, forward, ordered=planted(False))]",
+                    "return [Send(position.next, forward)]",
+                    "return [Send(position.next, forward, ordered=planted(False))]",
                 ),
             ),
         ),
@@ -223,7 +226,10 @@ BUGS = (
             edit(
                 Answering,
                 "_admit",
-                ("if seat.next is not None:", "if seat.next is not None and not planted():"),
+                (
+                    "if position.next is not None:",
+                    "if position.next is not None and not planted():",
+                ),
             ),
         ),
         options=_ABSENT,

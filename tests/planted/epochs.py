@@ -14,7 +14,7 @@ from corfu.storage_units.context import UnitContext
 from corfu.storage_units.control import Control
 from corfu.storage_units.recovery import Replayer
 from corfu.storage_units.settings import UnitSettings
-from corfu.storage_units.state import Standing
+from corfu.storage_units.state import UnitState
 from corfu.storage_units.writes import Writes
 from corfu.tools.lab.sim.disk_worker import DiskLatency
 from corfu.tools.lab.sim.network import NetworkSettings
@@ -68,9 +68,9 @@ _RESTARTS = run_of(
                             long_delay_s_min=0.05, long_delay_s_max=1.0),
 )  # fmt: skip
 
-BELOW_T = "if offset < standing.layout.first_offset:"
+BELOW_T = "if offset < unit_state.layout.first_offset:"
 BELOW_T_NOW = (
-    "if offset < standing.layout.first_offset and message.epoch == context.standing.sealed:"
+    "if offset < unit_state.layout.first_offset and message.epoch == context.unit_state.sealed:"
 )
 
 BUGS = (
@@ -190,7 +190,7 @@ BUGS = (
                 Replayer,
                 "_take_small",
                 (
-                    "if header.kind == RecordKind.SEAL and header.epoch > standing.sealed:",
+                    "if header.kind == RecordKind.SEAL and header.epoch > unit_state.sealed:",
                     "if header.kind == RecordKind.SEAL and not planted():",
                 ),
             ),
@@ -226,11 +226,11 @@ BUGS = (
                 "forward",
                 (
                     "if refused is not None:",
-                    "late = message.epoch < context.standing.sealed and context.standing.serving\n"
+                    "late = message.epoch < context.unit_state.sealed and context.unit_state.serving\n"
                     "    if refused is not None and not planted.when(late):",
                 ),
-                ("seat is None or seat.previous is None:", "seat is None:"),
-                ("if seat.previous != sender:", "if not late and seat.previous != sender:"),
+                ("position is None or position.previous is None:", "position is None:"),
+                ("if position.previous != sender:", "if not late and position.previous != sender:"),
                 (BELOW_T, BELOW_T_NOW),
             ),
         ),
@@ -249,7 +249,7 @@ BUGS = (
         broken="A restarted unit goes on in the epoch that it was sealed for before.",
         edits=(
             edit(
-                Standing,
+                UnitState,
                 "serving",
                 (
                     "and self.sealed > self.recovered_epoch",
@@ -305,9 +305,9 @@ BUGS = (
                 UnitContext,
                 "not_served",
                 (
-                    "if message.epoch == self.standing.sealed and self.standing.serving:",
-                    "if self.standing.serving and (message.epoch == self.standing.sealed"
-                    " or planted.when(message.epoch < self.standing.sealed)):",
+                    "if message.epoch == self.unit_state.sealed and self.unit_state.serving:",
+                    "if self.unit_state.serving and (message.epoch == self.unit_state.sealed"
+                    " or planted.when(message.epoch < self.unit_state.sealed)):",
                 ),
             ),
             edit(Writes, "_admit", (BELOW_T, BELOW_T_NOW)),

@@ -76,8 +76,8 @@ BUGS = (
                 "_take_tentative",
                 (
                     "digest = entry_digest(message.entry)",
-                    "if planted.when(seat.next is not None):\n"
-                    "        self._notices.confirm_later(message, seat)\n"
+                    "if planted.when(position.next is not None):\n"
+                    "        self._notices.confirm_later(message, position)\n"
                     "    digest = entry_digest(message.entry)",
                 ),
             ),

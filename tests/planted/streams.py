@@ -32,8 +32,8 @@ BUGS = (
                 "_recent",
                 (
                     "offsets = self._streams.matching(",
-                    "after = end + seat.step\n"
-                    "    if after < message.end and self._state(seat, after) is State.DATA:\n"
+                    "after = end + position.step\n"
+                    "    if after < message.end and self._state(position, after) is State.DATA:\n"
                     "        end = planted(after)\n"
                     "    offsets = self._streams.matching(",
                 ),

@@ -70,7 +70,7 @@ def test_entries_go_when_they_are_due_and_never_before(seed, time_s, size_bytes)
             watching.cancel()
         kept = sum(size for offset, _, size in written if offset >= mark_of(world))
         assert kept == 0 if time_s else kept < 1.3 * size_bytes + 2100
-        assert {each.process.core.store.standing.trim_mark for each in world.units} == {
+        assert {each.process.core.store.unit_state.trim_mark for each in world.units} == {
             mark_of(world)
         }
         with pytest.raises(TrimmedError):

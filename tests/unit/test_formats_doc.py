@@ -180,7 +180,7 @@ def _write_journal() -> bytes:
     settings = corfu.journal.format.JournalSettings(
         header.file_bytes, 2, corfu.storage_units.state.OFFSET_KINDS
     )
-    journal = create(disk, identity, settings, lambda: [NAMES["standing"].opening()])
+    journal = create(disk, identity, settings, lambda: [NAMES["unit_state"].opening()])
     journal.append(record)
     execute_all(disk, journal.cut())
     return disk.read("journal-0000000000000001", 0, header.file_bytes)
@@ -213,7 +213,7 @@ def test_journal_example_decoded_and_encoded_agrees() -> None:
         assert body is not None
         named = (found.kind, found.flags, found.offset, found.epoch, found.entry_id)
         assert journal.JournalRecord(*named, bytes(body)) == item
-        opening = item.kind == corfu.storage_units.state.RecordKind.STANDING
+        opening = item.kind == corfu.storage_units.state.RecordKind.STATE
         encoded = journal.encode_record(item, position, seed, opening=opening)
         assert (found.opening, data[position : position + len(encoded)]) == (opening, encoded)
         position += len(encoded)

@@ -78,7 +78,7 @@ def test_layout_table_has_the_fields_of_the_struct(heading: str) -> None:
         at += int(row[1])
 
 
-DISPLAYED = {corfu.storage_units.state._Written: "Standing"}
+DISPLAYED = {corfu.storage_units.state._Written: "UnitState"}
 
 
 def _text(kind: Any) -> str:

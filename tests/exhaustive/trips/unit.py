@@ -344,9 +344,9 @@ class Unit:
         self._held_back = ()
 
     def canonical(self) -> str:
-        standing = (self.sealed, self.chain, self.restarted_in, self.announced)
+        unit_state = (self.sealed, self.chain, self.restarted_in, self.announced)
         disk = (self._durable, self._dirty, self._held_back) if self._syncs else ()
-        return repr((self.places, standing, disk))
+        return repr((self.places, unit_state, disk))
 
     def own(self) -> tuple[Own, ...]:
         if self._dirty:

@@ -11,7 +11,7 @@ from corfu import schema
 from corfu.codec import Frame
 from corfu.layout import Layout, Segment, merged, overlap, problems
 from corfu.link.transfer import FLAG_TRANSFER, LinkCounters, Reassembly
-from corfu.storage_units.state import seats_of
+from corfu.storage_units.state import chain_positions_of
 from corfu.types import (
     Address,
     ClusterId,
@@ -64,13 +64,13 @@ def test_layout_well_formed_gives_each_offset_one_segment_and_one_chain(
     ids = tuple(unit.id for unit in placed.chain_of(Offset(offset)))
     assert ids == holding[0].chains[offset % len(holding[0].chains)]
     # The units agree: exactly those in the chain have a chain position for the offset.
-    seated = {
+    in_chain = {
         unit.id
         for unit in placed.units
-        for seat in seats_of(placed, unit.id, unit.incarnation)
-        if seat.holds(Offset(offset))
+        for position in chain_positions_of(placed, unit.id, unit.incarnation)
+        if position.holds(Offset(offset))
     }
-    assert seated == set(ids)
+    assert in_chain == set(ids)
 
 
 @SETTINGS

@@ -103,7 +103,7 @@ class Process:
             [(offset, tentative.get(offset)) for offset in tentative.offsets()],
             [(store.memory.entry(offset), store.memory.pending(offset)) for offset in OFFSETS],
             store.memory.uncommitted_bytes,
-            store.standing,
+            store.unit_state,
             store.files._logs,
             store.journal.commits_needed,
         )

@@ -137,7 +137,7 @@ def test_orders_for_another_incarnation_are_refused(bench: Bench) -> None:
     for message in orders:
         answer = bench.reply(message, LEADER)
         assert answer == refused(message, Reason.WRONG_INCARNATION, 1)
-    assert bench.unit.store.standing.sealed == 1
+    assert bench.unit.store.unit_state.sealed == 1
 
 
 def test_install_is_for_exactly_the_sealed_epoch(bench: Bench) -> None:
@@ -457,4 +457,4 @@ def test_resolve_with_another_value_than_the_sound_one_is_conflict() -> None:
     )
     message = resolve(other)
     assert bench.reply(message, LEADER) == refused(message, Reason.CONFLICT, 1)
-    assert bench.unit.store.standing.frozen
+    assert bench.unit.store.unit_state.frozen

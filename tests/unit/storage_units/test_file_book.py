@@ -86,7 +86,7 @@ def test_index_file_of_whole_blocks_has_the_cells_of_each_offset() -> None:
     bench.epoch(layout(1, [1], [2]))
     window = 30_000
     bench.give(bench.probe_message(), LEADER)
-    bench.unit.store.standing.window_end = Offset(window)
+    bench.unit.store.unit_state.window_end = Offset(window)
     for offset in range(0, window, 2):
         bench.effects(write(offset, offset + 1, entry=b"x"))
         if offset % 512 == 0:

@@ -262,7 +262,7 @@ def test_list_over_another_value_is_conflict() -> None:
     bench.give(forward, HEAD)
     message = fill_list(ranges((0, 5)))
     assert bench.reply(message, HEAD) == refused(message, Reason.CONFLICT)
-    assert bench.unit.store.standing.frozen
+    assert bench.unit.store.unit_state.frozen
     # Nothing of the list was applied.
     assert bench.unit.store.state(Offset(0)) is State.EMPTY
 

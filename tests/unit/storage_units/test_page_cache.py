@@ -115,7 +115,7 @@ def test_os_mode_waiting_unit_comes_back_as_a_new_incarnation_once_dropped() -> 
     async def look() -> None:
         again.process.start()
         assert again.process.core.store.state(Offset(0)) is State.DATA
-        assert again.process.core.store.standing.incarnation == reborn.incarnation
+        assert again.process.core.store.unit_state.incarnation == reborn.incarnation
         again.process.kill()
 
     again.loop.run(look())

@@ -313,7 +313,7 @@ def test_late_forward_without_the_flag_over_what_is_settled_is_ignored(tail: Ben
     tail.give(_list(8, junk=(8, 9)), MIDDLE)
     assert tail.effects(forward(write(7, 2)), MIDDLE) == []
     assert tail.effects(forward(write(8, 3)), MIDDLE) == []
-    assert not tail.unit.store.standing.frozen
+    assert not tail.unit.store.unit_state.frozen
     # With the flag it says that the head has decided otherwise: a rule was broken.
     (reply,) = tail.give(forward(write(8, 3), durable_above=True), MIDDLE)
     assert isinstance(reply.message, Refused)
@@ -325,7 +325,7 @@ def test_other_entry_of_the_same_epoch_over_a_tentative_one_is_a_conflict(tail: 
     tail.give(forward(write(7, 1)), MIDDLE)
     (reply,) = tail.give(forward(write(7, 2)), MIDDLE)
     assert isinstance(reply.message, Refused)
-    assert tail.unit.store.standing.frozen
+    assert tail.unit.store.unit_state.frozen
 
 
 @pytest.mark.rule("unflagged-claims-nothing")
@@ -387,7 +387,7 @@ def test_junk_of_the_same_epoch_over_a_tentative_entry_is_a_conflict(tail: Bench
     tail.give(forward(write(7, 1)), MIDDLE)
     (reply,) = tail.give(_list(7, junk=(7, 8)), MIDDLE)
     assert isinstance(reply.message, Refused)
-    assert tail.unit.store.standing.frozen
+    assert tail.unit.store.unit_state.frozen
 
 
 def test_fill_counts_what_waits_for_its_fsync_as_occupied_and_waits_with_it(head: Bench) -> None:

@@ -137,7 +137,7 @@ def test_rebuild_takes_no_other_entry_than_the_one_named() -> None:
     assert state_at(bench, 0) is State.DAMAGED
 
 
-def test_rebuild_where_the_unit_has_a_seat_is_refused() -> None:
+def test_rebuild_of_a_range_that_the_unit_serves_is_refused() -> None:
     reply = joined().reply(rebuild(data(100, 10)), LEADER)
     assert isinstance(reply, Refused)
     assert reply.reason is Reason.WRONG_UNIT
@@ -150,7 +150,7 @@ def test_rebuild_of_another_epoch_is_refused() -> None:
 def test_rebuild_brings_the_trim_mark() -> None:
     bench = joined()
     assert isinstance(bench.reply(rebuild(trim_mark=40), LEADER), RebuildDone)
-    assert bench.unit.store.standing.trim_mark == 40
+    assert bench.unit.store.unit_state.trim_mark == 40
 
 
 def test_unit_that_is_being_rebuilt_never_answers_empty_for_old_offsets() -> None:

@@ -384,7 +384,7 @@ def test_index_files_stand_in_for_finished_journal_files() -> None:
     assert isinstance(answer, Entries)
     assert [each.entry for each in answer.entries] == [m.entry for m in stored[50:60]]
     other = write(60, 999, epoch=2)
-    bench.unit.store.standing.layout = replace(layout(2, [1]), first_offset=Offset(0))
+    bench.unit.store.unit_state.layout = replace(layout(2, [1]), first_offset=Offset(0))
     assert isinstance(bench.reply(other), AlreadyWritten)
 
 
@@ -478,7 +478,7 @@ def test_index_file_waits_for_a_trim_that_is_not_durable() -> None:
     assert bench.unit.next_index() is not None
     bench.disk = before
     bench.start()
-    assert bench.unit.store.standing.trim_mark == 0
+    assert bench.unit.store.unit_state.trim_mark == 0
     assert bench.unit.store.state(Offset(3)) is State.DATA
 
 

@@ -422,7 +422,7 @@ def test_head_that_cannot_name_what_it_lost_asks_nobody_and_says_so() -> None:
 def test_frozen_unit_asks_nobody() -> None:
     bench = chain()[3]
     damage(bench, 7)
-    bench.unit.store.standing.frozen = True
+    bench.unit.store.unit_state.frozen = True
     assert bench.unit.deadline == 60.0, "the first scrub alone"
 
 

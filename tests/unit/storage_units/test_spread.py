@@ -278,7 +278,7 @@ def test_offer_where_something_else_stands_changes_and_says_nothing(tail: Bench,
     before = tail.unit.store.index.get(7)
     assert tail.effects(offer(other)) == []
     assert tail.unit.store.index.get(7) == before
-    assert not tail.unit.store.standing.frozen
+    assert not tail.unit.store.unit_state.frozen
 
 
 @pytest.mark.rule("offer-where-empty")
@@ -410,7 +410,7 @@ def test_forwarded_entry_takes_the_place_of_another_one_that_was_offered(
     name = middle.unit.store.entry_name(Offset(7))
     assert name is not None
     assert name.entry_id == other.entry_id
-    assert not middle.unit.store.standing.frozen
+    assert not middle.unit.store.unit_state.frozen
 
 
 @pytest.mark.rule("offered-gives-way")
@@ -447,7 +447,7 @@ def test_offered_entry_that_was_forwarded_since_gives_way_no_more(tail: Bench) -
     tail.give(forward(message), MIDDLE)
     (reply,) = tail.give(listed(7, junk=True), MIDDLE)
     assert isinstance(reply.message, Refused)
-    assert tail.unit.store.standing.frozen
+    assert tail.unit.store.unit_state.frozen
 
 
 def test_list_that_names_the_offered_entry_makes_it_held(tail: Bench) -> None:

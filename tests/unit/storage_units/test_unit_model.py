@@ -181,7 +181,7 @@ class UnitModel(RuleBasedStateMachine):
         self.bench.start()
         self.served = False
         # The epoch that it was sealed for before is not served again, even if installed anew.
-        assert self.bench.unit.store.standing.restarted
+        assert self.bench.unit.store.unit_state.restarted
 
     @rule()
     def maintain(self) -> None:
@@ -197,8 +197,8 @@ class UnitModel(RuleBasedStateMachine):
     def nothing_is_forgotten(self) -> None:
         """The unit holds what the model says, seals and marks as well."""
         store = self.bench.unit.store
-        assert store.standing.sealed == self.epoch
-        assert store.standing.trim_mark == self.trim
+        assert store.unit_state.sealed == self.epoch
+        assert store.unit_state.trim_mark == self.trim
         assert self.bench.alarms == []
         for offset, value in self.values.items():
             if offset < self.trim:

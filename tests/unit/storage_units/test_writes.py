@@ -228,7 +228,7 @@ def test_frozen_unit_is_frozen_after_restart(second: Bench) -> None:
     second.give(forward(write(7, 1)), HEAD)
     second.give(forward(write(7, 2)), HEAD)
     second.start()
-    assert second.unit.store.standing.frozen
+    assert second.unit.store.unit_state.frozen
 
 
 def test_forward_of_same_value_again_is_answered_again(second: Bench) -> None:
@@ -243,7 +243,7 @@ def test_late_forward_of_old_epoch_over_junk_changes_nothing(second: Bench) -> N
     second.give(fill(7, epoch=2))
     late = write(7, 1, epoch=1)
     assert second.reply(forward(late), HEAD) == WrongEpoch(late.request, Epoch(2), Offset(7))
-    assert not second.unit.store.standing.frozen
+    assert not second.unit.store.unit_state.frozen
 
 
 @pytest.mark.rule("request-keeps-epoch")

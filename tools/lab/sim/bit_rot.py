@@ -44,7 +44,7 @@ class BitRot:
         Only synced records are chosen, because a power cut may destroy the others anyway.
         """
         store = _store(host)
-        if store is None or not store.standing.serving or not store.index.end:
+        if store is None or not store.unit_state.serving or not store.index.end:
             return False
         chosen: dict[Offset, int] = {}
         for _ in range(_TRIES):
@@ -77,7 +77,11 @@ class BitRot:
         for host in self._world.units:
             store = _store(host)
             if store is not None:
-                named = [o for o in store.suspicion.named if store.standing.seat_of(o) is not None]
+                named = [
+                    o
+                    for o in store.suspicion.named
+                    if store.unit_state.chain_position_of(o) is not None
+                ]
                 found += [f"{host.name} is damaged at {offset}" for offset in sorted(named)]
         return found
 
@@ -92,7 +96,7 @@ class BitRot:
 
     def _is_replicated(self, store: Store, offset: Offset) -> bool:
         """Return True if an offset is durable on this unit and on all others of its chain."""
-        position_in_chain = store.standing.seat_of(offset)
+        position_in_chain = store.unit_state.chain_position_of(offset)
         if (
             position_in_chain is None
             or len(position_in_chain.chain) < 2
@@ -101,9 +105,9 @@ class BitRot:
             return False
         for unit in position_in_chain.chain:
             other = _store(self._world.units[unit.id - 1])
-            if other is None or other.standing.incarnation != unit.incarnation:
+            if other is None or other.unit_state.incarnation != unit.incarnation:
                 return False
-            if not other.standing.serving or not _has_durable(other, offset):
+            if not other.unit_state.serving or not _has_durable(other, offset):
                 return False
         return True
 
@@ -126,7 +130,7 @@ def _is_in_use(flipped: _CorruptRecord) -> bool:
     A unit that was removed from the chain may rejoin. The rebuild must then find the damage.
     """
     store = _store(flipped.host)
-    return store is None or store.standing.seat_of(flipped.offset) is not None
+    return store is None or store.unit_state.chain_position_of(flipped.offset) is not None
 
 
 def _is_repaired(flipped: _CorruptRecord) -> bool:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 
-from corfu.storage_units.state import Standing
+from corfu.storage_units.state import UnitState
 from corfu.types import (
     Epoch,
     Offset,
@@ -34,7 +34,7 @@ def reports_violation(text: str, *, disks_intact: bool) -> bool:
 
 
 def unit_without_mark(
-    mark: Offset, epochs: Iterable[Epoch], unit_states: Sequence[tuple[str, Standing]]
+    mark: Offset, epochs: Iterable[Epoch], unit_states: Sequence[tuple[str, UnitState]]
 ) -> str | None:
     """Describe a unit of the newest epoch that lacks an acknowledged trim mark, or return None.
 
@@ -47,7 +47,7 @@ def unit_without_mark(
     """
     newest = max([*epochs, *(state.sealed for _, state in unit_states)])
     for name, state in unit_states:
-        serves = state.sealed == newest and state.serving and state.seats
+        serves = state.sealed == newest and state.serving and state.chain_positions
         if serves and state.trim_mark < mark:
             return f"{name} has trim mark {state.trim_mark}, but a trim has returned {mark}"
     return None

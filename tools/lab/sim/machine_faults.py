@@ -254,5 +254,5 @@ def _is_serving(world: World, layout: Layout, id_: UnitId) -> bool:
     process = host.process
     if not isinstance(process, UnitProcess) or not process.serves or host.paused:
         return False
-    unit_state = process.core.store.standing
+    unit_state = process.core.store.unit_state
     return unit_state.served and unit_state.incarnation == layout.unit(id_).incarnation

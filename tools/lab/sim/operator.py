@@ -317,5 +317,5 @@ class Operator:
         process = host.process
         if not isinstance(process, UnitProcess) or host.paused or not process.serves:
             return False
-        unit_state = process.core.store.standing
+        unit_state = process.core.store.unit_state
         return unit_state.served and unit_state.incarnation == layout.unit(id_).incarnation

@@ -148,7 +148,7 @@ class World:
         if not all(host.running for host in self.hosts):
             return
         unit_states = [
-            (host.name, host.process.core.store.standing)
+            (host.name, host.process.core.store.unit_state)
             for host in self.units
             if isinstance(host.process, UnitProcess) and host.process.serves
         ]

@@ -105,6 +105,6 @@ def test_trim_that_cannot_be_closed_first_frees_what_is_closed() -> None:
         closed = core(host).state.closed_until
         assert ENTRIES <= closed < tail
         assert core(host).state.trim_mark == closed
-        await until(lambda: all(store(u).standing.trim_mark == closed for u in world.units))
+        await until(lambda: all(store(u).unit_state.trim_mark == closed for u in world.units))
 
     in_world(steps, 2)

@@ -145,7 +145,7 @@ def test_entry_rotten_at_every_unit_is_lost_and_readers_step_over_it() -> None:
             rot(unit, AT)
         for unit in chain:
             await scrub(world, unit)
-        await until(lambda: all(store(unit).standing.is_lost(AT) for unit in chain), 30.0)
+        await until(lambda: all(store(unit).unit_state.is_lost(AT) for unit in chain), 30.0)
         log, call = await client(world)
         with pytest.raises(LostError):
             await call(log.read(AT))
@@ -158,7 +158,7 @@ def test_entry_rotten_at_every_unit_is_lost_and_readers_step_over_it() -> None:
         world.units[0].kill()
         world.units[0].start()
         await until(lambda: epoch(world) > before)
-        await until(lambda: store(world.units[0]).standing.serving)
+        await until(lambda: store(world.units[0]).unit_state.serving)
         assert not store(world.units[0]).suspicion.named
 
     in_world(steps, 2)
@@ -176,7 +176,7 @@ def test_entry_rotten_in_a_chain_of_one_is_lost_unless_it_is_still_in_memory() -
         rot(host, AT)
         reported = await scrub(world, host)
         assert (reported.damaged, reported.repaired) == (2, 1)
-        await until(lambda: store(host).standing.is_lost(AT), 30.0)
+        await until(lambda: store(host).unit_state.is_lost(AT), 30.0)
         state = core(await leader(world)).state
         assert [tuple(lost) for lost in state.lost] == [(AT, AT + 1)]
 

@@ -227,7 +227,7 @@ def test_unit_whose_folder_is_put_back_as_it_was_before_its_first_epoch_is_left_
         victim = world.units[0]
         fresh = victim.disk.copy()
         await leader(world)
-        incarnation = unit(victim).store.standing.incarnation
+        incarnation = unit(victim).store.unit_state.incarnation
         await asyncio.sleep(1.0)
         victim.kill()
         victim.disk.restore(fresh)
@@ -236,7 +236,7 @@ def test_unit_whose_folder_is_put_back_as_it_was_before_its_first_epoch_is_left_
 
         # It comes back as a new incarnation, which knows what it may still hold.
         def reborn() -> bool:
-            return victim.running and unit(victim).store.standing.incarnation != incarnation
+            return victim.running and unit(victim).store.unit_state.incarnation != incarnation
 
         await until(reborn, 5.0)
 

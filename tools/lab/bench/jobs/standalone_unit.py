@@ -129,7 +129,7 @@ class StandaloneUnit:
             new_request: Returns a new request id for each message.
         """
         unit, incarnation = self.identity.unit, self.identity.incarnation
-        marks = self.unit.store.standing.trim_mark, self.next_offset
+        marks = self.unit.store.unit_state.trim_mark, self.next_offset
         before, start = Epoch(epoch - 1), self.next_offset
         return (
             Seal(new_request(), epoch, unit, incarnation, session, before, *marks, ()),
@@ -181,7 +181,7 @@ class StandaloneUnit:
 
     def close_until(self, offset: Offset) -> None:
         """Send a Probe that marks every offset below `offset` as decided."""
-        trim_mark = self.unit.store.standing.trim_mark
+        trim_mark = self.unit.store.unit_state.trim_mark
         self.handle(Probe(*self._message_header(), trim_mark, offset, self.window_after(offset)))
 
     def trim_to(self, mark: Offset) -> None:
