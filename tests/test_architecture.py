@@ -1,9 +1,10 @@
-"""The rules of who may import what, read from the sources themselves."""
+"""Import rules and packaging, checked against the source files."""
 
 from __future__ import annotations
 
 import ast
 import functools
+import graphlib
 import importlib
 import itertools
 import os
@@ -12,7 +13,6 @@ import subprocess
 import sys
 import tomllib
 import zipfile
-from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
@@ -22,7 +22,7 @@ pytestmark = pytest.mark.xdist_group("sources")
 
 ROOT = Path(__file__).parent.parent
 FOLDERS = ("gateway", "sequencer", "storage_units", "tools")
-"""Parts of `corfu` beside its folder."""
+"""Top-level folders that are installed as subpackages of `corfu`."""
 
 CORE_FREE_OF = {
     "asyncio_dgram",
@@ -39,7 +39,7 @@ CORE_FREE_OF = {
     "threading",
     "time",
 }
-"""Modules through which the outside world comes in; `random` is looked at apart."""
+"""Modules that perform I/O or read a clock. `random` is checked separately."""
 
 SHELLS = (
     "corfu/runtime/",
@@ -55,11 +55,37 @@ SHELLS = (
     "storage_units/__main__.py",
     "tools/",
 )
-"""The only files that may touch the outside world."""
+"""The only files that may perform I/O or read a clock."""
+
+LAYERS = {
+    "corfu.sequencer": (
+        "settings events",
+        "state",
+        "paxos",
+        "units",
+        "handlers",
+        "replica",
+        "leader",
+        "process server __main__",
+    ),
+    "corfu.gateway": (
+        "state",
+        "core",
+        "kafka.messages kafka.wire kafka.connection",
+        "kafka.rebalance",
+        "kafka.handlers",
+        "kafka.router",
+        "server",
+    ),
+}
+"""Layers of each server, lowest first. A module imports only from its own and lower layers."""
+
+HANDLES = {"corfu.log", "corfu.streams", "corfu.member", "corfu.client.log_client"}
+"""The public handles, which refer to each other. Theirs is the only import cycle allowed."""
 
 
 class Module:
-    """One source file: its dotted name as installed, and what it imports when it is loaded."""
+    """One source file: its dotted name as installed, and what it imports."""
 
     def __init__(self, path: Path) -> None:
         self.path = path.relative_to(ROOT).as_posix()
@@ -75,11 +101,10 @@ class Module:
     @functools.cached_property
     def imported(self):
         """The dotted names of everything imported (`from a import b` gives a.b)."""
-        return tuple(self.imports(ast.walk(self.tree)))
+        return tuple(self._imports())
 
-    def imports(self, nodes):
-        """Yield the dotted names of what such nodes import."""
-        for node in nodes:
+    def _imports(self):
+        for node in ast.walk(self.tree):
             if isinstance(node, ast.Import):
                 yield from (alias.name for alias in node.names)
             elif isinstance(node, ast.ImportFrom):
@@ -89,17 +114,6 @@ class Module:
                     kept = parents[: len(parents) - node.level + 1]
                     base = ".".join([*kept, *([base] if base else [])])
                 yield from (f"{base}.{alias.name}" for alias in node.names)
-
-
-def _loaded(body: list[ast.stmt]) -> Iterator[ast.stmt]:
-    """Yield the statements that run when a module is loaded, `if TYPE_CHECKING` left out."""
-    for node in body:
-        if isinstance(node, ast.If) and "TYPE_CHECKING" in ast.unparse(node.test):
-            continue
-        yield node
-        for inner in ("body", "orelse", "finalbody"):
-            if not isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef):
-                yield from _loaded(getattr(node, inner, []))
 
 
 def _modules() -> list[Module]:
@@ -134,9 +148,9 @@ def _offences(allowed: dict[str, set[str]]) -> list[str]:
 
 
 def test_imports_across_parts_follow_the_rules() -> None:
-    """corfu needs no server, the servers only corfu, and nobody the tools.
+    """The library imports no server, servers import only the library, and nothing imports tools.
 
-    The embedded log is a storage unit without a network: it has that one's store, not another.
+    The embedded log is a storage unit without a network: it reuses the unit's store.
     """
     allowed = {
         "corfu": {"embedded"},
@@ -160,7 +174,7 @@ def test_imports_by_the_folder_names_are_absent() -> None:
     assert bare == []
 
 
-def test_classes_of_the_library_and_the_servers_have_a_name_each():
+def test_class_names_are_unique_in_the_library_and_servers():
     homes = {}
     for module in MODULES:
         if not module.path.startswith("tools/"):
@@ -170,8 +184,8 @@ def test_classes_of_the_library_and_the_servers_have_a_name_each():
     assert {name: paths for name, paths in homes.items() if len(paths) > 1} == {}
 
 
-def test_imports_stand_at_the_top() -> None:
-    """The linter takes what follows `if TYPE_CHECKING` for the top, too."""
+def test_imports_are_at_the_top() -> None:
+    """The linter does not report imports that follow `if TYPE_CHECKING`."""
     late = [
         f"{module.path}:{after.lineno}"
         for module in MODULES
@@ -183,34 +197,50 @@ def test_imports_stand_at_the_top() -> None:
     assert late == []
 
 
-def test_imports_at_load_time_make_no_cycle() -> None:
-    graph = {
-        module.name: {
-            target
-            for name in module.imports(_loaded(module.tree.body))
-            for target in (name, name.rpartition(".")[0])
-            if target in NAMES and target != module.name
-        }
-        for module in MODULES
-    }
-    # `from a.b import c` names both a.b.c and a.b; the package itself counts only if c is in it.
-    for name, targets in graph.items():
-        graph[name] = {
-            target
-            for target in targets
-            if not any(other != target and other.startswith(f"{target}.") for other in targets)
-        }
-    done: set[str] = set()
+def _import_graph() -> dict[str, set[str]]:
+    """Return the modules that each module imports, including for types or inside functions."""
 
-    def visit(name: str, trail: tuple[str, ...]) -> None:
-        assert name not in trail, " -> ".join((*trail[trail.index(name) :], name))
-        if name not in done:
-            for target in sorted(graph[name]):
-                visit(target, (*trail, name))
-            done.add(name)
+    def module_of(name: str) -> str:
+        while name and name not in NAMES:
+            name = name.rpartition(".")[0]
+        return name
 
-    for name in sorted(graph):
-        visit(name, ())
+    return {m.name: set(map(module_of, m.imported)) - {"", m.name} for m in MODULES}
+
+
+def test_only_the_public_handles_form_an_import_cycle() -> None:
+    graph: dict[str, set[str]] = {}
+    for name, targets in _import_graph().items():
+        # Merge the handles into one node, so that a module that joins their cycle is reported.
+        source, *merged = ("handles" if n in HANDLES else n for n in (name, *targets))
+        graph.setdefault(source, set()).update(set(merged) - {source})
+    try:
+        graphlib.TopologicalSorter(graph).prepare()
+    except graphlib.CycleError as error:
+        pytest.fail(" <- ".join(error.args[1]))
+
+
+@pytest.mark.parametrize("package", LAYERS)
+def test_layers_import_only_earlier_layers(package: str) -> None:
+    def layer_of(name: str) -> int:
+        dotted = name.removeprefix(f"{package}.")
+        for number, layer in enumerate(LAYERS[package]):
+            if any(f"{dotted}.".startswith(f"{member}.") for member in layer.split()):
+                return number
+        pytest.fail(f"{name} belongs to no layer: add it to LAYERS")
+
+    packages = {module.name for module in MODULES if module.name == module.package}
+    inside = {name for name in NAMES - packages if name.startswith(f"{package}.")}
+    graph = _import_graph()
+    upward = [
+        f"{name} imports {target}"
+        for name in sorted(inside)
+        for layer in [layer_of(name)]
+        for target in sorted(graph[name] & inside)
+        if layer_of(target) > layer
+    ]
+    assert inside
+    assert upward == []
 
 
 @pytest.mark.parametrize(
