@@ -40,7 +40,8 @@ class Status(enum.IntEnum):
 
 STATUS_HELP = """\
 \b
-Exit statuses:  0    success
+Exit statuses:
+  0    success
   1    a definite no: nothing at that position, not appended, cluster degraded
   2    invalid usage: an option, an argument, the cluster string or the key
   3    timed out, and the operation was not applied
