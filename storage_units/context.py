@@ -32,7 +32,7 @@ from corfu.types import Address, Digest, EntryId, Epoch, Incarnation, Offset, Re
 from .index import entry_digest
 from .loads import Loads
 from .settings import UnitSettings
-from .standing import UnitState, frozen_record
+from .state import UnitState, frozen_record
 from .store import Store
 
 DataRequest = Write | FanOutWrite | Offer | Forward | Fill | FillList | Read | Copy | Durable

@@ -51,7 +51,7 @@ from corfu.types import (
 
 from .context import Copies, UnitContext, Wanted
 from .index import JUNK_NAME, StoredEntry
-from .standing import UnitState, layout_record, seal_record
+from .state import UnitState, layout_record, seal_record
 
 _BLOCKS_MAX = 6000
 """Most blocks in one Sealed: some 6 M offsets above closed_until, and it still fits a message."""

@@ -21,7 +21,7 @@ from .index import (
     OffsetIndex,
 )
 from .memory import Memory, Tentatives
-from .standing import ChainPosition, UnitState
+from .state import ChainPosition, UnitState
 
 # What a unit may have held and cannot read.
 

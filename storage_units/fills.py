@@ -14,7 +14,7 @@ from corfu.types import JUNK_ID, OFFSET_MAX, Address, Digest, Epoch, Offset, Ran
 from .context import Copies, UnitContext, Wanted
 from .index import StoredEntry
 from .memory import TentativeEntry
-from .standing import ChainPosition
+from .state import ChainPosition
 from .store import Store
 from .writes import Notices
 

@@ -35,7 +35,7 @@ from .index import (
     index_name,
     is_sound,
 )
-from .standing import ChainPosition
+from .state import ChainPosition
 
 _FIRST_AFTER_S = 60.0
 """A process that just started has other things to do; and one that crash-loops, too."""

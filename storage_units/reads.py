@@ -25,7 +25,7 @@ from corfu.types import OFFSET_MAX, Address, Offset, State
 from .context import UnitContext
 from .memory import ParkedRead, ParkedReads
 from .selection import LISTED_MAX, FastSelector, Selection, Selector
-from .standing import ChainPosition
+from .state import ChainPosition
 
 _RECENT_REACH = 16
 """Among recent entries a filtered Read looks at so many times `read_offsets_max`: that is cheap."""

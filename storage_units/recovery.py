@@ -65,7 +65,7 @@ from .index import (
 )
 from .memory import TentativeEntry
 from .settings import UnitSettings
-from .standing import FLAG_TENTATIVE, OFFSET_KINDS, RecordKind, UnitState, clip_run, run_of
+from .state import FLAG_TENTATIVE, OFFSET_KINDS, RecordKind, UnitState, clip_run, run_of
 from .store import Store
 
 # Who a unit is: the identity file of its data folder.

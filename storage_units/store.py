@@ -40,7 +40,7 @@ from .index import (
     pack_cell,
 )
 from .memory import ConfirmTo, Memory, RecentStreams, TentativeEntry, Tentatives
-from .standing import (
+from .state import (
     UnitState,
     closed_record,
     confirmed_record,

@@ -27,7 +27,7 @@ from corfu.types import JUNK_ID, OFFSET_MAX, Address, EntryId, Epoch, Offset, St
 from .context import Copies, UnitContext
 from .index import EntryName, StoredEntry, entry_digest
 from .memory import Confirmation, Confirmations, ConfirmTo, EarlyNotices, TentativeEntry
-from .standing import ChainPosition
+from .state import ChainPosition
 
 
 class Writes:

@@ -67,7 +67,7 @@ def _fill_begins_at_tail() -> tuple[Patch, ...]:
     return (
         Patch(write_module, "ask_fill", ask_fill),
         Patch(chain_clients, "ask_fill", ask_fill),
-        Patch(Fills, "_seat", chain_position_of),
+        Patch(Fills, "_chain_position", chain_position_of),
     )
 
 

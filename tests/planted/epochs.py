@@ -226,7 +226,8 @@ BUGS = (
                 "forward",
                 (
                     "if refused is not None:",
-                    "late = message.epoch < context.unit_state.sealed and context.unit_state.serving\n"
+                    "late = message.epoch < context.unit_state.sealed"
+                    " and context.unit_state.serving\n"
                     "    if refused is not None and not planted.when(late):",
                 ),
                 ("position is None or position.previous is None:", "position is None:"),
