@@ -18,8 +18,8 @@ from collections.abc import Callable
 
 from msgspec import Struct
 
+from corfu.effects import Effect, Send
 from corfu.messages import Message, Read, ReadDelayed, ReadFiltered
-from corfu.ports import Effect, Send
 from corfu.types import Address, Incarnation, RequestId
 
 Job = Callable[[float], list[Effect]]

@@ -6,7 +6,7 @@ import heapq
 import math
 from collections.abc import Callable
 
-from corfu.ports import Effect
+from corfu.effects import Effect
 
 TimerCallback = Callable[[float], list[Effect] | None]
 """A timer's action. It receives the time, and returns any effects it has not queued itself."""

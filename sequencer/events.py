@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from msgspec import Struct
 
+from corfu.effects import Effect, Persist, Send, Tell
 from corfu.layout import Replica
 from corfu.messages import (
     GetRetention,
@@ -16,7 +17,6 @@ from corfu.messages import (
     SetRetention,
     Trim,
 )
-from corfu.ports import Effect, Persist, Send, Tell
 from corfu.types import Address, Ballot
 
 

@@ -14,6 +14,7 @@ from types import ModuleType
 from typing import TYPE_CHECKING, get_args
 
 from corfu.addresses import is_unspecified
+from corfu.effects import Effect
 from corfu.journal.planner import Journal
 from corfu.layout import Unit
 from corfu.messages import (
@@ -59,7 +60,7 @@ from corfu.messages import (
     UnitView,
     members_of,
 )
-from corfu.ports import DiskOperation, Effect
+from corfu.ports import DiskOperation
 from corfu.scheduler import Scheduler, WorkKind, WorkLimits
 from corfu.timers import Timers
 from corfu.types import (

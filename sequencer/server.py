@@ -24,7 +24,8 @@ from corfu.keys import AccessKey, ClusterKey, Role
 from corfu.layout import Unit
 from corfu.messages import GetImage, GetState, ImagePart, StateIs
 from corfu.ports import DeniedError, Disk, UnansweredError
-from corfu.runtime.disk import FileDisk, ThreadDiskWorker
+from corfu.runtime.disk import FileDisk
+from corfu.runtime.disk_worker import ThreadDiskWorker
 from corfu.runtime.endpoint import asking_driver
 from corfu.runtime.key_files import find_cluster_keys
 from corfu.runtime.key_manager import check_cluster
@@ -40,8 +41,9 @@ from corfu.runtime.serving import (
     print_result,
     reporting_drops,
 )
+from corfu.runtime.sockets import source_towards
 from corfu.runtime.standard_streams import occupy_standard_streams
-from corfu.runtime.udp import bind_udp, source_towards
+from corfu.runtime.udp import bind_udp
 from corfu.types import Address, ClusterId, Incarnation, ReplicaId, Slot, SyncMode, UnitId
 
 from .paxos.storage import (

@@ -8,6 +8,7 @@ from collections.abc import Callable, Sequence
 from msgspec import Struct
 
 from corfu.config import HELD_MAX, WINDOW_OFFSETS_MAX
+from corfu.effects import Effect, Send
 from corfu.messages import (
     AlreadyWritten,
     Copy,
@@ -24,7 +25,6 @@ from corfu.messages import (
     Write,
     WrongEpoch,
 )
-from corfu.ports import Effect, Send
 from corfu.scheduler import Scheduler
 from corfu.timers import Timers
 from corfu.types import Address, Digest, EntryId, Epoch, Incarnation, Offset, RequestId, State

@@ -8,6 +8,7 @@ from collections.abc import Callable, Mapping
 from msgspec import Struct
 
 from corfu.config import HELD_MAX
+from corfu.effects import Effect, Send
 from corfu.layout import Layout, problems
 from corfu.messages import (
     Inspect,
@@ -35,7 +36,6 @@ from corfu.messages import (
     TrimTo,
     WrongEpoch,
 )
-from corfu.ports import Effect, Send
 from corfu.timers import Timers
 from corfu.types import (
     OFFSET_MAX,

@@ -7,8 +7,8 @@ from collections.abc import Mapping, Sequence
 from msgspec import Struct, field
 
 from corfu.config import HELD_MAX
+from corfu.effects import Effect, Send
 from corfu.messages import Fill, Filled, FillList, HeldOffset, NotWritten, Reason
-from corfu.ports import Effect, Send
 from corfu.types import JUNK_ID, OFFSET_MAX, Address, Digest, Epoch, Offset, Range, State
 
 from .context import Copies, UnitContext, Wanted

@@ -13,9 +13,9 @@ from bisect import bisect_left
 from collections import deque
 from collections.abc import Mapping, Sequence
 
+from corfu.effects import Effect, Send
 from corfu.journal.format import journal_name
 from corfu.messages import Fill, Scrub, ScrubIs
-from corfu.ports import Effect, Send
 from corfu.scheduler import WorkKind
 from corfu.timers import Timers
 from corfu.types import Address, Offset, RequestId, State

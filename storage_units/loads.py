@@ -11,8 +11,8 @@ from functools import partial
 
 from msgspec import Struct, field
 
+from corfu.effects import Effect, Fetch
 from corfu.journal.format import DamagedRecordError, journal_name
-from corfu.ports import Effect, Fetch
 from corfu.scheduler import Job, Scheduler, Suspended, WorkKind
 from corfu.types import Digest, EntryId, Offset, State
 

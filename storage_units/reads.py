@@ -8,6 +8,7 @@ from functools import partial
 from msgspec.structs import replace
 
 from corfu.config import ENTRY_BYTES_MAX, HELD_MAX, PART_BYTES_MAX
+from corfu.effects import Effect
 from corfu.filters import Filter
 from corfu.messages import (
     READ_BURST,
@@ -17,7 +18,6 @@ from corfu.messages import (
     ReadFiltered,
     Reason,
 )
-from corfu.ports import Effect
 from corfu.scheduler import WorkKind
 from corfu.timers import Timers
 from corfu.types import OFFSET_MAX, Address, Offset, State

@@ -10,10 +10,10 @@ from msgspec import Struct
 
 from corfu.codec import Encoded
 from corfu.config import BURST_BYTES_MAX, ENTRY_BYTES_MAX, HELD_MAX, PART_BYTES_MAX
+from corfu.effects import Effect, Send, SendEncoded
 from corfu.filters import Filter, streams_in
 from corfu.journal.format import journal_name
 from corfu.messages import KIND_OF, READ_BURST, Copy, Entries, Entry, Read, ReadFiltered
-from corfu.ports import Effect, Send, SendEncoded
 from corfu.scheduler import Job
 from corfu.types import JUNK_ID, OFFSET_MAX, Address, Digest, Offset, State
 

@@ -19,7 +19,8 @@ from pathlib import Path
 from corfu.addresses import parse_reachable, parse_server_address
 from corfu.errors import CorfuError, CorruptionError, UsageError
 from corfu.fastpath import native
-from corfu.runtime.disk import FileDisk, ThreadDiskWorker
+from corfu.runtime.disk import FileDisk
+from corfu.runtime.disk_worker import ThreadDiskWorker
 from corfu.runtime.key_files import find_cluster_keys
 from corfu.runtime.server_log import ServerLog, report_error, run_logged
 from corfu.runtime.serving import (
@@ -32,8 +33,9 @@ from corfu.runtime.serving import (
     print_result,
     reporting_drops,
 )
+from corfu.runtime.sockets import source_towards
 from corfu.runtime.standard_streams import occupy_standard_streams
-from corfu.runtime.udp import bind_udp, source_towards
+from corfu.runtime.udp import bind_udp
 from corfu.types import Address, ClusterId, Incarnation, SyncMode, UnitId
 
 from .process import UnitProcess, format_unit

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any
 
 from msgspec.structs import replace
 
+from corfu.effects import Effect, Persist, Send, Tell
 from corfu.journal.format import journal_name
 from corfu.journal.planner import Journal
 from corfu.messages import (
@@ -54,7 +55,7 @@ from corfu.messages import (
     Write,
     WrongEpoch,
 )
-from corfu.ports import DiskOperation, Effect, Persist, Send, Sync, Tell, WriteAt
+from corfu.ports import DiskOperation, Sync, WriteAt
 from corfu.scheduler import Scheduler, WorkKind, WorkLimits
 from corfu.timers import Timers
 from corfu.types import OFFSET_MAX, Address, Incarnation, Offset, Range

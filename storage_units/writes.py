@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 
 from corfu.config import ENTRY_BYTES_MAX, NOTICE_ENTRIES_MAX
+from corfu.effects import Effect, Send
 from corfu.messages import (
     Deliver,
     Durable,
@@ -21,7 +22,6 @@ from corfu.messages import (
     Write,
     Written,
 )
-from corfu.ports import Effect, Send
 from corfu.types import JUNK_ID, OFFSET_MAX, Address, EntryId, Epoch, Offset, State
 
 from .context import Copies, UnitContext

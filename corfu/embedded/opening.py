@@ -21,7 +21,8 @@ from corfu.journal.format import (
 )
 from corfu.log import close_with_loop
 from corfu.opening import Dictionary, LogOpener, Trace, Tracing, dictionaries_of, trace_of
-from corfu.runtime.disk import FileDisk, ThreadDiskWorker
+from corfu.runtime.disk import FileDisk
+from corfu.runtime.disk_worker import ThreadDiskWorker
 from corfu.runtime.event_loop import EventLoopCheck, until_loop_ends
 from corfu.runtime.loggers import log_opened
 from corfu.runtime.program import UnclosedLogGuard, process_id

@@ -11,7 +11,8 @@ from collections import deque
 from collections.abc import Callable
 from typing import Protocol
 
-from corfu.ports import DiskOperation, DiskWorker, Send, SendEncoded
+from corfu.effects import Send, SendEncoded
+from corfu.ports import DiskOperation, DiskWorker
 
 MARK_IDLE_S = 0.05
 """A mark is written when nothing was committed for so long."""

@@ -5,8 +5,9 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Protocol, runtime_checkable
 
+from corfu.effects import Effect
 from corfu.messages import Message
-from corfu.ports import DiskOperation, Effect
+from corfu.ports import DiskOperation
 from corfu.runtime.committer import CommitLog
 from corfu.types import Address
 

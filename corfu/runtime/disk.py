@@ -2,23 +2,16 @@
 
 from __future__ import annotations
 
-import contextlib
 import errno
 import os
-import queue
 import resource
 import threading
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from pathlib import Path
 from typing import TypeVar
 
-from corfu.journal.execute import execute
-from corfu.ports import Disk, DiskOperation, WriteAt
-
 _ZEROS = bytes(1024 * 1024)
 
-_INLINE_BYTES_MAX = 1 << 20
-"""Written in the caller's thread at most: some 0.3 ms."""
 
 _OPEN_FILES_MAX = 256
 """Descriptors kept open; well below the usual limit of 1,024 a process."""
@@ -29,9 +22,6 @@ _OPEN_FILES_SHARE = 4
 _NO_DESCRIPTOR = (errno.EMFILE, errno.ENFILE)
 
 T = TypeVar("T")
-
-CallSoon = Callable[[Callable[[], None]], object]
-"""An event loop's `call_soon_threadsafe`."""
 
 
 class FileDisk:
@@ -224,155 +214,3 @@ def _write_all(descriptor: int, position: int, data: bytes) -> None:
             raise OSError(errno.EIO, "the disk took nothing of a write")
         position += written
         view = view[written:]
-
-
-class ThreadDiskWorker:
-    """A `DiskWorker` with three threads: for `run`, for `background` and for `fetch`.
-
-    So neither a commit nor a read waits until a spare journal file is written. A commit that
-    syncs nothing is carried out at once, by the caller's thread: a write to the page cache takes
-    less than to hand it to another thread and back.
-
-    After the first failed operation of `run` nothing that `run` was given is carried out any
-    more: what the disk holds is then unknown, and the process has to end.
-    """
-
-    def __init__(
-        self, disk: Disk, call_soon: CallSoon, on_fatal: Callable[[OSError], None]
-    ) -> None:
-        """Start the threads.
-
-        Args:
-            disk: Where the operations go; must be safe to use from three threads.
-            call_soon: Brings a callback to the event loop, from any thread.
-            on_fatal: Called once, on the event loop, when an operation of `run` has failed.
-        """
-        self._disk = disk
-        self._call_soon = call_soon
-        self._on_fatal = on_fatal
-        self._failed = False
-        self._closed = False
-        # Each counted by one thread alone; equal when the thread of `run` has nothing left.
-        self._commits_given = 0
-        self._commits_done = 0
-        self._commits: queue.SimpleQueue[Callable[[], None] | None] = queue.SimpleQueue()
-        self._backgrounds: queue.SimpleQueue[Callable[[], None] | None] = queue.SimpleQueue()
-        self._fetches: queue.SimpleQueue[Callable[[], None] | None] = queue.SimpleQueue()
-        self._queues = (self._commits, self._backgrounds, self._fetches)
-        self._threads = [
-            threading.Thread(target=_work, args=(jobs,), name=f"disk-{number}", daemon=True)
-            for number, jobs in enumerate(self._queues, 1)
-        ]
-        for thread in self._threads:
-            thread.start()
-
-    def run(self, operations: Sequence[DiskOperation], done: Callable[[], None]) -> bool:
-        """See `DiskWorker`."""
-        assert not self._closed
-        if self._commits_given == self._commits_done and _is_short(operations):
-            return self._run(operations)
-        self._commits_given += 1
-
-        def work() -> None:
-            if self._run(operations):
-                self._tell(done)
-            self._commits_done += 1
-
-        self._commits.put(work)
-        return False
-
-    def background(
-        self, operations: Sequence[DiskOperation], done: Callable[[OSError | None], None]
-    ) -> None:
-        """See `DiskWorker`."""
-        assert not self._closed
-        self._backgrounds.put(lambda: self._background(operations, done))
-
-    def fetch(
-        self,
-        name: str,
-        position: int,
-        length: int,
-        done: Callable[[bytes | None], None],
-        *,
-        fresh: bool = False,
-    ) -> None:
-        """See `DiskWorker`."""
-        assert not self._closed
-        self._fetches.put(lambda: self._fetch(name, position, length, done, fresh=fresh))
-
-    def close(self) -> None:
-        """Carry out what was given so far, then end the threads; waits for all of them.
-
-        Callbacks of what was given are still handed to the event loop.
-        """
-        if self._closed:
-            return
-        self._closed = True
-        for jobs in self._queues:
-            jobs.put(None)
-        for thread in self._threads:
-            thread.join()
-
-    def _tell(self, callback: Callable[[], None]) -> None:
-        """Bring a callback to the event loop, if there still is one."""
-        # After a failure a process ends without waiting for a disk that is slow, or hangs.
-        with contextlib.suppress(RuntimeError):
-            self._call_soon(callback)
-
-    def _run(self, operations: Sequence[DiskOperation]) -> bool:
-        if self._failed:
-            return False
-        try:
-            for operation in operations:
-                execute(self._disk, operation)
-        except OSError as error:
-            # Never tried again: after a failed sync the system may call the lost pages clean.
-            self._failed = True
-            failure = error
-            self._tell(lambda: self._on_fatal(failure))
-            return False
-        return True
-
-    def _background(
-        self, operations: Sequence[DiskOperation], done: Callable[[OSError | None], None]
-    ) -> None:
-        failure: OSError | None = None
-        try:
-            for operation in operations:
-                execute(self._disk, operation)
-        except OSError as error:
-            failure = error
-        self._tell(lambda: done(failure))
-
-    def _fetch(
-        self,
-        name: str,
-        position: int,
-        length: int,
-        done: Callable[[bytes | None], None],
-        *,
-        fresh: bool,
-    ) -> None:
-        try:
-            if fresh:
-                self._disk.forget(name)
-            data: bytes | None = self._disk.read(name, position, length)
-        except OSError:
-            data = None
-        self._tell(lambda: done(data))
-
-
-def _is_short(operations: Sequence[DiskOperation]) -> bool:
-    """Tell whether these are writes to the page cache alone, and not many bytes."""
-    size = 0
-    for operation in operations:
-        if not isinstance(operation, WriteAt):
-            return False
-        size += len(operation.data)
-    return size <= _INLINE_BYTES_MAX
-
-
-def _work(jobs: queue.SimpleQueue[Callable[[], None] | None]) -> None:
-    while (job := jobs.get()) is not None:
-        job()

@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Any, assert_never
 from msgspec import structs
 
 from corfu.codec import encode
+from corfu.effects import Effect, Fetch, Persist, Send, SendEncoded, Tell
 from corfu.link import Link, LinkCounters
 from corfu.link.access import ROLE_BY_FIELDS, Denial, KeyPolicy
 from corfu.link.peers import Stranger
@@ -40,14 +41,8 @@ from corfu.ports import (
     DeniedError,
     DiskOperation,
     DiskWorker,
-    Effect,
-    Fetch,
     OtherClusterError,
-    Persist,
-    Send,
-    SendEncoded,
     Take,
-    Tell,
     UnansweredError,
 )
 from corfu.runtime.committer import COMMIT_BOUNDS_US, Committer
@@ -60,8 +55,10 @@ from corfu.runtime.cores import (
     SchedulingCore,
     WatchedCore,
 )
+from corfu.runtime.direct_udp import DirectDatagrams
 from corfu.runtime.load import GRACE_S, LoopDelay, TimeoutGrace
-from corfu.runtime.udp import DirectDatagrams, LookUp, family_of, system_look_up
+from corfu.runtime.resolver import LookUp, system_look_up
+from corfu.runtime.sockets import family_of
 from corfu.types import Address, RequestId
 
 if TYPE_CHECKING:

@@ -25,7 +25,8 @@ from corfu.link import KeyPolicy, Link
 from corfu.ports import Datagrams, DiskWorker
 from corfu.runtime.cores import Core
 from corfu.runtime.driver import Driver
-from corfu.runtime.udp import BoundDatagrams, LookUp, bind_udp, look_up_now
+from corfu.runtime.resolver import LookUp, look_up_now
+from corfu.runtime.udp import BoundDatagrams, bind_udp
 from corfu.types import Address, ClusterId, Incarnation
 
 if TYPE_CHECKING:

@@ -17,8 +17,9 @@ from corfu.errors import CorfuError
 from corfu.keys import ClusterKey
 from corfu.runtime.disk import FileDisk
 from corfu.runtime.key_manager import check_cluster
+from corfu.runtime.sockets import overflows
 from corfu.runtime.standard_streams import write_fully
-from corfu.runtime.udp import BoundDatagrams, overflows
+from corfu.runtime.udp import BoundDatagrams
 from corfu.types import Address, ClusterId
 
 LOCK_NAME = "lock"

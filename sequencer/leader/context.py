@@ -13,9 +13,10 @@ from typing import Any, Protocol
 from msgspec import Struct
 from msgspec.structs import replace
 
+from corfu.effects import Effect
 from corfu.layout import Unit
 from corfu.messages import Message
-from corfu.ports import Clock, Effect, Network, UnansweredError
+from corfu.ports import Clock, Network, UnansweredError
 from corfu.sequencer.replica import ReplicaCore
 from corfu.sequencer.settings import SequencerSettings
 from corfu.sequencer.state.model import ApplyResult, Command, ReplicaState

@@ -17,6 +17,7 @@ import corfu.storage_units.index
 import corfu.storage_units.recovery
 import corfu.storage_units.unit
 import corfu.storage_units.writes
+from corfu.effects import Effect, Send
 from corfu.journal import format as journal_format
 from corfu.journal.execute import execute
 from corfu.journal.files import Releases
@@ -26,18 +27,7 @@ from corfu.journal.planner import Journal, replace_file
 from corfu.journal.recovery import Recovered, _Recovery
 from corfu.journal.state import InDoubtTail
 from corfu.messages import Message, Sealed
-from corfu.ports import (
-    Allocate,
-    Disk,
-    DiskOperation,
-    Effect,
-    Remove,
-    Rename,
-    Send,
-    Sync,
-    SyncFolder,
-    WriteAt,
-)
+from corfu.ports import Allocate, Disk, DiskOperation, Remove, Rename, Sync, SyncFolder, WriteAt
 from corfu.storage_units.index import FileIndex
 from corfu.storage_units.unit import StorageUnit
 from corfu.types import Address

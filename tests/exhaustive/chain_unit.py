@@ -11,11 +11,11 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
+from corfu.effects import Effect, Send
 from corfu.journal.planner import Journal
 from corfu.journal.recovery import allocate_spares
 from corfu.layout import Layout
 from corfu.messages import Entries, Filled, Install, Message, Seal, Stored, Written
-from corfu.ports import Effect, Send
 from corfu.storage_units.context import UnitContext
 from corfu.storage_units.control import Control, Neighbours, Rebuilds, Repair
 from corfu.storage_units.healing import Mending, Scrubbing

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 
+from corfu.effects import Effect, Send
 from corfu.journal.execute import execute_all
 from corfu.journal.planner import Journal
-from corfu.ports import DiskOperation, Effect, Send
+from corfu.ports import DiskOperation
 from corfu.runtime.committer import Committer
 from tests.unit.corfu.fake_disk import FakeDisk
 

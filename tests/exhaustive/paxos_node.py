@@ -11,9 +11,9 @@ import random
 from collections.abc import Hashable
 from typing import NamedTuple
 
+from corfu.effects import Effect, Send, Tell
 from corfu.journal.format import JournalRecord, JournalSettings
 from corfu.messages import Heartbeat, HeartbeatAck, OpenSlot, PaxosMessage, Promise, UnitView
-from corfu.ports import Effect, Send, Tell
 from corfu.sequencer.events import Alarm, PendingEffects, ReplicaRemoved
 from corfu.sequencer.paxos.acceptor import Acceptor, AcceptorDoubt
 from corfu.sequencer.paxos.catchup import CatchupHandler

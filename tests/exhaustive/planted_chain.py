@@ -10,6 +10,7 @@ from msgspec.structs import replace
 from corfu.client import write as write_module
 from corfu.client.cluster import Cluster
 from corfu.client.write import Inconclusive, WriteOutcome
+from corfu.effects import Effect, Send
 from corfu.messages import (
     FanOutWrite,
     Fill,
@@ -24,7 +25,7 @@ from corfu.messages import (
     Written,
     WrongEpoch,
 )
-from corfu.ports import Effect, Send, UnansweredError
+from corfu.ports import UnansweredError
 from corfu.storage_units import fills as fills_module
 from corfu.storage_units import recovery as recovery_module
 from corfu.storage_units import writes as writes_module

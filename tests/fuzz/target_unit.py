@@ -9,6 +9,7 @@ from msgspec.structs import replace
 
 from corfu import codec
 from corfu.config import WINDOW_OFFSETS_MAX
+from corfu.effects import Send
 from corfu.fastpath import native
 from corfu.link import Link
 from corfu.messages import (
@@ -34,7 +35,6 @@ from corfu.messages import (
     Written,
     members_of,
 )
-from corfu.ports import Send
 from corfu.types import Address, EntryId, Epoch, Incarnation, Offset, Range, State
 from tests.unit.storage_units.role_bench import FastPathBench
 from tests.unit.storage_units.unit_bench import (

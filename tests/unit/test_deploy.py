@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 import yaml
 
-from corfu.runtime.udp import BUFFER_BYTES
+from corfu.runtime.sockets import BUFFER_BYTES
 from corfu.sequencer import server as sequencer
 from corfu.storage_units import server as storage
 from corfu.tools.cli.failure import Status

@@ -7,8 +7,9 @@ from collections.abc import Callable, Iterator
 
 import pytest
 
+from corfu.effects import Send
 from corfu.messages import Pong
-from corfu.ports import DiskOperation, Send, Sync
+from corfu.ports import DiskOperation, Sync
 from corfu.runtime.committer import MARK_IDLE_S, Committer
 from corfu.tools.lab.sim.loop import VirtualLoop
 from corfu.types import Address, Incarnation, RequestId, UnitId

@@ -27,7 +27,8 @@ from corfu.ports import (
     SyncFolder,
     WriteAt,
 )
-from corfu.runtime.disk import FileDisk, ThreadDiskWorker
+from corfu.runtime.disk import FileDisk
+from corfu.runtime.disk_worker import ThreadDiskWorker
 from tests.unit.corfu.fake_disk import FakeDisk
 from tests.unit.corfu.journal_folder import IDENTITY, SETTINGS, data_record
 

@@ -12,6 +12,7 @@ from types import ModuleType
 import pytest
 
 from corfu.config import LinkSettings
+from corfu.effects import Effect, Fetch, Persist, Send
 from corfu.fastpath import native
 from corfu.link import Link
 from corfu.messages import (
@@ -24,7 +25,7 @@ from corfu.messages import (
     Pong,
     SpaceIs,
 )
-from corfu.ports import Effect, Fetch, Persist, Send, UnansweredError
+from corfu.ports import UnansweredError
 from corfu.runtime.committer import MARK_IDLE_S, SPARE_RETRY_S
 from corfu.runtime.driver import Driver
 from corfu.runtime.endpoint import fast_path_endpoint

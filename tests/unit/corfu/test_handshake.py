@@ -14,6 +14,7 @@ from corfu import AccessError, UnavailableError
 from corfu.client.cluster import Cluster
 from corfu.client.settings import ClientSettings
 from corfu.config import LinkSettings
+from corfu.effects import Send
 from corfu.fastpath import native
 from corfu.keys import ClusterKey, Role
 from corfu.link import KeyPolicy
@@ -33,7 +34,7 @@ from corfu.messages import (
     Write,
     Written,
 )
-from corfu.ports import DeniedError, Send, UnansweredError
+from corfu.ports import DeniedError, UnansweredError
 from corfu.runtime.endpoint import open_endpoint
 from corfu.tools.lab.sim.loop import VirtualLoop
 from corfu.types import Address, State

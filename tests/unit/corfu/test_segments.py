@@ -8,7 +8,7 @@ import socket
 from hypothesis import given
 from hypothesis import strategies as st
 
-from corfu.runtime.udp import RUN_BYTES_MAX, RUN_DATAGRAMS_MAX, Alone, Run, can_cut, runs
+from corfu.runtime.segmentation import RUN_BYTES_MAX, RUN_DATAGRAMS_MAX, Alone, Run, can_cut, runs
 from corfu.types import Address
 
 A, B = Address("127.0.0.1", 1), Address("127.0.0.1", 2)

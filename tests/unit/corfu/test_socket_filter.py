@@ -12,7 +12,7 @@ from corfu.config import CIPHER_OVERHEAD_BYTES
 from corfu.keys import CLUSTER_KEYS_MAX, ClusterKey, Role
 from corfu.link import KeyPolicy, cipher
 from corfu.runtime.socket_filter import FAVOURED_MAX, FLOOD_PER_S, SocketFilter
-from corfu.runtime.udp import drops
+from corfu.runtime.sockets import drops
 from corfu.types import Address
 
 *KEYS, FOREIGN = (ClusterKey.of(b"cluster!", bytes([n]) * 32) for n in range(CLUSTER_KEYS_MAX + 1))

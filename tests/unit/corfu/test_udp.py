@@ -15,11 +15,11 @@ import pytest
 import uvloop
 
 from corfu.config import LOOPBACK_DATAGRAM_BYTES_MAX, LinkSettings
+from corfu.effects import Effect, Send
 from corfu.fastpath import native
 from corfu.keys import ClusterKey, Role
 from corfu.link import KeyPolicy, Link
 from corfu.messages import Message, Ping, Pong, Write, Written
-from corfu.ports import Effect, Send
 from corfu.runtime.driver import Driver
 from corfu.runtime.endpoint import open_endpoint
 from corfu.runtime.serving import reporting_drops
@@ -147,7 +147,7 @@ def test_what_waits_in_a_full_buffer_is_cut_nowhere(monkeypatch: pytest.MonkeyPa
             return super().sendto(*arguments)  # type: ignore[call-overload, no-any-return]
 
     async def main() -> None:
-        monkeypatch.setattr("corfu.runtime.udp.socket.socket", Full)
+        monkeypatch.setattr("corfu.runtime.sockets.socket.socket", Full)
         a = await bind(HOST, 0)
         monkeypatch.undo()
         # One that joins nothing.
@@ -227,7 +227,7 @@ def test_small_receive_buffer_is_warned_about(
         a = await bind_udp(HOST, 0, warn=warnings.append)
         assert bool(warnings) == (a.recv_buffer_bytes < 4 << 20)
         await closed(a)
-        monkeypatch.setattr("corfu.runtime.udp.BUFFER_BYTES", 1 << 30)
+        monkeypatch.setattr("corfu.runtime.sockets.BUFFER_BYTES", 1 << 30)
         b = await bind_udp(HOST, 0, warn=warnings.append)
         assert "net.core.rmem_max" in warnings[-1]
         await closed(b)

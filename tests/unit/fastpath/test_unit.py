@@ -11,6 +11,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
+from corfu.effects import Effect, Fetch, Send
 from corfu.journal.execute import execute_all
 from corfu.journal.recovery import allocate_spares
 from corfu.messages import (
@@ -25,7 +26,7 @@ from corfu.messages import (
     ReadFiltered,
     Write,
 )
-from corfu.ports import DiskOperation, Effect, Fetch, Send
+from corfu.ports import DiskOperation
 from corfu.types import OFFSET_MAX, Address, Epoch, Incarnation, Offset, RequestId
 from tests.filtering import entry_of
 from tests.size import some

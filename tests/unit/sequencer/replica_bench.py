@@ -13,11 +13,11 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from types import ModuleType
 
+from corfu.effects import Effect, Send, Tell
 from corfu.journal.execute import execute_all
 from corfu.journal.format import JournalSettings
 from corfu.layout import Leader, Replica, Unit
 from corfu.messages import GetToken, Grant, Message, Probe, Probed
-from corfu.ports import Effect, Send, Tell
 from corfu.sequencer.events import Alarm, ReplicaRemoved, TermStarted
 from corfu.sequencer.paxos.storage import (
     ReplicaIdentity,

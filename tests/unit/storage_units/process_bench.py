@@ -8,6 +8,7 @@ from dataclasses import dataclass, field
 
 from msgspec.structs import replace
 
+from corfu.effects import Effect
 from corfu.layout import Layout, Unit
 from corfu.link import Link
 from corfu.messages import (
@@ -17,7 +18,7 @@ from corfu.messages import (
     Registered,
     Sealed,
 )
-from corfu.ports import Datagrams, Effect
+from corfu.ports import Datagrams
 from corfu.runtime.driver import Driver
 from corfu.storage_units.process import UnitProcess, format_unit
 from corfu.storage_units.recovery import UnitIdentity, read_identity

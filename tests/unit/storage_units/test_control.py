@@ -6,6 +6,7 @@ import pytest
 from msgspec.structs import replace
 
 from corfu.config import BLOCK_OFFSETS
+from corfu.effects import Persist, Send
 from corfu.messages import (
     Block,
     Copy,
@@ -26,7 +27,6 @@ from corfu.messages import (
     Trimmed,
     WrongEpoch,
 )
-from corfu.ports import Persist, Send
 from corfu.storage_units import store
 from corfu.storage_units.index import entry_digest, held_digest
 from corfu.storage_units.process import format_unit

@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
+from corfu.effects import Persist, Send
 from corfu.layout import Segment
 from corfu.messages import (
     Copy,
@@ -22,7 +23,6 @@ from corfu.messages import (
     Write,
     WrongEpoch,
 )
-from corfu.ports import Persist, Send
 from corfu.storage_units.index import entry_digest
 from corfu.storage_units.settings import UnitSettings
 from corfu.storage_units.store import Store

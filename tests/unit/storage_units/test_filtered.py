@@ -6,6 +6,7 @@ import pytest
 from msgspec.structs import replace
 
 from corfu import codec
+from corfu.effects import Fetch, Send
 from corfu.entry import encode_entry, head_of
 from corfu.filters import ALL_SLOTS, slot_bits
 from corfu.messages import (
@@ -18,7 +19,6 @@ from corfu.messages import (
     Reason,
     WrongEpoch,
 )
-from corfu.ports import Fetch, Send
 from corfu.storage_units.selection import LISTED_MAX
 from corfu.storage_units.settings import UnitSettings
 from corfu.types import OFFSET_MAX, Range, State

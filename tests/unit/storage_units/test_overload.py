@@ -5,6 +5,7 @@ from collections import Counter
 import pytest
 from msgspec.structs import replace
 
+from corfu.effects import Fetch, Persist
 from corfu.filters import ALL_SLOTS
 from corfu.messages import (
     Copy,
@@ -20,7 +21,6 @@ from corfu.messages import (
     Written,
     WrongEpoch,
 )
-from corfu.ports import Fetch, Persist
 from corfu.storage_units.settings import UnitSettings
 from corfu.types import OFFSET_MAX, RequestId, State
 from tests.filtering import entry_of

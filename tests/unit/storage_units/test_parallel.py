@@ -8,6 +8,7 @@ import pytest
 from msgspec.structs import replace
 
 from corfu.config import NOTICE_ENTRIES_MAX
+from corfu.effects import Effect, Persist, Send
 from corfu.journal.execute import execute_all
 from corfu.messages import (
     Copy,
@@ -27,7 +28,6 @@ from corfu.messages import (
     Write,
     Written,
 )
-from corfu.ports import Effect, Persist, Send
 from corfu.storage_units.index import cell_place, entry_digest, index_name
 from corfu.types import Address, Epoch, Incarnation, Offset, Range, RequestId, State
 from tests.unit.storage_units.unit_bench import (

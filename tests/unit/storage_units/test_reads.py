@@ -8,8 +8,8 @@ import pytest
 from msgspec.structs import replace
 
 from corfu.config import PART_BYTES_MAX
+from corfu.effects import Effect, Fetch, Persist, Send
 from corfu.messages import Copy, Entries, Entry, Reason, Refused, Write, WrongEpoch
-from corfu.ports import Effect, Fetch, Persist, Send
 from corfu.storage_units.index import entry_digest
 from corfu.storage_units.settings import UnitSettings
 from corfu.types import JUNK_ID, Digest, Epoch, Offset, Range, State

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from corfu.effects import Send
 from corfu.layout import Segment
 from corfu.messages import (
     Copy,
@@ -18,7 +19,6 @@ from corfu.messages import (
     Refused,
     WrongEpoch,
 )
-from corfu.ports import Send
 from corfu.storage_units.index import entry_digest
 from corfu.storage_units.recovery import write_identity
 from corfu.storage_units.settings import UnitSettings

@@ -7,9 +7,9 @@ from itertools import pairwise
 import pytest
 from msgspec.structs import replace
 
+from corfu.effects import Effect, Fetch, Send
 from corfu.journal.format import journal_name
 from corfu.messages import Copy, Entries, Fill, Inspect, Inspected, Reason, Refused, Scrub, ScrubIs
-from corfu.ports import Effect, Fetch, Send
 from corfu.storage_units.index import SERIAL_AT, cell_place, index_name
 from corfu.storage_units.settings import UnitSettings
 from corfu.types import Incarnation, Offset, Range, RequestId, State

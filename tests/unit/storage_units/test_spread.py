@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
+from corfu.effects import Effect, Persist, Send
 from corfu.layout import Segment
 from corfu.messages import (
     FEATURE_FAN_OUT,
@@ -38,7 +39,6 @@ from corfu.messages import (
     Written,
     WrongEpoch,
 )
-from corfu.ports import Effect, Persist, Send
 from corfu.storage_units.index import entry_digest
 from corfu.types import JUNK_ID, Digest, Epoch, Offset, Range, State, UnitId
 from tests.unit.storage_units import unit_bench

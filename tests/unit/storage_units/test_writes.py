@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
+from corfu.effects import Persist, Send
 from corfu.journal.execute import execute_all
 from corfu.messages import (
     AlreadyWritten,
@@ -19,7 +20,6 @@ from corfu.messages import (
     WrongEpoch,
 )
 from corfu.messages.units import Inspect
-from corfu.ports import Persist, Send
 from corfu.storage_units.settings import UnitSettings
 from corfu.types import JUNK_ID, OFFSET_MAX, Address, Digest, Epoch, Offset, State
 from tests.unit.storage_units.unit_bench import (

@@ -11,6 +11,7 @@ from typing import ClassVar
 from msgspec.structs import replace
 
 from corfu import codec
+from corfu.effects import Effect, Fetch, Persist, Send, SendEncoded
 from corfu.journal.execute import execute_all
 from corfu.journal.recovery import allocate_spares
 from corfu.layout import Layout, Leader, Replica, Segment, Unit
@@ -25,7 +26,6 @@ from corfu.messages import (
     TrimTo,
     Write,
 )
-from corfu.ports import Effect, Fetch, Persist, Send, SendEncoded
 from corfu.storage_units.process import format_unit
 from corfu.storage_units.recovery import UnitIdentity, read_identity, recover_store
 from corfu.storage_units.settings import UnitSettings

@@ -33,7 +33,7 @@ const CALL_BUFFERS: usize = 16;
 /// tried again after this many single ones.
 const SINGLE_RECEIVES: u8 = 8;
 
-/// Socket counters, named as in `corfu.runtime.udp.UdpCounters`.
+/// Socket counters, named as in `corfu.runtime.sockets.UdpCounters`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[allow(missing_docs)]
 pub struct Counters {

@@ -1,4 +1,4 @@
-//! Bindings of the endpoint and its socket, for `corfu.runtime.driver` and `corfu.runtime.udp`.
+//! Bindings of the endpoint and its socket, for `corfu.runtime.driver` and `direct_udp`.
 
 use std::sync::{Mutex, MutexGuard};
 
@@ -397,7 +397,7 @@ impl Socket {
         })
     }
 
-    /// The fields of `corfu.runtime.udp.UdpCounters`, in their order.
+    /// The fields of `corfu.runtime.sockets.UdpCounters`, in their order.
     fn counts(&self) -> (u64, u64, u64, u64, u64, u64, u64, u64) {
         let counted = &self.socket.counters;
         (

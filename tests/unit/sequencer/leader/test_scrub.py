@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import pytest
 
+from corfu.effects import Effect
 from corfu.errors import LostError
 from corfu.journal.format import journal_name
 from corfu.messages import Inspect, Scrub, ScrubIs
-from corfu.ports import Effect
 from corfu.storage_units.control import Repair
 from corfu.storage_units.index import SERIAL_AT, cell_place
 from corfu.storage_units.process import UnitProcess

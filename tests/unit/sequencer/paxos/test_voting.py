@@ -8,6 +8,7 @@ from collections.abc import Sequence
 import pytest
 
 from corfu import schema
+from corfu.effects import Effect, Persist, Send, Tell
 from corfu.journal.execute import execute_all
 from corfu.messages import (
     Accept,
@@ -28,7 +29,6 @@ from corfu.messages import (
     Promise,
     TailIs,
 )
-from corfu.ports import Effect, Persist, Send, Tell
 from corfu.sequencer.events import Alarm
 from corfu.sequencer.paxos.acceptor import AcceptorDoubt
 from corfu.sequencer.paxos.context import PaxosPhase

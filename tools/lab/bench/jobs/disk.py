@@ -9,9 +9,10 @@ from collections import deque
 from collections.abc import Callable
 from pathlib import Path
 
-from corfu.ports import Send
+from corfu.effects import Send
 from corfu.runtime.committer import Committer
-from corfu.runtime.disk import FileDisk, ThreadDiskWorker
+from corfu.runtime.disk import FileDisk
+from corfu.runtime.disk_worker import ThreadDiskWorker
 from corfu.storage_units.process import UnsyncedWorker
 from corfu.storage_units.settings import UnitSettings
 from corfu.tools.lab.bench.stats.meter import Meter

@@ -12,6 +12,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from pathlib import Path
 
+from corfu.effects import Effect, Send
 from corfu.journal.execute import execute_all
 from corfu.journal.recovery import allocate_spares
 from corfu.layout import Layout, Leader, Replica, Segment, Unit
@@ -25,7 +26,7 @@ from corfu.messages import (
     Write,
     WrongEpoch,
 )
-from corfu.ports import DiskOperation, Effect, Send, Sync
+from corfu.ports import DiskOperation, Sync
 from corfu.runtime.disk import FileDisk
 from corfu.storage_units.process import format_unit
 from corfu.storage_units.recovery import UnitIdentity, read_identity, recover_store

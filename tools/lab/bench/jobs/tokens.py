@@ -15,11 +15,11 @@ from dataclasses import dataclass
 from types import ModuleType
 from typing import TYPE_CHECKING
 
+from corfu.effects import Effect
 from corfu.errors import UnavailableError
 from corfu.fastpath import native
 from corfu.link import Link
 from corfu.messages import GetToken, Grant, Message, NotLeader, Rejected, Rejection
-from corfu.ports import Effect
 from corfu.runtime.committer import CommitLog
 from corfu.runtime.endpoint import Asking, open_asking
 from corfu.tools.cli.admin_client import ask_health
