@@ -12,6 +12,6 @@ from __future__ import annotations
 
 from corfu.link.access import KeyPolicy
 from corfu.link.core import Delivery, Link
-from corfu.link.transfer import LinkCounters
+from corfu.link.counters import LinkCounters
 
 __all__ = ["Delivery", "KeyPolicy", "Link", "LinkCounters"]

@@ -22,7 +22,7 @@ from corfu import codec
 from corfu.codec import HEADER_BYTES, NO_CLUSTER
 from corfu.config import CIPHER_OVERHEAD_BYTES
 from corfu.keys import ClusterKey, Role, derive
-from corfu.link.transfer import FRAGMENT_ACK, GREETING, LINK_KINDS_MIN, PASS, QUESTION, REFUSAL
+from corfu.link.control import FRAGMENT_ACK, GREETING, LINK_KINDS_MIN, PASS, QUESTION, REFUSAL
 from corfu.types import Address, ClusterId
 
 MAGIC = b"\xc0\xf5"

@@ -25,7 +25,7 @@ from corfu.keys import AccessKey, KeyName, Role, cluster_key_of, role_of
 from corfu.link import cipher
 from corfu.link.access import Denial, DenialReason, KeyPolicy, denial, role_needed, role_text
 from corfu.link.cipher import DatagramCipher, evict_for
-from corfu.link.transfer import (
+from corfu.link.control import (
     FRAGMENT_ACK,
     FRAGMENT_PROBE,
     QUESTION,

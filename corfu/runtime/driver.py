@@ -21,7 +21,7 @@ from corfu.codec import encode
 from corfu.effects import Effect, Fetch, Persist, Send, SendEncoded, Tell
 from corfu.link import Link, LinkCounters
 from corfu.link.access import ROLE_BY_FIELDS, Denial, KeyPolicy
-from corfu.link.peers import Stranger
+from corfu.link.foreign_clusters import Stranger
 from corfu.messages import (
     REPLIES,
     Count,

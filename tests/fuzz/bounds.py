@@ -9,9 +9,9 @@ from types import FrameType
 
 from corfu.config import LinkSettings
 from corfu.link import Link
-from corfu.link.core import PEERS_MAX
-from corfu.link.peers import WAITING_BYTES_MAX
-from corfu.link.transfer import COMPLETED_MAX, PARTIAL_BYTES_MIN
+from corfu.link.address_validation import WAITING_BYTES_MAX
+from corfu.link.reassembly import COMPLETED_MAX, PARTIAL_BYTES_MIN
+from corfu.link.sender import PEERS_MAX
 
 LINK = LinkSettings(reassembly_bytes_max=1 << 20)
 """A small bound of bodies under way, so that a run meets it all the time."""

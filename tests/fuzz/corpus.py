@@ -23,7 +23,7 @@ from corfu.codec import (
     encode_whole,
     shape_of,
 )
-from corfu.link.transfer import (
+from corfu.link.control import (
     COMPLETE,
     FLAG_TRANSFER,
     FRAGMENT_ACK,
@@ -34,9 +34,8 @@ from corfu.link.transfer import (
     FragmentProbe,
     encode_ack,
     encode_probe,
-    fragment_frame,
-    fragments_of,
 )
+from corfu.link.transfer import fragment_frame, fragments_of
 from corfu.messages import KINDS, Message
 from corfu.types import ClusterId, Epoch, Offset, RequestId
 

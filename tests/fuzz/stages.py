@@ -6,8 +6,8 @@ from dataclasses import dataclass, field, fields
 
 from corfu.codec import shape_of
 from corfu.link import Link
+from corfu.link.control import LINK_KINDS_MIN
 from corfu.link.core import Delivery
-from corfu.link.transfer import LINK_KINDS_MIN
 from corfu.messages import KINDS, Message
 from corfu.types import Address
 

@@ -12,7 +12,8 @@ from corfu.client import cluster
 from corfu.codec import OPEN_KINDS
 from corfu.link import core
 from corfu.link.cipher import DatagramCipher
-from corfu.link.transfer import FRAGMENT_ACK, FRAGMENT_PROBE, Reassembly
+from corfu.link.control import FRAGMENT_ACK, FRAGMENT_PROBE
+from corfu.link.reassembly import Reassembly
 from corfu.messages import KINDS, Grant
 from corfu.sequencer.handlers.tokens import Grants
 from corfu.sequencer.paxos import node

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
+from corfu.link.address_validation import Gate
 from corfu.link.cipher import DatagramCipher
 from corfu.link.handshake import Handshaker
-from corfu.link.peers import Gate
 from corfu.messages import KIND_OF, Trim
 from corfu.runtime.key_manager import KeyManager
 

@@ -15,7 +15,7 @@ import corfu.journal.format
 import corfu.journal.state
 import corfu.labels
 import corfu.layout
-import corfu.link.transfer
+import corfu.link.control
 import corfu.messages
 import corfu.sequencer.paxos.storage
 import corfu.sequencer.state.model
@@ -51,7 +51,7 @@ MODULES = (
     corfu.layout,
     corfu.journal.format,
     corfu.journal.state,
-    corfu.link.transfer,
+    corfu.link.control,
     corfu.messages,
     corfu.sequencer.paxos.storage,
     corfu.sequencer.state.model,

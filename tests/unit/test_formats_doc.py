@@ -12,7 +12,7 @@ import corfu.embedded.folder
 import corfu.entry
 import corfu.journal.format
 import corfu.layout
-import corfu.link.transfer
+import corfu.link.control
 import corfu.messages
 import corfu.sequencer.paxos.storage
 import corfu.sequencer.state.model
@@ -108,7 +108,7 @@ def test_fragments_example_is_what_a_link_sends() -> None:
 
 
 def test_link_control_examples_agree() -> None:
-    control = corfu.link.transfer
+    control = corfu.link.control
     assert control.encode_probe(value_of("probe")) == hex_of("probe")
     assert control.decode_probe(hex_of("probe")) == value_of("probe")
     assert control.encode_ack(value_of("ack")) == hex_of("ack")

@@ -20,7 +20,7 @@ import corfu.goals
 import corfu.journal.format
 import corfu.journal.state
 import corfu.layout
-import corfu.link.transfer
+import corfu.link.control
 import corfu.messages
 import corfu.sequencer.paxos.storage
 import corfu.sequencer.state.model
@@ -40,8 +40,8 @@ from tests.unit.formats_document import DATA_MESSAGES, DOCUMENT, rows_of
 U64 = struct.Struct("<Q")
 LAYOUTS: dict[str, tuple[struct.Struct, ...]] = {
     "Frame header": (codec._HEAD, codec._DIGEST),
-    "FragmentProbe": (corfu.link.transfer._PROBE,),
-    "FragmentAck": (corfu.link.transfer._ACK,),
+    "FragmentProbe": (corfu.link.control._PROBE,),
+    "FragmentAck": (corfu.link.control._ACK,),
     "Entry": (corfu.entry._HEAD,),
     "Compressed entry": (corfu.entry._EXPANDED_DICTIONARY,),
     "File header": (corfu.journal.format._FILE, struct.Struct("<440x"), U64),

@@ -8,7 +8,7 @@ import pytest
 
 from corfu.client.log_client import LogClient
 from corfu.errors import AppendError, UsageError
-from corfu.link.peers import REFUSALS_GAP_S
+from corfu.link.foreign_clusters import REFUSALS_GAP_S
 from corfu.messages import GetTail, Message
 from corfu.ports import OtherClusterError
 from corfu.types import Address, ClusterId

@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from corfu.link.core import DELAY_S_MAX
+from corfu.link.sender import DELAY_S_MAX
 from corfu.messages import Read, ReadDelayed
 from corfu.runtime.load import LoopDelay, TimeoutGrace
 from corfu.runtime.udp import bind_udp

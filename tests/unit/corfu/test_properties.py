@@ -10,7 +10,9 @@ from hypothesis import strategies as st
 from corfu import schema
 from corfu.codec import Frame
 from corfu.layout import Layout, Segment, merged, overlap, problems
-from corfu.link.transfer import FLAG_TRANSFER, LinkCounters, Reassembly
+from corfu.link.control import FLAG_TRANSFER
+from corfu.link.counters import LinkCounters
+from corfu.link.reassembly import Reassembly
 from corfu.storage_units.state import chain_positions_of
 from corfu.types import (
     Address,

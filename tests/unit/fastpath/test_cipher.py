@@ -10,8 +10,8 @@ import pytest
 from corfu import codec
 from corfu.keys import ClusterKey, Role
 from corfu.link import cipher
+from corfu.link.control import FRAGMENT_ACK, FRAGMENT_PROBE, GREETING, PASS, QUESTION, REFUSAL
 from corfu.link.handshake import ANSWER_BY_KIND, ROLE_BY_KIND
-from corfu.link.transfer import FRAGMENT_ACK, FRAGMENT_PROBE, GREETING, PASS, QUESTION, REFUSAL
 from corfu.messages import KIND_OF, Forward, Read, Trim, Write, Written
 from corfu.types import Address
 

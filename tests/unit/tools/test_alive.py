@@ -7,7 +7,7 @@ import socket
 import pytest
 
 from corfu.codec import NO_CLUSTER, Frame, encode_frame
-from corfu.link.transfer import (
+from corfu.link.control import (
     FRAGMENT_ACK,
     FRAGMENT_PROBE,
     GREETING,

@@ -30,7 +30,7 @@ const CONTROL: u8 = 0x12;
 const READER: u8 = 1;
 const SERVER: u8 = 4;
 
-// The refusal frame kind and the subjects of probes, as in `corfu/link/transfer.py`.
+// The refusal frame kind and the subjects of probes, as in `corfu/link/control.py`.
 const REFUSAL: u8 = 242;
 const HANDSHAKE: u8 = 0;
 const QUESTION: u8 = 254;

@@ -18,7 +18,7 @@ use crate::link::reassembly::Reassembler;
 use crate::shared::Shared;
 use crate::unit::fills::FILL;
 
-/// The first message kind that is reserved for the link layer (`corfu/link/transfer.py`).
+/// The first message kind that is reserved for the link layer (`corfu/link/control.py`).
 pub const LINK_KINDS_MIN: u8 = 240;
 
 /// Maximum number of receive buffers kept for reuse.

@@ -1,5 +1,5 @@
 //! Gap reports: the `FragmentAck` with which a receiver lists the lost fragments of a burst.
-//! Mirrors the burst handling in `corfu/link/transfer.py`.
+//! Mirrors the burst handling in `corfu/link/reassembly.py`.
 
 use crate::link::frame::Head;
 

@@ -1,4 +1,4 @@
-//! Packs outgoing messages into datagrams. Mirrors `corfu/link/peers.py`.
+//! Packs outgoing messages into datagrams. Mirrors `corfu/link/outbox.py`.
 
 use std::collections::VecDeque;
 use std::net::SocketAddr;

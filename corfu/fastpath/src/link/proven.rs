@@ -1,13 +1,13 @@
 //! Address validation, which prevents traffic amplification. The fast path sends long replies only
 //! to addresses that have recently proved that they receive our datagrams. Other requests go to
-//! Python, which asks for a proof first (`corfu/link/peers.py`).
+//! Python, which asks for a proof first (`corfu/link/address_validation.py`).
 
 use std::collections::HashMap;
 use std::net::SocketAddr;
 
 use crate::link::frame::HEADER_BYTES;
 
-/// Maximum size of a reply to an unproven address. This is the limit of `corfu/link/peers.py` minus
+/// Maximum size of a reply to an unproven address. This is the limit of `corfu/link/address_validation.py` minus
 /// the size of a probe, because further replies may follow, and a probe with them.
 const ANSWER_BYTES_MAX: usize = 2 * HEADER_BYTES - 5;
 

@@ -1,5 +1,5 @@
 //! Reassembles the fragments of bursts, with bounded memory and time. Mirrors
-//! `corfu/link/transfer.py`, except for acknowledged transfers, which only Python handles.
+//! `corfu/link/reassembly.py`, except for acknowledged transfers, which only Python handles.
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::net::SocketAddr;

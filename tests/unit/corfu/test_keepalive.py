@@ -7,8 +7,8 @@ import itertools
 import pytest
 
 from corfu.layout import Segment
-from corfu.link.peers import AGAIN_S, GREET_S
-from corfu.link.transfer import FRAGMENT_PROBE
+from corfu.link.control import FRAGMENT_PROBE
+from corfu.link.keepalive import AGAIN_S, GREET_S
 from corfu.types import Address, Offset, UnitId
 from tests.unit.corfu.client_world import REPLICAS, FakeCluster, address_of, make_layout, run
 from tests.unit.corfu.link_world import A, B, C, World

@@ -6,8 +6,8 @@ import pytest
 
 from corfu.codec import HEADER_BYTES
 from corfu.config import PART_BYTES_MAX, LinkSettings
-from corfu.link.peers import ANSWER_BYTES_MAX, PROVEN_S, RENEW_S, WAITING_BYTES_MAX
-from corfu.link.transfer import FRAGMENT_ACK
+from corfu.link.address_validation import ANSWER_BYTES_MAX, PROVEN_S, RENEW_S, WAITING_BYTES_MAX
+from corfu.link.control import FRAGMENT_ACK
 from corfu.messages import (
     Entries,
     Entry,

@@ -1,0 +1,160 @@
+"""Frames on their way out, packed into datagrams."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from typing import NamedTuple
+
+from msgspec import Struct
+
+from corfu.codec import HEADER_BYTES, NO_CLUSTER, Encoded, Frame, encode_frame, encode_whole
+from corfu.keys import KeyName
+from corfu.link.control import FRAGMENT_PROBE, FragmentProbe, encode_probe
+from corfu.link.counters import LinkCounters
+from corfu.link.transfer import fragment_frame, fragments_of
+from corfu.types import Address, ClusterId, Epoch, Incarnation, Offset, RequestId
+
+_NO_TRANSFER = Frame(
+    0, 0, 0, 1, 0, NO_CLUSTER, RequestId(Incarnation(bytes(16)), 0), Epoch(0), Offset(0), b""
+)
+
+
+KEPT_BYTES_MAX = 4 << 20
+"""Bursts of several fragments that are kept, the newest ones: what is lost of them is sent again
+when the receiver says so, and nobody has to wait until the whole message is."""
+
+
+class MessageKey(NamedTuple):
+    """What a receiver names when it says what it lacks."""
+
+    to: Address
+    kind: int
+    request: RequestId
+    epoch: Epoch
+    offset: Offset
+
+
+class _Kept(Struct):
+    """A burst, and how many of its frames may be sent again: as many as it has."""
+
+    frames: list[bytes]
+    size: int
+    left: int
+
+
+class FrameOutbox:
+    """Frames per peer, in order. `cluster` is stamped on every frame made from now on."""
+
+    __slots__ = (
+        "_counters",
+        "_datagram_bytes_max",
+        "_frames",
+        "_kept",
+        "_kept_bytes",
+        "asker",
+        "cluster",
+        "probed",
+    )
+
+    def __init__(
+        self, cluster: ClusterId | None, datagram_bytes_max: int, counters: LinkCounters
+    ) -> None:
+        self.cluster = cluster or NO_CLUSTER
+        self._datagram_bytes_max = datagram_bytes_max
+        self._counters = counters
+        self._frames: dict[Address, list[bytes]] = {}
+        self._kept: dict[MessageKey, _Kept] = {}
+        self._kept_bytes = 0
+        self.asker: Callable[[RequestId], KeyName | None] = lambda _request: None
+        self.probed: set[Address] = set()
+        """Who is asked to prove that it hears us, with what is to leave now."""
+
+    def burst(self, wire: Encoded) -> list[bytes]:
+        """Return all frames of a message."""
+        size = wire.size
+        if HEADER_BYTES + size <= self._datagram_bytes_max:
+            return [encode_whole(wire, self.cluster)]
+        layout = fragments_of(size, self._datagram_bytes_max)
+        body = memoryview(wire.body)
+        cluster = self.cluster
+        return [fragment_frame(wire, body, cluster, 0, n, layout) for n in range(layout[0])]
+
+    def put(self, to: Address, frame: bytes) -> None:
+        """Let a frame leave with the next datagrams."""
+        frames = self._frames.get(to)
+        if frames is None:
+            self._frames[to] = [frame]
+        else:
+            frames.append(frame)
+
+    def put_burst(self, to: Address, wire: Encoded, frames: list[bytes]) -> None:
+        """Let all frames of a message leave with the next datagrams."""
+        self._frames.setdefault(to, []).extend(frames)
+        if len(frames) > 1:
+            self._keep(MessageKey(to, wire.kind, wire.request, wire.epoch, wire.offset), frames)
+
+    def put_missing(self, key: MessageKey, gaps: list[int]) -> int:
+        """Let leave again what a receiver lacks of a burst; returns its bytes."""
+        kept = self._kept.get(key)
+        if kept is None:
+            return 0
+        frames = [kept.frames[number] for number in gaps if number < len(kept.frames)][: kept.left]
+        if not frames:
+            return 0
+        kept.left -= len(frames)
+        self._frames.setdefault(key.to, []).extend(frames)
+        self._counters.retransmits += len(frames)
+        return sum(map(len, frames))
+
+    def _keep(self, key: MessageKey, frames: list[bytes]) -> None:
+        before = self._kept.pop(key, None)
+        size = sum(map(len, frames))
+        self._kept[key] = _Kept(frames, size, len(frames))
+        self._kept_bytes += size - (0 if before is None else before.size)
+        while self._kept_bytes > KEPT_BYTES_MAX:
+            self._kept_bytes -= self._kept.pop(next(iter(self._kept))).size
+
+    def put_control(self, to: Address, kind: int, about: Frame, payload: bytes) -> None:
+        """Let a link's own frame leave, about the transfer that `about` belongs to."""
+        head = (kind, about.flags, 0, 1, len(payload), self.cluster)
+        frame = Frame(*head, about.request, about.epoch, about.offset, payload)
+        self.put(to, encode_frame(frame))
+
+    def put_probe(self, to: Address, probe: FragmentProbe, cause: RequestId) -> None:
+        """Let a probe about no transfer leave, under the key of a request, if that names one."""
+        about = _NO_TRANSFER
+        if (name := self.asker(cause)) is not None:
+            about = about._replace(request=RequestId(Incarnation(name.ljust(16, b"\0")), 0))
+        self.put_control(to, FRAGMENT_PROBE, about, encode_probe(probe))
+
+    @property
+    def is_empty(self) -> bool:
+        """Nothing is to leave."""
+        return not self._frames
+
+    def take(self) -> list[tuple[bytes, Address]]:
+        """Return and forget the datagrams to send: per peer in order, frames packed together."""
+        if not self._frames:
+            return []
+        self.probed.clear()
+        queued, self._frames = self._frames, {}
+        datagrams: list[tuple[bytes, Address]] = []
+        counters = self._counters
+        for to, frames in queued.items():
+            counters.frames_out += len(frames)
+            for datagram in frames if len(frames) == 1 else self._packed(frames):
+                counters.bytes_out += len(datagram)
+                datagrams.append((datagram, to))
+        counters.datagrams_out += len(datagrams)
+        return datagrams
+
+    def _packed(self, frames: list[bytes]) -> Iterator[bytes]:
+        group: list[bytes] = []
+        size = 0
+        for frame in frames:
+            if group and size + len(frame) > self._datagram_bytes_max:
+                yield group[0] if len(group) == 1 else b"".join(group)
+                group, size = [], 0
+            group.append(frame)
+            size += len(frame)
+        yield b"".join(group)
