@@ -11,7 +11,8 @@ from corfu.effects import Effect, Send
 from corfu.messages import Fill, Filled, FillList, HeldOffset, NotWritten, Reason
 from corfu.types import JUNK_ID, OFFSET_MAX, Address, Digest, Epoch, Offset, Range, State
 
-from .context import Copies, UnitContext, Wanted
+from .context import UnitContext
+from .copies import Copies, Wanted
 from .index import StoredEntry
 from .memory import TentativeEntry
 from .state import ChainPosition

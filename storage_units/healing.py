@@ -20,7 +20,8 @@ from corfu.scheduler import WorkKind
 from corfu.timers import Timers
 from corfu.types import Address, Offset, RequestId, State
 
-from .context import Copies, UnitContext, Wanted
+from .context import UnitContext
+from .copies import Copies, Wanted
 from .file_book import FileLog
 from .fills import Runs
 from .index import (

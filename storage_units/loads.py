@@ -17,7 +17,7 @@ from corfu.scheduler import Job, Scheduler, Suspended, WorkKind
 from corfu.types import Digest, EntryId, Offset, State
 
 from .index import JUNK_NAME, SERIAL_AT, STATE_MASK, EntryName, StoredEntry, cell_place
-from .state import RecordKind
+from .records import RecordKind
 from .store import Store
 
 OnEntries = Callable[[Mapping[Offset, StoredEntry], float], list[Effect]]

@@ -34,20 +34,19 @@ from corfu.runtime.endpoint import open_endpoint
 from corfu.runtime.key_manager import OPEN, REQUIRED, KeyManager, rules_operations
 from corfu.types import Address, ClusterId, Epoch, Incarnation, Offset, SyncMode, UnitId
 
-from .recovery import (
+from .identity import (
     FORMAT_VERSION,
     IDENTITY_NAME,
     WITH_KEYS_VERSION,
     FolderError,
     LeftError,
     UnitIdentity,
-    create_journal,
     identity_operations,
     identity_version,
     read_identity,
-    recover_store,
     write_identity,
 )
+from .recovery import create_journal, recover_store
 from .settings import UnitSettings
 from .unit import StorageUnit
 

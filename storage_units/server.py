@@ -38,8 +38,8 @@ from corfu.runtime.standard_streams import occupy_standard_streams
 from corfu.runtime.udp import bind_udp
 from corfu.types import Address, ClusterId, Incarnation, SyncMode, UnitId
 
+from .identity import FolderError, LeftError, read_identity
 from .process import UnitProcess, format_unit
-from .recovery import FolderError, LeftError, read_identity
 from .settings import JOURNAL_MB, JOURNAL_MB_DEFAULT, UnitSettings
 
 STATUS_CLEAN = 0

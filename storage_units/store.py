@@ -40,8 +40,7 @@ from .index import (
     pack_cell,
 )
 from .memory import ConfirmTo, Memory, RecentStreams, TentativeEntry, Tentatives
-from .state import (
-    UnitState,
+from .records import (
     closed_record,
     confirmed_record,
     data_record,
@@ -49,6 +48,7 @@ from .state import (
     lost_record,
     trim_record,
 )
+from .state import UnitState
 
 _RECLAIM_BLOCKS = 8
 """Index blocks dropped in one step after a trim: about 6 ms of work in Python."""

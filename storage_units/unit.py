@@ -61,13 +61,17 @@ from corfu.timers import Timers
 from corfu.types import OFFSET_MAX, Address, Incarnation, Offset, Range
 
 from . import memory
-from .context import Copies, UnitContext
-from .control import Control, ControlRequest, Neighbours, Rebuilds, Repair
+from .context import UnitContext
+from .control import Control, ControlRequest
+from .copies import Copies
 from .fills import Fills
 from .healing import Mending, Scrubbing
 from .index import least_bytes
 from .loads import Loads
+from .pings import Neighbours
 from .reads import FilteredReads, Reads
+from .rebuild import Rebuilds
+from .resolve import Repair
 from .selection import FastSelector
 from .settings import UnitSettings
 from .store import Store

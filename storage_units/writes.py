@@ -24,7 +24,8 @@ from corfu.messages import (
 )
 from corfu.types import JUNK_ID, OFFSET_MAX, Address, EntryId, Epoch, Offset, State
 
-from .context import Copies, UnitContext
+from .context import UnitContext
+from .copies import Copies
 from .index import EntryName, StoredEntry, entry_digest
 from .memory import Confirmation, Confirmations, ConfirmTo, EarlyNotices, TentativeEntry
 from .state import ChainPosition

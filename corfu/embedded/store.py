@@ -24,6 +24,7 @@ from corfu.journal.format import (
 from corfu.journal.planner import Journal
 from corfu.journal.recovery import Damage, Recovered
 from corfu.ports import Disk, DiskOperation
+from corfu.storage_units.identity import UnitIdentity
 from corfu.storage_units.index import (
     FILE_BYTES_MAX,
     INDEX_BLOCK_OFFSETS,
@@ -32,9 +33,9 @@ from corfu.storage_units.index import (
     entry_digest,
     pack_cell,
 )
-from corfu.storage_units.recovery import Replayer, UnitIdentity
+from corfu.storage_units.records import RecordKind
+from corfu.storage_units.recovery import Replayer
 from corfu.storage_units.settings import UnitSettings
-from corfu.storage_units.state import RecordKind
 from corfu.storage_units.store import Store
 from corfu.types import JUNK_ID, Epoch, Offset, State, StreamId, SyncMode, UnitId
 

@@ -22,8 +22,8 @@ from corfu.ports import WriteAt
 from corfu.sequencer.paxos.storage import encode_snapshot
 from corfu.sequencer.settings import SequencerSettings
 from corfu.sequencer.state.model import decode_image
+from corfu.storage_units.identity import IDENTITY_NAME
 from corfu.storage_units.process import UnitProcess
-from corfu.storage_units.recovery import IDENTITY_NAME
 from corfu.storage_units.settings import UnitSettings
 from corfu.tools.cli.goal_client import set_goal
 from corfu.tools.lab.sim.network import SimNetwork

@@ -10,9 +10,10 @@ from corfu.ports import Disk
 from corfu.sequencer.paxos import storage as replica_identity
 from corfu.sequencer.paxos.storage import SNAPSHOT_NAME, RestoredReplica, _read_applied, restore
 from corfu.sequencer.settings import SequencerSettings
-from corfu.storage_units import recovery as unit_identity
+from corfu.storage_units import identity as unit_identity
+from corfu.storage_units.identity import FolderError
 from corfu.storage_units.index import cell_place, entry_digest
-from corfu.storage_units.recovery import FolderError, recover_store
+from corfu.storage_units.recovery import recover_store
 from corfu.storage_units.settings import UnitSettings
 from corfu.storage_units.store import Store
 from corfu.types import Offset, Slot, State

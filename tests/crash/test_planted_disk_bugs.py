@@ -13,6 +13,7 @@ import corfu.journal.planner
 import corfu.journal.recovery
 import corfu.journal.scan
 import corfu.sequencer.paxos.storage
+import corfu.storage_units.identity
 import corfu.storage_units.index
 import corfu.storage_units.recovery
 import corfu.storage_units.unit
@@ -159,7 +160,7 @@ def identity_written_in_place(patch: Patch) -> None:
     def in_place(name: str, data: bytes) -> tuple[DiskOperation, ...]:
         return Allocate(name, 0), WriteAt(name, 0, data), Sync(name), SyncFolder()
 
-    patch.setattr(corfu.storage_units.recovery, "replace_file", in_place)
+    patch.setattr(corfu.storage_units.identity, "replace_file", in_place)
 
 
 def index_trusted_without_its_digest(patch: Patch) -> None:

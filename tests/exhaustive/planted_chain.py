@@ -32,8 +32,9 @@ from corfu.storage_units import writes as writes_module
 from corfu.storage_units.context import UnitContext
 from corfu.storage_units.control import Control
 from corfu.storage_units.fills import Fills, HeadPlan, work_of_list
+from corfu.storage_units.records import RecordKind
 from corfu.storage_units.selection import Selector
-from corfu.storage_units.state import ChainPosition, RecordKind
+from corfu.storage_units.state import ChainPosition
 from corfu.storage_units.store import Store
 from corfu.storage_units.writes import Notices, Writes, _confirmation
 from corfu.types import Address, Offset, Range, State

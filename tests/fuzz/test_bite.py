@@ -17,7 +17,7 @@ from corfu.link.reassembly import Reassembly
 from corfu.messages import KINDS, Grant
 from corfu.sequencer.handlers.tokens import Grants
 from corfu.sequencer.paxos import node
-from corfu.storage_units.control import Repair
+from corfu.storage_units.resolve import Repair
 from corfu.storage_units.writes import Writes
 from corfu.types import Offset
 from tests.planted import planting

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from corfu.sequencer.leader.repair import Rebuilder
 from corfu.sequencer.leader.trim import OffsetCloser, TrimOperation
-from corfu.storage_units.control import Control, Rebuilds
-from corfu.storage_units.recovery import UnitIdentity
+from corfu.storage_units.control import Control
+from corfu.storage_units.identity import UnitIdentity
+from corfu.storage_units.rebuild import Rebuilds
 from corfu.tools.lab.sim.network import NetworkSettings
 
 from .bug import LOSSY, Bug, run_of

@@ -19,7 +19,9 @@ import corfu.link.control
 import corfu.messages
 import corfu.sequencer.paxos.storage
 import corfu.sequencer.state.model
+import corfu.storage_units.identity
 import corfu.storage_units.index
+import corfu.storage_units.records
 import corfu.storage_units.recovery
 import corfu.storage_units.state
 import corfu.types
@@ -55,8 +57,10 @@ MODULES = (
     corfu.messages,
     corfu.sequencer.paxos.storage,
     corfu.sequencer.state.model,
+    corfu.storage_units.identity,
     corfu.storage_units.recovery,
     corfu.storage_units.index,
+    corfu.storage_units.records,
     corfu.storage_units.state,
     # Last: its `State` is the one that examples name.
     corfu.types,

@@ -24,8 +24,9 @@ import corfu.link.control
 import corfu.messages
 import corfu.sequencer.paxos.storage
 import corfu.sequencer.state.model
+import corfu.storage_units.identity
 import corfu.storage_units.index
-import corfu.storage_units.recovery
+import corfu.storage_units.records
 import corfu.storage_units.state
 import corfu.types
 from corfu import codec, config, schema
@@ -50,7 +51,7 @@ LAYOUTS: dict[str, tuple[struct.Struct, ...]] = {
     "State record": (corfu.journal.state._HEAD,),
     "Doubt record": (corfu.journal.state._DOUBT,),
     "Index file": (corfu.storage_units.index._HEADER,),
-    "Identity of a unit": (corfu.storage_units.recovery._HEADER,),
+    "Identity of a unit": (corfu.storage_units.identity._HEADER,),
     "Identity of a replica": (corfu.sequencer.paxos.storage._HEADER,),
     "Key rules": (key_manager._HEADER,),
     "Snapshot": (storage._SNAPSHOT,),
@@ -134,7 +135,7 @@ def value_rows() -> list[list[str]]:
     messages = [kind for kind in KINDS.values() if kind not in DATA_MESSAGES]
     outer = [*messages, *state.KINDS.values()]
     files = (
-        corfu.storage_units.recovery.UnitIdentity,
+        corfu.storage_units.identity.UnitIdentity,
         corfu.storage_units.state._Written,
         corfu.sequencer.paxos.storage.ReplicaIdentity,
         corfu.sequencer.state.model.ReplicaState,
@@ -182,7 +183,7 @@ def test_enumeration_is_listed_with_its_numbers(numbers: type[enum.IntEnum]) -> 
 @pytest.mark.parametrize(
     ("heading", "kinds"),
     [
-        ("Records of a unit", corfu.storage_units.state.RecordKind),
+        ("Records of a unit", corfu.storage_units.records.RecordKind),
         ("Records of a replica", storage._Kind),
     ],
 )

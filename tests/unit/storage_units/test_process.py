@@ -15,8 +15,8 @@ from corfu.messages import (
     Write,
     Written,
 )
+from corfu.storage_units.identity import FolderError, LeftError, read_identity, write_identity
 from corfu.storage_units.process import format_unit
-from corfu.storage_units.recovery import FolderError, LeftError, read_identity, write_identity
 from corfu.tools.lab.sim.disk import SimDisk
 from corfu.types import Address, ClusterId, Epoch, Offset, State, SyncMode
 from tests.unit.storage_units.process_bench import (

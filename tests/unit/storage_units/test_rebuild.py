@@ -19,8 +19,8 @@ from corfu.messages import (
     Refused,
     WrongEpoch,
 )
+from corfu.storage_units.identity import write_identity
 from corfu.storage_units.index import entry_digest
-from corfu.storage_units.recovery import write_identity
 from corfu.storage_units.settings import UnitSettings
 from corfu.types import (
     JUNK_ID,

@@ -28,8 +28,9 @@ from corfu.messages import (
 )
 from corfu.ports import DiskOperation, Sync
 from corfu.runtime.disk import FileDisk
+from corfu.storage_units.identity import UnitIdentity, read_identity
 from corfu.storage_units.process import format_unit
-from corfu.storage_units.recovery import UnitIdentity, read_identity, recover_store
+from corfu.storage_units.recovery import recover_store
 from corfu.storage_units.settings import UnitSettings
 from corfu.storage_units.unit import StorageUnit
 from corfu.tools.cli.failure import CommandError, Status
