@@ -1,7 +1,8 @@
-"""Reading one chain: its values, its holes, its damage.
+"""Reads from a single chain, including the handling of holes and damaged entries.
 
-What a tail unit holds is final and may be returned at once. Rule `empty-is-a-hint`: what turns an
-EMPTY into an answer is here, case by case. Source: CORFU (NSDI 2012) section 3.3.
+A value at the tail unit is final and may be returned immediately. EMPTY is not (rule
+`empty-is-a-hint`), and this module implements each case of resolving it to a final value. Source:
+CORFU (NSDI 2012) section 3.3.
 """
 
 from __future__ import annotations
@@ -48,11 +49,11 @@ from corfu.messages import (
 from corfu.ports import UnansweredError
 from corfu.types import JUNK_ID, Address, Offset, Range, RequestId, State, UnitId
 
-# The offsets of one chain in one segment of one layout. Pure.
+# Mapping between a segment's chains and the offsets that they store. Does no I/O.
 
 
 class ChainSpan(Struct, frozen=True):
-    """A chain, as one layout gives it, and which offsets are its: every `stride`-th one."""
+    """One chain of one segment in one layout, which stores every `stride`-th offset."""
 
     layout: Layout
     segment: Segment
@@ -61,17 +62,17 @@ class ChainSpan(Struct, frozen=True):
 
     @property
     def stride(self) -> int:
-        """Distance of neighbouring offsets of this chain."""
+        """Distance between consecutive offsets of this chain."""
         return len(self.segment.chains)
 
     @property
     def head(self) -> Unit:
-        """The unit that decides."""
+        """The first unit of the chain, which decides each offset's value."""
         return self.units[0]
 
     @property
     def tail_unit(self) -> Unit:
-        """The unit that answers reads."""
+        """The last unit of the chain, which serves reads."""
         return self.units[-1]
 
     def first_from(self, offset: Offset) -> Offset:
@@ -83,7 +84,7 @@ class ChainSpan(Struct, frozen=True):
         return range(self.first_from(start), end, self.stride)
 
     def runs(self, offsets: Iterable[Offset]) -> list[tuple[Offset, Offset]]:
-        """Join ascending offsets of the chain into ranges `(start, end)` without others of it."""
+        """Group ascending offsets into ranges `(start, end)` of consecutive chain offsets."""
         result: list[tuple[Offset, Offset]] = []
         for offset in offsets:
             end = Offset(offset + 1)
@@ -95,25 +96,28 @@ class ChainSpan(Struct, frozen=True):
 
 
 def spans_of(layout: Layout, segment: Segment) -> list[ChainSpan]:
-    """Return a span for each chain of a segment; an abandoned chain's has no units."""
+    """Return a span for each chain of a segment. The span of an abandoned chain has no units."""
     return [
         ChainSpan(layout, segment, index, tuple(layout.unit(id_) for id_ in chain))
         for index, chain in enumerate(segment.chains)
     ]
 
 
-# What an offset holds, as the reading procedures hand it on.
+# The decoded value of an offset, as the read path returns it.
 
 
 class Value(NamedTuple):
-    """What one offset holds for ever: records for DATA, none for JUNK, TRIMMED and LOST.
+    """The final value of one offset: records for DATA, none for JUNK, TRIMMED and LOST.
 
-    `size` is how many bytes of memory to count for it: those of the entry as it was before it
-    was compressed, about. `timestamp_us` is what its client's clock said when it was packed.
-    `missing` says what this process lacks to tell the records; the value is DATA all the same, and
-    only who wants the records meets an error. `headers` are the entry's, for `corfu.labels`.
-    `left_out` is for an entry of which no records are here: their number, and its plain length.
-    A tuple: one is made for every offset read.
+    This is a tuple for speed, because one is created for every offset read.
+
+    Attributes:
+        size: Approximate memory use in bytes: the length of the uncompressed entry.
+        timestamp_us: The writer's clock when it packed the entry.
+        missing: The codec that this process lacks to decode the records. The state is still DATA,
+            and only a caller that needs the records gets an error.
+        headers: The entry's headers, which `corfu.labels` parses.
+        left_out: If the records are omitted, their count and the entry's uncompressed length.
     """
 
     offset: Offset
@@ -127,37 +131,38 @@ class Value(NamedTuple):
 
     @property
     def record_count(self) -> int:
-        """How many records its entry has, whether they are here or not."""
+        """Number of records in the entry, even if they are omitted from this value."""
         return len(self.records) if self.left_out is None else self.left_out[0]
 
     @property
     def entry_bytes(self) -> int:
-        """How long its entry is without compression, whether all of it is here or not."""
+        """Uncompressed length of the entry, even if its records are omitted from this value."""
         return self.size if self.left_out is None else self.left_out[1]
 
 
 def data_value(offset: Offset, entry: bytes, codec: EntryCodec) -> Value:
-    """Return the value that an entry's bytes are.
+    """Decode an entry into a DATA value.
 
     Raises:
-        WireError: They are no entry.
+        WireError: The bytes are not a valid entry.
     """
     body = codec.decode(entry)
     headers = headers_of(entry)
     if isinstance(body, MissingCodec):
         return _without_records(offset, entry, body)
-    # Not the length of `entry`: what is kept in memory is what it expands to.
+    # Count the uncompressed size, because that is what stays in memory.
     size = uncompressed_bytes(entry)
     return Value(offset, State.DATA, body.records, size, body.timestamp_us, None, headers)
 
 
 def head_value(offset: Offset, entry: bytes, codec: EntryCodec) -> Value:
-    """Return a value for who counts entries by their heads, whether they come whole or not.
+    """Decode an entry for a reader that needs only its head (record count, time and headers).
 
-    So records that are malformed are as good as left out. A malformed head is of no stream.
+    The unit may have sent the whole entry or only its head, so malformed records are treated as
+    omitted. An entry with a malformed head belongs to no stream.
 
     Raises:
-        WireError: The entry is of a later format.
+        WireError: The entry has a newer format version.
     """
     if entry[:1] <= bytes((FORMAT_VERSION,)) and not has_valid_head(entry):
         return Value(offset, State.DATA)
@@ -177,54 +182,63 @@ def _without_records(offset: Offset, entry: bytes, missing: MissingCodec | None 
 
 _FILLS_AT_ONCE = 32
 _RANGES_AT_ONCE = 16
-"""Ranges whose holes one head is asked for at a time: a scan has hundreds of windows under way."""
+"""Maximum number of ranges whose holes are queried at one head concurrently.
+
+A scan can have hundreds of windows in flight.
+"""
 
 _OFFSETS_MAX = 4096
-"""Offsets of a chain in one Read: bounds what is booked for holes."""
+"""Maximum number of a chain's offsets in one Read, which bounds the memory for tracking holes."""
 
 _EXPANDED_BYTES_MAX = 8 << 20
-"""What the entries of one answer may expand to: those behind are asked for again.
+"""Limit on the uncompressed size of one reply's entries. Later entries are requested again.
 
-Compressed, thousands of the largest entries fit one answer; all at once they would fill memory.
+Thousands of maximum-size entries fit in one reply when compressed, and decompressing them all at
+once would exhaust memory.
 """
 
 _BURST_S = 0.2
-"""An entry that was asked for in one burst is taken for lost after so long."""
+"""Time after which an entry that was requested as one burst is considered lost."""
 
 _NEXT_S = 0.03
-"""A follower that got a value asks again if no other comes within this time: one may be lost."""
+"""Idle time after a value before a follower renews its Read, in case a later part was lost."""
 
 
 class Retry(Exception):  # noqa: N818 - it is no error but a turn of the loop
-    """Internal: no answer this time; ask for the layout, wait a moment, begin again."""
+    """Internal signal that an attempt failed: refresh the layout, back off and try again."""
 
 
 class Found(Struct):
-    """What a pass over a range of one chain has found."""
+    """Result of reading a range of one chain: its values and its damaged entries."""
 
     values: dict[Offset, Value] = field(default_factory=dict)
     damaged: list[Entry] = field(default_factory=list)
     size: int = 0
     beyond: tuple[Offset, ...] = ()
-    """Where those parts of an answer begin that came although one before them did not."""
+    """Start offsets of the reply parts that arrived after a missing part."""
     behind: Offset | None = None
-    """Of a filtered Read: where something is held behind the EMPTY offset at which it ended."""
+    """For a filtered Read that stopped at an EMPTY offset: a later offset known to be written."""
 
     def holes(self, offsets: Iterable[int]) -> list[Offset]:
-        """Return which of the offsets are neither found nor damaged."""
+        """Return the offsets that have neither a value nor a damaged entry."""
         damaged = {entry.offset for entry in self.damaged}
         return [Offset(o) for o in offsets if o not in self.values and o not in damaged]
 
 
 class HoleWait(Struct):
-    """When the holes of one range may be filled: a range waits once, never beyond `deadline`."""
+    """Hole timeout shared by all holes of one range, so that the range waits only once.
+
+    Attributes:
+        deadline: The caller's deadline, which the wait never exceeds.
+        until: Time from which the holes may be filled; None until the first hole is found.
+    """
 
     deadline: float | None = None
     until: float | None = None
 
 
 class _Parts:
-    """The parts of one answer, joined: how far they reach without gap, and what came beyond."""
+    """Reassembler of a multi-part reply: tracks the contiguous prefix and the parts beyond it."""
 
     def __init__(self, message: Read, unit: UnitId, keep: Callable[[Entries], Offset]) -> None:
         self.reached = message.offset
@@ -236,7 +250,7 @@ class _Parts:
         self._end = message.end
 
     def take(self, reply: Message) -> bool:
-        """Take a reply; return whether there is nothing more to wait for."""
+        """Process one reply part; return True if no more parts are expected."""
         try:
             self._join(reply)
         except (Retry, ConflictError) as trouble:
@@ -252,21 +266,21 @@ class _Parts:
         if not message.offset <= start <= end <= message.end:
             raise Retry(f"unit {self._unit} answered about another range")
         if start == end:
-            # It says no more than up to here.
+            # An empty part marks the end of the reply.
             self._end = start
             if reply.entries:
                 self._keep(reply)
         elif self.reached <= start < self._end and start not in self.beyond:
             taken = self.beyond[start] = self._keep(reply)
             if taken < end:
-                # More would expand to too much: what is behind is asked for again.
+                # The rest would exceed the decompression limit, and is requested again.
                 self._end = min(self._end, taken)
             while self.reached in self.beyond:
                 self.reached = self.beyond.pop(self.reached)
 
 
 class ChainReader:
-    """Reads spans. Every method may raise `Retry`."""
+    """Reader of one chain at a time, which also settles holes. Any method may raise `Retry`."""
 
     def __init__(self, cluster: Cluster, spawn: Spawn, *, heads: bool = False) -> None:
         self._cluster = cluster
@@ -281,17 +295,17 @@ class ChainReader:
     async def read(
         self, span: ChainSpan, start: Offset, end: Offset, *, bytes_max: int, wait_s: float = 0.0
     ) -> tuple[Found, Offset]:
-        """Ask the tail unit for `[start, end)` once; return what it has and where it stopped.
+        """Send one Read for `[start, end)` to the tail unit; return the result and its end.
 
         Args:
-            span: The chain; `start` is one of its offsets.
-            start: First offset.
-            end: End of the range.
-            bytes_max: Bytes of entries to send; one entry comes even if it is larger. Above
-                `PART_BYTES_MAX` they come in parts. Then what is lost on the way may be missing:
-                `found` tells what came beyond the first gap, before which the reading stopped,
-                perhaps where it began.
-            wait_s: The unit may hold the question so long for a first value in the range.
+            span: The chain to read.
+            start: First offset, which must belong to the chain.
+            end: End of the range (exclusive).
+            bytes_max: Maximum bytes of entries to return; one entry is returned even if it is
+                larger. Above `PART_BYTES_MAX` the reply comes in parts, which may be lost. The
+                returned offset is then the first gap, possibly `start`, and the result also
+                includes the parts received beyond it.
+            wait_s: How long the unit may park the Read until the range has a value.
         """
         end = Offset(min(end, start + _OFFSETS_MAX * span.stride))
         found = Found()
@@ -318,10 +332,13 @@ class ChainReader:
     async def read_filtered(
         self, span: ChainSpan, wanted: Range, only: Filter, bytes_max: int, wait_s: float
     ) -> tuple[Found, Offset]:
-        """As `read`, of a unit that filters: up to where it stopped, what lacks is unwanted."""
+        """Like `read`, but the unit applies a filter.
+
+        Offsets that are below the returned offset and absent from the result did not match.
+        """
         flags, named = (0, only.streams) if only.whole is None else (READ_HEADS, only.whole)
         if len(named) > FILTER_STREAMS_MAX:
-            # Too many to be named: then the unit filters by slots alone.
+            # Too many streams to list in the request, so the unit filters by hash slot only.
             flags, named = 0, frozenset()
         request, epoch = self._endpoint.new_request(), span.layout.epoch
         wait_ms = int(wait_s * 1000)
@@ -331,9 +348,9 @@ class ChainReader:
         return await self._read_parts(span, message, Found())
 
     async def read_in_burst(self, span: ChainSpan, offset: Offset) -> Value | None:
-        """Ask once for a stream's entry in one burst; None if the unit has nothing to show."""
+        """Request a stream's entry once, as one burst; return None if the unit returns no value."""
         request, epoch = self._endpoint.new_request(), span.layout.epoch
-        # The link does not repeat a Read while it may wait.
+        # The link does not retransmit a Read during its wait time.
         limits = offset, Offset(offset + 1), 1, int(_BURST_S * 1000)
         message = ReadFiltered(request, epoch, *limits, READ_BURST, ALL_SLOTS, ())
         try:
@@ -348,7 +365,7 @@ class ChainReader:
     async def _read_parts(
         self, span: ChainSpan, message: Read, found: Found
     ) -> tuple[Found, Offset]:
-        """Take an answer that comes in parts; some of them may not come."""
+        """Send a Read and collect its multi-part reply, of which some parts may be lost."""
         unit = span.tail_unit
         take = self._take_filtered if isinstance(message, ReadFiltered) else self._take_reply
         parts = _Parts(message, unit.id, lambda reply: take(span, reply, found))
@@ -371,19 +388,20 @@ class ChainReader:
         end: Offset,
         heard: Callable[[Found], None],
     ) -> None:
-        """Ask the tail unit for `[start, end)`, and hand on what comes there as soon as it comes.
+        """Park a Read for `[start, end)` at the tail unit, and deliver values as they arrive.
 
-        The unit answers with a part for each value, in their order at the chain but for some that
-        others overtook, and so without a question for each. This ends when the unit says that it
-        was all, or after a moment without another part: the last one may have been lost.
+        The unit pushes one part per value without further requests, in chain order except for
+        values that were overtaken. The call returns when the unit marks the end of the reply, or
+        after a short time without another part, because the last one may have been lost.
 
         Args:
-            span: The chain.
-            request: The same for all questions of one follower, each of which then takes the place
-                of the one before, that the unit may still hold.
+            span: The chain to follow.
+            request: The request id. A follower uses the same id for all its Reads, so that each
+                replaces the previous one if that is still parked.
             start: First offset.
-            end: End of the range.
-            heard: Takes the parts. None comes if nothing was there for `follow_wait_s`.
+            end: End of the range (exclusive).
+            heard: Called with each part. No value is delivered if the range stays empty for
+                `follow_wait_s`.
         """
         settings, unit = self._settings, span.tail_unit
         wait_s = settings.follow_wait_s
@@ -415,7 +433,7 @@ class ChainReader:
             raise trouble
 
     def _take_reply(self, span: ChainSpan, reply: Entries, found: Found) -> Offset:
-        """Add what a unit has said of a range of its chain; return how far it was taken."""
+        """Add a reply's entries and trimmed offsets to `found`; return the offset reached."""
         end = self._take_listed(reply, found)
         if reply.trim_mark > reply.offset:
             for offset in map(Offset, span.offsets(reply.offset, min(end, reply.trim_mark))):
@@ -423,7 +441,7 @@ class ChainReader:
         return end
 
     def _take_filtered(self, span: ChainSpan, reply: Entries, found: Found) -> Offset:
-        """The same of a filtered Read, whose range may be huge: one trimmed offset tells of all."""
+        """Like `_take_reply`, but adds only the first trimmed offset: the range may be huge."""
         end = self._take_listed(reply, found)
         for offset in map(Offset, span.offsets(reply.offset, min(end, reply.trim_mark))[:1]):
             found.values.setdefault(offset, Value(offset, State.TRIMMED))
@@ -439,7 +457,7 @@ class ChainReader:
                 if found.size > _EXPANDED_BYTES_MAX:
                     end = Offset(entry.offset + 1)
         if reply.entries:
-            # Whatever is not EMPTY was granted; entries come in order.
+            # Any offset that is not EMPTY has been granted. Entries are listed in order.
             last = reply.entries[-1].offset
             if last in found.values:
                 self._cluster.saw(last)
@@ -450,9 +468,9 @@ class ChainReader:
     async def complete(
         self, span: ChainSpan, found: Found, holes: list[Offset], wait: HoleWait
     ) -> list[Offset]:
-        """Give every damaged offset and every hole a value; return holes to read once more.
+        """Recover damaged entries and settle holes; return the holes, which must be reread.
 
-        All `holes` must be known to lie below the tail.
+        All `holes` must be known to be below the tail.
         """
         for entry in found.damaged:
             value = await self._mend(span, entry)
@@ -463,14 +481,15 @@ class ChainReader:
             return []
         if not span.units:
             raise Retry("the chain is gone")
-        # Ask the head at once: a half-written offset is completed with no wait.
+        # Ask the head first: a partially written offset can be completed without waiting.
         async with self._turns[span.head.id]:
             empty = await self._complete_written(holes)
         if empty:
             if wait.until is None:
                 wait.until = self._endpoint.now() + self._cluster.hole_wait_s()
-            # Truly empty: its writer gets a fair time, once for the whole range. A fill that
-            # beats a slow writer is harmless: the writer learns it and appends again.
+            # These offsets are empty at the head too. Give their writers the hole timeout, once for
+            # the whole range. A fill that beats a slow writer is harmless, because the writer finds
+            # out and appends again.
             deadline = math.inf if wait.deadline is None else wait.deadline
             patience = min(wait.until, deadline)
             empty = await self._wait_for_writers(span, empty, patience)
@@ -478,11 +497,11 @@ class ChainReader:
                 raise Retry(f"offset {empty[0]} is empty, and its writer may still be at work")
             for start, end in span.runs(empty):
                 await self._fill(span, start, end)
-        # Now the tail unit holds all of them; what it holds is the answer.
+        # The tail unit now has a final value for every hole.
         return holes
 
     async def _complete_written(self, holes: list[Offset]) -> list[Offset]:
-        """Have the head pass down what it holds; return the offsets where it holds nothing."""
+        """Have the head complete partial writes; return the offsets that are empty there too."""
         empty: list[Offset] = []
         budget = self._settings.unit_budget_s
         for at in range(0, len(holes), _FILLS_AT_ONCE):
@@ -500,7 +519,7 @@ class ChainReader:
     async def _wait_for_writers(
         self, span: ChainSpan, empty: list[Offset], until: float
     ) -> list[Offset]:
-        """Wait until `until`, or until all have a value; return those that have none."""
+        """Wait until all offsets have a value, or until `until`; return those still empty."""
         left: list[Offset] = []
         for offset in empty:
             wait_s = max(0.0, until - self._endpoint.now())
@@ -509,18 +528,18 @@ class ChainReader:
             if not found.values and not found.damaged:
                 left.append(offset)
         if left and (rest := until - self._endpoint.now()) > 0:
-            # A unit need not hold a question at all.
+            # A unit may answer immediately instead of parking the Read.
             await self._endpoint.sleep(rest)
         return left
 
     async def _fill(self, span: ChainSpan, start: Offset, end: Offset) -> None:
-        """Fill `[start, end)`, which lies below the tail, from the head on."""
+        """Fill the chain's offsets in `[start, end)`, all below the tail, through the head."""
         while start < end:
             request = self._endpoint.new_request()
             message = Fill(request, span.layout.epoch, start, end, False)
             reply = await self._ask(span.head.address, message, 0.0)
             if isinstance(reply, NotWritten):
-                # A reader's key makes no junk: the leader does, soon.
+                # A reader key may not write junk, so wait for the leader to fill the hole.
                 until = self._endpoint.now() + self._settings.unit_budget_s
                 if await self._wait_for_writers(span, [start], until):
                     raise Retry(f"offset {start} is empty, and the leader has not filled it yet")
@@ -530,13 +549,13 @@ class ChainReader:
                 raise Retry(describe_reply(reply, span.head.id, after=len(span.units) > 1))
             if not start < reply.end:
                 raise Retry(f"the fill of {start} made no progress")
-            # A list may be shorter than asked for: go on from there.
+            # The reply may cover only a prefix of the range; continue after it.
             start = span.first_from(reply.end)
 
     async def _mend(self, span: ChainSpan, damaged: Entry) -> Value:
-        """Return a sound copy of a damaged value, and have the tail unit repaired."""
+        """Return an intact copy of a damaged entry, and trigger the tail unit's repair."""
         self._spawn(self._repair(damaged.offset))
-        # Id and digest name one value for ever, so any copy that matches them is that value.
+        # An entry id and digest identify one value permanently, so any matching copy is valid.
         if damaged.entry_id != JUNK_ID:
             for unit in reversed(span.units[:-1]):
                 request = self._endpoint.new_request()
@@ -551,11 +570,11 @@ class ChainReader:
                 for entry in reply.entries:
                     if _is_copy_of(entry, damaged):
                         return _decode(entry, self._value_of)
-        # In doubt, or no other copy is to be had: nothing may be returned before the repair.
+        # The offset is in doubt or no copy is available, so the read must wait for the repair.
         raise Retry(f"offset {damaged.offset} is damaged at unit {span.tail_unit.id}")
 
     async def _repair(self, offset: Offset) -> None:
-        # What the head forwards is the repair; if the head itself is damaged, it refuses.
+        # The head repairs the chain by forwarding its copy. It refuses if that is damaged too.
         await ask_fill(self._cluster, offset, self._settings.unit_budget_s, only_if_written=True)
 
     async def _ask(self, to: Address, message: Read | Fill | Copy, wait_s: float) -> Message:
@@ -593,6 +612,6 @@ def _decode(entry: Entry, value_of: Callable[[Offset, bytes], Value]) -> Value:
     try:
         return value_of(entry.offset, entry.entry)
     except WireError as error:
-        # Its digest is right: it was appended like this, by something that is no client of this
-        # format. No other copy will read better.
+        # The digest matches, so the entry was appended in this form by a writer that does not
+        # follow the format. Every other copy is equally unreadable.
         raise ConflictError(f"offset {entry.offset} holds an unreadable entry: {error}") from error

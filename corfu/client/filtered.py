@@ -1,8 +1,8 @@
-"""Scanning and following with a filter: tail units leave out what is not wanted.
+"""Filtered scans and follows, in which the tail units omit entries that do not match.
 
-Each chain is looked through by itself, and a value is handed out once all of them were looked
-through up to its offset. Holes, and units that do not filter, are read in the plain way. Nothing of
-this enters the cache.
+Each chain is scanned independently, and a value is yielded once all chains have been scanned up to
+its offset. Holes, and units that do not support filters, are handled with unfiltered Reads. Results
+are never cached.
 """
 
 from __future__ import annotations
@@ -27,18 +27,20 @@ from corfu.ports import UnansweredError
 from corfu.types import OFFSET_MAX, Epoch, Offset, Range, State, UnitId
 
 _WAYS_S = 0.1
-"""So long reading waits for a unit to say whether it filters: an old one says nothing."""
+"""Timeout for a unit to report its features. Older versions do not reply."""
 
 _WAYS_AGAIN_S = 10.0
 """A unit that did not is asked again after so long: its answer may have been lost."""
 
 _BUSY_BYTES = 16 << 10
-"""A chain that brought so much is asked again without parking. Beside a parked Read another one may
-be needed, and both would bring the same entries."""
+"""Reply size from which a chain counts as busy, and is polled instead of parking a Read.
+
+A parked Read may need a second Read beside it, and both would return the same entries.
+"""
 
 
 class _Ways(Struct):
-    """How a unit filters in an epoch. Another version of it begins with another epoch."""
+    """Cached features of one unit in one epoch. An upgrade of the unit starts a new epoch."""
 
     epoch: Epoch
     asked_at: float = -math.inf
@@ -47,7 +49,7 @@ class _Ways(Struct):
 
 
 class FilteredReader:
-    """What all filtered scans and followers of a client share."""
+    """Entry point for a client's filtered reads. Caches which units support filters."""
 
     def __init__(self, cluster: Cluster, reader: Reader, spawn: Spawn) -> None:
         self.cluster = cluster
@@ -55,12 +57,15 @@ class FilteredReader:
         self._spawn = spawn
         self._ways: dict[UnitId, _Ways] = {}
         self._bursts = LongBursts()
-        # `ahead_bytes` is at most half of what the socket holds.
+        # `ahead_bytes` is at most half of the socket's receive buffer.
         room = 2 * cluster.settings.ahead_bytes // ENTRY_BYTES_MAX
         self._room = asyncio.Semaphore(room) if room else None
 
     async def read_in_burst(self, offset: Offset) -> Value | None:
-        """Return a stream's entry by rule `long-burst-first`; None: read it in the plain way."""
+        """Read a stream's entry as one burst (rule `long-burst-first`).
+
+        Returns None if the caller must fall back to an ordinary read.
+        """
         layout = self.cluster.layout
         spans = spans_of(layout, layout.segment_of(offset))
         if self._room is None or not spans:
@@ -78,10 +83,10 @@ class FilteredReader:
     async def scan(
         self, start: Offset, end: Offset | None, timeout_s: float, only: Filter
     ) -> AsyncGenerator[list[Value], None]:
-        """See `Backend.scan`.
+        """Yield the matching values from `start`, as specified by `Backend.scan`.
 
         Raises:
-            UnavailableError: There is an end, and it came no nearer for `timeout_s` seconds.
+            UnavailableError: `end` is set and the scan made no progress for `timeout_s` seconds.
         """
         cluster = self.cluster
 
@@ -110,7 +115,7 @@ class FilteredReader:
                 await self.reader.pause(retry, backoff, deadline)
 
     async def ways(self, span: ChainSpan) -> int:
-        """Return the ways that a chain's tail unit is known to take."""
+        """Return the known feature flags of a chain's tail unit, querying it if necessary."""
         if not span.units:
             return 0
         ways, now = self._ways.get(span.tail_unit.id), self.cluster.endpoint.now()
@@ -136,14 +141,17 @@ class FilteredReader:
 
 
 class _Chain(Struct):
-    """How far one chain was looked through, and what is being asked of it."""
+    """Scan state of one chain: its position, buffered values and requests in flight."""
 
     span: ChainSpan
     reached: Offset
-    """Its first offset of which nothing is known."""
+    """The chain's first offset that has not been scanned."""
     backoff: Backoff
     bytes_max: int = PART_BYTES_MAX
-    """Doubles while there is more: first values come soon, and even a slow unit answers in time."""
+    """Size limit of the next Read, which doubles while there is more to read.
+
+    It starts small so that the first values arrive quickly and even a slow unit replies in time.
+    """
     values: deque[Value] = field(default_factory=deque)
     size: int = 0
     is_busy: bool = False
@@ -156,7 +164,7 @@ def _runs(task: asyncio.Task[None] | None) -> bool:
 
 
 class _Search:
-    """One reader in one segment of one layout."""
+    """Filtered scan of one segment in one layout, which merges its chains in offset order."""
 
     def __init__(
         self, shared: FilteredReader, only: Filter, start: Offset, end: Offset | None
@@ -169,10 +177,10 @@ class _Search:
         self._layout = cluster.layout
         segment = self._layout.segment_of(start)
         self.at = start
-        """All below was handed out."""
+        """First offset that has not been returned yet."""
         self._end = min(edge for edge in (end, segment.end, OFFSET_MAX) if edge is not None)
         self._needed = cluster.tail if self._end == OFFSET_MAX else self._end
-        """All below was granted, and is looked through now, whatever has to be filled for that."""
+        """All offsets below this are granted and must be scanned now, filling holes if needed."""
         self._chains = [
             _Chain(span, span.first_from(start), cluster.backoff())
             for span in spans_of(self._layout, segment)
@@ -186,22 +194,22 @@ class _Search:
         self._tasks: list[asyncio.Task[None]] = []
 
     async def next(self, deadline: float | None) -> list[Value]:
-        """Return the next values; none at the end of the range or segment.
+        """Return the next values, or an empty list at the end of the range or segment.
 
         Raises:
-            Retry: It has to begin anew.
-            TimeoutError: `deadline` is over.
+            Retry: The scan must be restarted.
+            TimeoutError: `deadline` has passed.
         """
         if not self._chains:
             raise Retry(f"the layout has no chain for {self.at} yet")
         while self.at < self._end:
             values = self._take()
             if self._trouble is None:
-                # Before they are handed out: units work while the caller does.
+                # Send requests before returning, so that the units work while the caller does.
                 self._ask()
             if values:
                 return values
-            # What stands before the chain in trouble is good, and comes first.
+            # Values before the failed chain's position are valid, and are returned first.
             slowest = min(self._chains, key=lambda chain: chain.reached)
             if self._trouble is not None and not _runs(slowest.asking):
                 raise self._trouble
@@ -212,14 +220,19 @@ class _Search:
         return []
 
     async def close(self) -> None:
-        """End all that is being asked."""
-        # An event loop that ends has ended them before, and nothing may wait then.
+        """Cancel all requests in flight."""
+        # An event loop that shuts down has already cancelled them, and awaiting is not allowed
+        # then.
         running = [task for task in self._tasks if task.cancel()]
         if running:
             await asyncio.wait(running)
 
     def _take(self) -> list[Value]:
-        """Return what is wanted as far as all chains were looked through, and how far that is."""
+        """Return the matching values below the offset that all chains have reached.
+
+        If the last scanned offset did not match, a value without records is appended for it, to
+        report the scan's progress.
+        """
         reached = min(self._end, *(chain.reached for chain in self._chains))
         if reached <= self.at:
             return []
@@ -260,7 +273,7 @@ class _Search:
         self._changed.set()
 
     async def _catch_up(self, chain: _Chain) -> None:
-        """Bring a chain nearer to where it is needed. An entry still on its way gets a moment."""
+        """Advance a chain towards `_needed`, with a grace period for entries still in flight."""
         start, end = chain.reached, self._needed
         if start >= end:
             return
@@ -269,7 +282,7 @@ class _Search:
         if chain.reached > start:
             return
         if start >= self._hole_wait_end:
-            # All that was granted by now waits once, together.
+            # All offsets granted so far share one hole timeout.
             self._hole_wait, self._hole_wait_end = HoleWait(), end
             if self._end == OFFSET_MAX:
                 self._start(self._widen_hole_wait(chain, start))
@@ -280,7 +293,10 @@ class _Search:
         self._put(chain, values, reached)
 
     async def _widen_hole_wait(self, chain: _Chain, hole: Offset) -> None:
-        """Let all below the tail wait with a hole that stays: a dead writer leaves many."""
+        """If a hole persists, extend its timeout to all offsets below the tail.
+
+        A crashed writer leaves many holes, which should not each wait in turn.
+        """
         await self._cluster.endpoint.sleep(self._settings.hole_timeout_s / 8)
         if chain.reached <= hole:
             await self._look_around()
@@ -300,13 +316,14 @@ class _Search:
             self._looked_around = math.inf
             self._start(self._look_around())
         if is_early:
-            # The unit has no room to park it, and never would if all came back at once.
+            # The unit had no room to park the Read, and would stay full if all clients retried
+            # immediately.
             await endpoint.sleep(chain.backoff.next_s())
         else:
             chain.backoff = self._cluster.backoff()
 
     async def _look_around(self) -> None:
-        """Ask for the tail: a silent chain may have a hole, or its unit may have left the log."""
+        """Get a confirmed tail: an idle chain may have a hole, or its unit may be removed."""
         cluster = self._cluster
         try:
             tail = await cluster.confirmed_tail(cluster.endpoint.now() + self._settings.timeout_s)
@@ -318,7 +335,7 @@ class _Search:
         self._looked_around = cluster.endpoint.now()
 
     async def _look(self, chain: _Chain, end: Offset, wait_s: float) -> None:
-        """Ask a chain once, and take what it holds before its first EMPTY offset."""
+        """Send one Read to a chain, and buffer the values before its first EMPTY offset."""
         span, chains, asked = chain.span, self._reader.chains, Range(chain.reached, end)
         bytes_max = min(chain.bytes_max, self._share)
         ways = await self._shared.ways(span)
@@ -331,7 +348,7 @@ class _Search:
             )
         if found.damaged:
             first = min(entry.offset for entry in found.damaged)
-            # What stands before it is good, also if there is no sound copy.
+            # Values before the damaged entry are valid even if it has no intact copy.
             self._put(chain, found.values, min(reached, first))
             await chains.complete(span, found, [], HoleWait())
         if found.behind is not None:
@@ -344,9 +361,9 @@ class _Search:
     async def _read_plain(
         self, span: ChainSpan, asked: Range, bytes_max: int, wait_s: float
     ) -> tuple[Found, Offset]:
-        """Do with a plain Read what `ChainReader.read_filtered` does, but for leaving out."""
+        """Emulate `ChainReader.read_filtered` with an ordinary Read, which omits no entries."""
         chains, (start, end) = self._reader.chains, asked
-        # One that waits and takes several parts would go on for the whole wait.
+        # A parked Read that allows several parts would stay open for the whole wait.
         bytes_max = min(bytes_max, PART_BYTES_MAX) if wait_s else bytes_max
         found, reached = await chains.read(span, start, end, bytes_max=bytes_max, wait_s=wait_s)
         listed = {*found.values, *(entry.offset for entry in found.damaged)}
@@ -369,7 +386,7 @@ class _Search:
             chain.values += wanted
             chain.size += sum(map(cost_of, wanted))
             if chain.parked is not None and chain.parked is not asyncio.current_task():
-                # Its answer is the same, or was lost.
+                # The parked Read's reply would repeat these values, or has been lost.
                 chain.parked.cancel()
 
     def _trimmed_until(self, values: Iterable[Value]) -> Offset:

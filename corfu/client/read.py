@@ -1,4 +1,8 @@
-"""Reading offsets and ranges: all chains at once, ahead of need, merged by offset."""
+"""Reads of single offsets and of ranges.
+
+A range is read in windows of consecutive offsets. Each window is requested from all chains
+concurrently, several windows are read ahead, and the values are merged in offset order.
+"""
 
 from __future__ import annotations
 
@@ -26,24 +30,28 @@ from corfu.errors import UnavailableError, UnwrittenError
 from corfu.layout import Layout, Segment
 from corfu.types import Offset, State
 
-# How much a scan reads ahead: a budget of bytes, spent on offsets of unknown size. Pure.
+# Read-ahead control for scans: converts a byte budget into windows of offsets. Does no I/O.
 
 _LISTED_BYTES = 64
-"""What a unit counts for one listed offset beside its entry."""
+"""Overhead that a unit counts for each offset in a reply, in addition to the entry's bytes."""
 
 _SIZE_FIRST = 60_000
-"""An entry is believed to be so large before one was seen: a first window must not be too much."""
+"""Entry size assumed until an entry has been seen. It is large, to keep the first window small."""
 
 _REPLY_FIRST = 60_000
-"""Bytes of each chain in the first window; each one after it takes twice as many, up to what one
-Read may ask for. So the first records come soon."""
+"""Bytes per chain in the first window, which is small so that the first records arrive quickly.
+
+Each later window doubles this, up to the limit of one Read.
+"""
 
 _NEW_SHARE = 0.25
-"""How much a new window counts against all that came before, in the mean size of an entry."""
+"""Weight of the newest window in the moving average of the entry size."""
 
 _REFILL_SHARE = 0.75
-"""Once the budget is used up, so much of it is left before more is asked for: several requests
-leave in one datagram, and wake a unit once."""
+"""Fraction of the budget below which an exhausted read-ahead resumes.
+
+Resuming late sends several requests in one datagram, which wakes the unit only once.
+"""
 
 _WINDOWS_MIN = 2
 _WINDOWS_MAX = 256
@@ -53,10 +61,10 @@ _QUEUED_S = 0.1
 
 
 class Pace:
-    """Sizes the windows of one scan and says whether one more may be asked for.
+    """Read-ahead controller of one scan: sizes its windows and limits how many are in flight.
 
-    A window takes what one Read of each chain may bring, by the mean size of the entries seen. So
-    one trip brings all of it, and there is little that could come too early.
+    A window is sized to fit one Read per chain, based on the average entry size seen so far. It
+    therefore needs one round trip, and few values arrive before they can be yielded.
     """
 
     def __init__(self, settings: ClientSettings) -> None:
@@ -72,7 +80,7 @@ class Pace:
 
     @property
     def has_room(self) -> bool:
-        """Whether one more window may be asked for ahead of what was yielded."""
+        """True if another window may be requested ahead of the values yielded so far."""
         if self._windows < _WINDOWS_MIN:
             return True
         ahead = self._offsets * (self._size + _LISTED_BYTES)
@@ -86,22 +94,22 @@ class Pace:
         return not self._full
 
     def window_offsets(self, chains: int) -> int:
-        """Return how many offsets the next window has, over so many chains."""
+        """Return the number of offsets in the next window, for a segment with `chains` chains."""
         settings = self._settings
-        # Two windows are always under way, so each may be half of the budget at most.
+        # Two windows are always in flight, so each may use at most half of the budget.
         most = min(settings.window_bytes, settings.ahead_bytes // _WINDOWS_MIN) // chains
         reply = min(settings.read_bytes, most, self._reply)
         each = int(reply / (self._size + _LISTED_BYTES))
         return chains * max(1, min(each, HELD_MAX))
 
     def launched(self, offsets: int) -> None:
-        """Note that a window of so many offsets was asked for."""
+        """Record that a window of `offsets` offsets was requested."""
         self._offsets += offsets
         self._windows += 1
         self._reply *= 2
 
     def arrived(self, offsets: int, values: Sequence[Value]) -> None:
-        """Note that so many offsets of the first window are there, with these values."""
+        """Record that the oldest window completed `offsets` offsets, with these values."""
         self._offsets -= offsets
         self._windows -= 1
         if values:
@@ -111,7 +119,7 @@ class Pace:
             self._known = True
 
     def took(self, seconds: float) -> None:
-        """Adapt the number of windows in flight to the time that one took, as TCP Vegas does.
+        """Adapt the number of windows in flight to one window's latency, as TCP Vegas does.
 
         Reading further ahead does not help if the unit or this process is the bottleneck. It only
         lengthens the queues that all readers share.
@@ -123,35 +131,35 @@ class Pace:
             self._windows_max = min(_WINDOWS_MAX, self._windows_max + 1)
 
     def relaunched(self) -> None:
-        """Note that what a window left over was asked for again: its offsets count already."""
+        """Record a request for the remainder of a window, whose offsets are already counted."""
         self._windows += 1
 
 
-# Values that a client keeps: final ones, so that reading them again asks nobody. Pure.
+# Client-side cache of final values, which serves repeated reads without a request.
 
 _VALUE_BYTES = 300
-"""What a kept value costs beside its records: objects and a dictionary slot."""
+"""Memory overhead of a cached value: its objects and its dictionary slot."""
 
 _RECORD_BYTES = 50
-"""What each of its records costs beside its bytes."""
+"""Memory overhead of each record, in addition to its data."""
 
 
 class ValueCache:
-    """Values by offset, bounded in bytes; 0 keeps none.
+    """LRU cache of values by offset, bounded in bytes. A bound of 0 disables it.
 
-    Only DATA and JUNK are kept. One offset has one value for ever, so such a value can never
-    become wrong; all that can happen to it is that it is trimmed. Rule `final-values-kept`: a read
-    below the trim mark gives the value or TRIMMED, never another value, and once `trim()` has
-    returned never the value again *from a unit*. A value from here is not from a unit, so any
-    client may still give what it read before; but whoever called `trim()`, or was told of a mark,
-    must not see what it knows to be gone. So a mark, wherever it came from (this client's own
-    trim, an answer of a unit, a tail, a layout), hides all below it at once: `get` is given the
-    mark each time, and drops what it hides.
+    Only DATA and JUNK are cached. An offset's value never changes, so a cached value cannot become
+    stale; it can only be trimmed.
+
+    Rule `final-values-kept`: a read below the trim mark returns the value or TRIMMED, never another
+    value, and once `trim()` has returned, no *unit* serves the value again. A client may still
+    return a value that it cached earlier, unless it knows that the value is trimmed. Every method
+    therefore takes the latest known trim mark (from this client's own trim, a unit's reply, a tail
+    or a layout), and the values below it are evicted before any lookup.
 
     Attributes:
-        hits: How many look-ups found a value.
-        misses: How many did not.
-        bytes: What is kept now, overhead included.
+        hits: Number of lookups that found a value.
+        misses: Number of lookups that found none.
+        bytes: Current size of the cache, including overhead.
     """
 
     def __init__(self, bytes_max: int) -> None:
@@ -163,7 +171,7 @@ class ValueCache:
         self._mark = Offset(0)
 
     def get(self, offset: Offset, trim_mark: Offset) -> Value | None:
-        """Return the value at `offset`, unless it lies below the mark or is not here."""
+        """Return the value at `offset`, or None if it is not cached or is below `trim_mark`."""
         self._hide(trim_mark)
         value = self._values.get(offset) if offset >= trim_mark else None
         if value is None:
@@ -174,7 +182,7 @@ class ValueCache:
         return value
 
     def among(self, offsets: range, trim_mark: Offset) -> dict[Offset, Value]:
-        """Return what is here of many offsets."""
+        """Return the cached values in `offsets`, without updating their recency."""
         if not self._values:
             self.misses += len(offsets)
             return {}
@@ -186,14 +194,14 @@ class ValueCache:
         return found
 
     def put(self, value: Value, trim_mark: Offset) -> None:
-        """Keep a value; those not looked at for longest give way."""
+        """Cache a value, evicting the least recently used ones if necessary."""
         self._hide(trim_mark)
         if self._keep(value):
             while self.bytes > self._bytes_max:
                 self.bytes -= cost_of(self._values.popitem(last=False)[1])
 
     def offer(self, values: Iterable[Value], trim_mark: Offset) -> None:
-        """Keep values while there is room: a scan drives out nothing, least of all itself."""
+        """Cache values while there is room. Evicts nothing, so a scan cannot flush the cache."""
         if self.bytes >= self._bytes_max:
             return
         self._hide(trim_mark)
@@ -214,7 +222,7 @@ class ValueCache:
         return True
 
     def _hide(self, mark: Offset) -> None:
-        """Drop all below a mark, once for each."""
+        """Evict all values below the trim mark, if the mark has advanced."""
         if mark <= self._mark:
             return
         self._mark = mark
@@ -223,7 +231,7 @@ class ValueCache:
 
 
 def cost_of(value: Value) -> int:
-    """Return how many bytes of memory a value takes, about."""
+    """Return the approximate memory use of a value, in bytes."""
     return value.size + _VALUE_BYTES + _RECORD_BYTES * len(value.records)
 
 
@@ -231,7 +239,7 @@ _NO_LIMIT = 1 << 62
 
 
 class Progress(Struct):
-    """How far the reading of a window has come: what it has found, and the last trouble it met."""
+    """Progress of one window's read: the values found so far and the last retryable error."""
 
     values: dict[Offset, Value] = field(default_factory=dict)
     trouble: Retry | None = None
@@ -243,12 +251,12 @@ class _Window(Struct):
     start: Offset
     end: Offset
     given: Offset
-    """What lies below was yielded already."""
+    """First offset that has not been yielded yet."""
     task: asyncio.Task[tuple[list[Value], Offset]]
     progress: Progress
 
     def take_early(self) -> list[Value]:
-        """Return what is there without gap, though the rest is not, and was not taken before."""
+        """Return the contiguous values of this incomplete window that were not yet yielded."""
         taken: list[Value] = []
         while (value := self.progress.values.get(self.given)) is not None:
             taken.append(value)
@@ -257,12 +265,12 @@ class _Window(Struct):
 
 
 class Reader:
-    """The read side of a client: asks until there is an answer, or time is over."""
+    """Reader of offsets and ranges across all chains. Retries until success or the deadline."""
 
     def __init__(
         self, cluster: Cluster, spawn: Spawn, cache: ValueCache, *, heads: bool = False
     ) -> None:
-        """Make one; with `heads`, its values are those of `head_value`."""
+        """Create a reader. With `heads`, entries are decoded by `head_value`."""
         self.chains = ChainReader(cluster, spawn, heads=heads)
         self._cluster = cluster
         self._endpoint = cluster.endpoint
@@ -271,16 +279,17 @@ class Reader:
         self._spans: tuple[Layout, Segment, list[ChainSpan]] | None = None
 
     async def read_offset(self, offset: Offset, deadline: float) -> Value:
-        """Return what one offset holds, for ever.
+        """Return the final value of one offset.
 
         Raises:
-            UnwrittenError: It is at or above a tail confirmed after this call began.
-            UnavailableError: No answer before `deadline`.
+            UnwrittenError: The offset is at or above a tail confirmed after this call began.
+            UnavailableError: There was no answer before `deadline`.
         """
         wait = HoleWait(deadline)
         backoff = self._cluster.backoff()
         while True:
-            # An attempt may pass the deadline by its requests' budgets, but not by a unit's queue.
+            # An attempt may overrun the deadline by the timeouts of its requests, but must not wait
+            # indefinitely in a unit's queue.
             left = max(0.0, deadline - self._endpoint.now()) + 4 * self._settings.unit_budget_s
             try:
                 async with asyncio.timeout(left):
@@ -296,8 +305,8 @@ class Reader:
         span, found = await self._read_one(offset)
         if offset in found.values:
             return found.values[offset]
-        # A tail seen before proves that an offset is below the tail, never that it is not: for
-        # that it must be confirmed in a round begun after the read began.
+        # A cached tail can prove that an offset is below the tail, but not the opposite. That needs
+        # a tail confirmed in a round that began after this read did.
         if not found.damaged and offset >= self._cluster.tail:
             tail = await self._cluster.confirmed_tail(deadline)
             if offset >= tail.tail:
@@ -312,10 +321,10 @@ class Reader:
         return found.values[offset]
 
     async def pause(self, retry: Retry, backoff: Backoff, deadline: float | None) -> None:
-        """Get ready for another try: ask another replica for the layout, wait a moment.
+        """Prepare a retry: refresh the layout from another replica, and back off if unchanged.
 
         Raises:
-            UnavailableError: `deadline` is over.
+            UnavailableError: `deadline` has passed.
         """
         if deadline is not None and self._endpoint.now() >= deadline:
             raise UnavailableError(f"read: no answer in time: {retry}")
@@ -326,25 +335,26 @@ class Reader:
     async def windows(
         self, start: Offset, end: Offset, timeout_s: float | None
     ) -> AsyncGenerator[list[Value], None]:
-        """Yield the values of `[start, end)`, all below the tail, in order, in lists.
+        """Yield the values of `[start, end)` in order, as lists. `end` must not exceed the tail.
 
-        All chains are read at once, `ahead_bytes` ahead of what was yielded. A list holds what is
-        there already, up to `window_bytes`: a reader that is slower than the units gets more in
-        one piece. Where one is slow or gone, what stands before the gap comes without it.
+        All chains are read concurrently, up to `ahead_bytes` ahead of the values yielded. Each list
+        holds the values that have already arrived, up to `window_bytes`, so a caller that is slower
+        than the units gets longer lists. If a unit is slow or unreachable, the values before the
+        gap are yielded without waiting for it.
 
         Args:
             start: First offset.
-            end: End of the range.
-            timeout_s: How long the caller may have to wait for one list; None: as long as it
-                takes. What it does between two lists takes nothing of that.
+            end: End of the range (exclusive).
+            timeout_s: Maximum wait for each list, or None for no limit. Time that the caller spends
+                between lists does not count.
 
         Raises:
-            UnavailableError: A list took longer.
+            UnavailableError: A list did not arrive within `timeout_s`.
         """
         pending: deque[_Window] = deque()
         launched = start
         pace = Pace(self._settings)
-        # The whole range was granted before the scan began, so its holes wait once, together.
+        # The whole range was granted before the scan began, so its holes share one timeout.
         wait = HoleWait()
         try:
             while pending or launched < end:
@@ -359,18 +369,19 @@ class Reader:
             for task in tasks:
                 task.cancel()
             ended = asyncio.gather(*tasks, return_exceptions=True)
-            # An event loop that ends has ended them before. Then it closes all generators at the
-            # same time: one that still waits could not be closed by the one around it.
+            # An event loop that shuts down has already cancelled these tasks. It then closes all
+            # generators concurrently, and an outer generator cannot close one that is still
+            # awaiting. So await only if a task is still running.
             if not all(task.done() for task in tasks):
                 await ended
 
     async def _collect(
         self, pending: deque[_Window], pace: Pace, wait: HoleWait, timeout_s: float | None
     ) -> list[Value]:
-        """Return the values of the first window, and of those after it that are there already."""
+        """Return the values of the oldest window and of the completed windows that follow it."""
         collected: list[Value] = []
         size = 0
-        # From now on only: the caller may have worked on the last list for long.
+        # The timeout starts now, because the caller may have spent a long time on the last list.
         deadline = None if timeout_s is None else self._endpoint.now() + timeout_s
         while True:
             if not pending[0].task.done() and (early := await self._wait_for(pending[0], deadline)):
@@ -383,8 +394,8 @@ class Reader:
             if window.given > window.start:
                 values = [value for value in values if value.offset >= window.given]
             if reached < window.end:
-                # It ended early, for its byte budget or at the end of a segment. What is read
-                # ahead of here stays good.
+                # The window stopped early, at its byte budget or at the end of a segment. Request
+                # the remainder; the later windows remain valid.
                 pending.appendleft(self._launch(reached, window.end, wait))
                 pace.relaunched()
             collected += values
@@ -392,7 +403,7 @@ class Reader:
             if not pending or size >= self._settings.window_bytes:
                 return collected
             following = pending[0].task
-            # A failure is raised when its turn comes: what stands before it is good.
+            # A failed window raises only when it is the oldest, so earlier values are delivered.
             is_there = following.done() and not (following.cancelled() or following.exception())
             if collected and not is_there:
                 return collected
@@ -401,9 +412,9 @@ class Reader:
         return max(1, len(self._cluster.layout.segment_of(offset).chains))
 
     async def _wait_for(self, window: _Window, deadline: float | None) -> list[Value]:
-        """Wait until a window is read; it is still pending, and so ends with the others.
+        """Wait for a window to complete and return [], or return its partial values if slow.
 
-        Returns what it has already if the rest takes long.
+        The window stays in the pending queue meanwhile, so it is cancelled with the others.
         """
         while True:
             left = math.inf if deadline is None else max(0.0, deadline - self._endpoint.now())
@@ -431,13 +442,14 @@ class Reader:
         progress: Progress | None = None,
         wait: HoleWait | None = None,
     ) -> tuple[list[Value], Offset]:
-        """Return the values of `[start, reached)` in order, and `reached`, at most `end`.
+        """Read one window; return the values of `[start, reached)` in order, and `reached`.
 
-        All of the range must lie below the tail. `reached` is lower than `end` where a segment
-        ends or `window_bytes` is used up; it is always above `start`. `progress` tells how it goes.
+        The whole range must be below the tail. `reached` is always above `start`, and is below
+        `end` if a segment ends or `window_bytes` is exhausted first. `progress` is updated during
+        the read.
         """
         progress, wait = progress or Progress(), wait or HoleWait(deadline)
-        # What is not there is read around it; if all is, nobody is asked.
+        # Only offsets that are missing from the cache are requested.
         values = progress.values = self._cache.among(range(start, end), self._cluster.trim_mark)
         if len(values) == end - start:
             return list(values.values()), end
@@ -472,7 +484,7 @@ class Reader:
         )
 
     def _spans_of(self, layout: Layout, segment: Segment) -> list[ChainSpan]:
-        """Return the spans of a segment, made once as long as the same one is asked for."""
+        """Return the spans of a segment, caching those of the most recent one."""
         if self._spans is None or self._spans[0] is not layout or self._spans[1] is not segment:
             self._spans = (layout, segment, spans_of(layout, segment))
         return self._spans[2]
@@ -481,7 +493,7 @@ class Reader:
         layout = self._cluster.layout
         segment = layout.segment_of(offset)
         if not segment.chains:
-            # Only an open segment can be without chains: then nothing is granted in it.
+            # Only an open segment can have no chains, and then none of its offsets is granted.
             return None, Found()
         span = self._spans_of(layout, segment)[offset % len(segment.chains)]
         end = Offset(offset + 1)
@@ -497,10 +509,10 @@ class Reader:
         values: dict[Offset, Value],
         wait: HoleWait,
     ) -> Offset:
-        """Put what the chain holds in `[start, end)` into `values`; return how far it got."""
+        """Read one chain's offsets in `[start, end)` into `values`; return the offset reached."""
         at = span.first_from(start)
         size = 0
-        # What an earlier try has found beyond a gap need not come again.
+        # Do not request again the values that an earlier attempt received beyond a gap.
         beyond = tuple(sorted(o for o in values if o % span.stride == span.index))
         while at < end:
             if at in values:
@@ -510,7 +522,7 @@ class Reader:
             if size >= share:
                 return at
             budget = min(self._settings.read_bytes, share - size)
-            # Never past `end`: a unit refuses a range that leaves its segment.
+            # Never read past `end`: a unit refuses a range that extends beyond its segment.
             stop = next((known for known in beyond if at < known < end), end)
             found, reached = await self.chains.read(span, at, stop, bytes_max=budget)
             values.update(found.values)
@@ -521,7 +533,7 @@ class Reader:
                     await self._read_again(span, run_start, run_end, found)
                 values.update(found.values)
             if reached == at:
-                # What came beyond is kept; the rest is asked for again, after a look around.
+                # The first part was lost. Keep the later ones, and retry after a layout refresh.
                 raise Retry(f"what unit {span.tail_unit.id} says of {at} was lost on the way")
             beyond = found.beyond or beyond
             size += found.size
@@ -529,7 +541,7 @@ class Reader:
         return end
 
     async def _read_again(self, span: ChainSpan, start: Offset, end: Offset, found: Found) -> None:
-        """Read offsets that were completed just now; all of them have a value."""
+        """Reread offsets that were just settled, all of which must now have a value."""
         at = start
         while at < end:
             budget = min(self._settings.read_bytes, PART_BYTES_MAX)
@@ -541,9 +553,9 @@ class Reader:
             at = span.first_from(reached)
 
     async def complete_range(self, span: ChainSpan, start: Offset, end: Offset) -> list[Value]:
-        """Return a value for each offset of the chain in `[start, end)`, all below the tail.
+        """Return the final value of each of the chain's offsets in `[start, end)`.
 
-        May raise `Retry`.
+        The range must be below the tail. Holes are settled. May raise `Retry`.
         """
         values: dict[Offset, Value] = {}
         await self.read_span(span, start, end, _NO_LIMIT, values, HoleWait())
@@ -551,8 +563,9 @@ class Reader:
 
 
 async def _all_of(work: Sequence[Coroutine[object, object, Offset]]) -> list[Offset]:
-    """Run all at once to their ends, then return their results or raise the first failure."""
-    # The last one runs in the caller's own task: a task is a good part of what a read costs.
+    """Run coroutines concurrently to completion; return their results or raise the first error."""
+    # The last one runs in the caller's task, because creating a task is a large part of a read's
+    # cost.
     loop = asyncio.get_running_loop()
     tasks = [loop.create_task(each) for each in work[:-1]]
     try:
@@ -572,25 +585,26 @@ async def _all_of(work: Sequence[Coroutine[object, object, Offset]]) -> list[Off
     return results
 
 
-# Following the log: every value in order, from a place on, as soon as it is there.
+# Following the log: yields every value in order from a given offset, as soon as it is written.
 #
-# A Read is parked at each tail unit of the open segment, so a new entry comes in one trip. All
-# buffers are bounded, and a seal, a silent unit or a left one leads to a new layout within one
-# wait.
+# A Read is parked at each tail unit of the open segment, so a new entry arrives in one network hop.
+# All buffers are bounded. A seal, an unresponsive unit or a removed unit causes a layout refresh
+# within one wait period.
 
 _AHEAD_OFFSETS = 1024
-"""Offsets of one chain asked for in one Read."""
+"""Number of a chain's offsets that one Read covers."""
 
 _BEHIND_OFFSETS = 256
-"""A follower so far behind the tail it knows of reads windows, which overlap their trips."""
+"""A follower further behind the known tail than this catches up with pipelined window reads."""
 
 
 async def follow(
     cluster: Cluster, reader: Reader, start: Offset
 ) -> AsyncGenerator[list[Value], None]:
-    """Yield the values from `start` on, in order, without gap, for ever.
+    """Yield the values from `start` onwards, in order and without gaps, indefinitely.
 
-    Junk and losses are values, too. Never gives up: while the cluster is out of reach it waits.
+    JUNK and LOST values are included. There is no timeout: while the cluster is unreachable, it
+    waits.
     """
     at = start
     backoff = cluster.backoff()
@@ -604,7 +618,7 @@ async def follow(
                     if values:
                         at = Offset(values[-1].offset + 1)
                         yield values
-            # Windows without end of patience return only when they have read everything.
+            # Without a timeout, `windows` returns only after it has read the whole range.
             at = max(at, known)
             continue
         try:
@@ -618,7 +632,7 @@ async def follow(
 
 
 class _Live:
-    """One follower in the open segment of one layout, until `Retry` or a newer layout."""
+    """Follower of one layout's open segment. Ends with `Retry` on a failure or a newer layout."""
 
     def __init__(self, cluster: Cluster, reader: Reader, layout: Layout, start: Offset) -> None:
         self._cluster = cluster
@@ -658,7 +672,7 @@ class _Live:
             await asyncio.gather(*self._tasks, return_exceptions=True)
 
     def _take(self) -> list[Value]:
-        """Return what is there without gap from the next offset on."""
+        """Remove and return the contiguous buffered values that start at the next offset."""
         taken: list[Value] = []
         values, at = self._values, self._next
         while (value := values.pop(at, None)) is not None:
@@ -687,7 +701,7 @@ class _Live:
     def _ended(self, task: asyncio.Task[None]) -> None:
         self._tasks.discard(task)
         if not task.cancelled() and (error := task.exception()) is not None:
-            # The first failure ends the whole follower; `values` raises it.
+            # The first failure stops the whole follower; `values` raises it.
             self._trouble = self._trouble or error
             self._changed.set()
 
@@ -715,11 +729,12 @@ class _Live:
                 backoff = self._cluster.backoff()
                 continue
             if endpoint.now() - asked_at < wait_s / 2:
-                # The unit has no room to park it. Asked again at once, by everybody whom it turned
-                # away, it would have none for ever.
+                # The unit had no room to park the Read. Back off: if every rejected client retried
+                # immediately, the unit would stay full.
                 await endpoint.sleep(backoff.next_s())
-            # Parked without a value: EMPTY is only a hint, and this unit may have left the log. So
-            # a confirmed tail comes before it is parked again; it tells the epoch.
+            # The parked Read returned no value. EMPTY is only a hint, and the unit may have been
+            # removed from the layout, so get a confirmed tail, which also reveals the current
+            # epoch, before parking again.
             at = await self._look_around(span, at)
 
     async def _look_around(self, span: ChainSpan, at: Offset) -> Offset:
@@ -734,9 +749,10 @@ class _Live:
         return span.first_from(max(at, tail.tail))
 
     async def _close_gaps(self, spans: list[ChainSpan]) -> None:
-        """Complete what lacks below a value that is there: on any chain, that proves it granted.
+        """Settle missing offsets below a buffered value, which proves that they were granted.
 
-        Usually it is an entry still on its way, so it gets a moment before the head is asked.
+        The value may be on any chain. A missing entry is usually still in flight, so it gets
+        `gap_grace_s` to arrive before the head is asked.
         """
         while True:
             await self._stalled.wait()
@@ -757,7 +773,7 @@ class _Live:
         self._put(await self._reader.complete_range(span, start, end))
 
     async def _room(self, at: Offset) -> None:
-        """Wait while the buffer is full, unless this chain is what all wait for."""
+        """Wait while the buffer is full, unless this chain holds the next offset to yield."""
         while self._bytes >= self._settings.follow_bytes and at > self._next:
             self._drained.clear()
             await self._drained.wait()
