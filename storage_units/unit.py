@@ -15,7 +15,6 @@ from typing import TYPE_CHECKING, Any
 from msgspec.structs import replace
 
 from corfu.effects import Effect, Persist, Send, Tell
-from corfu.journal.format import journal_name
 from corfu.journal.planner import Journal
 from corfu.messages import (
     FEATURE_FAN_OUT,
@@ -55,30 +54,31 @@ from corfu.messages import (
     Write,
     WrongEpoch,
 )
-from corfu.ports import DiskOperation, Sync, WriteAt
+from corfu.ports import DiskOperation
 from corfu.scheduler import Scheduler, WorkKind, WorkLimits
 from corfu.timers import Timers
-from corfu.types import OFFSET_MAX, Address, Incarnation, Offset, Range
+from corfu.types import OFFSET_MAX, Address, Incarnation, Offset
 
 from . import memory
 from .context import UnitContext
 from .control import Control, ControlRequest
 from .copies import Copies
+from .damage_repair import Mending
+from .fast_path import UnitFastPath
 from .fills import Fills
-from .healing import Mending, Scrubbing
 from .index import least_bytes
 from .loads import Loads
 from .pings import Neighbours
 from .reads import FilteredReads, Reads
 from .rebuild import Rebuilds
 from .resolve import Repair
-from .selection import FastSelector
+from .scrub import Scrubbing
 from .settings import UnitSettings
 from .store import Store
 from .writes import Notices, Writes
 
 if TYPE_CHECKING:
-    from corfu.fastpath._native import DiskThread, FastPathHandler, Unit
+    from corfu.fastpath._native import DiskThread, FastPathHandler
 
 _STEP_PAUSE_S = 0.02
 """Between two steps of forgetting what was trimmed, or of a search: requests get their turn."""
@@ -503,137 +503,3 @@ def _trim_mark_in(order: ControlRequest) -> Offset:
     if isinstance(order, TrimTo):
         return order.mark
     return order.trim_mark if isinstance(order, Probe | Install | Rebuild) else Offset(0)
-
-
-# Control of the unit's fast path (`corfu/fastpath/src/unit/handler.rs`).
-#
-# The fast path and the Python handlers share their state and never run at the same time. So the
-# fast path only needs to know which offsets it may handle, and reports only the changes that the
-# handlers track separately.
-
-
-class UnitFastPath:
-    """Decides what the fast path may handle, again after each event that Python has handled."""
-
-    def __init__(
-        self,
-        native: ModuleType,
-        context: UnitContext,
-        notices: Notices,
-        reads: Reads,
-        filtered: FilteredReads,
-        *,
-        session: Incarnation,
-    ) -> None:
-        store = context.store
-        self._context = context
-        self._spares = store.journal.spare_names
-        self._unit: Unit = native.Unit(
-            store.journal.tail,
-            store.index,
-            store.memory,
-            store.tentative,
-            store.streams,
-            notices.confirmations,
-            notices.early_notices,
-            reads.parked,
-            filtered.parked,
-            context.settings,
-            session,
-        )
-        reads.fast_selector = filtered.fast_selector = FastSelector(context, self._unit)
-        self.fast_handler = self._unit.handler
-        """What does the plain case; it may hold back answers until their commit."""
-        self._commits = False
-        self._descriptor: Callable[[str], int] | None = None
-        self._thread: DiskThread | None = None
-        self._file: int | None = None
-        self._looked = False
-        self._open = False
-
-    def now(self) -> FastPathHandler | None:
-        """Return the role; None if nothing is plain now."""
-        if not self._looked:
-            self._looked = True
-            self._open = self._look()
-        # The last one is the reserve, and a spare comes and goes with no event of the unit's.
-        return self.fast_handler if self._open and self._spares else None
-
-    def commit_directly(
-        self, descriptor: Callable[[str], int] | None, thread: DiskThread | None
-    ) -> None:
-        """Let the role begin commits, too; see `StorageUnit.commit_directly`."""
-        self._commits, self._descriptor, self._thread = True, descriptor, thread
-
-    def begun(self) -> tuple[DiskOperation, ...]:
-        """Return what carries out a commit that the role has begun and left to others."""
-        left = self._unit.take_batch()
-        if left is None:
-            return ()
-        serial, position, data = left
-        name = journal_name(serial)
-        return WriteAt(name, position, data), Sync(name)
-
-    @property
-    def has_fresh(self) -> bool:
-        """Something was stored, and not all who wait for that have their answer."""
-        return self._unit.has_fresh
-
-    @property
-    def is_waking(self) -> bool:
-        """True if woken Reads remain that the fast path will serve in the next turn."""
-        return self._unit.waking and self.now() is not None
-
-    def catch_up(self) -> None:
-        """Note what was done without the handlers; to be called before each of them."""
-        unit_state, store = self._context.unit_state, self._context.store
-        self._looked = False
-        window_end, fresh, blocks = self._unit.take_changes()
-        unit_state.window_end = max(unit_state.window_end, Offset(window_end))
-        if fresh is not None:
-            low, high = fresh
-            store.fresh.append(Range(Offset(low), Offset(high + 1)))
-        for serial, block in blocks:
-            store.files.put_block(serial, block)
-
-    def _look(self) -> bool:
-        context = self._context
-        unit_state, store, suspicion = context.unit_state, context.store, context.store.suspicion
-        position = unit_state.chain_positions[-1] if unit_state.chain_positions else None
-        if (
-            not unit_state.serving
-            or suspicion.named
-            or suspicion.unknown
-            or position is None
-            or position.end is not None
-        ):
-            self._unit.close()
-            return False
-        # About what is newer no mark and no verdict says anything.
-        lost = unit_state.lost[-1].end if unit_state.lost else Offset(0)
-        readable_from = max(position.start, unit_state.trim_mark, lost)
-        # A unit that takes no entries, or has more to record with the next one, still answers.
-        stores = not (unit_state.frozen or store.closed_due)
-        self._unit.open(
-            unit_state,
-            position,
-            start=max(readable_from, unit_state.closed_until) if stores else OFFSET_MAX,
-            readable_from=readable_from,
-            other_commit=store.other_commit,
-        )
-        self._unit.scans_queued = context.scheduler.has_scans
-        self._share_file()
-        return True
-
-    def _share_file(self) -> None:
-        """Let the role begin the next commit, where that is the next batch and no more."""
-        if not self._commits:
-            return
-        journal = self._context.store.journal
-        serial = journal.serial if journal.allows_fast_commit else None
-        if serial != self._file:
-            own = None
-            if serial is not None and self._descriptor is not None:
-                own = self._descriptor(journal_name(serial))
-            self._unit.commit_to(serial, own, self._thread)
-            self._file = serial

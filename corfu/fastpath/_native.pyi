@@ -354,7 +354,7 @@ class Selection:
 
 @final
 class Unit:
-    """Fast path of a storage unit; see `UnitFastPath` in `storage_units/unit.py`."""
+    """Fast path of a storage unit; see `UnitFastPath` in `storage_units/fast_path.py`."""
 
     def __init__(
         self,

@@ -18,7 +18,7 @@ from corfu.layout import Layout
 from corfu.messages import Entries, Filled, Install, Message, Seal, Stored, Written
 from corfu.storage_units.context import UnitContext
 from corfu.storage_units.control import Control
-from corfu.storage_units.healing import Mending, Scrubbing
+from corfu.storage_units.damage_repair import Mending
 from corfu.storage_units.identity import UnitIdentity, read_identity
 from corfu.storage_units.index import STATE_MASK, OffsetIndex
 from corfu.storage_units.pings import Neighbours
@@ -26,6 +26,7 @@ from corfu.storage_units.process import format_unit
 from corfu.storage_units.rebuild import Rebuilds
 from corfu.storage_units.recovery import recover_store
 from corfu.storage_units.resolve import Repair
+from corfu.storage_units.scrub import Scrubbing
 from corfu.storage_units.settings import UnitSettings
 from corfu.storage_units.store import Store
 from corfu.storage_units.unit import StorageUnit

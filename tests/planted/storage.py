@@ -5,9 +5,9 @@ from __future__ import annotations
 from corfu.journal import format as journal_format
 from corfu.journal.recovery import _Recovery
 from corfu.scheduler import Scheduler
-from corfu.storage_units.healing import Scrubbing
 from corfu.storage_units.process import UnitProcess
 from corfu.storage_units.recovery import Replayer
+from corfu.storage_units.scrub import Scrubbing
 from corfu.storage_units.store import Store
 from corfu.tools.lab.sim.draw import with_storms
 

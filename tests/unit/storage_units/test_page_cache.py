@@ -14,7 +14,7 @@ from corfu.messages import (
 )
 from corfu.ports import UnansweredError
 from corfu.storage_units.identity import FolderError, LeftError, read_identity, write_identity
-from corfu.storage_units.process import unclaimed
+from corfu.storage_units.registrar import unclaimed
 from corfu.tools.lab.sim.disk import SimDisk
 from corfu.types import Address, Epoch, Offset, State, SyncMode
 from tests.unit.storage_units.process_bench import (

@@ -59,7 +59,7 @@ struct Layout {
     first_offset: u64,
 }
 
-/// The fast path of a storage unit; see `UnitFastPath` in `storage_units/unit.py`.
+/// The fast path of a storage unit; see `UnitFastPath` in `storage_units/fast_path.py`.
 #[pyclass(frozen, module = "corfu.fastpath._native")]
 pub struct Unit(Shared<handler::Unit>);
 

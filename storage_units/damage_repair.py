@@ -1,0 +1,153 @@
+"""Repair of damaged records: a unit fetches what it lost from its chain, without any reader.
+
+The source of the correct value depends on the unit's position in the offset's chain:
+
+- A downstream unit sends its head a Fill with only-if-written. The head's value repairs every
+  unit after it: an entry is copied down the chain, and junk and LOST are adopted. This is safe at
+  every offset, also in closed segments and below `closed_until`. The head acts on what it holds
+  and never creates a value (it answers NotWritten for EMPTY, and refuses if its own record is
+  damaged), and whatever this unit held, the head held first. A reader that encounters the damage
+  sends the same request.
+- A head that knows the id and digest of the lost entry copies exactly that entry from a downstream
+  unit. This is safe within the current epoch. The head had durably chosen this entry and has
+  answered DAMAGED since, so nobody can have received another value from it, and an id and digest
+  identify one value permanently.
+- All other damage (a head that cannot identify the record, or whose chain has no intact copy) is
+  reported in the reply to a Probe. The leader settles it in a new epoch, as a copy, EMPTY or LOST.
+  This includes records in doubt after a restart, which may never have been acknowledged.
+
+Repair does not depend on replies: an offset is retried until the store no longer lists it as
+damaged.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import deque
+
+from corfu.effects import Effect, Send
+from corfu.messages import Fill
+from corfu.timers import Timers
+from corfu.types import Offset, RequestId
+
+from .context import UnitContext
+from .copies import Copies, Wanted
+from .state import ChainPosition
+
+_AT_ONCE = 16
+"""Offsets under way; far fewer than the copies that requests may wait for."""
+
+_ANSWER_S = 1.0
+"""After that an offset that is still damaged is left to the next round."""
+
+_ROUND_S_MIN = 0.5
+_ROUND_S_MAX = 30.0
+"""Between two rounds over all damage; doubles while nothing gets better."""
+
+
+class Mending:
+    """Goes over what is damaged, in rounds."""
+
+    def __init__(self, context: UnitContext, copies: Copies, timers: Timers) -> None:
+        self._context = context
+        self._copies = copies
+        self._queue: deque[Offset] = deque()
+        self._asked: dict[Offset, tuple[RequestId, float]] = {}
+        self._round = 0
+        self._round_began = -math.inf
+        self._pause_s = _ROUND_S_MIN
+        self._seen = (0, 0)
+        self.timer = timers.add(self._tick, self._deadline, early=True)
+        """Moved by the unit, for any event may find damage or heal it."""
+
+    def _deadline(self) -> float:
+        """Return when to go on: never if nothing is damaged, or nothing served."""
+        if not self._is_needed():
+            return math.inf
+        named = self._context.store.suspicion.named
+        expires = [until for offset, (_, until) in self._asked.items() if offset in named]
+        if self._queue:
+            return min(expires) if len(expires) == _AT_ONCE else -math.inf
+        return min(expires) if expires else self._next_round()
+
+    def answered(self, request: RequestId) -> None:
+        """Take any answer: a refusal, or word that there is nothing to copy, frees the place."""
+        for offset, (asked, _) in self._asked.items():
+            if asked == request:
+                del self._asked[offset]
+                return
+
+    def installed(self) -> None:
+        """Begin anew: the chains may be others, and what was asked in the old epoch is void."""
+        self._queue.clear()
+        self._asked.clear()
+        self._pause_s, self._round_began = _ROUND_S_MIN, -math.inf
+
+    def _tick(self, now: float) -> list[Effect]:
+        """Ask for what is damaged, as much as may be under way."""
+        if not self._is_needed():
+            self._queue.clear()
+            self._asked.clear()
+            return []
+        named = self._context.store.suspicion.named
+        for offset, (_, until) in list(self._asked.items()):
+            if offset not in named or until <= now:
+                del self._asked[offset]
+        if not self._queue and not self._asked and now >= self._next_round():
+            self._begin_round(now)
+        effects: list[Effect] = []
+        while self._queue and len(self._asked) < _AT_ONCE:
+            effects += self._mend(self._queue.popleft(), now)
+        return effects
+
+    def _is_needed(self) -> bool:
+        context = self._context
+        unit_state = context.unit_state
+        return bool(context.store.suspicion.named) and unit_state.serving and not unit_state.frozen
+
+    def _next_round(self) -> float:
+        # What was found or healed since may let more heal at once.
+        changed = self._seen != self._progress()
+        return self._round_began + (_ROUND_S_MIN if changed else self._pause_s)
+
+    def _progress(self) -> tuple[int, int]:
+        suspicion = self._context.store.suspicion
+        return suspicion.found, suspicion.repaired
+
+    def _begin_round(self, now: float) -> None:
+        seen = self._progress()
+        changed = seen != self._seen
+        self._pause_s = _ROUND_S_MIN if changed else min(2 * self._pause_s, _ROUND_S_MAX)
+        self._seen = seen
+        self._round += 1
+        self._round_began = now
+        self._queue.extend(sorted(self._context.store.suspicion.named))
+
+    def _mend(self, offset: Offset, now: float) -> list[Effect]:
+        context = self._context
+        suspicion = context.store.suspicion
+        position = context.unit_state.chain_position_of(offset)
+        if position is None or offset not in suspicion.named:
+            return []
+        if position.previous is not None:
+            return self._ask_head(offset, position, now)
+        name = suspicion.named[offset]
+        if name is None or offset in suspicion.doubtful or position.next is None:
+            return []
+        # Another unit each round: the copy of one may be damaged, too.
+        others = position.chain[1:]
+        source = others[self._round % len(others)].address
+        origin = self._copies.new_request()
+        self._asked[offset] = (origin, now + _ANSWER_S)
+        wanted = [Wanted(offset, name.entry_id, name.digest)]
+        epoch = context.unit_state.sealed
+        return self._copies.start(
+            origin, source, epoch, wanted, lambda _: [], now, reserve=False
+        )  # fmt: skip
+
+    def _ask_head(self, offset: Offset, position: ChainPosition, now: float) -> list[Effect]:
+        request = self._copies.new_request()
+        self._asked[offset] = (request, now + _ANSWER_S)
+        epoch, end = self._context.unit_state.sealed, Offset(offset + 1)
+        fill = Fill(request, epoch, offset, end, only_if_written=True)
+        return [Send(position.chain[0].address, fill, ordered=False)]
