@@ -59,10 +59,10 @@ class Fetch(Struct, frozen=True):
     fresh: bool = False
 
 
-class Tell(Struct, frozen=True):
+class Notify(Struct, frozen=True):
     """Hand `what` to the process that the core belongs to: the driver knows nothing of it."""
 
     what: object
 
 
-Effect = Send | SendEncoded | Persist | Fetch | Tell
+Effect = Send | SendEncoded | Persist | Fetch | Notify

@@ -36,7 +36,7 @@ class Disk(Protocol):
         """Return up to `length` bytes from `position`; fewer only at the end of the file."""
         ...
 
-    def forget(self, name: str) -> None:
+    def drop_cache(self, name: str) -> None:
         """Drop the file from the page cache and reopen it; raises FileNotFoundError.
 
         The next read then comes from the disk itself. Best effort, and only for a file that is
@@ -192,7 +192,7 @@ class DiskWorker(Protocol):
     ) -> None:
         """Read from a file, then call `done` with the bytes (None if they cannot be read).
 
-        `fresh`: after `Disk.forget`.
+        `fresh`: after `Disk.drop_cache`.
         """
         ...
 
@@ -227,9 +227,9 @@ class Network(Protocol):
         ...
 
     async def ask_parts(
-        self, to: Address, message: Message, budget_s: float, gap_s: float, take: Take
+        self, to: Address, message: Message, budget_s: float, gap_s: float, on_reply: ReplyHandler
     ) -> bool:
-        """Send a request as `ask` does, and hand each reply to `take` until it returns True.
+        """Send a request as `ask` does, and hand each reply to `on_reply` until it returns True.
 
         Parts of an answer may be lost, come twice or out of order, or stop coming.
 
@@ -238,10 +238,10 @@ class Network(Protocol):
             message: The request.
             budget_s: How long it is repeated before there is a first reply.
             gap_s: How long the next part may take after another one.
-            take: Takes a reply, at once, when it comes; returns whether it was the last one.
+            on_reply: Takes a reply, at once, when it comes; returns whether it was the last one.
 
         Returns:
-            Whether `take` has seen the last part; False if parts stopped coming before.
+            Whether `on_reply` has seen the last part; False if parts stopped coming before.
 
         Raises:
             UnansweredError: no reply at all within `budget_s` seconds. It may have been executed.
@@ -253,7 +253,7 @@ class Network(Protocol):
         ...
 
 
-Take = Callable[[Message], bool]
+ReplyHandler = Callable[[Message], bool]
 
 
 class UnansweredError(Exception):

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from msgspec import Struct
 
-from corfu.effects import Effect, Persist, Send, Tell
+from corfu.effects import Effect, Notify, Persist, Send
 from corfu.layout import Replica
 from corfu.messages import (
     GetRetention,
@@ -121,7 +121,7 @@ class PendingEffects:
 
     def notify(self, event: ReplicaEvent) -> None:
         """Report an event to the process."""
-        self._effects.append(Tell(event))
+        self._effects.append(Notify(event))
 
     def drain(self) -> list[Effect]:
         """Return the collected effects, and empty the outbox."""

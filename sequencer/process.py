@@ -263,8 +263,8 @@ class ReplicaProcess:
             key=key_manager.policy,
         )
         key_manager.attach(self._driver)
-        if self._driver.guard is not None:
-            self._driver.guard.set_address(self._advertise or self._datagrams.address)
+        if self._driver.handshaker is not None:
+            self._driver.handshaker.set_address(self._advertise or self._datagrams.address)
         self._key_handler = KeyHandler(self._context(), key_manager, self._driver.link.asker)
         for order in ORDERS if self._keys else ():
             core.report_orders(order)

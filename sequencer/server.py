@@ -26,7 +26,7 @@ from corfu.messages import GetImage, GetState, ImagePart, StateIs
 from corfu.ports import DeniedError, Disk, UnansweredError
 from corfu.runtime.disk import FileDisk
 from corfu.runtime.disk_worker import ThreadDiskWorker
-from corfu.runtime.endpoint import asking_driver
+from corfu.runtime.endpoint import client_driver
 from corfu.runtime.key_files import find_cluster_keys
 from corfu.runtime.key_manager import check_cluster
 from corfu.runtime.server_log import ServerLog, report_error, run_logged
@@ -458,7 +458,7 @@ async def _newest_state(
 ) -> tuple[Slot, ReplicaState, Directory] | None:
     """Fetch the newest applied state among the replicas; return None if none replies."""
     denials: list[DeniedError] = []
-    async with asking_driver(replicas, key=key) as driver:
+    async with client_driver(replicas, key=key) as driver:
 
         async def ask(to: Address) -> StateIs | None:
             try:

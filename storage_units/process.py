@@ -316,8 +316,8 @@ class UnitProcess:
             key=self.keeper.policy,
         )
         self.keeper.attach(self._driver)
-        if self._driver.guard is not None:
-            self._driver.guard.set_address(self._settings.advertise or self._datagrams.address)
+        if self._driver.handshaker is not None:
+            self._driver.handshaker.set_address(self._settings.advertise or self._datagrams.address)
 
     def _told(self, asked: tuple[SetKeyRules | GetKeyUses, Address]) -> None:
         waited = not self.keeper.is_current
@@ -393,9 +393,9 @@ class UnitProcess:
             if effects or self._indexing:
                 await self.driver.sleep(settings.housekeeping_s)
             elif core.resting and core.free_bytes >= _ROOM_FILES * settings.journal_file_bytes:
-                await self.driver.doze(settings.housekeeping_rest_s)
+                await self.driver.sleep_coalesced(settings.housekeeping_rest_s)
             else:
-                await self.driver.doze(settings.housekeeping_idle_s)
+                await self.driver.sleep_coalesced(settings.housekeeping_idle_s)
 
     def _indexed(self, serial: int, error: OSError | None) -> None:
         if self._stopped:

@@ -178,7 +178,7 @@ class Registrar:
             await driver.sleep(settings.register_s / 4)
             return
         while driver.now() - since < settings.register_again_s:
-            await driver.doze(settings.register_s)
+            await driver.sleep_coalesced(settings.register_s)
             probed = probed_at()
             if driver.now() - (since if probed is None else max(since, probed)) >= (
                 settings.unprobed_s

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any
 
 from msgspec.structs import replace
 
-from corfu.effects import Effect, Persist, Send, Tell
+from corfu.effects import Effect, Notify, Persist, Send
 from corfu.journal.planner import Journal
 from corfu.messages import (
     FEATURE_FAN_OUT,
@@ -410,7 +410,7 @@ class StorageUnit:
             Fill: self._fills.fill,
             Measure: self._measure,
             **dict.fromkeys(
-                (SetKeyRules, GetKeyUses), lambda message, sender, _now: [Tell((message, sender))]
+                (SetKeyRules, GetKeyUses), lambda message, sender, _now: [Notify((message, sender))]
             ),
             FillList: self._fills.fill_list,
             Copy: self._reads.copy,

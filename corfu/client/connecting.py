@@ -33,7 +33,7 @@ from corfu.keys import AccessKey, Role
 from corfu.log import close_with_loop
 from corfu.opening import Dictionary, LogOpener, Trace, Tracing, dictionaries_of, trace_of
 from corfu.places import checked_timeout
-from corfu.runtime.endpoint import open_asking
+from corfu.runtime.endpoint import open_client_endpoint
 from corfu.runtime.event_loop import EventLoopCheck, shut_down_loop, until_loop_ends
 from corfu.runtime.key_files import KeyFile, find_key
 from corfu.runtime.loggers import log_opened
@@ -68,7 +68,7 @@ class ClusterLogOpener(LogOpener[LogClient]):
                 log.fail(error)
 
         try:
-            endpoint = await open_asking(
+            endpoint = await open_client_endpoint(
                 self._sequencers, settings=self._link, on_fatal=fail, key=self._key
             )
         except OSError as error:
@@ -186,7 +186,7 @@ class ThreadHeartbeatRunner(HeartbeatRunner):
     ) -> None:
         failure: asyncio.Queue[Exception] = asyncio.Queue()
         try:
-            endpoint = await open_asking(
+            endpoint = await open_client_endpoint(
                 replicas, id_, settings=self._link, on_fatal=failure.put_nowait, key=self._key
             )
         except OSError as error:

@@ -20,7 +20,7 @@ MARK_IDLE_S = 0.05
 SPARE_RETRY_S = 1.0
 """After a spare journal file could not be made, wait so long before the next try."""
 
-HELD_SENDS_MAX = 65536
+DEFERRED_SENDS_MAX = 65536
 """Most sends that wait for their commit; more are dropped, as the network might have done."""
 
 
@@ -109,7 +109,7 @@ class Committer:
         flush: Callable[[], None],
         guarded: Callable[[Callable[[], None]], None],
         durable: Callable[[], None] | None = None,
-        begun: Callable[[], tuple[DiskOperation, ...]] | None = None,
+        begin_fast_path: Callable[[], tuple[DiskOperation, ...]] | None = None,
     ) -> None:
         """Make a committer.
 
@@ -121,7 +121,7 @@ class Committer:
             flush: Called when something was released; it calls `work` again.
             guarded: Runs a callback, unless all has stopped, and reports what it raises.
             durable: Called after each commit, when what waited for it was released.
-            begun: Lets the compiled path begin a commit, if it may; returns what carries out one
+            begin_fast_path: Lets the compiled path begin a commit, if it may; returns what carries out one
                 that it has begun and left to the worker.
         """
         self._journal = journal
@@ -130,12 +130,12 @@ class Committer:
         self._release = release
         self._flush = flush
         self._guarded = guarded
-        self._durable = durable
-        self._begun = begun
+        self._on_durable = durable
+        self._begin_fast_path = begin_fast_path
         # Each waits until the journal has done so many commits.
-        self._held: deque[tuple[int, Send | SendEncoded]] = deque()
+        self._deferred: deque[tuple[int, Send | SendEncoded]] = deque()
         self._busy = False
-        self._begun_at = 0.0
+        self._started_at = 0.0
         self._finishing = False
         self._clean_mark_due = True
         self._mark_timer: asyncio.TimerHandle | None = None
@@ -159,8 +159,8 @@ class Committer:
         needed = self._journal.commits_needed
         if needed <= self._journal.commits_done:
             self._release(send)
-        elif len(self._held) < HELD_SENDS_MAX:
-            self._held.append((needed, send))
+        elif len(self._deferred) < DEFERRED_SENDS_MAX:
+            self._deferred.append((needed, send))
         else:
             self.sends_dropped += 1
 
@@ -170,14 +170,14 @@ class Committer:
             return
         journal = self._journal
         # Again only if the worker was done at once, and what that released has appended more.
-        # Nothing is cut while the compiled path's own thread commits: `committed_directly` follows.
+        # Nothing is cut while the compiled path's own thread commits: `on_fast_path_commit` follows.
         while not self._busy:
-            operations = () if self._begun is None else self._begun()
+            operations = () if self._begin_fast_path is None else self._begin_fast_path()
             operations = operations or journal.cut()
             if not operations:
                 break
             self._run(operations)
-        if self._held:
+        if self._deferred:
             # The compiled path may have committed what they wait for.
             self._release_durable()
         if self._busy:
@@ -185,17 +185,17 @@ class Committer:
         elif self._finishing and not journal.committing:
             self._finish()
         elif self._mark_timer is None and (journal.mark_wanted or journal.committing):
-            self._await_mark()
+            self._schedule_mark()
         if not (self._finishing or self._spare_wait):
             spare = journal.spare_wanted()
             if spare is not None:
-                self._make_spare(spare)
+                self._allocate_spare(spare)
 
-    def committed_directly(self) -> None:
+    def on_fast_path_commit(self) -> None:
         """Go on after a commit that the compiled path has carried out."""
         journal = self._journal
         due = journal.dirty and not journal.committing
-        if self._held or due or self._finishing or self._mark_timer is None:
+        if self._deferred or due or self._finishing or self._mark_timer is None:
             self._flush()
 
     def finish(self) -> None:
@@ -204,14 +204,14 @@ class Committer:
 
     def stop(self) -> None:
         """Begin nothing any more."""
-        self._held.clear()
+        self._deferred.clear()
         for timer in (self._mark_timer, self._spare_timer):
             if timer is not None:
                 timer.cancel()
 
     def _run(self, operations: tuple[DiskOperation, ...]) -> None:
         self._busy = True
-        self._begun_at = self._loop.time()
+        self._started_at = self._loop.time()
         if self._mark_timer is not None:
             self._mark_timer.cancel()
             self._mark_timer = None
@@ -225,23 +225,23 @@ class Committer:
 
     def _committed(self) -> None:
         self._busy = False
-        took_s = self._loop.time() - self._begun_at
+        took_s = self._loop.time() - self._started_at
         self.took_s = (7 * self.took_s + took_s) / 8 if self.took_s else took_s
         took_us = round(took_s * 1e6)
         self.total_us += took_us
         self.counts[bisect_left(COMMIT_BOUNDS_US, took_us)] += 1
         self._journal.committed()
-        if self._held:
+        if self._deferred:
             self._release_durable()
-        if self._durable is not None:
-            self._durable()
+        if self._on_durable is not None:
+            self._on_durable()
 
     def _release_durable(self) -> None:
-        held, done = self._held, self._journal.commits_done
-        while held and held[0][0] <= done:
-            self._release(held.popleft()[1])
+        deferred, done = self._deferred, self._journal.commits_done
+        while deferred and deferred[0][0] <= done:
+            self._release(deferred.popleft()[1])
 
-    def _await_mark(self) -> None:
+    def _schedule_mark(self) -> None:
         done = self._journal.commits_done
         self._mark_timer = self._loop.call_later(MARK_IDLE_S, lambda: self._mark_due(done))
 
@@ -251,7 +251,7 @@ class Committer:
             self._guarded(self._mark)
         else:
             # The compiled path has committed meanwhile.
-            self._await_mark()
+            self._schedule_mark()
 
     def _mark(self) -> None:
         if not self._busy and self._journal.mark_wanted:
@@ -260,14 +260,14 @@ class Committer:
                 self._run(operations)
 
     def _finish(self) -> None:
-        assert not self._held
+        assert not self._deferred
         operations = self._journal.mark(clean=True) if self._clean_mark_due else ()
         self._clean_mark_due = False
         if operations:
             self._run(operations)
         self.finished = not self._busy
 
-    def _make_spare(self, operations: tuple[DiskOperation, ...]) -> None:
+    def _allocate_spare(self, operations: tuple[DiskOperation, ...]) -> None:
         self._spare_wait = True
 
         def done(error: OSError | None) -> None:
@@ -278,14 +278,14 @@ class Committer:
     def _spare_done(self, error: OSError | None) -> None:
         if error is None:
             self._journal.spare_ready()
-            self._spare_over()
+            self._end_spare_wait()
         else:
             # The core says so, and why, once it has no room left.
             self._journal.spare_failed(error)
             self._spare_timer = self._loop.call_later(
-                SPARE_RETRY_S, lambda: self._guarded(self._spare_over)
+                SPARE_RETRY_S, lambda: self._guarded(self._end_spare_wait)
             )
 
-    def _spare_over(self) -> None:
+    def _end_spare_wait(self) -> None:
         self._spare_wait = False
         self._flush()

@@ -47,7 +47,7 @@ class FetchingCore(Core, Protocol):
 
 
 @runtime_checkable
-class CommittedCore(Core, Protocol):
+class CommitAwareCore(Core, Protocol):
     """A core that has something to do when its journal has committed."""
 
     def durable(self, now: float) -> list[Effect]:
@@ -93,7 +93,7 @@ class FastPathCore(Core, Protocol):
 
 
 @runtime_checkable
-class WatchedCore(FastPathCore, Protocol):
+class CommittingFastPathCore(FastPathCore, Protocol):
     """A core whose role appends to its journal and changes what its handlers look at."""
 
     @property
@@ -105,6 +105,6 @@ class WatchedCore(FastPathCore, Protocol):
         """Do what follows from what the role has done."""
         ...
 
-    def begun(self) -> tuple[DiskOperation, ...]:
+    def take_commit_operations(self) -> tuple[DiskOperation, ...]:
         """Return what carries out a commit that the role has begun and left to others."""
         ...

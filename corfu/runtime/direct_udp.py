@@ -14,7 +14,7 @@ from types import ModuleType
 from typing import TYPE_CHECKING
 
 from corfu.messages import Entries
-from corfu.runtime.segmentation import can_cut
+from corfu.runtime.segmentation import supports_gso
 from corfu.runtime.sockets import (
     UdpCounters,
     drops,
@@ -33,16 +33,16 @@ class DirectDatagrams:
 
     def __init__(
         self,
-        own: socket.socket,
+        sock: socket.socket,
         address: Address,
         loop: asyncio.AbstractEventLoop,
         native: ModuleType,
     ) -> None:
         """Use `bind_udp`."""
-        self.own = own
+        self.sock = sock
         self._address = address
         self._loop = loop
-        self._socket = native.Socket(own.fileno(), can_cut(own), ":" in address.host)
+        self._socket = native.Socket(sock.fileno(), supports_gso(sock), ":" in address.host)
         self._endpoint: Endpoint = native.Endpoint(
             None, datagram_bytes_max=1200, reassembly_bytes_max=0, reassembly_s_max=0.0
         )
@@ -62,7 +62,7 @@ class DirectDatagrams:
     @property
     def recv_buffer_bytes(self) -> int:
         """What the kernel gave as receive buffer; Linux says twice what was asked for."""
-        return recv_buffer_bytes(self.own)
+        return recv_buffer_bytes(self.sock)
 
     @property
     def counters(self) -> UdpCounters:
@@ -71,7 +71,7 @@ class DirectDatagrams:
 
     def drops(self) -> int:
         """Return how many datagrams the kernel has dropped so far: no room, or filtered."""
-        return drops(self.own)
+        return drops(self.sock)
 
     def send(self, datagrams: Sequence[tuple[bytes, Address]]) -> None:
         """Send what the endpoint has to send, then these; errors are counted, never raised."""
@@ -83,13 +83,13 @@ class DirectDatagrams:
 
     def has_input(self) -> bool:
         """See `Datagrams`."""
-        return is_readable(self.own)
+        return is_readable(self.sock)
 
-    def leaving(self) -> Callable[[], None]:
+    def flush_callback(self) -> Callable[[], None]:
         """Return what sends all that the endpoint fed has to send, in one step without Python."""
         return partial(self._socket.send, self._endpoint, [])
 
-    def feed(
+    def attach_endpoint(
         self,
         endpoint: Endpoint,
         fallback: Fallback,
@@ -109,7 +109,7 @@ class DirectDatagrams:
         readable = self._native.ReadCallback(
             self._socket, endpoint, self._loop.time, fallback, on_processed, failed
         )
-        self._loop.add_reader(self.own, readable)
+        self._loop.add_reader(self.sock, readable)
 
     def watch_commits(
         self,
@@ -118,7 +118,7 @@ class DirectDatagrams:
         on_processed: Callable[[], None],
         failed: Callable[[Exception], None],
     ) -> None:
-        """Let the answers of a role leave when their commits are durable; after `feed`.
+        """Let the answers of a role leave when their commits are durable; after `attach_endpoint`.
 
         Args:
             handler: Gives its commits to the thread.
@@ -139,16 +139,16 @@ class DirectDatagrams:
             # An endpoint that knows no cluster decodes nothing.
             assert isinstance(datagram, bytes)
             receive(datagram, sender)
-            return self.own.fileno() >= 0
+            return self.sock.fileno() >= 0
 
-        self.feed(self._endpoint, fallback, _nothing, self._failed)
+        self.attach_endpoint(self._endpoint, fallback, _no_op, self._failed)
 
     def close(self) -> None:
         """Stop receiving and free the address. May be called twice."""
-        if self.own.fileno() >= 0:
-            self._loop.remove_reader(self.own)
+        if self.sock.fileno() >= 0:
+            self._loop.remove_reader(self.sock)
             self._socket.close()
-            self.own.close()
+            self.sock.close()
             if self._disk_thread is not None:
                 self._loop.remove_reader(self._disk_thread.fileno())
 
@@ -160,5 +160,5 @@ class DirectDatagrams:
         raise error
 
 
-def _nothing() -> None:
+def _no_op() -> None:
     """All is done already."""

@@ -16,10 +16,10 @@ _ZEROS = bytes(1024 * 1024)
 _OPEN_FILES_MAX = 256
 """Descriptors kept open; well below the usual limit of 1,024 a process."""
 
-_OPEN_FILES_SHARE = 4
+_OPEN_FILES_DIVISOR = 4
 """Of a lower limit, one part in so many; sockets, threads and the event loop need theirs, too."""
 
-_NO_DESCRIPTOR = (errno.EMFILE, errno.ENFILE)
+_OUT_OF_DESCRIPTORS = (errno.EMFILE, errno.ENFILE)
 
 T = TypeVar("T")
 
@@ -36,8 +36,8 @@ class FileDisk:
         self._path = path
         self._folder = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
         limit, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
-        share = _OPEN_FILES_MAX if limit < 0 else limit // _OPEN_FILES_SHARE
-        self._open_max = max(1, min(_OPEN_FILES_MAX, share))
+        allowed = _OPEN_FILES_MAX if limit < 0 else limit // _OPEN_FILES_DIVISOR
+        self._open_max = max(1, min(_OPEN_FILES_MAX, allowed))
         # Entered again where a descriptor is lacking while one is taken.
         self._lock = threading.RLock()
         self._open: dict[str, _OpenFile] = {}
@@ -49,7 +49,7 @@ class FileDisk:
 
     def names(self) -> list[str]:
         """See `Disk`."""
-        with self._yielding(lambda: os.scandir(self._path)) as entries:
+        with self._open_with_eviction(lambda: os.scandir(self._path)) as entries:
             return sorted(entry.name for entry in entries if entry.is_file())
 
     def size(self, name: str) -> int:
@@ -66,10 +66,10 @@ class FileDisk:
             length -= len(chunk)
         return chunks[0] if len(chunks) == 1 else b"".join(chunks)
 
-    def forget(self, name: str) -> None:
+    def drop_cache(self, name: str) -> None:
         """See `Disk`."""
-        self._forget(name)
-        descriptor = self._descriptor(name, os.O_RDONLY)
+        self._evict(name)
+        descriptor = self._open_descriptor(name, os.O_RDONLY)
         try:
             if hasattr(os, "posix_fadvise"):
                 os.posix_fadvise(descriptor, 0, 0, os.POSIX_FADV_DONTNEED)
@@ -83,8 +83,8 @@ class FileDisk:
 
     def allocate(self, name: str, length: int, *, written: bool = True) -> None:
         """See `Disk`; after an error no file of that name is left."""
-        self._forget(name)
-        descriptor = self._descriptor(name, os.O_RDWR | os.O_CREAT | os.O_TRUNC)
+        self._evict(name)
+        descriptor = self._open_descriptor(name, os.O_RDWR | os.O_CREAT | os.O_TRUNC)
         try:
             if not written and _reserve(descriptor, length):
                 return
@@ -105,7 +105,7 @@ class FileDisk:
     def descriptor(self, name: str) -> int:
         """Return a descriptor of a file that is the caller's, to write with and to close."""
         file = self._file(name, os.O_RDWR)
-        return self._yielding(lambda: os.dup(file.descriptor))
+        return self._open_with_eviction(lambda: os.dup(file.descriptor))
 
     def sync(self, name: str) -> None:
         """See `Disk`. The length counts as content: `fdatasync` keeps it, too."""
@@ -119,13 +119,13 @@ class FileDisk:
     def rename(self, old: str, new: str) -> None:
         """See `Disk`."""
         os.rename(old, new, src_dir_fd=self._folder, dst_dir_fd=self._folder)
-        self._forget(old)
-        self._forget(new)
+        self._evict(old)
+        self._evict(new)
 
     def remove(self, name: str) -> None:
         """See `Disk`."""
         os.unlink(name, dir_fd=self._folder)
-        self._forget(name)
+        self._evict(name)
 
     def total_bytes(self) -> int:
         """See `Disk`."""
@@ -142,36 +142,36 @@ class FileDisk:
         with self._lock:
             file = self._open.pop(name, None)
             if file is None:
-                file = _OpenFile(self._descriptor(name, flags))
+                file = _OpenFile(self._open_descriptor(name, flags))
             # Back at the end: the first one is the one not used for longest.
             self._open[name] = file
-            surplus = self._take_oldest() if len(self._open) > self._open_max else None
-        del surplus
+            evicted = self._pop_oldest() if len(self._open) > self._open_max else None
+        del evicted
         return file
 
-    def _descriptor(self, name: str, flags: int) -> int:
+    def _open_descriptor(self, name: str, flags: int) -> int:
         flags |= os.O_CLOEXEC
-        return self._yielding(lambda: os.open(name, flags, 0o640, dir_fd=self._folder))
+        return self._open_with_eviction(lambda: os.open(name, flags, 0o640, dir_fd=self._folder))
 
-    def _yielding(self, take: Callable[[], T]) -> T:
+    def _open_with_eviction(self, open_descriptor: Callable[[], T]) -> T:
         """Take a descriptor; where there is none left, let go first of those only kept open."""
         while True:
             try:
-                return take()
+                return open_descriptor()
             except OSError as error:
-                if error.errno not in _NO_DESCRIPTOR or not self._let_go():
+                if error.errno not in _OUT_OF_DESCRIPTORS or not self._evict_oldest():
                     raise
 
-    def _let_go(self) -> bool:
+    def _evict_oldest(self) -> bool:
         """Close what was not used for longest; False if nothing is kept open."""
         with self._lock:
-            oldest = self._take_oldest()
+            oldest = self._pop_oldest()
         return oldest is not None
 
-    def _take_oldest(self) -> _OpenFile | None:
+    def _pop_oldest(self) -> _OpenFile | None:
         return self._open.pop(next(iter(self._open))) if self._open else None
 
-    def _forget(self, name: str) -> None:
+    def _evict(self, name: str) -> None:
         with self._lock:
             file = self._open.pop(name, None)
         del file

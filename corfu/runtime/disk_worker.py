@@ -44,14 +44,14 @@ class ThreadDiskWorker:
         self._failed = False
         self._closed = False
         # Each counted by one thread alone; equal when the thread of `run` has nothing left.
-        self._commits_given = 0
+        self._commits_submitted = 0
         self._commits_done = 0
         self._commits: queue.SimpleQueue[Callable[[], None] | None] = queue.SimpleQueue()
         self._backgrounds: queue.SimpleQueue[Callable[[], None] | None] = queue.SimpleQueue()
         self._fetches: queue.SimpleQueue[Callable[[], None] | None] = queue.SimpleQueue()
         self._queues = (self._commits, self._backgrounds, self._fetches)
         self._threads = [
-            threading.Thread(target=_work, args=(jobs,), name=f"disk-{number}", daemon=True)
+            threading.Thread(target=_run_jobs, args=(jobs,), name=f"disk-{number}", daemon=True)
             for number, jobs in enumerate(self._queues, 1)
         ]
         for thread in self._threads:
@@ -60,13 +60,13 @@ class ThreadDiskWorker:
     def run(self, operations: Sequence[DiskOperation], done: Callable[[], None]) -> bool:
         """See `DiskWorker`."""
         assert not self._closed
-        if self._commits_given == self._commits_done and _is_short(operations):
+        if self._commits_submitted == self._commits_done and _can_run_inline(operations):
             return self._run(operations)
-        self._commits_given += 1
+        self._commits_submitted += 1
 
         def work() -> None:
             if self._run(operations):
-                self._tell(done)
+                self._post(done)
             self._commits_done += 1
 
         self._commits.put(work)
@@ -105,7 +105,7 @@ class ThreadDiskWorker:
         for thread in self._threads:
             thread.join()
 
-    def _tell(self, callback: Callable[[], None]) -> None:
+    def _post(self, callback: Callable[[], None]) -> None:
         """Bring a callback to the event loop, if there still is one."""
         # After a failure a process ends without waiting for a disk that is slow, or hangs.
         with contextlib.suppress(RuntimeError):
@@ -121,7 +121,7 @@ class ThreadDiskWorker:
             # Never tried again: after a failed sync the system may call the lost pages clean.
             self._failed = True
             failure = error
-            self._tell(lambda: self._on_fatal(failure))
+            self._post(lambda: self._on_fatal(failure))
             return False
         return True
 
@@ -134,7 +134,7 @@ class ThreadDiskWorker:
                 execute(self._disk, operation)
         except OSError as error:
             failure = error
-        self._tell(lambda: done(failure))
+        self._post(lambda: done(failure))
 
     def _fetch(
         self,
@@ -147,14 +147,14 @@ class ThreadDiskWorker:
     ) -> None:
         try:
             if fresh:
-                self._disk.forget(name)
+                self._disk.drop_cache(name)
             data: bytes | None = self._disk.read(name, position, length)
         except OSError:
             data = None
-        self._tell(lambda: done(data))
+        self._post(lambda: done(data))
 
 
-def _is_short(operations: Sequence[DiskOperation]) -> bool:
+def _can_run_inline(operations: Sequence[DiskOperation]) -> bool:
     """Tell whether these are writes to the page cache alone, and not many bytes."""
     size = 0
     for operation in operations:
@@ -164,6 +164,6 @@ def _is_short(operations: Sequence[DiskOperation]) -> bool:
     return size <= _INLINE_BYTES_MAX
 
 
-def _work(jobs: queue.SimpleQueue[Callable[[], None] | None]) -> None:
+def _run_jobs(jobs: queue.SimpleQueue[Callable[[], None] | None]) -> None:
     while (job := jobs.get()) is not None:
         job()

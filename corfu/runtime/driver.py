@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any, assert_never
 from msgspec import structs
 
 from corfu.codec import encode
-from corfu.effects import Effect, Fetch, Persist, Send, SendEncoded, Tell
+from corfu.effects import Effect, Fetch, Notify, Persist, Send, SendEncoded
 from corfu.link import Link, LinkCounters
 from corfu.link.access import ROLE_BY_FIELDS, Denial, KeyPolicy
 from corfu.link.foreign_clusters import Stranger
@@ -42,22 +42,22 @@ from corfu.ports import (
     DiskOperation,
     DiskWorker,
     OtherClusterError,
-    Take,
+    ReplyHandler,
     UnansweredError,
 )
 from corfu.runtime.committer import COMMIT_BOUNDS_US, Committer
 from corfu.runtime.cores import (
-    CommittedCore,
+    CommitAwareCore,
+    CommittingFastPathCore,
     Core,
     CountingCore,
     FastPathCore,
     FetchingCore,
     SchedulingCore,
-    WatchedCore,
 )
 from corfu.runtime.direct_udp import DirectDatagrams
 from corfu.runtime.load import GRACE_S, LoopDelay, TimeoutGrace
-from corfu.runtime.resolver import LookUp, system_look_up
+from corfu.runtime.resolver import Resolver, system_resolver
 from corfu.runtime.sockets import family_of
 from corfu.types import Address, RequestId
 
@@ -72,18 +72,18 @@ TIMER_SLACK_S = 0.0005
 TIMER_EARLY_S = 0.01
 """A timer may fire so long before the first deadline, which has moved since it was set."""
 
-DOZE_SHARE = 0.8
+COALESCED_SLEEP_FRACTION_MIN = 0.8
 """The least part of its time that a doze lasts."""
 
-_NOT_STRAIGHT_TO_CORE = ROLE_BY_FIELDS | {GetServer, GetCounts, GetSpace}
+_INTERCEPTED_TYPES = ROLE_BY_FIELDS | {GetServer, GetCounts, GetSpace}
 
 _INPUT_FIRST_S = 0.004
 """Queued bulk work waits while the socket has unread datagrams, but no longer than this."""
 
-_DENIAL_GAP_S = 60.0
+_DENIAL_LOG_INTERVAL_S = 60.0
 """How often a server logs that others refuse it."""
 
-_NAME_LOOK_S = 0.02
+_RESOLVE_POLL_S = 0.02
 """How often a request that waits for a name looks whether it was found."""
 
 
@@ -98,19 +98,19 @@ def _installed_version() -> str:
         return "unknown"
 
 
-class _Parts:
+class _MultipartReply:
     """The replies of one `ask_parts`: how many came, and whether the last one did."""
 
     __slots__ = ("_take", "ended", "seen")
 
-    def __init__(self, take: Take, ended: asyncio.Future[bool]) -> None:
-        self._take = take
+    def __init__(self, on_reply: ReplyHandler, ended: asyncio.Future[bool]) -> None:
+        self._take = on_reply
         self.ended = ended
-        self.seen = 0
+        self.received = 0
 
     def take(self, message: Message) -> None:
         if not self.ended.done():
-            self.seen += 1
+            self.received += 1
             if self._take(message):
                 self.ended.set_result(True)
 
@@ -133,10 +133,10 @@ class Driver:
         on_fatal: Callable[[Exception], None] | None = None,
         fast_path: Endpoint | None = None,
         disk_thread: DiskThread | None = None,
-        look_up: LookUp | None = None,
+        resolver: Resolver | None = None,
         log: Callable[[str], None] | None = None,
-        told: Callable[[Any], None] | None = None,
-        guard: Handshaker | None = None,
+        on_event: Callable[[Any], None] | None = None,
+        handshaker: Handshaker | None = None,
         socket_filter: SocketFilter | None = None,
     ) -> None:
         """Make a driver; `start` begins.
@@ -151,26 +151,26 @@ class Driver:
                 None: it is raised out of the loop's callback.
             fast_path: The compiled way in and out, for all that arrives; None: the link's alone.
             disk_thread: Carries out the commits that the core's role begins; the caller closes it.
-            look_up: Looks up the names of hosts; None: the system does.
+            resolver: Looks up the names of hosts; None: the system does.
             log: Takes a line for an operator; None: nobody looks after this process.
-            told: Takes what the core tells its process; None: it tells nothing.
-            guard: Seals all that leaves and opens all that arrives; None: there is no key.
+            on_event: Takes what the core tells its process; None: it tells nothing.
+            handshaker: Seals all that leaves and opens all that arrives; None: there is no key.
             socket_filter: Lets the kernel drop junk; None: it drops none.
         """
         self.link = link
-        self.guard = guard
+        self.handshaker = handshaker
         self._filter = socket_filter
-        self._log_denial_at = loop.time()
-        self._watched = core if isinstance(core, WatchedCore) else None
-        self._after_arrivals: Callable[[], None] = _nothing
+        self._next_denial_log_at = loop.time()
+        self._committing_core = core if isinstance(core, CommittingFastPathCore) else None
+        self._after_receive: Callable[[], None] = _no_op
         """Called when all that has arrived was handled, before any answer leaves."""
-        if self._watched is not None:
-            self._after_arrivals = self._tell_core
+        if self._committing_core is not None:
+            self._after_receive = self._run_after_fast_path
         self._handling = False
         """Something that arrived, or a timer, is being handled: a flush follows by itself."""
-        self._has_more = False
+        self._needs_flush = False
         """What was handled meanwhile has something to send or to commit."""
-        self._send_waiting: Callable[[], None] = lambda: self._send_out([])
+        self._flush_fast_path: Callable[[], None] = lambda: self._send_with_fast_path([])
         """Sends what the compiled path has to send."""
         self.now: Callable[[], float] = loop.time
         """Returns the loop's time in seconds."""
@@ -180,19 +180,19 @@ class Driver:
         if fast_path is not None and isinstance(core, FastPathCore):
             fast_path.handler = core.active_handler
             link.watch_proofs(fast_path.proven)
-        if fast_path is not None and guard is not None:
-            fast_path.cipher, fast_path.on_events = guard.cipher, self._wake
+        if fast_path is not None and handshaker is not None:
+            fast_path.cipher, fast_path.on_events = handshaker.cipher, self._schedule_flush
         # Until the link has learned its cluster nothing is plain.
-        self._strange = link.cluster is None
+        self._cluster_unknown = link.cluster is None
         self._core = core
         # Now: an upgrade may replace the files while this process goes on.
         self._version = "" if core is None else _installed_version()
-        self._fetching = core if isinstance(core, FetchingCore) else None
-        self._scheduling = core if isinstance(core, SchedulingCore) else None
+        self._fetching_core = core if isinstance(core, FetchingCore) else None
+        self._scheduling_core = core if isinstance(core, SchedulingCore) else None
         self._work_handle: asyncio.Handle | None = None
         self._loop_delay = LoopDelay()
         self._grace = TimeoutGrace(datagrams.has_input)
-        self._committed = core if isinstance(core, CommittedCore) else None
+        self._commit_aware_core = core if isinstance(core, CommitAwareCore) else None
         journal = None if core is None else core.journal
         self._committer = None
         if journal is not None:
@@ -202,10 +202,12 @@ class Driver:
                 worker,
                 loop,
                 release=self._transmit,
-                durable=None if self._committed is None else self._durable,
+                durable=None if self._commit_aware_core is None else self._on_durable,
                 flush=self._flush,
                 guarded=self._guarded,
-                begun=None if fast_path is None or self._watched is None else self._begun,
+                begun=None
+                if fast_path is None or self._committing_core is None
+                else self._begin_fast_path_commit,
             )
         self._datagrams = datagrams
         self._disk_thread = disk_thread
@@ -213,11 +215,11 @@ class Driver:
         self._loop = loop
         self._on_fatal = on_fatal
         self._names = NameCache()
-        self._look_up = look_up or system_look_up(loop, family_of(datagrams.address))
+        self._resolver = resolver or system_resolver(loop, family_of(datagrams.address))
         self._log = log
-        self._told = told
+        self._on_event = on_event
         self._asks: dict[RequestId, asyncio.Future[Message | Stranger | Denial | None]] = {}
-        self._parts: dict[RequestId, _Parts] = {}
+        self._multipart_replies: dict[RequestId, _MultipartReply] = {}
         self._started = self._stopped = False
         self._started_at = loop.time()
         self._drained: asyncio.Future[None] | None = None
@@ -226,7 +228,7 @@ class Driver:
         # uvloop's handle of a timer that is due at once does not know its time.
         self._timer_at = self._timer_set_at = 0.0
         self._link_resumes_at = -math.inf
-        self._dozing: dict[asyncio.Future[None], float] = {}
+        self._sleepers: dict[asyncio.Future[None], float] = {}
 
     @property
     def sends_dropped(self) -> int:
@@ -235,31 +237,33 @@ class Driver:
 
     def counters(self) -> LinkCounters:
         """Return what the link has counted, and with it the compiled path."""
-        counted = self.link.counters
-        if self.guard is not None:
-            drops = {f"seal_{why}": count for why, count in self.guard.cipher.drops().items()}
-            counted = structs.replace(counted, drops=counted.drops + Counter(drops))
+        totals = self.link.counters
+        if self.handshaker is not None:
+            drops = {
+                f"seal_{reason}": count for reason, count in self.handshaker.cipher.drops().items()
+            }
+            totals = structs.replace(totals, drops=totals.drops + Counter(drops))
         if self._fast_path is None:
-            return counted
+            return totals
         datagrams_in, bytes_in, frames_in, messages_in, lost, *sent = self._fast_path.counts()
         return structs.replace(
-            counted,
+            totals,
             # All that arrives passes there; the link has only seen what was left to it.
             datagrams_in=datagrams_in,
             bytes_in=bytes_in,
-            frames_in=counted.frames_in + frames_in,
-            messages_in=counted.messages_in + messages_in,
-            datagrams_out=counted.datagrams_out + sent[0],
-            bytes_out=counted.bytes_out + sent[1],
-            frames_out=counted.frames_out + sent[2],
-            retransmits=counted.retransmits + sent[3],
-            drops=counted.drops + Counter(evicted=lost),
+            frames_in=totals.frames_in + frames_in,
+            messages_in=totals.messages_in + messages_in,
+            datagrams_out=totals.datagrams_out + sent[0],
+            bytes_out=totals.bytes_out + sent[1],
+            frames_out=totals.frames_out + sent[2],
+            retransmits=totals.retransmits + sent[3],
+            drops=totals.drops + Counter(evicted=lost),
         )
 
     def set_policy(self, policy: KeyPolicy) -> None:
         """Have a server that was opened with a policy follow another one from now on."""
-        assert self.guard is not None
-        self.guard.set_policy(policy)
+        assert self.handshaker is not None
+        self.handshaker.set_policy(policy)
         if self._filter is not None:
             self._filter.set_policy(policy)
 
@@ -268,18 +272,20 @@ class Driver:
         assert not self._started
         self._started = True
         if self._fast_path is None:
-            self._datagrams.listen(self._received)
+            self._datagrams.listen(self._on_datagram)
         elif isinstance(self._datagrams, DirectDatagrams):
-            self._datagrams.feed(self._fast_path, self._take_rest, self._arrivals_done, self._fail)
-            self._send_waiting = self._datagrams.leaving()
-            handler = None if self._watched is None else self._watched.fast_handler
+            self._datagrams.attach_endpoint(
+                self._fast_path, self._handle_declined, self._finish_receive, self._fail
+            )
+            self._flush_fast_path = self._datagrams.flush_callback()
+            handler = None if self._committing_core is None else self._committing_core.fast_handler
             if self._disk_thread is not None and handler is not None:
                 self._datagrams.watch_commits(
-                    handler, self._disk_thread, self._committed_directly, self._fail
+                    handler, self._disk_thread, self._on_fast_path_commit, self._fail
                 )
         else:
-            self._datagrams.listen(self._offered)
-        self._wake()
+            self._datagrams.listen(self._on_datagram_fast_path)
+        self._schedule_flush()
 
     def stop(self) -> None:
         """Stop at once, as a kill does. What the worker has begun may still reach the disk."""
@@ -301,7 +307,7 @@ class Driver:
             self._fast_path.handler = None
         if self._committer is not None:
             self._committer.finish()
-        self._wake()
+        self._schedule_flush()
         await self._drained
         self.stop()
 
@@ -316,30 +322,32 @@ class Driver:
         """Wait."""
         await asyncio.sleep(seconds)
 
-    async def doze(self, seconds: float) -> None:
+    async def sleep_coalesced(self, seconds: float) -> None:
         """Wait for `seconds`, or a little less, to go on when the process is awake anyway.
 
         For what is done again and again: to wake up costs an idle process more than the work.
         """
         now = self._loop.time()
-        roused: asyncio.Future[None] = self._loop.create_future()
-        timer = self._loop.call_at(now + seconds, self._rouse, roused, now + seconds)
-        self._dozing[roused] = now + seconds * DOZE_SHARE
+        sleeper: asyncio.Future[None] = self._loop.create_future()
+        timer = self._loop.call_at(now + seconds, self._wake_sleepers, sleeper, now + seconds)
+        self._sleepers[sleeper] = now + seconds * COALESCED_SLEEP_FRACTION_MIN
         try:
-            await roused
+            await sleeper
         finally:
             timer.cancel()
-            self._dozing.pop(roused, None)
+            self._sleepers.pop(sleeper, None)
 
-    def _rouse(self, due: asyncio.Future[None] | None = None, due_at: float = math.inf) -> None:
+    def _wake_sleepers(
+        self, due: asyncio.Future[None] | None = None, due_at: float = math.inf
+    ) -> None:
         """Let go on who has dozed long enough: the one that is due, and others with it."""
         now = self._loop.time()
         self._loop_delay.record(now - min(now, due_at), now)
-        for roused, from_ in list(self._dozing.items()):
-            if roused is due or from_ <= now:
-                del self._dozing[roused]
-                if not roused.done():
-                    roused.set_result(None)
+        for sleeper, earliest in list(self._sleepers.items()):
+            if sleeper is due or earliest <= now:
+                del self._sleepers[sleeper]
+                if not sleeper.done():
+                    sleeper.set_result(None)
 
     def attach(self, handler: FastPathHandler, on_processed: Callable[[], None]) -> None:
         """Let a role take what arrives and is plain, for an endpoint without a core.
@@ -348,14 +356,14 @@ class Driver:
         """
         assert self._fast_path is not None
         self._fast_path.handler = handler
-        self._after_arrivals = on_processed
+        self._after_receive = on_processed
 
     def release(self, handler: FastPathHandler) -> None:
         """Let leave, at once, what a role holds back."""
         if not self._stopped:
             assert self._fast_path is not None
             self._fast_path.release(handler, self._loop.time())
-            self._send_waiting()
+            self._flush_fast_path()
 
     def place(self, to: Address) -> Address | None:
         """Return the numeric address of a process; None: its name was not found, or not yet.
@@ -364,7 +372,7 @@ class Driver:
         """
         at = self._names.resolve(to)
         if at is not to and self._names.claim_lookup(to, self._loop.time()):
-            self._look_up(to, partial(self._names.record_lookup, to))
+            self._resolver(to, partial(self._names.record_lookup, to))
         return at
 
     async def is_port_closed(self, to: Address) -> bool:
@@ -376,14 +384,14 @@ class Driver:
         """Send once, best effort, without waiting for any commit."""
         if not self._stopped:
             self._transmit(Send(to, message, ordered=False))
-            self._wake()
+            self._schedule_flush()
 
     def greet(self, addresses: Iterable[Address]) -> None:
         """Keep the ways back from these addresses open, and from no others; see `Link.greet`."""
         if not self._stopped:
-            places = [at for to in addresses if (at := self.place(to)) is not None]
-            self.link.greet(places, self._loop.time())
-            self._wake()
+            resolved = [at for to in addresses if (at := self.place(to)) is not None]
+            self.link.greet(resolved, self._loop.time())
+            self._schedule_flush()
 
     async def ask(self, to: Address, message: Message, budget_s: float) -> Message:
         """Send a request, repeat it with backoff, return the first reply with its request id.
@@ -395,22 +403,22 @@ class Driver:
             UnansweredError: No reply within `budget_s` seconds, or too many requests wait. The
                 request may have been executed.
         """
-        if self.guard is not None:
-            self.guard.check(message)
+        if self.handshaker is not None:
+            self.handshaker.check(message)
         request = message.request
         # Its result is None if time ran out: an exception that a cancelled task never takes from
         # its future would be reported as lost.
         future: asyncio.Future[Message | Stranger | Denial | None] = self._loop.create_future()
         at = self._names.numeric.get(to) or self.place(to)
         if at is None:
-            asked_at = self._loop.time()
-            at = await self._placed(to, budget_s)
-            budget_s = max(0.0, budget_s - (self._loop.time() - asked_at))
+            started_at = self._loop.time()
+            at = await self._wait_resolved(to, budget_s)
+            budget_s = max(0.0, budget_s - (self._loop.time() - started_at))
         if not self._stopped:
             if not self.link.ask(at, message, self._loop.time(), budget_s):
                 raise UnansweredError("too many requests wait for an answer")
             self._asks[request] = future
-            self._wake()
+            self._schedule_flush()
         try:
             reply = await future
         finally:
@@ -419,11 +427,11 @@ class Driver:
                 # A loop that was closed under a log that nobody closed: nothing leaves any more.
                 if not (self._stopped or self._loop.is_closed()):
                     self.link.cancel(request, self._loop.time())
-                    self._wake()
+                    self._schedule_flush()
         if reply is None:
-            if self.guard is not None:
-                self.guard.unanswered(at, self._loop.time())
-                self._wake()
+            if self.handshaker is not None:
+                self.handshaker.unanswered(at, self._loop.time())
+                self._schedule_flush()
             raise UnansweredError(f"no answer from {to} within {budget_s} s")
         if isinstance(reply, Message):
             return reply
@@ -431,7 +439,7 @@ class Driver:
             raise OtherClusterError(to, reply.cluster)
         raise DeniedError(reply.text, certain=reply.certain)
 
-    async def _placed(self, to: Address, budget_s: float) -> Address:
+    async def _wait_resolved(self, to: Address, budget_s: float) -> Address:
         """Wait until a name is found.
 
         Raises:
@@ -439,37 +447,39 @@ class Driver:
         """
         until = self._loop.time() + budget_s
         while (at := self.place(to)) is None:
-            left = until - self._loop.time()
-            if left <= 0:
+            remaining_s = until - self._loop.time()
+            if remaining_s <= 0:
                 raise UnansweredError(f"no address is known for the name {to.host}")
-            await asyncio.sleep(min(left, _NAME_LOOK_S))
+            await asyncio.sleep(min(remaining_s, _RESOLVE_POLL_S))
         return at
 
     async def ask_parts(
-        self, to: Address, message: Message, budget_s: float, gap_s: float, take: Take
+        self, to: Address, message: Message, budget_s: float, gap_s: float, on_reply: ReplyHandler
     ) -> bool:
-        """Send a request as `ask` does, and hand each reply to `take` until it returns True.
+        """Send a request as `ask` does, and hand each reply to `on_reply` until it returns True.
 
         Raises:
             UnansweredError: No reply at all within `budget_s` seconds; see `ask`.
         """
         request = message.request
-        parts = self._parts[request] = _Parts(take, self._loop.create_future())
+        parts = self._multipart_replies[request] = _MultipartReply(
+            on_reply, self._loop.create_future()
+        )
         try:
-            # The first reply ends the repeating; it and all others go to `take`.
+            # The first reply ends the repeating; it and all others go to `on_reply`.
             await self.ask(to, message, budget_s)
             grace = TimeoutGrace(self._datagrams.has_input)
             while not parts.ended.done():
-                seen, due = parts.seen, self._loop.time() + gap_s
+                received, due = parts.received, self._loop.time() + gap_s
                 await asyncio.wait({parts.ended}, timeout=gap_s)
-                silent = parts.seen == seen and not self._brings_more(to, gap_s)
+                silent = parts.received == received and not self._is_receiving_transfer(to, gap_s)
                 if silent and not grace.applies(self._loop.time() - due):
                     break
             return parts.ended.done() and parts.ended.result()
         finally:
-            del self._parts[request]
+            del self._multipart_replies[request]
 
-    def _brings_more(self, to: Address, within_s: float) -> bool:
+    def _is_receiving_transfer(self, to: Address, within_s: float) -> bool:
         """Tell whether a long answer arrives from there: a part may be that, or wait behind it."""
         at, now = self.place(to), self._loop.time()
         return at is not None and now < self.link.long_answer_at(at, now) + within_s
@@ -479,10 +489,10 @@ class Driver:
     def run(self, effects: Sequence[Effect]) -> None:
         """Carry out effects in order; sends wait for the commit that covers them."""
         if not self._stopped:
-            self._carry_out(effects)
-            self._wake()
+            self._execute(effects)
+            self._schedule_flush()
 
-    def _carry_out(self, effects: Sequence[Effect]) -> None:
+    def _execute(self, effects: Sequence[Effect]) -> None:
         committer = self._committer
         for effect in effects:
             match effect:
@@ -497,37 +507,37 @@ class Driver:
                     assert committer is not None
                 case Fetch():
                     self._fetch(effect)
-                case Tell():
-                    assert self._told is not None
-                    self._told(effect.what)
+                case Notify():
+                    assert self._on_event is not None
+                    self._on_event(effect.what)
                 case _:
                     assert_never(effect)
 
-    def _durable(self) -> None:
-        assert self._committed is not None
+    def _on_durable(self) -> None:
+        assert self._commit_aware_core is not None
         now = self._loop.time()
-        if self._fast_path is not None and self._watched is not None:
-            handler = self._watched.fast_handler
+        if self._fast_path is not None and self._committing_core is not None:
+            handler = self._committing_core.fast_handler
             if handler is not None:
                 self._fast_path.release(handler, now)
-        effects = self._committed.durable(now)
+        effects = self._commit_aware_core.durable(now)
         if effects:
             self.run(effects)
 
-    def _begun(self) -> tuple[DiskOperation, ...]:
+    def _begin_fast_path_commit(self) -> tuple[DiskOperation, ...]:
         """Let the role begin a commit, if it may; return what it leaves to the worker."""
-        watched, fast_path = self._watched, self._fast_path
-        assert watched is not None
+        core, fast_path = self._committing_core, self._fast_path
+        assert core is not None
         assert fast_path is not None
-        handler = None if self._drained is not None else watched.active_handler()
+        handler = None if self._drained is not None else core.active_handler()
         if handler is not None:
             fast_path.commit(handler, self._loop.time())
-        return watched.begun()
+        return core.begun()
 
-    def _committed_directly(self) -> None:
+    def _on_fast_path_commit(self) -> None:
         assert self._committer is not None
         if not self._stopped:
-            self._committer.committed_directly()
+            self._committer.on_fast_path_commit()
 
     def _transmit(self, send: Send | SendEncoded) -> None:
         at = self._names.numeric.get(send.to) or self.place(send.to)
@@ -540,14 +550,14 @@ class Driver:
             return
         wire = encode(send.message) if isinstance(send, Send) else send.wire
         if send.burst and self._fast_path is not None and self._fast_path.send_reply(at, wire, now):
-            self._send_waiting()
+            self._flush_fast_path()
         else:
             self.link.send_reply(at, wire, now)
 
     def _fetch(self, fetch: Fetch) -> None:
         assert self._worker is not None
-        assert self._fetching is not None
-        core, ticket = self._fetching, fetch.ticket
+        assert self._fetching_core is not None
+        core, ticket = self._fetching_core, fetch.ticket
 
         def done(data: bytes | None) -> None:
             self._guarded(lambda: self.run(core.fetched(ticket, data, self._loop.time())))
@@ -556,76 +566,76 @@ class Driver:
 
     # Events.
 
-    def _received(self, datagram: bytes, sender: Address) -> None:
+    def _on_datagram(self, datagram: bytes, sender: Address) -> None:
         if self._stopped or self._drained is not None:
             return
         try:
             now = self._loop.time()
-            if self.guard is None:
+            if self.handshaker is None:
                 self._take(datagram, sender, now)
-            elif opened := self.guard.cipher.decrypt(datagram, sender, now):
-                for frames in opened:
+            elif decrypted := self.handshaker.cipher.decrypt(datagram, sender, now):
+                for frames in decrypted:
                     self._take(frames, sender, now)
-            elif not self.guard.cipher.has_events:
+            elif not self.handshaker.cipher.has_events:
                 if self._filter is not None:
                     self._filter.poll(now)
                 return
-            self._wake()
+            self._schedule_flush()
         except Exception as error:  # noqa: BLE001 - reported; the process ends
             self._fail(error)
 
-    def _offered(self, datagram: bytes, sender: Address) -> None:
+    def _on_datagram_fast_path(self, datagram: bytes, sender: Address) -> None:
         """Do what `ReadCallback` does, for datagrams that come one by one."""
         fast_path = self._fast_path
         assert fast_path is not None
         fast_path.receive(datagram, sender)
         try:
-            more = fast_path.process(self._loop.time(), self._take_rest)
+            more = fast_path.process(self._loop.time(), self._handle_declined)
             if more is not None:
-                self._send_waiting()
+                self._flush_fast_path()
             if more:
-                self._arrivals_done()
+                self._finish_receive()
         except Exception as error:  # noqa: BLE001 - reported; the process ends
             self._fail(error)
 
-    def _take_rest(self, rest: bytes | Entries, sender: Address, now: float) -> bool:
+    def _handle_declined(self, declined: bytes | Entries, sender: Address, now: float) -> bool:
         """Take what the compiled path did not handle; return whether that is to go on."""
         if self._drained is None:
             self._handling = True
-            if isinstance(rest, Entries):
-                self._deliver(rest, sender, now)
+            if isinstance(declined, Entries):
+                self._deliver(declined, sender, now)
                 # An answer alone calls for no flush: whatever waits for time now waits longer.
-                self._has_more = self._has_more or self.link.has_outgoing
+                self._needs_flush = self._needs_flush or self.link.has_outgoing
                 return not self._stopped
-            self._has_more = True
-            self._take(rest, sender, now)
-            if self._strange and self.link.cluster is not None:
+            self._needs_flush = True
+            self._take(declined, sender, now)
+            if self._cluster_unknown and self.link.cluster is not None:
                 assert self._fast_path is not None
                 self._fast_path.cluster = self.link.cluster
-                self._strange = False
+                self._cluster_unknown = False
         return not self._stopped
 
     def _take(self, datagram: bytes, sender: Address, now: float) -> None:
         for message, origin in self.link.receive(datagram, sender, now):
             self._deliver(message, origin, now)
         if self.link.strangers.waiting:
-            self._tell_strangers(now)
+            self._report_foreign_peers(now)
 
-    def _tell_strangers(self, now: float) -> None:
+    def _report_foreign_peers(self, now: float) -> None:
         for stranger in self.link.strangers.take():
             future = self._asks.pop(stranger.request, None)
             if future is not None and not future.done():
                 self.link.complete(stranger.request, now)
                 future.set_result(stranger)
-            own = self.link.cluster
-            if stranger.new and self._log is not None and own is not None:
+            local_cluster = self.link.cluster
+            if stranger.new and self._log is not None and local_cluster is not None:
                 self._log(
                     f"{stranger.address} belongs to cluster {stranger.cluster.hex()}, and this "
-                    f"server to {own.hex()}: one of them was formatted with a wrong --cluster, or "
+                    f"server to {local_cluster.hex()}: one of them was formatted with a wrong --cluster, or "
                     "was given an address of the other cluster"
                 )
 
-    def _tell_denials(self) -> None:
+    def _report_denials(self) -> None:
         """End a program's requests. A server goes on asking, and tells its operator."""
         now = self._loop.time()
         for denial, requests in self.link.take_denials():
@@ -633,29 +643,33 @@ class Driver:
                 for request in requests:
                     if (future := self._asks.get(request)) is not None and not future.done():
                         future.set_result(denial)
-            elif self._log is not None and now >= self._log_denial_at:
-                self._log_denial_at = now + _DENIAL_GAP_S
+            elif self._log is not None and now >= self._next_denial_log_at:
+                self._next_denial_log_at = now + _DENIAL_LOG_INTERVAL_S
                 keyless = f"{denial.server} requires keys: start this server with --key cluster.key"
-                why = keyless if self.guard is None else denial.text
-                self._log(f"another server refuses this one: {why}")
+                reason = keyless if self.handshaker is None else denial.text
+                self._log(f"another server refuses this one: {reason}")
 
-    def _arrivals_done(self) -> None:
+    def _finish_receive(self) -> None:
         """Go on after all that has arrived was done."""
         self._handling = True
-        self._after_arrivals()
+        self._after_receive()
         self._handling = False
         if self._core is not None:
             # At once, not at the end of the turn: nothing more is there to leave with it.
-            self._has_more = False
+            self._needs_flush = False
             self._flush()
-        elif self._has_more or self.link.denials or (self.guard and self.guard.cipher.has_events):
+        elif (
+            self._needs_flush
+            or self.link.denials
+            or (self.handshaker and self.handshaker.cipher.has_events)
+        ):
             # Those who were answered now have their turn, and may have more to send.
-            self._has_more = False
-            self._wake()
+            self._needs_flush = False
+            self._schedule_flush()
 
-    def _tell_core(self) -> None:
-        assert self._watched is not None
-        effects = self._watched.after_fast_path(self._loop.time())
+    def _run_after_fast_path(self) -> None:
+        assert self._committing_core is not None
+        effects = self._committing_core.after_fast_path(self._loop.time())
         if effects:
             self.run(effects)
 
@@ -667,10 +681,12 @@ class Driver:
         if type(message) in REPLIES:
             if type(message) is ReadDelayed:
                 self.link.delayed(message, sender, now)
-                self._wake()
+                self._schedule_flush()
                 return
             future = self._asks.pop(message.request, None)
-            parts = self._parts.get(message.request) if self._parts else None
+            parts = (
+                self._multipart_replies.get(message.request) if self._multipart_replies else None
+            )
             if parts is not None:
                 parts.take(message)
             if future is not None:
@@ -682,39 +698,45 @@ class Driver:
                 return
         if self._core is None:
             return
-        if type(message) in _NOT_STRAIGHT_TO_CORE:
-            self._answer_or_admit(self._core, message, sender, now)
+        if type(message) in _INTERCEPTED_TYPES:
+            self._handle_intercepted(self._core, message, sender, now)
         else:
-            self._carry_out(self._core.handle(message, sender, now))
+            self._execute(self._core.handle(message, sender, now))
 
-    def _answer_or_admit(self, core: Core, message: Message, sender: Address, now: float) -> None:
+    def _handle_intercepted(
+        self, core: Core, message: Message, sender: Address, now: float
+    ) -> None:
         if type(message) is GetServer:
-            answer = ServerIs(message.request, compiled=self._fast_path is not None)
-            self.link.send(sender, answer, now)
+            reply = ServerIs(message.request, compiled=self._fast_path is not None)
+            self.link.send(sender, reply, now)
         elif type(message) is GetCounts:
             since_ms = round((now - self._started_at) * 1000)
             self.link.send(sender, CountsAre(message.request, since_ms, self._counts()), now)
         elif type(message) is GetSpace:
-            self.link.send(sender, SpaceIs(message.request, self._refused()), now)
-        elif admitted := message if self.guard is None else self.guard.admit(message, sender):
-            self._carry_out(core.handle(admitted, sender, now))
+            self.link.send(sender, SpaceIs(message.request, self._allocation_error()), now)
+        elif (
+            admitted := message
+            if self.handshaker is None
+            else self.handshaker.admit(message, sender)
+        ):
+            self._execute(core.handle(admitted, sender, now))
 
     def _counts(self) -> tuple[Count, ...]:
         """Return the totals of this process. All of them are counted anyway."""
-        counted = structs.asdict(self.counters())
-        drops: Counter[str] = counted.pop("drops")
-        counted |= {f"dropped_{reason}": count for reason, count in sorted(drops.items())}
-        counted["sends_dropped"] = self.sends_dropped
-        counted[f"version_{self._version}"] = 1
-        counted["loop_delay_us"] = round(1e6 * self._loop_delay.recent_s(self._loop.time()))
-        counted["compiled"] = int(self._fast_path is not None)
+        totals = structs.asdict(self.counters())
+        drops: Counter[str] = totals.pop("drops")
+        totals |= {f"dropped_{reason}": count for reason, count in sorted(drops.items())}
+        totals["sends_dropped"] = self.sends_dropped
+        totals[f"version_{self._version}"] = 1
+        totals["loop_delay_us"] = round(1e6 * self._loop_delay.recent_s(self._loop.time()))
+        totals["compiled"] = int(self._fast_path is not None)
         if self._core is not None and self._core.journal is not None:
-            counted["commits"] = self._core.journal.commits_done
-            counted["commit_us"] = self._commit_us()
-            counted |= self._commit_times()
+            totals["commits"] = self._core.journal.commits_done
+            totals["commit_us"] = self._commit_us()
+            totals |= self._commit_times()
         if isinstance(self._core, CountingCore):
-            counted |= self._core.counts(self._loop.time())
-        return tuple(Count(name, value) for name, value in counted.items())
+            totals |= self._core.counts(self._loop.time())
+        return tuple(Count(name, value) for name, value in totals.items())
 
     def _commit_us(self) -> int:
         """Return how many microseconds a commit took lately: what appends wait for at this disk."""
@@ -738,7 +760,7 @@ class Driver:
             **{f"commit_within_us_{bound}": count for bound, count in within},
         }
 
-    def _refused(self) -> str:
+    def _allocation_error(self) -> str:
         """Return why no new journal file can be made; "" if one can."""
         journal = None if self._core is None else self._core.journal
         error = None if journal is None else journal.spare_refused
@@ -764,19 +786,19 @@ class Driver:
         core = self._core
         if core is not None and core.deadline is not None and core.deadline <= now:
             self.run(core.tick(now))
-        self._handling = self._has_more = False
+        self._handling = self._needs_flush = False
         self._flush()
 
-    def _wake(self) -> None:
+    def _schedule_flush(self) -> None:
         """Flush at the end of this loop turn: what comes until then leaves and syncs together."""
         if self._handling:
-            # `_arrivals_done` or `_tick` follows, and flushes.
-            self._has_more = True
+            # `_finish_receive` or `_tick` follows, and flushes.
+            self._needs_flush = True
             return
         if self._flush_handle is None and self._started and not self._stopped:
-            self._flush_handle = self._loop.call_soon(self._flushed)
+            self._flush_handle = self._loop.call_soon(self._run_scheduled_flush)
 
-    def _flushed(self) -> None:
+    def _run_scheduled_flush(self) -> None:
         try:
             if not self._stopped:
                 self._flush()
@@ -797,24 +819,24 @@ class Driver:
             self._drained.set_result(None)
         datagrams = self.link.outgoing()
         if self._fast_path is not None:
-            self._send_out(datagrams)
+            self._send_with_fast_path(datagrams)
         else:
-            if self.guard is not None:
-                datagrams = self.guard.outgoing(datagrams, self._loop.time())
+            if self.handshaker is not None:
+                datagrams = self.handshaker.outgoing(datagrams, self._loop.time())
             if datagrams:
                 self._datagrams.send(datagrams)
         if self.link.denials:
-            self._tell_denials()
+            self._report_denials()
         if self._filter is not None:
             self._filter.poll(self._loop.time())
-        if self._dozing and min(self._dozing.values()) <= self._loop.time():
-            self._rouse()
-        scheduling = self._scheduling
+        if self._sleepers and min(self._sleepers.values()) <= self._loop.time():
+            self._wake_sleepers()
+        scheduling = self._scheduling_core
         if scheduling is not None and scheduling.has_work and self._work_handle is None:
-            self._work_soon()
-        self._arm()
+            self._schedule_work()
+        self._arm_timer()
 
-    def _work_soon(self, queued_since: float | None = None) -> None:
+    def _schedule_work(self, queued_since: float | None = None) -> None:
         if self._drained is None and not self._stopped:
             work = partial(self._work, self._loop.time(), queued_since)
             self._work_handle = self._loop.call_soon(self._guarded, work)
@@ -825,38 +847,38 @@ class Driver:
         The budget is renewed only when the socket is empty, or queued work has waited long enough.
         Otherwise requests would queue in the socket, ahead of probes and with their duplicates.
         """
-        assert self._scheduling is not None
+        assert self._scheduling_core is not None
         now, self._work_handle = self._loop.time(), None
         self._loop_delay.record(now - due_at, now)
-        if queued_since is None and self._scheduling.has_queued_work:
+        if queued_since is None and self._scheduling_core.has_queued_work:
             queued_since = now
         is_overdue = queued_since is not None and now - queued_since >= _INPUT_FIRST_S
         if not is_overdue and self._datagrams.has_input():
-            self._work_soon(queued_since)
+            self._schedule_work(queued_since)
             return
         self._handling = True
         if self._fast_path is not None:
             # The fast path continues with the followers that it had no budget for.
-            self._fast_path.process(now, self._take_rest)
-        self._carry_out(self._scheduling.work(now))
-        self._arrivals_done()
+            self._fast_path.process(now, self._handle_declined)
+        self._execute(self._scheduling_core.work(now))
+        self._finish_receive()
 
-    def _send_out(self, datagrams: list[tuple[bytes, Address]]) -> None:
+    def _send_with_fast_path(self, datagrams: list[tuple[bytes, Address]]) -> None:
         """Send what the compiled path has to send, then these."""
         assert self._fast_path is not None
         # A direct socket takes the former by itself.
         direct = isinstance(self._datagrams, DirectDatagrams)
         if not direct:
             datagrams = self._fast_path.outgoing() + datagrams
-        if self.guard is not None:
-            datagrams = self.guard.outgoing(datagrams, self._loop.time())
+        if self.handshaker is not None:
+            datagrams = self.handshaker.outgoing(datagrams, self._loop.time())
         if datagrams or direct:
             self._datagrams.send(datagrams)
-        if self.guard is not None and self.guard.cipher.has_events:
+        if self.handshaker is not None and self.handshaker.cipher.has_events:
             # Of what the direct socket has just sealed.
-            self._send_out([])
+            self._send_with_fast_path([])
 
-    def _arm(self) -> None:
+    def _arm_timer(self) -> None:
         """Let the timer fire no later than the first deadline."""
         deadline = self.link.deadline
         if deadline is not None and deadline < self._link_resumes_at:
@@ -894,5 +916,5 @@ class Driver:
         self._on_fatal(error)
 
 
-def _nothing() -> None:
+def _no_op() -> None:
     """What follows from what was taken, where nobody wants to know of it."""

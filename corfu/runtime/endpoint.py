@@ -25,7 +25,7 @@ from corfu.link import KeyPolicy, Link
 from corfu.ports import Datagrams, DiskWorker
 from corfu.runtime.cores import Core
 from corfu.runtime.driver import Driver
-from corfu.runtime.resolver import LookUp, look_up_now
+from corfu.runtime.resolver import Resolver, resolve_host
 from corfu.runtime.udp import BoundDatagrams, bind_udp
 from corfu.types import Address, ClusterId, Incarnation
 
@@ -34,19 +34,19 @@ if TYPE_CHECKING:
     from corfu.link.handshake import Handshaker
     from corfu.runtime.socket_filter import SocketFilter
 
-_NAME_S = 2.0
+_RESOLVE_TIMEOUT_S = 2.0
 """So long a name is waited for that tells whether to speak IPv4 or IPv6; else it is IPv4."""
 
-_guards: weakref.WeakSet[Handshaker] = weakref.WeakSet()
+_handshakers: weakref.WeakSet[Handshaker] = weakref.WeakSet()
 
 
-def _forked() -> None:
+def _close_ciphers_after_fork() -> None:
     """A child would seal with the sessions and counters of its parent."""
-    for guard in _guards:
-        guard.cipher.close()
+    for handshaker in _handshakers:
+        handshaker.cipher.close()
 
 
-os.register_at_fork(after_in_child=_forked)
+os.register_at_fork(after_in_child=_close_ciphers_after_fork)
 
 
 def open_endpoint(
@@ -62,9 +62,9 @@ def open_endpoint(
     on_fatal: Callable[[Exception], None] | None = None,
     native: ModuleType | None = None,
     disk_thread: DiskThread | None = None,
-    look_up: LookUp | None = None,
+    resolver: Resolver | None = None,
     log: Callable[[str], None] | None = None,
-    told: Callable[[Any], None] | None = None,
+    on_event: Callable[[Any], None] | None = None,
     key: AccessKey | KeyPolicy | None = None,
 ) -> Driver:
     """Begin to listen on a socket; returns what runs there.
@@ -81,19 +81,22 @@ def open_endpoint(
         on_fatal: See `Driver`.
         native: The compiled module, which then does the plain case; None: all is Python's.
         disk_thread: See `Driver`.
-        look_up: See `Driver`.
+        resolver: See `Driver`.
         log: See `Driver`.
-        told: See `Driver`.
+        on_event: See `Driver`.
         key: A program's key, or a server's keys; None: all is plain.
     """
     name = key.name if isinstance(key, AccessKey) else b""
     session = Incarnation(name + entropy(16 - len(name)))
     if key is not None:
         # Datagrams stay as long as they are, also the shortest that settings allow.
-        settings, room = copy.copy(settings), settings.datagram_bytes_max - CIPHER_OVERHEAD_BYTES
-        structs.force_setattr(settings, "datagram_bytes_max", room)
+        settings, payload_bytes = (
+            copy.copy(settings),
+            settings.datagram_bytes_max - CIPHER_OVERHEAD_BYTES,
+        )
+        structs.force_setattr(settings, "datagram_bytes_max", payload_bytes)
     link = Link(cluster=cluster, session=session, settings=settings, rng=rng)
-    guard = None if key is None else _guard_of(key, link, entropy, native)
+    handshaker = None if key is None else _create_handshaker(key, link, entropy, native)
     driver = Driver(
         core=None if core is None else core(link),
         link=link,
@@ -103,17 +106,17 @@ def open_endpoint(
         on_fatal=on_fatal,
         fast_path=fast_path_endpoint(native, cluster, settings),
         disk_thread=disk_thread,
-        look_up=look_up,
+        resolver=resolver,
         log=log,
-        told=told,
-        guard=guard,
-        socket_filter=_filter_of(guard, datagrams, log),
+        on_event=on_event,
+        handshaker=handshaker,
+        socket_filter=_attach_filter(handshaker, datagrams, log),
     )
     driver.start()
     return driver
 
 
-def _guard_of(
+def _create_handshaker(
     key: AccessKey | KeyPolicy,
     link: Link,
     entropy: Callable[[int], bytes],
@@ -123,23 +126,23 @@ def _guard_of(
     from corfu.link.cipher import DatagramCipher
     from corfu.link.handshake import Handshaker
 
-    guard = Handshaker(
+    handshaker = Handshaker(
         key, link, entropy, DatagramCipher if native is None else native.DatagramCipher
     )
-    _guards.add(guard)
-    return guard
+    _handshakers.add(handshaker)
+    return handshaker
 
 
-def _filter_of(
-    guard: Handshaker | None, datagrams: Datagrams, log: Callable[[str], None] | None
+def _attach_filter(
+    handshaker: Handshaker | None, datagrams: Datagrams, log: Callable[[str], None] | None
 ) -> SocketFilter | None:
     """Attach a filter if this is the real socket of a server with keys."""
-    if guard is None or guard.policy is None or not isinstance(datagrams, BoundDatagrams):
+    if handshaker is None or handshaker.policy is None or not isinstance(datagrams, BoundDatagrams):
         return None
     from corfu.runtime.socket_filter import SocketFilter
 
-    attached = SocketFilter(datagrams.own, guard.policy, guard.cipher.drops, log)
-    guard.on_cookie_issued = attached.on_cookie_issued
+    attached = SocketFilter(datagrams.own, handshaker.policy, handshaker.cipher.drops, log)
+    handshaker.on_cookie_issued = attached.on_cookie_issued
     return attached
 
 
@@ -158,7 +161,7 @@ def fast_path_endpoint(
     return endpoint
 
 
-class Asking(NamedTuple):
+class ClientEndpoint(NamedTuple):
     """An endpoint of a program that is no server, and its socket."""
 
     driver: Driver
@@ -170,7 +173,7 @@ class Asking(NamedTuple):
         await self.datagrams.wait_closed()
 
 
-async def open_asking(
+async def open_client_endpoint(
     peers: tuple[Address, ...],
     cluster: ClusterId | None = None,
     *,
@@ -178,14 +181,14 @@ async def open_asking(
     core: Callable[[Link], Core] | None = None,
     on_fatal: Callable[[Exception], None] | None = None,
     key: AccessKey | None = None,
-) -> Asking:
+) -> ClientEndpoint:
     """Open an endpoint on any free port, from which `peers` can be asked; see `open_endpoint`.
 
     Raises:
         OSError: There is no socket to be had.
     """
     native = compiled()
-    datagrams = await bind_udp(await own_host(peers), 0, native=native)
+    datagrams = await bind_udp(await choose_bind_host(peers), 0, native=native)
     driver = open_endpoint(
         datagrams,
         cluster=cluster,
@@ -198,21 +201,21 @@ async def open_asking(
         native=native,
         key=key,
     )
-    return Asking(driver, datagrams)
+    return ClientEndpoint(driver, datagrams)
 
 
-async def own_host(peers: tuple[Address, ...]) -> str:
+async def choose_bind_host(peers: tuple[Address, ...]) -> str:
     """Return where to listen for answers: on loopback alone if all peers are there.
 
     Elsewhere the kernel knows best which interface reaches whom.
     """
-    known = next((peer for peer in peers if not is_name(peer)), None)
-    if known is None:
+    numeric = next((peer for peer in peers if not is_name(peer)), None)
+    if numeric is None:
         # One socket reaches only addresses of one kind, and a name does not tell of which.
-        found = await look_up_now(peers[0], _NAME_S)
+        found = await resolve_host(peers[0], _RESOLVE_TIMEOUT_S)
         ipv6 = bool(found) and all(":" in address.host for address in found)
     else:
-        ipv6 = ":" in known.host
+        ipv6 = ":" in numeric.host
     if all(map(is_loopback, peers)):
         return "::1" if ipv6 else "127.0.0.1"
     return "::" if ipv6 else "0.0.0.0"  # noqa: S104 - only answers are taken
@@ -222,12 +225,12 @@ async def own_host(peers: tuple[Address, ...]) -> str:
 
 
 @contextlib.asynccontextmanager
-async def asking_driver(
+async def client_driver(
     peers: tuple[Address, ...], cluster: ClusterId | None = None, *, key: AccessKey | None = None
 ) -> AsyncIterator[Driver]:
     """Open a socket from which these processes can be asked; `cluster` may be set later."""
-    asking = await open_asking(peers, cluster, key=key)
+    endpoint = await open_client_endpoint(peers, cluster, key=key)
     try:
-        yield asking.driver
+        yield endpoint.driver
     finally:
-        await asking.close()
+        await endpoint.close()

@@ -206,7 +206,7 @@ class KeyManager:
 
     def _uses(self, message: GetKeyUses, replica: Address, driver: Driver) -> KeyUsesAre:
         now = driver.now()
-        last_seen = [] if driver.guard is None else driver.guard.last_seen()
+        last_seen = [] if driver.handshaker is None else driver.handshaker.last_seen()
         last = {
             name or address: KeyUse(KeyName(name) or None, address, max(0, int(now - at)))
             for name, address, at in sorted(last_seen, key=lambda each: each[2])

@@ -10,14 +10,14 @@ from collections.abc import Callable
 
 from corfu.types import Address
 
-LookUp = Callable[[Address, Callable[[tuple[Address, ...]], None]], None]
+Resolver = Callable[[Address, Callable[[tuple[Address, ...]], None]], None]
 """Looks up the host of an address, and then calls back on the event loop with what was found."""
 
 
-def system_look_up(loop: asyncio.AbstractEventLoop, family: int = socket.AF_UNSPEC) -> LookUp:
+def system_resolver(loop: asyncio.AbstractEventLoop, family: int = socket.AF_UNSPEC) -> Resolver:
     """Return what asks the system for addresses that a socket of this family reaches."""
 
-    def look_up(to: Address, found: Callable[[tuple[Address, ...]], None]) -> None:
+    def resolve(to: Address, found: Callable[[tuple[Address, ...]], None]) -> None:
         def work() -> None:
             addresses = _addresses_of(to, family)
             # The loop may have ended meanwhile: then nobody waits for it.
@@ -28,21 +28,21 @@ def system_look_up(loop: asyncio.AbstractEventLoop, family: int = socket.AF_UNSP
         # does not answer takes its time.
         threading.Thread(target=work, name=f"look up {to.host}", daemon=True).start()
 
-    return look_up
+    return resolve
 
 
-async def look_up_now(to: Address, timeout_s: float) -> tuple[Address, ...]:
+async def resolve_host(to: Address, timeout_s: float) -> tuple[Address, ...]:
     """Return where a host is; () if its name was not found in time."""
     loop = asyncio.get_running_loop()
-    answer: asyncio.Future[tuple[Address, ...]] = loop.create_future()
+    result: asyncio.Future[tuple[Address, ...]] = loop.create_future()
 
     def found(addresses: tuple[Address, ...]) -> None:
-        if not answer.done():
-            answer.set_result(addresses)
+        if not result.done():
+            result.set_result(addresses)
 
-    system_look_up(loop)(to, found)
-    done, _ = await asyncio.wait({answer}, timeout=timeout_s)
-    return answer.result() if done else ()
+    system_resolver(loop)(to, found)
+    done, _ = await asyncio.wait({result}, timeout=timeout_s)
+    return result.result() if done else ()
 
 
 def _addresses_of(to: Address, family: int) -> tuple[Address, ...]:

@@ -19,20 +19,20 @@ UDP_SEGMENT = 103
 UDP_GRO = 104
 """From linux/udp.h; the socket module does not name them before Python 3.12 or so."""
 
-RUN_DATAGRAMS_MAX = 64
+GSO_DATAGRAMS_MAX = 64
 """What every kernel with UDP_SEGMENT takes (UDP_MAX_SEGMENTS before Linux 6.9)."""
 
-RUN_BYTES_MAX = 65_000
+BATCH_BYTES_MAX_GSO = 65_000
 
-CANNOT_CUT = frozenset({errno.EINVAL, errno.EIO, errno.EMSGSIZE})
+GSO_FAILURE_ERRNOS = frozenset({errno.EINVAL, errno.EIO, errno.EMSGSIZE})
 """What the system says where it does not cut: mostly, a path is narrower than the datagrams."""
 
-_ALONE = 10_000
-_ALONE_MAX = 1024
+_BACKOFF_DATAGRAMS = 10_000
+_BACKOFF_ADDRESSES_MAX = 1024
 _LENGTH = struct.Struct("=H")
 
 
-class Run(NamedTuple):
+class GsoBatch(NamedTuple):
     """One send: `data` is cut every `segment` bytes; 0: it is one datagram. so many datagrams."""
 
     data: bytes
@@ -41,13 +41,13 @@ class Run(NamedTuple):
     datagrams: int
 
     @property
-    def pieces(self) -> list[bytes]:
+    def payloads(self) -> list[bytes]:
         """The datagrams."""
         step = self.segment or max(1, len(self.data))
         return [self.data[at : at + step] for at in range(0, len(self.data), step)] or [b""]
 
 
-class Options(Protocol):
+class SocketOptions(Protocol):
     """A socket of which options are set and read."""
 
     def setsockopt(self, level: int, option: int, value: int, /) -> None:
@@ -59,7 +59,7 @@ class Options(Protocol):
         ...
 
 
-class Alone:
+class GsoBackoff:
     """Addresses to which each datagram leaves alone for a while, for the system has not cut a run.
 
     A path may become wider again, and others are as wide as they were.
@@ -68,27 +68,27 @@ class Alone:
     __slots__ = ("_left",)
 
     def __init__(self) -> None:
-        self._left: dict[Address, int] = {}
+        self._remaining: dict[Address, int] = {}
 
-    def put(self, to: Address) -> None:
+    def start(self, to: Address) -> None:
         """Send the next datagrams to this address alone."""
-        if len(self._left) >= _ALONE_MAX:
-            self._left.clear()
-        self._left[to] = _ALONE
+        if len(self._remaining) >= _BACKOFF_ADDRESSES_MAX:
+            self._remaining.clear()
+        self._remaining[to] = _BACKOFF_DATAGRAMS
 
-    def takes(self, to: Address, datagrams: int) -> bool:
+    def applies(self, to: Address, datagrams: int) -> bool:
         """Tell whether these datagrams are to leave alone."""
-        left = self._left.get(to)
-        if left is None:
+        remaining = self._remaining.get(to)
+        if remaining is None:
             return False
-        if left > datagrams:
-            self._left[to] = left - datagrams
+        if remaining > datagrams:
+            self._remaining[to] = remaining - datagrams
         else:
-            del self._left[to]
+            del self._remaining[to]
         return True
 
 
-def runs(datagrams: Sequence[tuple[bytes, Address]]) -> Iterator[Run]:
+def gso_batches(datagrams: Sequence[tuple[bytes, Address]]) -> Iterator[GsoBatch]:
     """Yield all datagrams in their order, neighbours that may leave together as one run.
 
     All of a run but the last one have the same length, and the last one is no longer.
@@ -96,60 +96,60 @@ def runs(datagrams: Sequence[tuple[bytes, Address]]) -> Iterator[Run]:
     group: list[bytes] = []
     to: Address | None = None
     segment = total = 0
-    open_ = False
+    extendable = False
     for data, target in datagrams:
         size = len(data)
         joins = (
-            open_
+            extendable
             and target == to
             and 0 < size <= segment
-            and total + size <= RUN_BYTES_MAX
-            and len(group) < RUN_DATAGRAMS_MAX
+            and total + size <= BATCH_BYTES_MAX_GSO
+            and len(group) < GSO_DATAGRAMS_MAX
         )
         if not joins:
             if to is not None:
-                yield _run(group, to, segment)
+                yield _make_batch(group, to, segment)
             group, to, segment, total = [], target, size, 0
         group.append(data)
         total += size
         # A shorter one ends its run: the kernel cuts at equal distances.
-        open_ = size == segment
+        extendable = size == segment
     if to is not None:
-        yield _run(group, to, segment)
+        yield _make_batch(group, to, segment)
 
 
-def _run(group: list[bytes], to: Address, segment: int) -> Run:
+def _make_batch(group: list[bytes], to: Address, segment: int) -> GsoBatch:
     if len(group) == 1:
-        return Run(group[0], to, 0, 1)
-    return Run(b"".join(group), to, segment, len(group))
+        return GsoBatch(group[0], to, 0, 1)
+    return GsoBatch(b"".join(group), to, segment, len(group))
 
 
-def can_cut(own: Options) -> bool:
+def supports_gso(sock: SocketOptions) -> bool:
     """Tell whether the system cuts what a socket sends.
 
     Some systems accept the option and ignore it (gVisor), so it is read back.
     """
     try:
-        own.setsockopt(socket.IPPROTO_UDP, UDP_SEGMENT, 1200)
+        sock.setsockopt(socket.IPPROTO_UDP, UDP_SEGMENT, 1200)
     except OSError:
         return False
     try:
-        return own.getsockopt(socket.IPPROTO_UDP, UDP_SEGMENT) == 1200
+        return sock.getsockopt(socket.IPPROTO_UDP, UDP_SEGMENT) == 1200
     except OSError:
         return False
     finally:
-        own.setsockopt(socket.IPPROTO_UDP, UDP_SEGMENT, 0)
+        sock.setsockopt(socket.IPPROTO_UDP, UDP_SEGMENT, 0)
 
 
-def cut_every(segment: int) -> tuple[int, int, bytes]:
+def gso_control_message(segment: int) -> tuple[int, int, bytes]:
     """Return what tells the system, with one buffer, to cut it every `segment` bytes."""
     return socket.IPPROTO_UDP, UDP_SEGMENT, _LENGTH.pack(segment)
 
 
-def join_received(own: Options) -> bool:
+def enable_gro(sock: SocketOptions) -> bool:
     """Let the system join what this socket receives; tells whether it does."""
     try:
-        own.setsockopt(socket.IPPROTO_UDP, UDP_GRO, 1)
+        sock.setsockopt(socket.IPPROTO_UDP, UDP_GRO, 1)
     except OSError:
         return False
     return True

@@ -13,7 +13,7 @@ from pathlib import Path
 
 from msgspec import Struct
 
-from corfu.runtime.segmentation import join_received
+from corfu.runtime.segmentation import enable_gro
 from corfu.types import Address
 
 BUFFER_BYTES = 4 << 20
@@ -28,7 +28,7 @@ _MEMINFO = struct.Struct("9I")
 """
 
 
-Own = socket.socket | TransportSocket
+AnySocket = socket.socket | TransportSocket
 """A socket of which options are read."""
 
 
@@ -63,29 +63,29 @@ async def bound_socket(
     loop = asyncio.get_running_loop()
     found = await loop.getaddrinfo(host, port, type=socket.SOCK_DGRAM)
     family, _, _, _, target = found[0]
-    own = socket.socket(family, socket.SOCK_DGRAM)
+    sock = socket.socket(family, socket.SOCK_DGRAM)
     try:
-        own.setblocking(False)
+        sock.setblocking(False)
         if family == socket.AF_INET6:
             # Else IPv4 peers would have two spellings.
-            own.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 1)
+            sock.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 1)
         for option in (socket.SO_RCVBUF, socket.SO_SNDBUF):
-            own.setsockopt(socket.SOL_SOCKET, option, BUFFER_BYTES)
-        join_received(own)
+            sock.setsockopt(socket.SOL_SOCKET, option, BUFFER_BYTES)
+        enable_gro(sock)
         try:
-            own.bind(target)
+            sock.bind(target)
         except OSError as error:
-            raise OSError(error.errno, _reason(error, Address(host, port))) from error
+            raise OSError(error.errno, _bind_error_text(error, Address(host, port))) from error
     except BaseException:
-        own.close()
+        sock.close()
         raise
     # The kernel reports twice what it gives, the half for its own book-keeping.
-    if warn is not None and recv_buffer_bytes(own) < BUFFER_BYTES:
+    if warn is not None and recv_buffer_bytes(sock) < BUFFER_BYTES:
         warn(
-            f"the receive buffer has {recv_buffer_bytes(own) // 2} bytes where {BUFFER_BYTES} "
+            f"the receive buffer has {recv_buffer_bytes(sock) // 2} bytes where {BUFFER_BYTES} "
             "were asked for: bursts will be lost; raise net.core.rmem_max"
         )
-    return own, Address(*own.getsockname()[:2])
+    return sock, Address(*sock.getsockname()[:2])
 
 
 def family_of(address: Address) -> socket.AddressFamily:
@@ -98,40 +98,40 @@ def source_towards(to: Address) -> str | None:
 
     None: there is no way to it.
     """
-    with socket.socket(family_of(to), socket.SOCK_DGRAM) as own:
-        if own.connect_ex((to.host, to.port)):
+    with socket.socket(family_of(to), socket.SOCK_DGRAM) as sock:
+        if sock.connect_ex((to.host, to.port)):
             return None
-        host: str = own.getsockname()[0]
+        host: str = sock.getsockname()[0]
         return host
 
 
-def recv_buffer_bytes(own: Own) -> int:
+def recv_buffer_bytes(sock: AnySocket) -> int:
     """Return what the kernel gave as receive buffer; Linux says twice what was asked for."""
-    return own.getsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF)
+    return sock.getsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF)
 
 
-def drops(own: Own) -> int:
+def drops(sock: AnySocket) -> int:
     """Return how many datagrams the kernel has dropped so far: no room, or filtered."""
-    told = own.getsockopt(socket.SOL_SOCKET, _SO_MEMINFO, _MEMINFO.size)
-    return int(_MEMINFO.unpack(told)[-1])
+    meminfo = sock.getsockopt(socket.SOL_SOCKET, _SO_MEMINFO, _MEMINFO.size)
+    return int(_MEMINFO.unpack(meminfo)[-1])
 
 
-def is_readable(own: socket.socket) -> bool:
+def is_readable(sock: socket.socket) -> bool:
     # Not `select`, which fails for descriptors above 1,023.
     poll = select.poll()
-    poll.register(own, select.POLLIN)
+    poll.register(sock, select.POLLIN)
     return bool(poll.poll(0))
 
 
 async def probe_closed_port(to: Address) -> bool:
     """Send an empty datagram from a connected socket, to which ICMP errors are reported."""
     try:
-        with socket.socket(family_of(to), socket.SOCK_DGRAM) as own:
-            own.setblocking(False)
-            own.connect((to.host, to.port))
-            own.send(b"")
+        with socket.socket(family_of(to), socket.SOCK_DGRAM) as sock:
+            sock.setblocking(False)
+            sock.connect((to.host, to.port))
+            sock.send(b"")
             await asyncio.sleep(_ICMP_WAIT_S)
-            return own.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR) == errno.ECONNREFUSED
+            return sock.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR) == errno.ECONNREFUSED
     except OSError as error:
         # No route, or no descriptor left: that proves nothing about the process.
         return error.errno == errno.ECONNREFUSED
@@ -144,14 +144,14 @@ def overflows() -> int | None:
         names, values = (line.split() for line in lines if line.startswith("Udp:"))
         count = int(values[names.index("RcvbufErrors")])
         if (ipv6 := Path("/proc/net/snmp6")).exists():
-            words = ipv6.read_text().split()
-            count += int(words[words.index("Udp6RcvbufErrors") + 1])
+            fields = ipv6.read_text().split()
+            count += int(fields[fields.index("Udp6RcvbufErrors") + 1])
     except (OSError, ValueError):
         return None
     return count
 
 
-def _reason(error: OSError, address: Address) -> str:
+def _bind_error_text(error: OSError, address: Address) -> str:
     if error.errno == errno.EADDRINUSE:
         return f"UDP port {address.port} of {address.host} is in use by another process"
     return f"cannot bind UDP {address}: {error.strerror}"

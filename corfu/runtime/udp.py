@@ -19,7 +19,14 @@ from asyncio_dgram.aio import DatagramServer
 
 from corfu.runtime.direct_udp import DirectDatagrams
 from corfu.runtime.event_loop import background_task
-from corfu.runtime.segmentation import CANNOT_CUT, Alone, Run, can_cut, cut_every, runs
+from corfu.runtime.segmentation import (
+    GSO_FAILURE_ERRNOS,
+    GsoBackoff,
+    GsoBatch,
+    gso_batches,
+    gso_control_message,
+    supports_gso,
+)
 from corfu.runtime.sockets import (
     UdpCounters,
     bound_socket,
@@ -35,7 +42,7 @@ DATAGRAM_BYTES_MAX = 65507
 
 _READ_BYTES = 65536
 _KEPT_BYTES = 16 << 20
-_FAIR_EVERY = 64
+_YIELD_EVERY = 64
 _TARGETS_MAX = 65536
 
 
@@ -52,7 +59,7 @@ class UdpDatagrams:
     def __init__(
         self,
         stream: DatagramServer,
-        own: socket.socket,
+        sock: socket.socket,
         address: Address,
         loop: asyncio.AbstractEventLoop,
     ) -> None:
@@ -62,19 +69,19 @@ class UdpDatagrams:
         self._stream = stream
         inner = vars(stream)
         self._transport: asyncio.DatagramTransport = inner["_transport"]
-        self._arrived: asyncio.Queue[tuple[bytes | None, tuple[str, int]]] = inner["_recvq"]
-        self._reported: asyncio.Queue[Exception] = inner["_excq"]
+        self._receive_queue: asyncio.Queue[tuple[bytes | None, tuple[str, int]]] = inner["_recvq"]
+        self._errors: asyncio.Queue[Exception] = inner["_excq"]
         self._writable: asyncio.Event = inner["_drained"]
         self._address = address
         self._version = 6 if ":" in address.host else 4
-        self.own = own
+        self.sock = sock
         self._receive: Callable[[bytes, Address], None] | None = None
         self._reader: asyncio.Task[None] | None = None
         self._targets: dict[Address, tuple[str, int] | None] = {}
         self._closed = False
-        self._choked = False
-        self._segments = can_cut(own)
-        self._alone = Alone()
+        self._write_paused = False
+        self._segments = supports_gso(sock)
+        self._gso_backoff = GsoBackoff()
 
     @property
     def address(self) -> Address:
@@ -89,23 +96,23 @@ class UdpDatagrams:
     @property
     def recv_buffer_bytes(self) -> int:
         """What the kernel gave as receive buffer; Linux says twice what was asked for."""
-        return recv_buffer_bytes(self.own)
+        return recv_buffer_bytes(self.sock)
 
     def drops(self) -> int:
         """Return how many datagrams the kernel has dropped so far: no room, or filtered."""
-        return drops(self.own)
+        return drops(self.sock)
 
     def send(self, datagrams: Sequence[tuple[bytes, Address]]) -> None:
         """Send each datagram, best effort: errors are counted, never raised."""
         if self._closed:
             return
         if len(datagrams) > 1 and self._segments:
-            for run in runs(datagrams):
-                if run.segment and not self._alone.takes(run.to, run.datagrams):
-                    self._send_run(run)
+            for batch in gso_batches(datagrams):
+                if batch.segment and not self._gso_backoff.applies(batch.to, batch.datagrams):
+                    self._send_batch(batch)
                 else:
-                    for data in run.pieces:
-                        self._send(data, run.to)
+                    for data in batch.payloads:
+                        self._send(data, batch.to)
         else:
             for data, to in datagrams:
                 self._send(data, to)
@@ -116,7 +123,7 @@ class UdpDatagrams:
 
     def has_input(self) -> bool:
         """See `Datagrams`."""
-        return is_readable(self.own)
+        return is_readable(self.sock)
 
     def _send(self, data: bytes, to: Address) -> None:
         counters = self.counters
@@ -126,47 +133,49 @@ class UdpDatagrams:
         elif len(data) > DATAGRAM_BYTES_MAX:
             # The transport would report it with the next datagram, which is innocent.
             counters.oversize += 1
-        elif self._choked and self._is_blocked():
+        elif self._write_paused and self._is_blocked():
             counters.blocked += 1
         elif not self._transport.is_closing():
             self._transport.sendto(data, target)
             counters.sent += 1
             counters.calls += 1
             # If not, the datagram is in the transport's queue, which has no bound.
-            self._choked = not self._writable.is_set()
-            while not self._reported.empty():
-                self._reported.get_nowait()
+            self._write_paused = not self._writable.is_set()
+            while not self._errors.empty():
+                self._errors.get_nowait()
                 counters.errors_out += 1
 
-    def _send_run(self, run: Run) -> None:
+    def _send_batch(self, batch: GsoBatch) -> None:
         """Send datagrams in one piece; one by one, if the system does not cut it."""
         counters = self.counters
-        target = self._target(run.to)
+        target = self._target(batch.to)
         if target is None:
-            counters.no_address += run.datagrams
+            counters.no_address += batch.datagrams
             return
         try:
-            self.own.sendmsg([run.data], [cut_every(run.segment)], socket.MSG_DONTWAIT, target)
+            self.sock.sendmsg(
+                [batch.data], [gso_control_message(batch.segment)], socket.MSG_DONTWAIT, target
+            )
         except BlockingIOError:
-            counters.blocked += run.datagrams
+            counters.blocked += batch.datagrams
         except OSError as error:
-            if error.errno not in CANNOT_CUT:
-                counters.errors_out += run.datagrams
+            if error.errno not in GSO_FAILURE_ERRNOS:
+                counters.errors_out += batch.datagrams
                 return
-            self._alone.put(run.to)
-            for data in run.pieces:
-                self._send(data, run.to)
+            self._gso_backoff.put(batch.to)
+            for data in batch.payloads:
+                self._send(data, batch.to)
         else:
-            counters.sent += run.datagrams
+            counters.sent += batch.datagrams
             counters.calls += 1
 
     def listen(self, receive: Callable[[bytes, Address], None]) -> None:
         """Hand every received datagram to `receive`, from now on."""
         assert self._reader is None
         self._receive = receive
-        self._shortcut()
+        self._bypass_queue()
         self._reader = background_task(self._loop, self._read())
-        self._reader.add_done_callback(_report)
+        self._reader.add_done_callback(_report_reader_failure)
 
     def close(self) -> None:
         """Stop receiving and free the address. May be called twice."""
@@ -195,10 +204,10 @@ class UdpDatagrams:
         if len(self._targets) >= _TARGETS_MAX:
             self._targets.clear()
         try:
-            good = ipaddress.ip_address(to.host).version == self._version and 0 < to.port < 65536
+            valid = ipaddress.ip_address(to.host).version == self._version and 0 < to.port < 65536
         except ValueError:
-            good = False
-        target = self._targets[to] = (to.host, to.port) if good else None
+            valid = False
+        target = self._targets[to] = (to.host, to.port) if valid else None
         return target
 
     def _is_blocked(self) -> bool:
@@ -207,19 +216,19 @@ class UdpDatagrams:
         What asyncio-dgram would wait for may never come: CPython 3.13.0 counts 8 bytes too many
         for each datagram that was queued once (gh-135444).
         """
-        _, writable, _ = select.select((), (self.own.fileno(),), (), 0)
+        _, writable, _ = select.select((), (self.sock.fileno(),), (), 0)
         return not writable
 
-    def _shortcut(self) -> None:
+    def _bypass_queue(self) -> None:
         """Let the transport hand over what it has read in the same step, not through the queue.
 
         The queue has no bound, and to pass through it, a future and a task costs each datagram a
         turn of the loop.
         """
-        put = self._arrived.put_nowait
+        put = self._receive_queue.put_nowait
         origins: dict[tuple[str, int], Address] = {}
 
-        def arrived(item: tuple[bytes | None, tuple[str, int]]) -> None:
+        def on_datagram(item: tuple[bytes | None, tuple[str, int]]) -> None:
             data, sender = item
             receive = self._receive
             if data is None or receive is None:
@@ -233,12 +242,12 @@ class UdpDatagrams:
                 origin = origins[sender] = Address(*sender[:2])
             receive(data, origin)
 
-        self._arrived.put_nowait = arrived  # type: ignore[method-assign]
+        self._receive_queue.put_nowait = on_datagram  # type: ignore[method-assign]
 
     async def _read(self) -> None:
         """Take every datagram out of asyncio-dgram's unbounded queue as soon as it is there."""
         counters = self.counters
-        taken = 0
+        received = 0
         while (receive := self._receive) is not None:
             try:
                 data, sender = await self._stream.recv()
@@ -250,8 +259,8 @@ class UdpDatagrams:
             counters.received += 1
             assert isinstance(sender, tuple)
             receive(data, Address(*sender[:2]))
-            taken += 1
-            if taken % _FAIR_EVERY == 0:
+            received += 1
+            if received % _YIELD_EVERY == 0:
                 # `recv` with a full queue never yields; timers and commits must have their turn.
                 await asyncio.sleep(0)
 
@@ -260,7 +269,7 @@ BoundDatagrams = UdpDatagrams | DirectDatagrams
 """A bound socket, whichever way it is used."""
 
 
-def _report(reader: asyncio.Task[None]) -> None:
+def _report_reader_failure(reader: asyncio.Task[None]) -> None:
     """Hand what the receiver raised to the loop: nobody awaits the reader."""
     if not reader.cancelled() and (failure := reader.exception()) is not None:
         reader.get_loop().call_exception_handler(
@@ -287,18 +296,18 @@ async def bind_udp(
         OSError: The address cannot be had; the text names it and says why.
     """
     _keep_freed_memory()
-    own, address = await bound_socket(host, port, warn=warn)
+    sock, address = await bound_socket(host, port, warn=warn)
     loop = asyncio.get_running_loop()
     try:
         if native is not None:
-            return DirectDatagrams(own, address, loop, native)
-        stream = await asyncio_dgram.from_socket(own)
+            return DirectDatagrams(sock, address, loop, native)
+        stream = await asyncio_dgram.from_socket(sock)
     except BaseException:
-        own.close()
+        sock.close()
         raise
     assert isinstance(stream, DatagramServer)
     _limit_reads(stream)
-    return UdpDatagrams(stream, own, address, loop)
+    return UdpDatagrams(stream, sock, address, loop)
 
 
 def _keep_freed_memory() -> None:

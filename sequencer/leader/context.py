@@ -42,7 +42,7 @@ class ReplicaDriver(Network, Clock, Protocol):
         """Return True if the host reports that no process listens at an address."""
         ...
 
-    async def doze(self, seconds: float) -> None:
+    async def sleep_coalesced(self, seconds: float) -> None:
         """Sleep for `seconds`, or slightly less if the process wakes up then anyway."""
         ...
 

@@ -434,7 +434,7 @@ class KeyDistributor:
             has_newer = rules != OPEN and self._key_manager.usable(rules)[-1:] != (rules.current,)
             if has_newer or self._forgotten is not None:
                 await self._renew()
-            await self._context.driver.doze(_POLL_S)
+            await self._context.driver.sleep_coalesced(_POLL_S)
 
     async def _renew(self) -> None:
         """Make the changes that need no order: a new cluster's first rules, and key rotation."""

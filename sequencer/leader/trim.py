@@ -60,7 +60,7 @@ class OffsetCloser:
         """
         context = self._context
         while True:
-            await context.driver.doze(context.settings.hole_sweep_s)
+            await context.driver.sleep_coalesced(context.settings.hole_sweep_s)
             if self._target() > context.state.closed_until:
                 self._wake.set()
 

@@ -132,7 +132,7 @@ class ImageDisk:
             return data
         return data[position : position + length]
 
-    def forget(self, name: str) -> None:
+    def drop_cache(self, name: str) -> None:
         self._of(name)
 
     def write(self, name: str, position: int, data: bytes) -> None:

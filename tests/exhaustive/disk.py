@@ -99,7 +99,7 @@ class DiskSide:
     def held(self) -> tuple[tuple[int, Send], ...]:
         """What waits, with how many batches it waits for."""
         done = self._journal.commits_done
-        return tuple((needed - done, send) for needed, send in self._committer._held)
+        return tuple((needed - done, send) for needed, send in self._committer._deferred)
 
     def run(self, effects: Sequence[Effect]) -> list[Send]:
         """Carry out effects; returns what leaves now, in order."""

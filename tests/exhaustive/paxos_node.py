@@ -11,7 +11,7 @@ import random
 from collections.abc import Hashable
 from typing import NamedTuple
 
-from corfu.effects import Effect, Send, Tell
+from corfu.effects import Effect, Notify, Send
 from corfu.journal.format import JournalRecord, JournalSettings
 from corfu.messages import Heartbeat, HeartbeatAck, OpenSlot, PaxosMessage, Promise, UnitView
 from corfu.sequencer.events import Alarm, PendingEffects, ReplicaRemoved
@@ -304,7 +304,7 @@ class ReplicaNode:
         """Return what the driver is to do; what the process is told of is an alarm, if anything."""
         effects = self._outbox.drain()
         for effect in effects:
-            if isinstance(effect, Tell) and isinstance(effect.what, Alarm | ReplicaRemoved):
+            if isinstance(effect, Notify) and isinstance(effect.what, Alarm | ReplicaRemoved):
                 self._alarms.append(repr(effect.what))
         return effects
 

@@ -197,7 +197,7 @@ async def test_only_a_writer_key_gets_verifiers_or_gateway_membership(world):
 
     async def is_denied(kind, *fields):
         driver = world.asking(reader)
-        driver.guard.check = lambda _: None  # The refusal must come from the server.
+        driver.handshaker.check = lambda _: None  # The refusal must come from the server.
         with pytest.raises(AccessError, match="takes a writer's key"):
             await driver.ask(world.leader.address, kind(driver.new_request(), *fields), 1)
 

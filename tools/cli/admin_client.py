@@ -36,7 +36,7 @@ from corfu.messages import (
 )
 from corfu.ports import DeniedError, Network, UnansweredError
 from corfu.runtime.driver import Driver
-from corfu.runtime.endpoint import asking_driver
+from corfu.runtime.endpoint import client_driver
 from corfu.runtime.key_files import find_cluster_keys
 from corfu.types import Address, ClusterId, Epoch, RequestId
 
@@ -265,7 +265,7 @@ async def connect_admin_with_key(
     key: AccessKey | None, replicas: tuple[Address, ...], cluster: ClusterId | None = None
 ) -> AsyncIterator[AdminClient]:
     """Open an admin client with the given access key, or none, ignoring the command's key."""
-    async with asking_driver(replicas, cluster, key=key) as driver:
+    async with client_driver(replicas, cluster, key=key) as driver:
         yield AdminClient(driver, key)
 
 

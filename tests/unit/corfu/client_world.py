@@ -65,7 +65,7 @@ from corfu.messages import (
     Written,
     WrongEpoch,
 )
-from corfu.ports import OtherClusterError, Take, UnansweredError
+from corfu.ports import OtherClusterError, ReplyHandler, UnansweredError
 from corfu.runtime.endpoint import fast_path_endpoint
 from corfu.runtime.program import process_id
 from corfu.tools.lab.sim.loop import VirtualLoop
@@ -206,7 +206,7 @@ class FakeCluster:
         return await self.script(to, message) or await self.answer(to, message)
 
     async def ask_parts(
-        self, to: Address, message: Message, budget_s: float, gap_s: float, take: Take
+        self, to: Address, message: Message, budget_s: float, gap_s: float, take: ReplyHandler
     ) -> bool:
         """Deliver the reply in parts of `part_bytes`, except those that `lose` selects."""
         reply = await self.ask(to, message, budget_s)

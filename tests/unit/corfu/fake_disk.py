@@ -17,19 +17,19 @@ class Crash(BaseException):
 @dataclass(slots=True)
 class _Content:
     cache: bytearray = field(default_factory=bytearray)
-    platter: bytearray = field(default_factory=bytearray)
+    durable: bytearray = field(default_factory=bytearray)
     dirty: set[int] = field(default_factory=set)
 
     def cut_power(self, rng: random.Random) -> None:
-        share = rng.choice((0.0, 0.5, 1.0))
-        kept = {sector for sector in sorted(self.dirty) if rng.random() < share}
-        length = len(rng.choice((self.cache, self.platter)) if self.dirty else self.cache)
-        self.platter.extend(bytes(max(0, length - len(self.platter))))
+        probability = rng.choice((0.0, 0.5, 1.0))
+        kept = {sector for sector in sorted(self.dirty) if rng.random() < probability}
+        length = len(rng.choice((self.cache, self.durable)) if self.dirty else self.cache)
+        self.durable.extend(bytes(max(0, length - len(self.durable))))
         for sector in kept:
             part = self.cache[sector * SECTOR : (sector + 1) * SECTOR]
-            self.platter[sector * SECTOR : sector * SECTOR + len(part)] = part
-        del self.platter[max(length, 0) :]
-        self.cache = bytearray(self.platter)
+            self.durable[sector * SECTOR : sector * SECTOR + len(part)] = part
+        del self.durable[max(length, 0) :]
+        self.cache = bytearray(self.durable)
         self.dirty = set()
 
 
@@ -43,21 +43,21 @@ class FakeDisk:
         self.changes = 0
         self.unreadable: dict[str, set[int]] = {}
         self._names: dict[str, _Content] = {}
-        self._platter_names: dict[str, _Content] = {}
+        self._durable_names: dict[str, _Content] = {}
         self._pending: list[tuple[str, str | None, _Content | None]] = []
 
     # What tests do to it.
 
     def power_cut(self, rng: random.Random) -> None:
         """Keep what was synced, and a random part of what was not."""
-        share = rng.choice((0.0, 0.5, 1.0))
-        names = dict(self._platter_names)
-        frozen: set[str] = set()
+        probability = rng.choice((0.0, 0.5, 1.0))
+        names = dict(self._durable_names)
+        lost: set[str] = set()
         for name, old, content in self._pending:
             touched = {name} if old is None else {name, old}
-            if rng.random() >= share or touched & frozen:
+            if rng.random() >= probability or touched & lost:
                 # A change that depends on a lost one is lost, too.
-                frozen |= touched
+                lost |= touched
                 continue
             if old is not None:
                 names.pop(old, None)
@@ -66,7 +66,7 @@ class FakeDisk:
             else:
                 names[name] = content
         self._names = names
-        self._platter_names = dict(names)
+        self._durable_names = dict(names)
         self._pending = []
         for content in names.values():
             content.cut_power(rng)
@@ -76,7 +76,7 @@ class FakeDisk:
         clone = FakeDisk(self.capacity)
         for name, content in self._names.items():
             clone._names[name] = _Content(bytearray(content.cache), bytearray(content.cache))
-        clone._platter_names = dict(clone._names)
+        clone._durable_names = dict(clone._names)
         return clone
 
     def twin(self) -> FakeDisk:
@@ -87,12 +87,12 @@ class FakeDisk:
         """Change bits of one byte in both layers."""
         content = self._names[name]
         content.cache[position] ^= mask
-        if position < len(content.platter):
-            content.platter[position] ^= mask
+        if position < len(content.durable):
+            content.durable[position] ^= mask
 
     def truncate(self, name: str, length: int) -> None:
         del self._names[name].cache[length:]
-        del self._names[name].platter[length:]
+        del self._names[name].durable[length:]
 
     # What the journal does.
 
@@ -108,7 +108,7 @@ class FakeDisk:
                 raise OSError(errno.EIO, "unreadable")
         return bytes(self._content(name).cache[position : position + length])
 
-    def forget(self, name: str) -> None:
+    def drop_cache(self, name: str) -> None:
         self._content(name)
 
     def write(self, name: str, position: int, data: bytes) -> None:
@@ -130,12 +130,12 @@ class FakeDisk:
     def sync(self, name: str) -> None:
         self._count()
         content = self._content(name)
-        content.platter = bytearray(content.cache)
+        content.durable = bytearray(content.cache)
         content.dirty = set()
 
     def sync_folder(self) -> None:
         self._count()
-        self._platter_names = dict(self._names)
+        self._durable_names = dict(self._names)
         self._pending = []
 
     def rename(self, old: str, new: str) -> None:

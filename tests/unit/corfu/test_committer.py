@@ -35,7 +35,7 @@ class Bench:
             release=self.left.append,
             flush=self._flush,
             guarded=lambda step: step(),
-            begun=self._begun,
+            begin_fast_path=self._begun,
         )
 
     def append(self, what: str) -> None:
@@ -45,7 +45,7 @@ class Bench:
 
     def thread_is_done(self) -> None:
         self.journal.committed()
-        self.committer.committed_directly()
+        self.committer.on_fast_path_commit()
 
     def rest(self, seconds: float) -> None:
         self.loop.run(asyncio.sleep(seconds))

@@ -119,7 +119,7 @@ def test_disk_operations_all_have_their_meaning(disk: Disk) -> None:
         lambda disk: disk.size("none"),
         lambda disk: disk.read("none", 0, 1),
         lambda disk: disk.sync("none"),
-        lambda disk: disk.forget("none"),
+        lambda disk: disk.drop_cache("none"),
         lambda disk: disk.rename("none", "other"),
         lambda disk: disk.remove("none"),
     ],
@@ -207,11 +207,11 @@ def test_file_disk_that_forgot_a_file_sees_what_has_its_name_now(tmp_path: Path)
     (tmp_path / "one").unlink()
     assert disk.read("one", 0, 9) == b"old", "still open"
     with pytest.raises(FileNotFoundError):
-        disk.forget("one")
+        disk.drop_cache("one")
     with pytest.raises(FileNotFoundError):
         disk.read("one", 0, 9)
     (tmp_path / "one").write_bytes(b"new")
-    disk.forget("one")
+    disk.drop_cache("one")
     assert disk.read("one", 0, 9) == b"new"
     disk.close()
 

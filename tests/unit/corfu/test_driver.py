@@ -443,18 +443,18 @@ def test_timer_that_would_fire_much_too_early_does_not_wake_the_process(bench: B
 
 
 def test_doze_lasts_its_time_where_nothing_else_happens(bench: Bench) -> None:
-    bench.loop.run(bench.driver.doze(0.5))
+    bench.loop.run(bench.driver.sleep_coalesced(0.5))
     assert bench.loop.now == 0.5
 
 
 def test_doze_ends_earlier_when_the_process_is_awake_but_not_much_earlier(bench: Bench) -> None:
     ended: list[float] = []
 
-    async def doze(seconds: float) -> None:
-        await bench.driver.doze(seconds)
+    async def sleep_coalesced(seconds: float) -> None:
+        await bench.driver.sleep_coalesced(seconds)
         ended.append(bench.loop.now)
 
-    dozing = [bench.loop.create_task(doze(seconds)) for seconds in (1.0, 1.1, 2.0)]
+    dozing = [bench.loop.create_task(sleep_coalesced(seconds)) for seconds in (1.0, 1.1, 2.0)]
     bench.turn(0.7)
     bench.ping(2)
     assert ended == []

@@ -220,7 +220,7 @@ def test_cookie_is_accepted_only_for_the_matching_server_and_hello(net):
     head, client = net.open(HEAD, REQUIRED), net.open(CLIENT, WRITER)
     head.send(TAIL, GetServer(head.new_request()))
     net.wait(0.01)
-    nonce = head.guard._handshakes[TAIL].nonce
+    nonce = head.handshaker._handshakes[TAIL].nonce
     server, name = net.open(OTHER, REQUIRED), REQUIRED.outgoing_keys[0]
     for by, key, about, sender, believed in [
         (client, WRITER.name, nonce, TAIL, False),
@@ -229,14 +229,14 @@ def test_cookie_is_accepted_only_for_the_matching_server_and_hello(net):
         (server, name, nonce, TAIL, True),
     ]:
         net.deliver(
-            by.guard.cipher.encrypt_control(
+            by.handshaker.cipher.encrypt_control(
                 key, 0, CONTROL_BODY.pack(ControlType.COOKIE, about, 5)
             ),
             sender,
             HEAD,
         )
         net.wait(0.01)
-        assert (head.guard.cipher.route(TAIL)[1] == 5) == believed
+        assert (head.handshaker.cipher.route(TAIL)[1] == 5) == believed
 
 
 @pytest.mark.rule("greeting-not-diverted")
@@ -252,7 +252,7 @@ def test_cookie_is_accepted_only_for_the_matching_server_and_hello(net):
 def test_hello_may_be_translated_at_one_end_but_not_diverted(net, greeted, seen_as, known, counts):
     head, tail = net.open(HEAD, REQUIRED), net.open(TAIL, REQUIRED)
     for each in (head, tail):
-        each.guard.set_address(each.address if known else Address("::", 7000))
+        each.handshaker.set_address(each.address if known else Address("::", 7000))
     deliver, ways = net.deliver, {HEAD: (seen_as, TAIL), TAIL: (greeted, HEAD)}
     net.deliver = lambda data, sender, _to: deliver(data, *ways[sender])
     head.send(greeted, Trim(head.new_request(), 5, False))
@@ -311,7 +311,10 @@ def test_open_server_serves_clients_with_and_without_keys_and_lists_them(net):
     head, _, client = net.chain(OPEN, OPEN)
     net.append(client)
     net.append(net.open(OTHER, None))
-    assert [each[:2] for each in head.guard.last_seen()] == [(WRITER.name, CLIENT), (b"", OTHER)]
+    assert [each[:2] for each in head.handshaker.last_seen()] == [
+        (WRITER.name, CLIENT),
+        (b"", OTHER),
+    ]
     assert [head.link.asker(each.request) for each in net.got[::2]] == [WRITER.name, None]
 
 
@@ -419,7 +422,7 @@ def test_missing_role_is_named_by_the_client_and_by_the_server(net, key, message
     with pytest.raises(AccessError, match=text):
         net.ask(client, *message)
     assert net.sent == []
-    client.guard.check = lambda _message: None
+    client.handshaker.check = lambda _message: None
     with pytest.raises(DeniedError, match=text):
         net.ask(client, *message)
     assert (net.got, head.link.reassembly_bytes) == ([], 0)
@@ -437,7 +440,7 @@ def test_fill_of_a_reader_counts_as_only_if_written(net, key, taken):
 def test_forked_child_encrypts_nothing(net):
     *_, client = net.chain()
     net.append(client)
-    datagram_cipher = client.guard.cipher
+    datagram_cipher = client.handshaker.cipher
 
     def sealed():
         note = datagram_cipher.encrypt_control(WRITER.name, 0, bytes(CONTROL_BODY.size))

@@ -78,7 +78,7 @@ class Named:
             datagrams=self.datagrams,
             worker=None,
             loop=self.loop,
-            look_up=self._look_up,
+            resolver=self._look_up,
         )
         self.driver.start()
 

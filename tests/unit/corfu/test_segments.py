@@ -8,7 +8,14 @@ import socket
 from hypothesis import given
 from hypothesis import strategies as st
 
-from corfu.runtime.segmentation import RUN_BYTES_MAX, RUN_DATAGRAMS_MAX, Alone, Run, can_cut, runs
+from corfu.runtime.segmentation import (
+    BATCH_BYTES_MAX_GSO,
+    GSO_DATAGRAMS_MAX,
+    GsoBackoff,
+    GsoBatch,
+    gso_batches,
+    supports_gso,
+)
 from corfu.types import Address
 
 A, B = Address("127.0.0.1", 1), Address("127.0.0.1", 2)
@@ -16,23 +23,26 @@ A, B = Address("127.0.0.1", 1), Address("127.0.0.1", 2)
 
 def test_equal_lengths_and_a_shorter_last_one_leave_together() -> None:
     datagrams = [(b"aaaa", A), (b"bbbb", A), (b"cc", A), (b"dd", A), (b"eeee", B), (b"ffff", A)]
-    assert list(runs(datagrams)) == [
-        Run(b"aaaabbbbcc", A, 4, 3),
-        Run(b"dd", A, 0, 1),
-        Run(b"eeee", B, 0, 1),
-        Run(b"ffff", A, 0, 1),
+    assert list(gso_batches(datagrams)) == [
+        GsoBatch(b"aaaabbbbcc", A, 4, 3),
+        GsoBatch(b"dd", A, 0, 1),
+        GsoBatch(b"eeee", B, 0, 1),
+        GsoBatch(b"ffff", A, 0, 1),
     ]
 
 
 def test_longer_one_begins_a_new_run() -> None:
-    assert list(runs([(b"a", A), (b"bb", A)])) == [Run(b"a", A, 0, 1), Run(b"bb", A, 0, 1)]
+    assert list(gso_batches([(b"a", A), (b"bb", A)])) == [
+        GsoBatch(b"a", A, 0, 1),
+        GsoBatch(b"bb", A, 0, 1),
+    ]
 
 
 def test_run_keeps_to_what_one_call_takes() -> None:
-    many = list(runs([(b"x", A)] * 150))
-    assert [run.datagrams for run in many] == [64, 64, 22]
-    large = list(runs([(bytes(30_000), A)] * 5))
-    assert [len(run.data) for run in large] == [60_000, 60_000, 30_000]
+    many = list(gso_batches([(b"x", A)] * 150))
+    assert [batch.datagrams for batch in many] == [64, 64, 22]
+    large = list(gso_batches([(bytes(30_000), A)] * 5))
+    assert [len(batch.data) for batch in large] == [60_000, 60_000, 30_000]
 
 
 @given(
@@ -47,13 +57,13 @@ def test_runs_cut_again_are_the_datagrams_in_their_order(
     datagrams: list[tuple[bytes, Address]],
 ) -> None:
     again: list[tuple[bytes, Address]] = []
-    for run in runs(datagrams):
-        assert len(run.data) <= max(RUN_BYTES_MAX, 30_000)
-        assert run.datagrams <= RUN_DATAGRAMS_MAX
-        step = run.segment or max(1, len(run.data))
-        pieces = [run.data[at : at + step] for at in range(0, len(run.data), step)] or [b""]
-        assert len(pieces) == run.datagrams
-        again += [(piece, run.to) for piece in pieces]
+    for batch in gso_batches(datagrams):
+        assert len(batch.data) <= max(BATCH_BYTES_MAX_GSO, 30_000)
+        assert batch.datagrams <= GSO_DATAGRAMS_MAX
+        step = batch.segment or max(1, len(batch.data))
+        payloads = [batch.data[at : at + step] for at in range(0, len(batch.data), step)] or [b""]
+        assert len(payloads) == batch.datagrams
+        again += [(piece, batch.to) for piece in payloads]
     assert again == datagrams
 
 
@@ -75,21 +85,21 @@ class Options:
 
 
 def test_system_that_cuts_nothing_is_not_believed() -> None:
-    assert not can_cut(Options(knows=False, keeps=False))
-    assert not can_cut(Options(knows=True, keeps=False))
+    assert not supports_gso(Options(knows=False, keeps=False))
+    assert not supports_gso(Options(knows=True, keeps=False))
     good = Options(knows=True, keeps=True)
-    assert can_cut(good)
+    assert supports_gso(good)
     assert good.value == 0
     with socket.socket(socket.AF_INET, socket.SOCK_STREAM) as stream:
-        assert not can_cut(stream)
+        assert not supports_gso(stream)
 
 
 def test_address_whose_datagrams_leave_alone_is_tried_again_later() -> None:
-    alone = Alone()
-    assert not alone.takes(A, 10)
-    alone.put(A)
-    assert not alone.takes(B, 10)
+    backoff = GsoBackoff()
+    assert not backoff.applies(A, 10)
+    backoff.put(A)
+    assert not backoff.applies(B, 10)
     turns = 0
-    while alone.takes(A, 10):
+    while backoff.applies(A, 10):
         turns += 1
     assert turns == 1000

@@ -385,7 +385,7 @@ def test_with_keys_a_burst_leaves_in_one_call_and_junk_stays_in_the_kernel(run, 
             assert isinstance(await client.ask(b.address, write, 10), Written)
         if a.segments:
             assert a.counters.sent - sent > 20 * (a.counters.calls - calls)
-        assert (b.drops(), server.guard.cipher.drops()) == (1, {})
+        assert (b.drops(), server.handshaker.cipher.drops()) == (1, {})
         await client.drain()
         await server.drain()
         await closed(a, b)

@@ -168,8 +168,8 @@ def test_commit_is_delegated_if_files_have_no_descriptors(fast_path: ModuleType)
     (answer,) = one.give(message)
     endpoint.receive(encoded(message), CLIENT)
     assert endpoint.process(0.0, no_fallback) is True
-    operations = other.unit.begun()
-    assert other.unit.begun() == ()
+    operations = other.unit.take_commit_operations()
+    assert other.unit.take_commit_operations() == ()
     assert endpoint.outgoing() == []
     execute_all(other.disk, operations)
     other.unit.journal.committed()

@@ -13,7 +13,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from types import ModuleType
 
-from corfu.effects import Effect, Send, Tell
+from corfu.effects import Effect, Notify, Send
 from corfu.journal.execute import execute_all
 from corfu.journal.format import JournalSettings
 from corfu.layout import Leader, Replica, Unit
@@ -264,7 +264,7 @@ class ReplicaCluster:
         assert core is not None
         covering = node.cuts + 1 if core.journal.dirty else node.cuts
         for effect in effects:
-            if isinstance(effect, Tell):
+            if isinstance(effect, Notify):
                 assert node.leader is not None
                 node.leader.told(effect.what)
             if not isinstance(effect, Send):

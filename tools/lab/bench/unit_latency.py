@@ -20,7 +20,7 @@ from corfu.messages import (
 )
 from corfu.ports import UnansweredError
 from corfu.runtime.driver import Driver
-from corfu.runtime.endpoint import asking_driver
+from corfu.runtime.endpoint import client_driver
 from corfu.tools.cli.failure import CommandError, Status
 from corfu.types import (
     Address,
@@ -66,7 +66,7 @@ async def _median_write_latencies(
         writers: list[_Writer] = []
         for address, standalone in units:
             driver = await stack.enter_async_context(
-                asking_driver((address,), standalone.identity.cluster)
+                client_driver((address,), standalone.identity.cluster)
             )
             writers.append(_Writer(driver, address, standalone))
         for writer in writers:

@@ -183,7 +183,7 @@ class SimDisk:
         self.counters.reads += 1
         return bytes(self._file(name).content[position : position + length])
 
-    def forget(self, name: str) -> None:
+    def drop_cache(self, name: str) -> None:
         """Do nothing: `flip` corrupts both layers, so there is no cached copy to drop."""
         self._file(name)
 

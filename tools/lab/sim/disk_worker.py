@@ -92,7 +92,7 @@ class SimDiskWorker:
         def fetched() -> None:
             try:
                 if fresh:
-                    self._disk.forget(name)
+                    self._disk.drop_cache(name)
                 data: bytes | None = self._disk.read(name, position, length)
             except OSError:
                 data = None

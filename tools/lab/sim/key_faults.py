@@ -140,12 +140,12 @@ class KeyFaults:
         """Let a client send every message kind that its role forbids, including replies."""
         world, role = self._world, rng.choice((Role.READER, Role.WRITER, Role.ADMIN))
         driver = world.open_driver(None, world.cluster_keys[0].key(role))
-        assert driver.guard is not None
+        assert driver.handshaker is not None
         self._tap.role_violators.add(driver.address)
         to = any_host(world, rng).address
         kinds = [number for number, message in KINDS.items() if ROLES[message] > role]
         frames = [(self._frame(driver, kind), to) for kind in kinds]
-        driver._datagrams.send(driver.guard.outgoing(frames, world.loop.now))
+        driver._datagrams.send(driver.handshaker.outgoing(frames, world.loop.now))
 
     def _frame(self, driver: Driver, kind: int) -> bytes:
         head = (kind, 0, 0, 1, 0, self._world.cluster)
@@ -154,9 +154,10 @@ class KeyFaults:
     def _any_client(self, rng: random.Random) -> tuple[Driver, DatagramCipher] | None:
         """Pick a client whose cipher is the Python fallback. The Rust one cannot be copied."""
         found = [
-            (driver, driver.guard.cipher)
+            (driver, driver.handshaker.cipher)
             for driver in self._world.log_drivers
-            if driver.guard is not None and isinstance(driver.guard.cipher, DatagramCipher)
+            if driver.handshaker is not None
+            and isinstance(driver.handshaker.cipher, DatagramCipher)
         ]
         return rng.choice(found[-4:]) if found else None
 

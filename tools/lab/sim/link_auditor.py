@@ -202,8 +202,8 @@ def _frames_in(driver: Driver) -> int:
 
 def _table_size(driver: Driver) -> int:
     """Return the size of a cipher's tables, without counters. The Rust one exposes only one."""
-    if driver.guard is None:
+    if driver.handshaker is None:
         return 0
-    cipher = driver.guard.cipher
+    cipher = driver.handshaker.cipher
     tables = [each for name, each in getattr(cipher, "__dict__", {}).items() if name != "_drops"]
     return sum(len(each) for each in (*tables, cipher.last_seen()) if isinstance(each, dict | list))

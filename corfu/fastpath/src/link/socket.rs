@@ -15,8 +15,8 @@ use crate::link::outbox::Datagram;
 
 /// The segment count that every kernel with UDP_SEGMENT accepts (UDP_MAX_SEGMENTS before Linux
 /// 6.9).
-const RUN_DATAGRAMS_MAX: usize = 64;
-const RUN_BYTES_MAX: usize = 65_000;
+const GSO_DATAGRAMS_MAX: usize = 64;
+const BATCH_BYTES_MAX_GSO: usize = 65_000;
 const DATAGRAM_BYTES_MAX: usize = 65_507;
 
 /// After segmentation fails for an address, this many datagrams are sent singly before it is tried
@@ -217,7 +217,7 @@ fn run(datagrams: &[Datagram]) -> usize {
     let mut count = 1;
     for next in &datagrams[1..] {
         let size = next.size();
-        let fits = count < RUN_DATAGRAMS_MAX && total + size <= RUN_BYTES_MAX;
+        let fits = count < GSO_DATAGRAMS_MAX && total + size <= BATCH_BYTES_MAX_GSO;
         if next.to != first.to || size == 0 || size > segment || !fits {
             break;
         }
@@ -236,7 +236,7 @@ struct Control([u8; 32]);
 
 fn send_message(descriptor: RawFd, run: &[Datagram]) -> Result<(), Error> {
     let mut iovecs =
-        [libc::iovec { iov_base: std::ptr::null_mut(), iov_len: 0 }; 3 * RUN_DATAGRAMS_MAX];
+        [libc::iovec { iov_base: std::ptr::null_mut(), iov_len: 0 }; 3 * GSO_DATAGRAMS_MAX];
     let mut count = 0;
     for part in run.iter().flat_map(Datagram::parts).filter(|part| !part.is_empty()) {
         iovecs[count].iov_base = part.as_ptr().cast_mut().cast();
@@ -335,7 +335,7 @@ mod tests {
         assert_eq!(row(&[(a, 9), (b, 9)]), 1);
         assert_eq!(row(&[(a, 9), (a, 10)]), 1);
         assert_eq!(row(&[(a, 30_000), (a, 30_000), (a, 30_000)]), 2);
-        assert_eq!(row(&[(a, 1); 100]), RUN_DATAGRAMS_MAX);
+        assert_eq!(row(&[(a, 1); 100]), GSO_DATAGRAMS_MAX);
     }
 
     #[test]

@@ -8,7 +8,7 @@ from collections.abc import Sequence
 import pytest
 
 from corfu import schema
-from corfu.effects import Effect, Persist, Send, Tell
+from corfu.effects import Effect, Notify, Persist, Send
 from corfu.journal.execute import execute_all
 from corfu.messages import (
     Accept,
@@ -105,7 +105,7 @@ class SingleReplica:
 
     def run(self, effects: Sequence[Effect]) -> list[Send]:
         """Commit, then deliver what it sends to itself; returns all sends but those to units."""
-        reported = [effect.what for effect in effects if isinstance(effect, Tell)]
+        reported = [effect.what for effect in effects if isinstance(effect, Notify)]
         self.alarms += [what.text for what in reported if isinstance(what, Alarm)]
         sends = [
             effect

@@ -21,7 +21,7 @@ from corfu.fastpath import native
 from corfu.link import Link
 from corfu.messages import GetToken, Grant, Message, NotLeader, Rejected, Rejection
 from corfu.runtime.committer import CommitLog
-from corfu.runtime.endpoint import Asking, open_asking
+from corfu.runtime.endpoint import ClientEndpoint, open_client_endpoint
 from corfu.tools.cli.admin_client import ask_health
 from corfu.tools.cli.failure import CommandError, Status
 from corfu.tools.cli.options import own_key
@@ -202,7 +202,7 @@ class FastPathSession(TokenSession):
 
 @dataclass(frozen=True, slots=True)
 class _Client:
-    endpoint: Asking
+    endpoint: ClientEndpoint
     session: TokenSession
 
 
@@ -300,7 +300,7 @@ async def _connect(leader_info: LeaderInfo, inflight: int) -> _Client:
             sessions.append(FastPathSession(module, link, leader_info, inflight))
         return sessions[0]
 
-    endpoint = await open_asking(
+    endpoint = await open_client_endpoint(
         (leader_info.leader,), leader_info.cluster, core=begin, key=own_key()
     )
     (session,) = sessions
