@@ -30,7 +30,7 @@ _WAYS_S = 0.1
 """Timeout for a unit to report its features. Older versions do not reply."""
 
 _WAYS_AGAIN_S = 10.0
-"""A unit that did not is asked again after so long: its answer may have been lost."""
+"""Interval for querying a unit without filter support again, in case its reply was lost."""
 
 _BUSY_BYTES = 16 << 10
 """Reply size from which a chain counts as busy, and is polled instead of parking a Read.
@@ -372,7 +372,7 @@ class _Search:
         return found, Offset(next(empty, reached))
 
     def _put(self, chain: _Chain, values: dict[Offset, Value], reached: Offset) -> None:
-        """Take what was found below `reached`. Two Reads may have brought the same."""
+        """Buffer the matching values below `reached`, ignoring duplicates from other Reads."""
         new = [values[offset] for offset in sorted(values) if chain.reached <= offset < reached]
         trimmed_until = min(reached, self._trimmed_until(values.values()))
         if chain.reached < trimmed_until and chain.reached not in values:
@@ -390,7 +390,7 @@ class _Search:
                 chain.parked.cancel()
 
     def _trimmed_until(self, values: Iterable[Value]) -> Offset:
-        """Return how far an answer may have passed over trimmed offsets: it names just one."""
+        """Return the end of the trimmed offsets that a reply may skip: it lists only one."""
         is_trimmed = any(value.state is State.TRIMMED for value in values)
         return self._cluster.trim_mark if is_trimmed else Offset(0)
 
