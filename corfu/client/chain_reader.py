@@ -83,7 +83,7 @@ class ChainSpan(Struct, frozen=True):
         """Return the chain's offsets in `[start, end)`."""
         return range(self.first_from(start), end, self.stride)
 
-    def runs(self, offsets: Iterable[Offset]) -> list[tuple[Offset, Offset]]:
+    def to_ranges(self, offsets: Iterable[Offset]) -> list[tuple[Offset, Offset]]:
         """Group ascending offsets into ranges `(start, end)` of consecutive chain offsets."""
         result: list[tuple[Offset, Offset]] = []
         for offset in offsets:
@@ -117,7 +117,7 @@ class Value(NamedTuple):
         missing: The codec that this process lacks to decode the records. The state is still DATA,
             and only a caller that needs the records gets an error.
         headers: The entry's headers, which `corfu.labels` parses.
-        left_out: If the records are omitted, their count and the entry's uncompressed length.
+        omitted: If the records are omitted, their count and the entry's uncompressed length.
     """
 
     offset: Offset
@@ -127,17 +127,17 @@ class Value(NamedTuple):
     timestamp_us: int = 0
     missing: MissingCodec | None = None
     headers: bytes = b""
-    left_out: tuple[int, int] | None = None
+    omitted: tuple[int, int] | None = None
 
     @property
     def record_count(self) -> int:
         """Number of records in the entry, even if they are omitted from this value."""
-        return len(self.records) if self.left_out is None else self.left_out[0]
+        return len(self.records) if self.omitted is None else self.omitted[0]
 
     @property
     def entry_bytes(self) -> int:
         """Uncompressed length of the entry, even if its records are omitted from this value."""
-        return self.size if self.left_out is None else self.left_out[1]
+        return self.size if self.omitted is None else self.omitted[1]
 
 
 def data_value(offset: Offset, entry: bytes, codec: EntryCodec) -> Value:
@@ -175,13 +175,13 @@ def head_value(offset: Offset, entry: bytes, codec: EntryCodec) -> Value:
 
 
 def _without_records(offset: Offset, entry: bytes, missing: MissingCodec | None = None) -> Value:
-    left_out = record_count_of(entry), uncompressed_bytes(entry)
+    omitted = record_count_of(entry), uncompressed_bytes(entry)
     time_us = timestamp_us_of(entry)
-    return Value(offset, State.DATA, (), len(entry), time_us, missing, headers_of(entry), left_out)
+    return Value(offset, State.DATA, (), len(entry), time_us, missing, headers_of(entry), omitted)
 
 
-_FILLS_AT_ONCE = 32
-_RANGES_AT_ONCE = 16
+_CONCURRENT_FILLS_MAX = 32
+_CONCURRENT_RANGES_MAX = 16
 """Maximum number of ranges whose holes are queried at one head concurrently.
 
 A scan can have hundreds of windows in flight.
@@ -190,17 +190,17 @@ A scan can have hundreds of windows in flight.
 _OFFSETS_MAX = 4096
 """Maximum number of a chain's offsets in one Read, which bounds the memory for tracking holes."""
 
-_EXPANDED_BYTES_MAX = 8 << 20
+_UNCOMPRESSED_BYTES_MAX = 8 << 20
 """Limit on the uncompressed size of one reply's entries. Later entries are requested again.
 
 Thousands of maximum-size entries fit in one reply when compressed, and decompressing them all at
 once would exhaust memory.
 """
 
-_BURST_S = 0.2
+_BURST_TIMEOUT_S = 0.2
 """Time after which an entry that was requested as one burst is considered lost."""
 
-_NEXT_S = 0.03
+_NEXT_PART_TIMEOUT_S = 0.03
 """Idle time after a value before a follower renews its Read, in case a later part was lost."""
 
 
@@ -208,7 +208,7 @@ class Retry(Exception):  # noqa: N818 - it is no error but a turn of the loop
     """Internal signal that an attempt failed: refresh the layout, back off and try again."""
 
 
-class Found(Struct):
+class ReadResult(Struct):
     """Result of reading a range of one chain: its values and its damaged entries."""
 
     values: dict[Offset, Value] = field(default_factory=dict)
@@ -216,7 +216,7 @@ class Found(Struct):
     size: int = 0
     beyond: tuple[Offset, ...] = ()
     """Start offsets of the reply parts that arrived after a missing part."""
-    behind: Offset | None = None
+    written_ahead: Offset | None = None
     """For a filtered Read that stopped at an EMPTY offset: a later offset known to be written."""
 
     def holes(self, offsets: Iterable[int]) -> list[Offset]:
@@ -225,7 +225,7 @@ class Found(Struct):
         return [Offset(o) for o in offsets if o not in self.values and o not in damaged]
 
 
-class HoleWait(Struct):
+class HoleTimeout(Struct):
     """Hole timeout shared by all holes of one range, so that the range waits only once.
 
     Attributes:
@@ -237,28 +237,28 @@ class HoleWait(Struct):
     until: float | None = None
 
 
-class _Parts:
+class _MultipartReply:
     """Reassembler of a multi-part reply: tracks the contiguous prefix and the parts beyond it."""
 
-    def __init__(self, message: Read, unit: UnitId, keep: Callable[[Entries], Offset]) -> None:
+    def __init__(self, message: Read, unit: UnitId, add_part: Callable[[Entries], Offset]) -> None:
         self.reached = message.offset
         self.beyond: dict[Offset, Offset] = {}
-        self.trouble: Retry | ConflictError | None = None
+        self.failure: Retry | ConflictError | None = None
         self._message = message
         self._unit = unit
-        self._keep = keep
+        self._add_part = add_part
         self._end = message.end
 
-    def take(self, reply: Message) -> bool:
+    def handle_part(self, reply: Message) -> bool:
         """Process one reply part; return True if no more parts are expected."""
         try:
-            self._join(reply)
-        except (Retry, ConflictError) as trouble:
-            self.trouble = trouble
+            self._merge(reply)
+        except (Retry, ConflictError) as failure:
+            self.failure = failure
             return True
         return self.reached >= self._end or self._message.bytes_max <= PART_BYTES_MAX
 
-    def _join(self, reply: Message) -> None:
+    def _merge(self, reply: Message) -> None:
         message = self._message
         if not isinstance(reply, Entries) or reply.epoch != message.epoch:
             raise Retry(describe_reply(reply, self._unit))
@@ -269,12 +269,12 @@ class _Parts:
             # An empty part marks the end of the reply.
             self._end = start
             if reply.entries:
-                self._keep(reply)
+                self._add_part(reply)
         elif self.reached <= start < self._end and start not in self.beyond:
-            taken = self.beyond[start] = self._keep(reply)
-            if taken < end:
+            added_until = self.beyond[start] = self._add_part(reply)
+            if added_until < end:
                 # The rest would exceed the decompression limit, and is requested again.
-                self._end = min(self._end, taken)
+                self._end = min(self._end, added_until)
             while self.reached in self.beyond:
                 self.reached = self.beyond.pop(self.reached)
 
@@ -288,13 +288,13 @@ class ChainReader:
         self._settings = cluster.settings
         self._value_of = partial(head_value if heads else data_value, codec=cluster.codec)
         self._spawn = spawn
-        self._turns = defaultdict[UnitId, asyncio.Semaphore](
-            lambda: asyncio.Semaphore(_RANGES_AT_ONCE)
+        self._head_semaphores = defaultdict[UnitId, asyncio.Semaphore](
+            lambda: asyncio.Semaphore(_CONCURRENT_RANGES_MAX)
         )
 
     async def read(
         self, span: ChainSpan, start: Offset, end: Offset, *, bytes_max: int, wait_s: float = 0.0
-    ) -> tuple[Found, Offset]:
+    ) -> tuple[ReadResult, Offset]:
         """Send one Read for `[start, end)` to the tail unit; return the result and its end.
 
         Args:
@@ -308,13 +308,13 @@ class ChainReader:
             wait_s: How long the unit may park the Read until the range has a value.
         """
         end = Offset(min(end, start + _OFFSETS_MAX * span.stride))
-        found = Found()
+        found = ReadResult()
         if not span.units:
             for offset in map(Offset, span.offsets(start, end)):
-                gone = state_without_chain(self._cluster, span.layout, offset)
-                if isinstance(gone, Inconclusive):
-                    raise Retry(gone.text)
-                found.values[offset] = Value(offset, gone.state)
+                outcome = state_without_chain(self._cluster, span.layout, offset)
+                if isinstance(outcome, Inconclusive):
+                    raise Retry(outcome.text)
+                found.values[offset] = Value(offset, outcome.state)
             return found, end
         request = self._endpoint.new_request()
         message = Read(
@@ -327,56 +327,58 @@ class ChainReader:
             raise Retry(describe_reply(reply, span.tail_unit.id))
         if reply.offset != start or not start < reply.end <= end:
             raise Retry(f"unit {span.tail_unit.id} answered about another range")
-        return found, self._take_reply(span, reply, found)
+        return found, self._add_reply(span, reply, found)
 
     async def read_filtered(
         self, span: ChainSpan, wanted: Range, only: Filter, bytes_max: int, wait_s: float
-    ) -> tuple[Found, Offset]:
+    ) -> tuple[ReadResult, Offset]:
         """Like `read`, but the unit applies a filter.
 
         Offsets that are below the returned offset and absent from the result did not match.
         """
-        flags, named = (0, only.streams) if only.whole is None else (READ_HEADS, only.whole)
-        if len(named) > FILTER_STREAMS_MAX:
+        flags, streams = (0, only.streams) if only.whole is None else (READ_HEADS, only.whole)
+        if len(streams) > FILTER_STREAMS_MAX:
             # Too many streams to list in the request, so the unit filters by hash slot only.
-            flags, named = 0, frozenset()
+            flags, streams = 0, frozenset()
         request, epoch = self._endpoint.new_request(), span.layout.epoch
         wait_ms = int(wait_s * 1000)
         message = ReadFiltered(
-            request, epoch, *wanted, bytes_max, wait_ms, flags, only.slots, tuple(sorted(named))
+            request, epoch, *wanted, bytes_max, wait_ms, flags, only.slots, tuple(sorted(streams))
         )
-        return await self._read_parts(span, message, Found())
+        return await self._read_parts(span, message, ReadResult())
 
     async def read_in_burst(self, span: ChainSpan, offset: Offset) -> Value | None:
         """Request a stream's entry once, as one burst; return None if the unit returns no value."""
         request, epoch = self._endpoint.new_request(), span.layout.epoch
         # The link does not retransmit a Read during its wait time.
-        limits = offset, Offset(offset + 1), 1, int(_BURST_S * 1000)
+        limits = offset, Offset(offset + 1), 1, int(_BURST_TIMEOUT_S * 1000)
         message = ReadFiltered(request, epoch, *limits, READ_BURST, ALL_SLOTS, ())
         try:
-            reply = await self._endpoint.ask(span.tail_unit.address, message, _BURST_S)
+            reply = await self._endpoint.ask(span.tail_unit.address, message, _BURST_TIMEOUT_S)
         except UnansweredError:
             raise Retry(f"the unit at {span.tail_unit.address} did not answer") from None
-        found = Found()
+        found = ReadResult()
         if isinstance(reply, Entries) and reply.epoch == epoch:
-            self._take_listed(reply, found)
+            self._add_entries(reply, found)
         return found.values.get(offset)
 
     async def _read_parts(
-        self, span: ChainSpan, message: Read, found: Found
-    ) -> tuple[Found, Offset]:
+        self, span: ChainSpan, message: Read, found: ReadResult
+    ) -> tuple[ReadResult, Offset]:
         """Send a Read and collect its multi-part reply, of which some parts may be lost."""
         unit = span.tail_unit
-        take = self._take_filtered if isinstance(message, ReadFiltered) else self._take_reply
-        parts = _Parts(message, unit.id, lambda reply: take(span, reply, found))
+        handle_part = (
+            self._add_filtered_reply if isinstance(message, ReadFiltered) else self._add_reply
+        )
+        parts = _MultipartReply(message, unit.id, lambda reply: handle_part(span, reply, found))
         budget = message.wait_ms / 1000 + self._settings.unit_budget_s
         gap = self._settings.part_gap_s
         try:
-            await self._endpoint.ask_parts(unit.address, message, budget, gap, parts.take)
+            await self._endpoint.ask_parts(unit.address, message, budget, gap, parts.handle_part)
         except UnansweredError:
             raise Retry(f"the unit at {unit.address} did not answer") from None
-        if parts.trouble is not None:
-            raise parts.trouble
+        if parts.failure is not None:
+            raise parts.failure
         found.beyond = tuple(sorted(parts.beyond))
         return found, parts.reached
 
@@ -386,7 +388,7 @@ class ChainReader:
         request: RequestId,
         start: Offset,
         end: Offset,
-        heard: Callable[[Found], None],
+        on_part: Callable[[ReadResult], None],
     ) -> None:
         """Park a Read for `[start, end)` at the tail unit, and deliver values as they arrive.
 
@@ -400,7 +402,7 @@ class ChainReader:
                 replaces the previous one if that is still parked.
             start: First offset.
             end: End of the range (exclusive).
-            heard: Called with each part. No value is delivered if the range stays empty for
+            on_part: Called with each part. No value is delivered if the range stays empty for
                 `follow_wait_s`.
         """
         settings, unit = self._settings, span.tail_unit
@@ -408,53 +410,55 @@ class ChainReader:
         message = Read(
             request, span.layout.epoch, start, end, settings.read_bytes, int(wait_s * 1000)
         )
-        trouble: Retry | ConflictError | None = None
+        failure: Retry | ConflictError | None = None
 
-        def take(reply: Message) -> bool:
-            nonlocal trouble
+        def handle_part(reply: Message) -> bool:
+            nonlocal failure
             if not isinstance(reply, Entries) or reply.epoch != message.epoch:
-                trouble = Retry(describe_reply(reply, unit.id))
+                failure = Retry(describe_reply(reply, unit.id))
                 return True
-            found = Found()
+            found = ReadResult()
             try:
-                taken = self._take_reply(span, reply, found)
+                added_until = self._add_reply(span, reply, found)
             except (Retry, ConflictError) as error:
-                trouble = error
+                failure = error
                 return True
-            heard(found)
-            return taken < reply.end or reply.end >= end or reply.offset == reply.end
+            on_part(found)
+            return added_until < reply.end or reply.end >= end or reply.offset == reply.end
 
         budget_s = wait_s + settings.unit_budget_s
         try:
-            await self._endpoint.ask_parts(unit.address, message, budget_s, _NEXT_S, take)
+            await self._endpoint.ask_parts(
+                unit.address, message, budget_s, _NEXT_PART_TIMEOUT_S, handle_part
+            )
         except UnansweredError:
             raise Retry(f"the unit at {unit.address} did not answer") from None
-        if trouble is not None:
-            raise trouble
+        if failure is not None:
+            raise failure
 
-    def _take_reply(self, span: ChainSpan, reply: Entries, found: Found) -> Offset:
+    def _add_reply(self, span: ChainSpan, reply: Entries, found: ReadResult) -> Offset:
         """Add a reply's entries and trimmed offsets to `found`; return the offset reached."""
-        end = self._take_listed(reply, found)
+        end = self._add_entries(reply, found)
         if reply.trim_mark > reply.offset:
             for offset in map(Offset, span.offsets(reply.offset, min(end, reply.trim_mark))):
                 found.values.setdefault(offset, Value(offset, State.TRIMMED))
         return end
 
-    def _take_filtered(self, span: ChainSpan, reply: Entries, found: Found) -> Offset:
-        """Like `_take_reply`, but adds only the first trimmed offset: the range may be huge."""
-        end = self._take_listed(reply, found)
+    def _add_filtered_reply(self, span: ChainSpan, reply: Entries, found: ReadResult) -> Offset:
+        """Like `_add_reply`, but adds only the first trimmed offset: the range may be huge."""
+        end = self._add_entries(reply, found)
         for offset in map(Offset, span.offsets(reply.offset, min(end, reply.trim_mark))[:1]):
             found.values.setdefault(offset, Value(offset, State.TRIMMED))
         if reply.entries and reply.entries[-1].state is State.EMPTY:
-            found.behind = reply.entries[-1].offset
+            found.written_ahead = reply.entries[-1].offset
         return end
 
-    def _take_listed(self, reply: Entries, found: Found) -> Offset:
+    def _add_entries(self, reply: Entries, found: ReadResult) -> Offset:
         end = reply.end
         for entry in reply.entries:
             if reply.offset <= entry.offset < end:
-                _take(found, entry, self._value_of)
-                if found.size > _EXPANDED_BYTES_MAX:
+                _add_entry(found, entry, self._value_of)
+                if found.size > _UNCOMPRESSED_BYTES_MAX:
                     end = Offset(entry.offset + 1)
         if reply.entries:
             # Any offset that is not EMPTY has been granted. Entries are listed in order.
@@ -465,15 +469,15 @@ class ChainReader:
             self._cluster.trim_mark = reply.trim_mark
         return end
 
-    async def complete(
-        self, span: ChainSpan, found: Found, holes: list[Offset], wait: HoleWait
+    async def settle(
+        self, span: ChainSpan, found: ReadResult, holes: list[Offset], wait: HoleTimeout
     ) -> list[Offset]:
         """Recover damaged entries and settle holes; return the holes, which must be reread.
 
         All `holes` must be known to be below the tail.
         """
         for entry in found.damaged:
-            value = await self._mend(span, entry)
+            value = await self._recover_damaged(span, entry)
             found.values[entry.offset] = value
             found.size += value.size
         found.damaged.clear()
@@ -482,8 +486,8 @@ class ChainReader:
         if not span.units:
             raise Retry("the chain is gone")
         # Ask the head first: a partially written offset can be completed without waiting.
-        async with self._turns[span.head.id]:
-            empty = await self._complete_written(holes)
+        async with self._head_semaphores[span.head.id]:
+            empty = await self._complete_partial_writes(holes)
         if empty:
             if wait.until is None:
                 wait.until = self._endpoint.now() + self._cluster.hole_wait_s()
@@ -491,21 +495,21 @@ class ChainReader:
             # the whole range. A fill that beats a slow writer is harmless, because the writer finds
             # out and appends again.
             deadline = math.inf if wait.deadline is None else wait.deadline
-            patience = min(wait.until, deadline)
-            empty = await self._wait_for_writers(span, empty, patience)
-            if empty and patience < wait.until:
+            wait_until = min(wait.until, deadline)
+            empty = await self._wait_for_writers(span, empty, wait_until)
+            if empty and wait_until < wait.until:
                 raise Retry(f"offset {empty[0]} is empty, and its writer may still be at work")
-            for start, end in span.runs(empty):
+            for start, end in span.to_ranges(empty):
                 await self._fill(span, start, end)
         # The tail unit now has a final value for every hole.
         return holes
 
-    async def _complete_written(self, holes: list[Offset]) -> list[Offset]:
+    async def _complete_partial_writes(self, holes: list[Offset]) -> list[Offset]:
         """Have the head complete partial writes; return the offsets that are empty there too."""
         empty: list[Offset] = []
         budget = self._settings.unit_budget_s
-        for at in range(0, len(holes), _FILLS_AT_ONCE):
-            part = holes[at : at + _FILLS_AT_ONCE]
+        for at in range(0, len(holes), _CONCURRENT_FILLS_MAX):
+            part = holes[at : at + _CONCURRENT_FILLS_MAX]
             answers = await asyncio.gather(
                 *(ask_fill(self._cluster, o, budget, only_if_written=True) for o in part)
             )
@@ -520,17 +524,17 @@ class ChainReader:
         self, span: ChainSpan, empty: list[Offset], until: float
     ) -> list[Offset]:
         """Wait until all offsets have a value, or until `until`; return those still empty."""
-        left: list[Offset] = []
+        still_empty: list[Offset] = []
         for offset in empty:
             wait_s = max(0.0, until - self._endpoint.now())
             end = Offset(offset + 1)
             found, _ = await self.read(span, offset, end, bytes_max=1, wait_s=wait_s)
             if not found.values and not found.damaged:
-                left.append(offset)
-        if left and (rest := until - self._endpoint.now()) > 0:
+                still_empty.append(offset)
+        if still_empty and (remaining_s := until - self._endpoint.now()) > 0:
             # A unit may answer immediately instead of parking the Read.
-            await self._endpoint.sleep(rest)
-        return left
+            await self._endpoint.sleep(remaining_s)
+        return still_empty
 
     async def _fill(self, span: ChainSpan, start: Offset, end: Offset) -> None:
         """Fill the chain's offsets in `[start, end)`, all below the tail, through the head."""
@@ -552,7 +556,7 @@ class ChainReader:
             # The reply may cover only a prefix of the range; continue after it.
             start = span.first_from(reply.end)
 
-    async def _mend(self, span: ChainSpan, damaged: Entry) -> Value:
+    async def _recover_damaged(self, span: ChainSpan, damaged: Entry) -> Value:
         """Return an intact copy of a damaged entry, and trigger the tail unit's repair."""
         self._spawn(self._repair(damaged.offset))
         # An entry id and digest identify one value permanently, so any matching copy is valid.
@@ -584,7 +588,7 @@ class ChainReader:
             raise Retry(f"the unit at {to} did not answer") from None
 
 
-def _take(found: Found, entry: Entry, value_of: Callable[[Offset, bytes], Value]) -> None:
+def _add_entry(found: ReadResult, entry: Entry, value_of: Callable[[Offset, bytes], Value]) -> None:
     match entry.state:
         case State.DATA:
             if xxhash.xxh3_64_intdigest(entry.entry) != entry.digest:

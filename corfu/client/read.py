@@ -17,8 +17,8 @@ from msgspec import Struct, field
 from corfu.client.chain_reader import (
     ChainReader,
     ChainSpan,
-    Found,
-    HoleWait,
+    HoleTimeout,
+    ReadResult,
     Retry,
     Value,
     spans_of,
@@ -32,22 +32,22 @@ from corfu.types import Offset, State
 
 # Read-ahead control for scans: converts a byte budget into windows of offsets. Does no I/O.
 
-_LISTED_BYTES = 64
+_OFFSET_OVERHEAD_BYTES = 64
 """Overhead that a unit counts for each offset in a reply, in addition to the entry's bytes."""
 
-_SIZE_FIRST = 60_000
+_INITIAL_ENTRY_BYTES = 60_000
 """Entry size assumed until an entry has been seen. It is large, to keep the first window small."""
 
-_REPLY_FIRST = 60_000
+_INITIAL_REPLY_BYTES = 60_000
 """Bytes per chain in the first window, which is small so that the first records arrive quickly.
 
 Each later window doubles this, up to the limit of one Read.
 """
 
-_NEW_SHARE = 0.25
+_SMOOTHING_WEIGHT = 0.25
 """Weight of the newest window in the moving average of the entry size."""
 
-_REFILL_SHARE = 0.75
+_REFILL_FRACTION = 0.75
 """Fraction of the budget below which an exhausted read-ahead resumes.
 
 Resuming late sends several requests in one datagram, which wakes the unit only once.
@@ -60,7 +60,7 @@ _QUEUED_S = 0.1
 """A window that takes this much longer than the fastest one has waited in a queue."""
 
 
-class Pace:
+class ReadAhead:
     """Read-ahead controller of one scan: sizes its windows and limits how many are in flight.
 
     A window is sized to fit one Read per chain, based on the average entry size seen so far. It
@@ -69,9 +69,9 @@ class Pace:
 
     def __init__(self, settings: ClientSettings) -> None:
         self._settings = settings
-        self._size = float(_SIZE_FIRST)
-        self._known = False
-        self._reply = _REPLY_FIRST
+        self._mean_entry_bytes = float(_INITIAL_ENTRY_BYTES)
+        self._has_sample = False
+        self._reply_bytes = _INITIAL_REPLY_BYTES
         self._offsets = 0
         self._windows = 0
         self._full = False
@@ -83,13 +83,13 @@ class Pace:
         """True if another window may be requested ahead of the values yielded so far."""
         if self._windows < _WINDOWS_MIN:
             return True
-        ahead = self._offsets * (self._size + _LISTED_BYTES)
-        most = self._settings.ahead_bytes
+        ahead = self._offsets * (self._mean_entry_bytes + _OFFSET_OVERHEAD_BYTES)
+        bytes_max = self._settings.ahead_bytes
         if self._windows >= self._windows_max:
             return False
-        if ahead >= most:
+        if ahead >= bytes_max:
             self._full = True
-        elif ahead < most * _REFILL_SHARE:
+        elif ahead < bytes_max * _REFILL_FRACTION:
             self._full = False
         return not self._full
 
@@ -97,28 +97,28 @@ class Pace:
         """Return the number of offsets in the next window, for a segment with `chains` chains."""
         settings = self._settings
         # Two windows are always in flight, so each may use at most half of the budget.
-        most = min(settings.window_bytes, settings.ahead_bytes // _WINDOWS_MIN) // chains
-        reply = min(settings.read_bytes, most, self._reply)
-        each = int(reply / (self._size + _LISTED_BYTES))
-        return chains * max(1, min(each, HELD_MAX))
+        bytes_max = min(settings.window_bytes, settings.ahead_bytes // _WINDOWS_MIN) // chains
+        reply = min(settings.read_bytes, bytes_max, self._reply_bytes)
+        item = int(reply / (self._mean_entry_bytes + _OFFSET_OVERHEAD_BYTES))
+        return chains * max(1, min(item, HELD_MAX))
 
     def launched(self, offsets: int) -> None:
         """Record that a window of `offsets` offsets was requested."""
         self._offsets += offsets
         self._windows += 1
-        self._reply *= 2
+        self._reply_bytes *= 2
 
-    def arrived(self, offsets: int, values: Sequence[Value]) -> None:
+    def on_completed(self, offsets: int, values: Sequence[Value]) -> None:
         """Record that the oldest window completed `offsets` offsets, with these values."""
         self._offsets -= offsets
         self._windows -= 1
         if values:
             size = sum(value.size for value in values) / len(values)
-            share = _NEW_SHARE if self._known else 1.0
-            self._size += (size - self._size) * share
-            self._known = True
+            bytes_limit = _SMOOTHING_WEIGHT if self._has_sample else 1.0
+            self._mean_entry_bytes += (size - self._mean_entry_bytes) * bytes_limit
+            self._has_sample = True
 
-    def took(self, seconds: float) -> None:
+    def record_latency(self, seconds: float) -> None:
         """Adapt the number of windows in flight to one window's latency, as TCP Vegas does.
 
         Reading further ahead does not help if the unit or this process is the bottleneck. It only
@@ -130,17 +130,17 @@ class Pace:
         else:
             self._windows_max = min(_WINDOWS_MAX, self._windows_max + 1)
 
-    def relaunched(self) -> None:
+    def on_remainder_requested(self) -> None:
         """Record a request for the remainder of a window, whose offsets are already counted."""
         self._windows += 1
 
 
 # Client-side cache of final values, which serves repeated reads without a request.
 
-_VALUE_BYTES = 300
+_VALUE_OVERHEAD_BYTES = 300
 """Memory overhead of a cached value: its objects and its dictionary slot."""
 
-_RECORD_BYTES = 50
+_RECORD_OVERHEAD_BYTES = 50
 """Memory overhead of each record, in addition to its data."""
 
 
@@ -168,11 +168,11 @@ class ValueCache:
         self.bytes = 0
         self._bytes_max = bytes_max
         self._values: OrderedDict[Offset, Value] = OrderedDict()
-        self._mark = Offset(0)
+        self._trim_mark = Offset(0)
 
     def get(self, offset: Offset, trim_mark: Offset) -> Value | None:
         """Return the value at `offset`, or None if it is not cached or is below `trim_mark`."""
-        self._hide(trim_mark)
+        self._evict_trimmed(trim_mark)
         value = self._values.get(offset) if offset >= trim_mark else None
         if value is None:
             self.misses += 1
@@ -181,12 +181,12 @@ class ValueCache:
             self._values.move_to_end(offset)
         return value
 
-    def among(self, offsets: range, trim_mark: Offset) -> dict[Offset, Value]:
+    def get_range(self, offsets: range, trim_mark: Offset) -> dict[Offset, Value]:
         """Return the cached values in `offsets`, without updating their recency."""
         if not self._values:
             self.misses += len(offsets)
             return {}
-        self._hide(trim_mark)
+        self._evict_trimmed(trim_mark)
         values = self._values
         found = {Offset(o): values[Offset(o)] for o in offsets if o in values}
         self.hits += len(found)
@@ -195,72 +195,72 @@ class ValueCache:
 
     def put(self, value: Value, trim_mark: Offset) -> None:
         """Cache a value, evicting the least recently used ones if necessary."""
-        self._hide(trim_mark)
-        if self._keep(value):
+        self._evict_trimmed(trim_mark)
+        if self._insert(value):
             while self.bytes > self._bytes_max:
-                self.bytes -= cost_of(self._values.popitem(last=False)[1])
+                self.bytes -= memory_cost(self._values.popitem(last=False)[1])
 
     def offer(self, values: Iterable[Value], trim_mark: Offset) -> None:
         """Cache values while there is room. Evicts nothing, so a scan cannot flush the cache."""
         if self.bytes >= self._bytes_max:
             return
-        self._hide(trim_mark)
+        self._evict_trimmed(trim_mark)
         for value in values:
-            if self.bytes + cost_of(value) > self._bytes_max:
+            if self.bytes + memory_cost(value) > self._bytes_max:
                 return
-            self._keep(value)
+            self._insert(value)
 
-    def _keep(self, value: Value) -> bool:
+    def _insert(self, value: Value) -> bool:
         final = value.state is State.DATA or value.state is State.JUNK
-        if not final or value.offset < self._mark or value.offset in self._values:
+        if not final or value.offset < self._trim_mark or value.offset in self._values:
             return False
-        cost = cost_of(value)
+        cost = memory_cost(value)
         if cost > self._bytes_max:
             return False
         self._values[value.offset] = value
         self.bytes += cost
         return True
 
-    def _hide(self, mark: Offset) -> None:
+    def _evict_trimmed(self, mark: Offset) -> None:
         """Evict all values below the trim mark, if the mark has advanced."""
-        if mark <= self._mark:
+        if mark <= self._trim_mark:
             return
-        self._mark = mark
+        self._trim_mark = mark
         for offset in [known for known in self._values if known < mark]:
-            self.bytes -= cost_of(self._values.pop(offset))
+            self.bytes -= memory_cost(self._values.pop(offset))
 
 
-def cost_of(value: Value) -> int:
+def memory_cost(value: Value) -> int:
     """Return the approximate memory use of a value, in bytes."""
-    return value.size + _VALUE_BYTES + _RECORD_BYTES * len(value.records)
+    return value.size + _VALUE_OVERHEAD_BYTES + _RECORD_OVERHEAD_BYTES * len(value.records)
 
 
 _NO_LIMIT = 1 << 62
 
 
-class Progress(Struct):
+class WindowProgress(Struct):
     """Progress of one window's read: the values found so far and the last retryable error."""
 
     values: dict[Offset, Value] = field(default_factory=dict)
-    trouble: Retry | None = None
-    took_s: float | None = None
+    last_error: Retry | None = None
+    latency_s: float | None = None
     """Time from the first request to the last reply; None if the cache had everything."""
 
 
 class _Window(Struct):
     start: Offset
     end: Offset
-    given: Offset
+    yielded_until: Offset
     """First offset that has not been yielded yet."""
     task: asyncio.Task[tuple[list[Value], Offset]]
-    progress: Progress
+    progress: WindowProgress
 
-    def take_early(self) -> list[Value]:
+    def take_partial(self) -> list[Value]:
         """Return the contiguous values of this incomplete window that were not yet yielded."""
         taken: list[Value] = []
-        while (value := self.progress.values.get(self.given)) is not None:
+        while (value := self.progress.values.get(self.yielded_until)) is not None:
             taken.append(value)
-            self.given = Offset(self.given + 1)
+            self.yielded_until = Offset(self.yielded_until + 1)
         return taken
 
 
@@ -285,14 +285,16 @@ class Reader:
             UnwrittenError: The offset is at or above a tail confirmed after this call began.
             UnavailableError: There was no answer before `deadline`.
         """
-        wait = HoleWait(deadline)
+        wait = HoleTimeout(deadline)
         backoff = self._cluster.backoff()
         while True:
             # An attempt may overrun the deadline by the timeouts of its requests, but must not wait
             # indefinitely in a unit's queue.
-            left = max(0.0, deadline - self._endpoint.now()) + 4 * self._settings.unit_budget_s
+            remaining_s = (
+                max(0.0, deadline - self._endpoint.now()) + 4 * self._settings.unit_budget_s
+            )
             try:
-                async with asyncio.timeout(left):
+                async with asyncio.timeout(remaining_s):
                     return await self._try_offset(offset, wait, deadline)
             except TimeoutError:
                 raise UnavailableError(
@@ -301,7 +303,7 @@ class Reader:
             except Retry as retry:
                 await self.pause(retry, backoff, deadline)
 
-    async def _try_offset(self, offset: Offset, wait: HoleWait, deadline: float) -> Value:
+    async def _try_offset(self, offset: Offset, wait: HoleTimeout, deadline: float) -> Value:
         span, found = await self._read_one(offset)
         if offset in found.values:
             return found.values[offset]
@@ -313,7 +315,7 @@ class Reader:
                 raise UnwrittenError(offset)
         if span is None:
             raise Retry(f"the layout has no chain for {offset} yet")
-        await self.chains.complete(span, found, found.holes((offset,)), wait)
+        await self.chains.settle(span, found, found.holes((offset,)), wait)
         if offset not in found.values:
             found = (await self._read_one(offset))[1]
         if offset not in found.values:
@@ -353,17 +355,19 @@ class Reader:
         """
         pending: deque[_Window] = deque()
         launched = start
-        pace = Pace(self._settings)
+        read_ahead = ReadAhead(self._settings)
         # The whole range was granted before the scan began, so its holes share one timeout.
-        wait = HoleWait()
+        wait = HoleTimeout()
         try:
             while pending or launched < end:
-                while launched < end and pace.has_room:
-                    stop = Offset(min(end, launched + pace.window_offsets(self._chains(launched))))
-                    pending.append(self._launch(launched, stop, wait))
-                    pace.launched(stop - launched)
+                while launched < end and read_ahead.has_room:
+                    stop = Offset(
+                        min(end, launched + read_ahead.window_offsets(self._chain_count(launched)))
+                    )
+                    pending.append(self._start_window(launched, stop, wait))
+                    read_ahead.launched(stop - launched)
                     launched = stop
-                yield await self._collect(pending, pace, wait, timeout_s)
+                yield await self._collect(pending, read_ahead, wait, timeout_s)
         finally:
             tasks = [window.task for window in pending]
             for task in tasks:
@@ -376,7 +380,11 @@ class Reader:
                 await ended
 
     async def _collect(
-        self, pending: deque[_Window], pace: Pace, wait: HoleWait, timeout_s: float | None
+        self,
+        pending: deque[_Window],
+        read_ahead: ReadAhead,
+        wait: HoleTimeout,
+        timeout_s: float | None,
     ) -> list[Value]:
         """Return the values of the oldest window and of the completed windows that follow it."""
         collected: list[Value] = []
@@ -384,31 +392,33 @@ class Reader:
         # The timeout starts now, because the caller may have spent a long time on the last list.
         deadline = None if timeout_s is None else self._endpoint.now() + timeout_s
         while True:
-            if not pending[0].task.done() and (early := await self._wait_for(pending[0], deadline)):
-                return early
+            if not pending[0].task.done() and (
+                partial := await self._wait_for(pending[0], deadline)
+            ):
+                return partial
             window = pending.popleft()
             values, reached = await window.task
-            pace.arrived(reached - window.start, values)
-            if window.progress.took_s is not None:
-                pace.took(window.progress.took_s)
-            if window.given > window.start:
-                values = [value for value in values if value.offset >= window.given]
+            read_ahead.on_completed(reached - window.start, values)
+            if window.progress.latency_s is not None:
+                read_ahead.record_latency(window.progress.latency_s)
+            if window.yielded_until > window.start:
+                values = [value for value in values if value.offset >= window.yielded_until]
             if reached < window.end:
                 # The window stopped early, at its byte budget or at the end of a segment. Request
                 # the remainder; the later windows remain valid.
-                pending.appendleft(self._launch(reached, window.end, wait))
-                pace.relaunched()
+                pending.appendleft(self._start_window(reached, window.end, wait))
+                read_ahead.on_remainder_requested()
             collected += values
             size += sum(value.size for value in values)
             if not pending or size >= self._settings.window_bytes:
                 return collected
             following = pending[0].task
             # A failed window raises only when it is the oldest, so earlier values are delivered.
-            is_there = following.done() and not (following.cancelled() or following.exception())
-            if collected and not is_there:
+            is_ready = following.done() and not (following.cancelled() or following.exception())
+            if collected and not is_ready:
                 return collected
 
-    def _chains(self, offset: Offset) -> int:
+    def _chain_count(self, offset: Offset) -> int:
         return max(1, len(self._cluster.layout.segment_of(offset).chains))
 
     async def _wait_for(self, window: _Window, deadline: float | None) -> list[Value]:
@@ -417,20 +427,24 @@ class Reader:
         The window stays in the pending queue meanwhile, so it is cancelled with the others.
         """
         while True:
-            left = math.inf if deadline is None else max(0.0, deadline - self._endpoint.now())
-            pause_s = min(left, self._settings.unit_budget_s)
+            remaining_s = (
+                math.inf if deadline is None else max(0.0, deadline - self._endpoint.now())
+            )
+            pause_s = min(remaining_s, self._settings.unit_budget_s)
             done, _ = await asyncio.wait({window.task}, timeout=pause_s)
             if done:
                 return []
-            if early := window.take_early():
-                return early
-            if left <= pause_s:
+            if partial := window.take_partial():
+                return partial
+            if remaining_s <= pause_s:
                 break
-        why = window.progress.trouble or "it is on its way"
-        raise UnavailableError(f"read: no answer in time at offset {window.given}: {why}")
+        reason = window.progress.last_error or "it is on its way"
+        raise UnavailableError(
+            f"read: no answer in time at offset {window.yielded_until}: {reason}"
+        )
 
-    def _launch(self, start: Offset, end: Offset, wait: HoleWait) -> _Window:
-        progress = Progress()
+    def _start_window(self, start: Offset, end: Offset, wait: HoleTimeout) -> _Window:
+        progress = WindowProgress()
         work = self.read_window(start, end, None, progress, wait)
         return _Window(start, end, start, asyncio.get_running_loop().create_task(work), progress)
 
@@ -439,8 +453,8 @@ class Reader:
         start: Offset,
         end: Offset,
         deadline: float | None,
-        progress: Progress | None = None,
-        wait: HoleWait | None = None,
+        progress: WindowProgress | None = None,
+        wait: HoleTimeout | None = None,
     ) -> tuple[list[Value], Offset]:
         """Read one window; return the values of `[start, reached)` in order, and `reached`.
 
@@ -448,27 +462,27 @@ class Reader:
         `end` if a segment ends or `window_bytes` is exhausted first. `progress` is updated during
         the read.
         """
-        progress, wait = progress or Progress(), wait or HoleWait(deadline)
+        progress, wait = progress or WindowProgress(), wait or HoleTimeout(deadline)
         # Only offsets that are missing from the cache are requested.
-        values = progress.values = self._cache.among(range(start, end), self._cluster.trim_mark)
+        values = progress.values = self._cache.get_range(range(start, end), self._cluster.trim_mark)
         if len(values) == end - start:
             return list(values.values()), end
-        began = self._endpoint.now()
+        started_at = self._endpoint.now()
         backoff = self._cluster.backoff()
         while True:
             try:
                 reached = await self._try_window(start, end, values, wait)
             except Retry as retry:
-                progress.trouble = retry
+                progress.last_error = retry
                 await self.pause(retry, backoff, deadline)
                 continue
-            progress.took_s = self._endpoint.now() - began
+            progress.latency_s = self._endpoint.now() - started_at
             found = [values[o] for o in sorted(values) if o < reached]
             self._cache.offer(found, self._cluster.trim_mark)
             return found, reached
 
     async def _try_window(
-        self, start: Offset, end: Offset, values: dict[Offset, Value], wait: HoleWait
+        self, start: Offset, end: Offset, values: dict[Offset, Value], wait: HoleTimeout
     ) -> Offset:
         layout = self._cluster.layout
         segment = layout.segment_of(start)
@@ -476,10 +490,10 @@ class Reader:
         spans = [s for s in self._spans_of(layout, segment) if s.offsets(start, stop)]
         if not spans:
             raise Retry(f"the layout has no chain for {start} yet")
-        share = self._settings.window_bytes // len(spans)
+        bytes_limit = self._settings.window_bytes // len(spans)
         return min(
-            await _all_of(
-                [self.read_span(span, start, stop, share, values, wait) for span in spans]
+            await _gather_all(
+                [self.read_chain(span, start, stop, bytes_limit, values, wait) for span in spans]
             )
         )
 
@@ -489,25 +503,25 @@ class Reader:
             self._spans = (layout, segment, spans_of(layout, segment))
         return self._spans[2]
 
-    async def _read_one(self, offset: Offset) -> tuple[ChainSpan | None, Found]:
+    async def _read_one(self, offset: Offset) -> tuple[ChainSpan | None, ReadResult]:
         layout = self._cluster.layout
         segment = layout.segment_of(offset)
         if not segment.chains:
             # Only an open segment can have no chains, and then none of its offsets is granted.
-            return None, Found()
+            return None, ReadResult()
         span = self._spans_of(layout, segment)[offset % len(segment.chains)]
         end = Offset(offset + 1)
         found, _ = await self.chains.read(span, offset, end, bytes_max=1)
         return span, found
 
-    async def read_span(
+    async def read_chain(
         self,
         span: ChainSpan,
         start: Offset,
         end: Offset,
-        share: int,
+        bytes_limit: int,
         values: dict[Offset, Value],
-        wait: HoleWait,
+        wait: HoleTimeout,
     ) -> Offset:
         """Read one chain's offsets in `[start, end)` into `values`; return the offset reached."""
         at = span.first_from(start)
@@ -519,18 +533,18 @@ class Reader:
                 size += values[at].size
                 at = Offset(at + span.stride)
                 continue
-            if size >= share:
+            if size >= bytes_limit:
                 return at
-            budget = min(self._settings.read_bytes, share - size)
+            budget = min(self._settings.read_bytes, bytes_limit - size)
             # Never read past `end`: a unit refuses a range that extends beyond its segment.
             stop = next((known for known in beyond if at < known < end), end)
             found, reached = await self.chains.read(span, at, stop, bytes_max=budget)
             values.update(found.values)
             if found.damaged or len(found.values) != len(span.offsets(at, reached)):
                 holes = found.holes(span.offsets(at, reached))
-                again = await self.chains.complete(span, found, holes, wait)
-                for run_start, run_end in span.runs(again):
-                    await self._read_again(span, run_start, run_end, found)
+                again = await self.chains.settle(span, found, holes, wait)
+                for run_start, run_end in span.to_ranges(again):
+                    await self._reread(span, run_start, run_end, found)
                 values.update(found.values)
             if reached == at:
                 # The first part was lost. Keep the later ones, and retry after a layout refresh.
@@ -540,7 +554,7 @@ class Reader:
             at = span.first_from(reached)
         return end
 
-    async def _read_again(self, span: ChainSpan, start: Offset, end: Offset, found: Found) -> None:
+    async def _reread(self, span: ChainSpan, start: Offset, end: Offset, found: ReadResult) -> None:
         """Reread offsets that were just settled, all of which must now have a value."""
         at = start
         while at < end:
@@ -552,22 +566,22 @@ class Reader:
             found.size += again.size
             at = span.first_from(reached)
 
-    async def complete_range(self, span: ChainSpan, start: Offset, end: Offset) -> list[Value]:
+    async def settle_range(self, span: ChainSpan, start: Offset, end: Offset) -> list[Value]:
         """Return the final value of each of the chain's offsets in `[start, end)`.
 
         The range must be below the tail. Holes are settled. May raise `Retry`.
         """
         values: dict[Offset, Value] = {}
-        await self.read_span(span, start, end, _NO_LIMIT, values, HoleWait())
+        await self.read_chain(span, start, end, _NO_LIMIT, values, HoleTimeout())
         return [values[o] for o in sorted(values)]
 
 
-async def _all_of(work: Sequence[Coroutine[object, object, Offset]]) -> list[Offset]:
+async def _gather_all(work: Sequence[Coroutine[object, object, Offset]]) -> list[Offset]:
     """Run coroutines concurrently to completion; return their results or raise the first error."""
     # The last one runs in the caller's task, because creating a task is a large part of a read's
     # cost.
     loop = asyncio.get_running_loop()
-    tasks = [loop.create_task(each) for each in work[:-1]]
+    tasks = [loop.create_task(item) for item in work[:-1]]
     try:
         last: Offset | Retry = await work[-1]
     except Retry as retry:
@@ -622,8 +636,8 @@ async def follow(
             at = max(at, known)
             continue
         try:
-            async with aclosing(_Live(cluster, reader, layout, at).values()) as live:
-                async for values in live:
+            async with aclosing(_TailFollower(cluster, reader, layout, at).values()) as batches:
+                async for values in batches:
                     at = Offset(values[-1].offset + 1)
                     backoff = cluster.backoff()
                     yield values
@@ -631,7 +645,7 @@ async def follow(
             await reader.pause(retry, backoff, None)
 
 
-class _Live:
+class _TailFollower:
     """Follower of one layout's open segment. Ends with `Retry` on a failure or a newer layout."""
 
     def __init__(self, cluster: Cluster, reader: Reader, layout: Layout, start: Offset) -> None:
@@ -642,8 +656,8 @@ class _Live:
         self._next = start
         self._values: dict[Offset, Value] = {}
         self._bytes = 0
-        self._trouble: BaseException | None = None
-        self._gaps_looked_until = start
+        self._error: BaseException | None = None
+        self._gaps_checked_until = start
         self._stalled = asyncio.Event()
         self._changed = asyncio.Event()
         self._drained = asyncio.Event()
@@ -655,14 +669,14 @@ class _Live:
             raise Retry("no chain takes appends")
         try:
             for span in spans:
-                self._start(self._follow_chain(span))
-            self._start(self._close_gaps(spans))
+                self._start_task(self._follow_chain(span))
+            self._start_task(self._close_gaps(spans))
             while True:
-                values = self._take()
+                values = self._take_contiguous()
                 if values:
                     yield values
-                elif self._trouble is not None:
-                    raise self._trouble
+                elif self._error is not None:
+                    raise self._error
                 else:
                     self._changed.clear()
                     await self._changed.wait()
@@ -671,7 +685,7 @@ class _Live:
                 task.cancel()
             await asyncio.gather(*self._tasks, return_exceptions=True)
 
-    def _take(self) -> list[Value]:
+    def _take_contiguous(self) -> list[Value]:
         """Remove and return the contiguous buffered values that start at the next offset."""
         taken: list[Value] = []
         values, at = self._values, self._next
@@ -686,45 +700,45 @@ class _Live:
             self._stalled.set()
         return taken
 
-    def _put(self, values: list[Value]) -> None:
+    def _buffer_values(self, values: list[Value]) -> None:
         for value in values:
             if value.offset >= self._next and value.offset not in self._values:
                 self._values[value.offset] = value
                 self._bytes += value.size
         self._changed.set()
 
-    def _start(self, work: Coroutine[object, object, None]) -> None:
+    def _start_task(self, work: Coroutine[object, object, None]) -> None:
         task = asyncio.get_running_loop().create_task(work)
         self._tasks.add(task)
-        task.add_done_callback(self._ended)
+        task.add_done_callback(self._on_task_done)
 
-    def _ended(self, task: asyncio.Task[None]) -> None:
+    def _on_task_done(self, task: asyncio.Task[None]) -> None:
         self._tasks.discard(task)
         if not task.cancelled() and (error := task.exception()) is not None:
             # The first failure stops the whole follower; `values` raises it.
-            self._trouble = self._trouble or error
+            self._error = self._error or error
             self._changed.set()
 
     async def _follow_chain(self, span: ChainSpan) -> None:
         at = span.first_from(self._next)
 
-        def heard(found: Found) -> None:
+        def on_part(found: ReadResult) -> None:
             nonlocal at
             for entry in found.damaged:
-                self._start(self._close_gap(span, entry.offset, Offset(entry.offset + 1)))
+                self._start_task(self._close_gap(span, entry.offset, Offset(entry.offset + 1)))
             seen = [*found.values, *(entry.offset for entry in found.damaged)]
             if seen:
-                self._put([found.values[offset] for offset in sorted(found.values)])
+                self._buffer_values([found.values[offset] for offset in sorted(found.values)])
                 at = max(at, span.first_from(Offset(max(seen) + 1)))
 
         endpoint, wait_s = self._cluster.endpoint, self._settings.follow_wait_s
         request = endpoint.new_request()
         backoff = self._cluster.backoff()
         while True:
-            await self._room(at)
+            await self._wait_for_room(at)
             start, asked_at = at, endpoint.now()
             end = Offset(at + _AHEAD_OFFSETS * span.stride)
-            await self._reader.chains.follow(span, request, start, end, heard)
+            await self._reader.chains.follow(span, request, start, end, on_part)
             if at > start:
                 backoff = self._cluster.backoff()
                 continue
@@ -735,9 +749,9 @@ class _Live:
             # The parked Read returned no value. EMPTY is only a hint, and the unit may have been
             # removed from the layout, so get a confirmed tail, which also reveals the current
             # epoch, before parking again.
-            at = await self._look_around(span, at)
+            at = await self._catch_up_to_tail(span, at)
 
-    async def _look_around(self, span: ChainSpan, at: Offset) -> Offset:
+    async def _catch_up_to_tail(self, span: ChainSpan, at: Offset) -> Offset:
         deadline = self._cluster.endpoint.now() + self._settings.timeout_s
         try:
             tail = await self._cluster.confirmed_tail(deadline)
@@ -745,7 +759,7 @@ class _Live:
             raise Retry(str(error)) from None
         if self._cluster.layout.epoch != self._layout.epoch:
             raise Retry("there is a newer layout")
-        self._put(await self._reader.complete_range(span, at, tail.tail))
+        self._buffer_values(await self._reader.settle_range(span, at, tail.tail))
         return span.first_from(max(at, tail.tail))
 
     async def _close_gaps(self, spans: list[ChainSpan]) -> None:
@@ -761,18 +775,18 @@ class _Live:
             await self._cluster.endpoint.sleep(self._settings.gap_grace_s)
             if self._next != at or not self._values:
                 continue
-            start = max(self._next, self._gaps_looked_until)
+            start = max(self._next, self._gaps_checked_until)
             end = max(self._values)
             for span in spans:
-                lacking = [Offset(o) for o in span.offsets(start, end) if o not in self._values]
-                for run_start, run_end in span.runs(lacking):
-                    self._start(self._close_gap(span, run_start, run_end))
-            self._gaps_looked_until = max(start, end)
+                missing = [Offset(o) for o in span.offsets(start, end) if o not in self._values]
+                for run_start, run_end in span.to_ranges(missing):
+                    self._start_task(self._close_gap(span, run_start, run_end))
+            self._gaps_checked_until = max(start, end)
 
     async def _close_gap(self, span: ChainSpan, start: Offset, end: Offset) -> None:
-        self._put(await self._reader.complete_range(span, start, end))
+        self._buffer_values(await self._reader.settle_range(span, start, end))
 
-    async def _room(self, at: Offset) -> None:
+    async def _wait_for_room(self, at: Offset) -> None:
         """Wait while the buffer is full, unless this chain holds the next offset to yield."""
         while self._bytes >= self._settings.follow_bytes and at > self._next:
             self._drained.clear()

@@ -386,7 +386,7 @@ class LocalBackend(Backend):
     async def _load(self, start: Offset, cells: list[int], timeout_s: float) -> list[Value]:
         """Return the values of cells from `LocalStore.run`, with at most one disk read."""
         offsets = range(start, start + len(cells))
-        known = self.cache.among(offsets, self.known.trim_mark)
+        known = self.cache.get_range(offsets, self.known.trim_mark)
         if len(known) == len(offsets):
             return list(known.values())
         place = self._store.place(cells)

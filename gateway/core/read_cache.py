@@ -19,7 +19,7 @@ from msgspec import Struct, field
 
 from corfu.batches import BATCH_HEAD_BYTES, make_batch, make_marker
 from corfu.client.chain_reader import Value
-from corfu.client.read import cost_of
+from corfu.client.read import memory_cost
 from corfu.compression import EntryCodec, MissingCodec
 from corfu.errors import CorfuError, MissingCodecError
 from corfu.filters import Filter
@@ -290,7 +290,7 @@ class ReadCache:
             and not applied.commands
             and any(broker.leads(key) for key in applied.grown)
         ):
-            self._put(value.offset, _CachedEntry(cost_of(value), value))
+            self._put(value.offset, _CachedEntry(memory_cost(value), value))
 
     def _put(self, name: _CacheKey, item: _CachedEntry | _CachedPage) -> None:
         if name not in self._items:
@@ -392,8 +392,8 @@ class ReadCache:
             self._put_read(await log.entry_at(extent.at, timeout=_READ_TIMEOUT_S), job)
 
     def _put_read(self, value: Value, job: _LoadJob) -> None:
-        job.bytes_left -= cost_of(value)
-        self._put(value.offset, _CachedEntry(cost_of(value), value))
+        job.bytes_left -= memory_cost(value)
+        self._put(value.offset, _CachedEntry(memory_cost(value), value))
 
     async def _extents_of(self, led: LedPartition, page: IndexPage) -> Sequence[Extent]:
         if page.note is not None:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from corfu.client.assignment import Assignment
-from corfu.client.filtered import _Search
+from corfu.client.filtered import _SegmentScan
 from corfu.sequencer.handlers.group_coordinator import GroupCoordinator
 from corfu.sequencer.handlers.groups import ConsumerGroupHandler
 from corfu.sequencer.state.groups import RangeUpdate
@@ -46,7 +46,7 @@ BUGS = (
         broken="An offset that a filter left out enters the client's cache, without its records.",
         edits=(
             edit(
-                _Search,
+                _SegmentScan,
                 "_take",
                 (
                     "self.at = reached",

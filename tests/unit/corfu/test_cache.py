@@ -21,7 +21,7 @@ def value(offset: int, size: int = 1000, state: State = State.DATA) -> Value:
 
 
 def held(cache: ValueCache, mark: int = 0) -> list[int]:
-    return sorted(cache.among(range(100), Offset(mark)))
+    return sorted(cache.get_range(range(100), Offset(mark)))
 
 
 def test_cache_is_bounded_and_drops_what_was_not_looked_at_for_longest() -> None:

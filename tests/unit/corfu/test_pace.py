@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from corfu.client.chain_reader import Value
-from corfu.client.read import Pace
+from corfu.client.read import ReadAhead
 from corfu.client.settings import ClientSettings
 from corfu.types import Offset, State
 
@@ -12,23 +12,23 @@ SETTINGS = ClientSettings(read_bytes=256 << 10, window_bytes=1 << 20, ahead_byte
 
 def fast_pace(settings):
     """Return a pace whose windows have all arrived quickly, so that only bytes limit it."""
-    pace = Pace(settings)
+    read_ahead = ReadAhead(settings)
     for _ in range(300):
-        pace.took(0.001)
-    return pace
+        read_ahead.took(0.001)
+    return read_ahead
 
 
-def arrived(pace: Pace, offsets: int, size: int) -> None:
+def arrived(read_ahead: ReadAhead, offsets: int, size: int) -> None:
     values = [Value(Offset(o), State.DATA, (b"",), size) for o in range(offsets)]
-    pace.arrived(offsets, values)
+    read_ahead.arrived(offsets, values)
 
 
-def launched(pace: Pace, chains: int = 2) -> list[int]:
+def launched(read_ahead: ReadAhead, chains: int = 2) -> list[int]:
     """Ask for windows until there is no room."""
     windows = []
-    while pace.has_room:
-        windows.append(pace.window_offsets(chains))
-        pace.launched(windows[-1])
+    while read_ahead.has_room:
+        windows.append(read_ahead.window_offsets(chains))
+        read_ahead.launched(windows[-1])
     return windows
 
 
@@ -40,55 +40,55 @@ def test_first_windows_are_small_and_grow() -> None:
 
 
 def test_window_is_one_read_of_every_chain_by_the_mean_size_seen() -> None:
-    pace = fast_pace(SETTINGS)
-    for _ in launched(pace):
-        arrived(pace, 2, 1000)
-    assert launched(pace)[-1] == 2 * ((256 << 10) // (1000 + 64))
+    read_ahead = fast_pace(SETTINGS)
+    for _ in launched(read_ahead):
+        arrived(read_ahead, 2, 1000)
+    assert launched(read_ahead)[-1] == 2 * ((256 << 10) // (1000 + 64))
     # Tiny entries: no more than one answer may list.
     for _ in range(60):
-        arrived(pace, 2, 1)
-    assert launched(pace)[-1] == 2 * 1024
+        arrived(read_ahead, 2, 1)
+    assert launched(read_ahead)[-1] == 2 * 1024
 
 
 def test_budget_bounds_what_is_ahead_and_is_refilled_in_one_go() -> None:
-    pace = fast_pace(SETTINGS)
-    for window in launched(pace):
-        arrived(pace, window, 32_000)
-    under_way = launched(pace)
+    read_ahead = fast_pace(SETTINGS)
+    for window in launched(read_ahead):
+        arrived(read_ahead, window, 32_000)
+    under_way = launched(read_ahead)
     ahead = sum(under_way) * 32_064
     assert 2 << 20 <= ahead < (2 << 20) + 2 * (256 << 10)
     # One window that comes makes no room; when a quarter of all has come, there is for several.
-    arrived(pace, under_way.pop(), 32_000)
-    assert launched(pace) == []
-    arrived(pace, under_way.pop(), 32_000)
-    assert len(launched(pace)) == 2
+    arrived(read_ahead, under_way.pop(), 32_000)
+    assert launched(read_ahead) == []
+    arrived(read_ahead, under_way.pop(), 32_000)
+    assert len(launched(read_ahead)) == 2
 
 
 def test_small_budget_is_kept_also_by_the_two_windows_that_are_always_asked_for() -> None:
     small = ClientSettings(ahead_bytes=100_000)
-    pace = fast_pace(small)
-    launched(pace)
+    read_ahead = fast_pace(small)
+    launched(read_ahead)
     for _ in range(2):
-        arrived(pace, 2, 1000)
-    windows = launched(pace)
+        arrived(read_ahead, 2, 1000)
+    windows = launched(read_ahead)
     assert len(windows) >= 1
     assert sum(windows) * 1064 <= 110_000
 
 
 def test_entries_larger_than_a_read_come_one_of_each_chain() -> None:
-    pace = fast_pace(SETTINGS)
-    launched(pace)
+    read_ahead = fast_pace(SETTINGS)
+    launched(read_ahead)
     for _ in range(40):
-        arrived(pace, 2, 1 << 20)
-    assert pace.window_offsets(2) == 2
+        arrived(read_ahead, 2, 1 << 20)
+    assert read_ahead.window_offsets(2) == 2
 
 
 def test_windows_in_flight_grow_while_they_are_fast_and_shrink_when_they_queue():
     def in_flight(*times):
-        pace = Pace(ClientSettings(read_bytes=1000))
+        read_ahead = ReadAhead(ClientSettings(read_bytes=1000))
         for seconds in times:
-            pace.took(seconds)
-        return len(launched(pace))
+            read_ahead.took(seconds)
+        return len(launched(read_ahead))
 
     assert in_flight() == 2
     assert in_flight(*[0.3] * 10) == 12
