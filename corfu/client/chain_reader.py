@@ -264,7 +264,7 @@ class _MultipartReply:
             raise Retry(describe_reply(reply, self._unit))
         start, end = reply.offset, reply.end
         if not message.offset <= start <= end <= message.end:
-            raise Retry(f"unit {self._unit} answered about another range")
+            raise Retry(f"unit {self._unit} replied with the wrong range")
         if start == end:
             # An empty part marks the end of the reply.
             self._end = start
@@ -326,7 +326,7 @@ class ChainReader:
         if not isinstance(reply, Entries) or reply.epoch != span.layout.epoch:
             raise Retry(describe_reply(reply, span.tail_unit.id))
         if reply.offset != start or not start < reply.end <= end:
-            raise Retry(f"unit {span.tail_unit.id} answered about another range")
+            raise Retry(f"unit {span.tail_unit.id} replied with the wrong range")
         return found, self._add_reply(span, reply, found)
 
     async def read_filtered(
@@ -484,7 +484,7 @@ class ChainReader:
         if not holes:
             return []
         if not span.units:
-            raise Retry("the chain is gone")
+            raise Retry("the chain was abandoned")
         # Ask the head first: a partially written offset can be completed without waiting.
         async with self._head_semaphores[span.head.id]:
             empty = await self._complete_partial_writes(holes)
@@ -498,7 +498,7 @@ class ChainReader:
             wait_until = min(wait.until, deadline)
             empty = await self._wait_for_writers(span, empty, wait_until)
             if empty and wait_until < wait.until:
-                raise Retry(f"offset {empty[0]} is empty, and its writer may still be at work")
+                raise Retry(f"offset {empty[0]} is empty, and its writer may still write it")
             for start, end in span.to_ranges(empty):
                 await self._fill(span, start, end)
         # The tail unit now has a final value for every hole.
@@ -592,7 +592,7 @@ def _add_entry(found: ReadResult, entry: Entry, value_of: Callable[[Offset, byte
     match entry.state:
         case State.DATA:
             if xxhash.xxh3_64_intdigest(entry.entry) != entry.digest:
-                raise Retry(f"offset {entry.offset} came with a wrong digest")
+                raise Retry(f"offset {entry.offset} arrived with a wrong digest")
             value = found.values[entry.offset] = _decode(entry, value_of)
             found.size += value.size
         case State.JUNK | State.TRIMMED | State.LOST:

@@ -106,7 +106,7 @@ class FilteredReader:
                 finally:
                     await segment_scan.close()
             except TimeoutError:
-                reason = last_error or "it is on its way"
+                reason = last_error or "the request is still in flight"
                 raise UnavailableError(
                     f"read: no answer in time at offset {start}: {reason}"
                 ) from None
@@ -201,7 +201,7 @@ class _SegmentScan:
             TimeoutError: `deadline` has passed.
         """
         if not self._chains:
-            raise Retry(f"the layout has no chain for {self.at} yet")
+            raise Retry(f"the layout has no chain for offset {self.at} yet")
         while self.at < self._end:
             values = self._take()
             if self._error is None:

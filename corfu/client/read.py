@@ -99,10 +99,10 @@ class ReadAhead:
         # Two windows are always in flight, so each may use at most half of the budget.
         bytes_max = min(settings.window_bytes, settings.ahead_bytes // _WINDOWS_MIN) // chains
         reply = min(settings.read_bytes, bytes_max, self._reply_bytes)
-        item = int(reply / (self._mean_entry_bytes + _OFFSET_OVERHEAD_BYTES))
-        return chains * max(1, min(item, HELD_MAX))
+        per_chain = int(reply / (self._mean_entry_bytes + _OFFSET_OVERHEAD_BYTES))
+        return chains * max(1, min(per_chain, HELD_MAX))
 
-    def launched(self, offsets: int) -> None:
+    def on_requested(self, offsets: int) -> None:
         """Record that a window of `offsets` offsets was requested."""
         self._offsets += offsets
         self._windows += 1
@@ -114,8 +114,8 @@ class ReadAhead:
         self._windows -= 1
         if values:
             size = sum(value.size for value in values) / len(values)
-            bytes_limit = _SMOOTHING_WEIGHT if self._has_sample else 1.0
-            self._mean_entry_bytes += (size - self._mean_entry_bytes) * bytes_limit
+            weight = _SMOOTHING_WEIGHT if self._has_sample else 1.0
+            self._mean_entry_bytes += (size - self._mean_entry_bytes) * weight
             self._has_sample = True
 
     def record_latency(self, seconds: float) -> None:
@@ -314,12 +314,12 @@ class Reader:
             if offset >= tail.tail:
                 raise UnwrittenError(offset)
         if span is None:
-            raise Retry(f"the layout has no chain for {offset} yet")
+            raise Retry(f"the layout has no chain for offset {offset} yet")
         await self.chains.settle(span, found, found.holes((offset,)), wait)
         if offset not in found.values:
             found = (await self._read_one(offset))[1]
         if offset not in found.values:
-            raise Retry(f"offset {offset} was completed and is not at its tail unit")
+            raise Retry(f"offset {offset} was settled, but its tail unit does not have it")
         return found.values[offset]
 
     async def pause(self, retry: Retry, backoff: Backoff, deadline: float | None) -> None:
@@ -354,19 +354,23 @@ class Reader:
             UnavailableError: A list did not arrive within `timeout_s`.
         """
         pending: deque[_Window] = deque()
-        launched = start
+        requested_until = start
         read_ahead = ReadAhead(self._settings)
         # The whole range was granted before the scan began, so its holes share one timeout.
         wait = HoleTimeout()
         try:
-            while pending or launched < end:
-                while launched < end and read_ahead.has_room:
+            while pending or requested_until < end:
+                while requested_until < end and read_ahead.has_room:
                     stop = Offset(
-                        min(end, launched + read_ahead.window_offsets(self._chain_count(launched)))
+                        min(
+                            end,
+                            requested_until
+                            + read_ahead.window_offsets(self._chain_count(requested_until)),
+                        )
                     )
-                    pending.append(self._start_window(launched, stop, wait))
-                    read_ahead.launched(stop - launched)
-                    launched = stop
+                    pending.append(self._start_window(requested_until, stop, wait))
+                    read_ahead.on_requested(stop - requested_until)
+                    requested_until = stop
                 yield await self._collect(pending, read_ahead, wait, timeout_s)
         finally:
             tasks = [window.task for window in pending]
@@ -438,7 +442,7 @@ class Reader:
                 return partial
             if remaining_s <= pause_s:
                 break
-        reason = window.progress.last_error or "it is on its way"
+        reason = window.progress.last_error or "the request is still in flight"
         raise UnavailableError(
             f"read: no answer in time at offset {window.yielded_until}: {reason}"
         )
@@ -489,7 +493,7 @@ class Reader:
         stop = end if segment.end is None else Offset(min(end, segment.end))
         spans = [s for s in self._spans_of(layout, segment) if s.offsets(start, stop)]
         if not spans:
-            raise Retry(f"the layout has no chain for {start} yet")
+            raise Retry(f"the layout has no chain for offset {start} yet")
         bytes_limit = self._settings.window_bytes // len(spans)
         return min(
             await _gather_all(
@@ -548,7 +552,7 @@ class Reader:
                 values.update(found.values)
             if reached == at:
                 # The first part was lost. Keep the later ones, and retry after a layout refresh.
-                raise Retry(f"what unit {span.tail_unit.id} says of {at} was lost on the way")
+                raise Retry(f"the reply of unit {span.tail_unit.id} for offset {at} was lost")
             beyond = found.beyond or beyond
             size += found.size
             at = span.first_from(reached)
@@ -561,7 +565,7 @@ class Reader:
             budget = min(self._settings.read_bytes, PART_BYTES_MAX)
             again, reached = await self.chains.read(span, at, end, bytes_max=budget)
             if len(again.values) < len(span.offsets(at, reached)):
-                raise Retry(f"offsets from {at} on were completed and are not at the tail unit")
+                raise Retry(f"offsets from {at} were settled, but the tail unit lacks some")
             found.values.update(again.values)
             found.size += again.size
             at = span.first_from(reached)
@@ -666,7 +670,7 @@ class _TailFollower:
     async def values(self) -> AsyncGenerator[list[Value], None]:
         spans = spans_of(self._layout, self._layout.open_segment)
         if not spans:
-            raise Retry("no chain takes appends")
+            raise Retry("no chain accepts appends")
         try:
             for span in spans:
                 self._start_task(self._follow_chain(span))

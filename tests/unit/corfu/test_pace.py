@@ -14,13 +14,13 @@ def fast_pace(settings):
     """Return a pace whose windows have all arrived quickly, so that only bytes limit it."""
     read_ahead = ReadAhead(settings)
     for _ in range(300):
-        read_ahead.took(0.001)
+        read_ahead.record_latency(0.001)
     return read_ahead
 
 
 def arrived(read_ahead: ReadAhead, offsets: int, size: int) -> None:
     values = [Value(Offset(o), State.DATA, (b"",), size) for o in range(offsets)]
-    read_ahead.arrived(offsets, values)
+    read_ahead.on_completed(offsets, values)
 
 
 def launched(read_ahead: ReadAhead, chains: int = 2) -> list[int]:
@@ -28,7 +28,7 @@ def launched(read_ahead: ReadAhead, chains: int = 2) -> list[int]:
     windows = []
     while read_ahead.has_room:
         windows.append(read_ahead.window_offsets(chains))
-        read_ahead.launched(windows[-1])
+        read_ahead.on_requested(windows[-1])
     return windows
 
 
@@ -87,7 +87,7 @@ def test_windows_in_flight_grow_while_they_are_fast_and_shrink_when_they_queue()
     def in_flight(*times):
         read_ahead = ReadAhead(ClientSettings(read_bytes=1000))
         for seconds in times:
-            read_ahead.took(seconds)
+            read_ahead.record_latency(seconds)
         return len(launched(read_ahead))
 
     assert in_flight() == 2

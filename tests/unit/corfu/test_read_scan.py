@@ -156,7 +156,7 @@ def test_window_takes_parts_and_asks_again_only_for_what_was_lost() -> None:
 def test_window_whose_first_part_never_comes_ends_in_its_time_and_keeps_the_rest() -> None:
     async def test(cluster: FakeCluster, log: LogClient) -> None:
         cluster.lose = lambda part: isinstance(part, Entries) and part.offset == 0
-        with pytest.raises(UnavailableError, match="lost on the way"):
+        with pytest.raises(UnavailableError, match="for offset 0 was lost"):
             await read_window(cluster, log, 10)
         asked = [(message.offset, message.end) for message in cluster.requests(Read)]
         assert sorted(asked[:2]) == [(0, 10), (1, 10)]
