@@ -49,12 +49,12 @@ class UnitContext(Struct):
     settings: UnitSettings
     log: Callable[[str], None]
     free_bytes: int = 0
-    said_no_room: int | None = None
+    logged_no_room_errno: int | None = None
     """The error number that was last given as the reason for having no room."""
-    said_sender: Address | None = None
+    logged_sender: Address | None = None
     """Who was last named as sending entries in the place of the unit before this one."""
 
-    def not_served(self, message: DataRequest, to: Address) -> list[Effect] | None:
+    def check_epoch(self, message: DataRequest, to: Address) -> list[Effect] | None:
         """Return the answer to a request of an epoch that is not served; None if it is.
 
         Rule `epoch-before-identity`: nothing else is looked at before. A late forward of an old
@@ -82,7 +82,7 @@ class UnitContext(Struct):
         old = bool(chain_positions) and offset < chain_positions[-1].start
         return Reason.REBUILDING if old else Reason.WRONG_UNIT
 
-    def already(
+    def already_written(
         self, message: Write | FanOutWrite | Forward, to: Address, entry_id: EntryId, state: State
     ) -> list[Effect]:
         """Return what the offset holds instead.
@@ -90,36 +90,36 @@ class UnitContext(Struct):
         Ordered: said before the stored record is durable, a crash could take it back after the
         writer has already appended its entry elsewhere.
         """
-        answer = AlreadyWritten(message.request, message.epoch, message.offset, entry_id, state)
-        return [Send(to, answer)]
+        reply = AlreadyWritten(message.request, message.epoch, message.offset, entry_id, state)
+        return [Send(to, reply)]
 
-    def freeze(self, why: str) -> None:
+    def freeze(self, detail: str) -> None:
         """Stop taking new values for ever: a rule of the protocol was seen broken.
 
         Which of two values is right, nobody here can tell; so nothing is overwritten, reads and
         inspection go on, and an operator decides.
         """
         self.log(
-            f"ALARM: CONFLICT at unit {self.unit_state.unit}: {why}; it takes no writes any more"
+            f"ALARM: CONFLICT at unit {self.unit_state.unit}: {detail}; it takes no writes any more"
         )
         if not self.unit_state.frozen:
             self.unit_state.frozen = True
             if self.store.has_room(0, reserve=True):
                 self.store.put_other(frozen_record(self.unit_state.sealed))
 
-    def tell_other_sender(self, sender: Address, known: Address) -> None:
+    def log_unexpected_sender(self, sender: Address, known: Address) -> None:
         """Log, once for each, that a forward of this epoch came from an address not in the layout.
 
         Else nobody would see why no append is acknowledged: all units answer, at their addresses.
         """
-        if sender != self.said_sender:
-            self.said_sender = sender
+        if sender != self.logged_sender:
+            self.logged_sender = sender
             self.log(
                 f"entries of the unit at {known} come from {sender}, and are refused: it must send "
                 "from the address and port at which others know it"
             )
 
-    def believe_window(self, end: Offset) -> None:
+    def raise_window_end(self, end: Offset) -> None:
         """Raise the window end by what a token or a forward shows: one window ahead at most.
 
         One bad number must not open the way to offsets that nobody will ever grant.
@@ -128,7 +128,7 @@ class UnitContext(Struct):
         if end > unit_state.window_end:
             unit_state.window_end = min(end, Offset(unit_state.window_end + WINDOW_OFFSETS_MAX))
 
-    def no_room(self) -> Reason:
+    def no_room_reason(self) -> Reason:
         """Return why there is no room: a full disk, or a journal file that is not there yet.
 
         One that cannot be made for another reason than space is tried again each second, and may
@@ -136,23 +136,25 @@ class UnitContext(Struct):
         """
         refused = self.store.journal.spare_refused
         cause = None if refused is None else refused.errno or errno.EIO
-        why = "" if refused is None else refused.strerror or str(refused)
+        detail = "" if refused is None else refused.strerror or str(refused)
         is_full = self.free_bytes < self.settings.journal_file_bytes
         if is_full:
             cause = errno.ENOSPC
         elif cause == errno.ENOSPC:
             # What is free may not be for us: another unit on the same disk takes it while we try.
-            why += f", though {self.free_bytes >> 20} MiB are free: see whether inodes are (df -i)"
-        if cause is not None and cause != self.said_no_room:
-            self._tell_no_room("" if is_full else why)
-        self.said_no_room = cause
+            detail += (
+                f", though {self.free_bytes >> 20} MiB are free: see whether inodes are (df -i)"
+            )
+        if cause is not None and cause != self.logged_no_room_errno:
+            self._log_no_room("" if is_full else detail)
+        self.logged_no_room_errno = cause
         return Reason.NO_SPACE if cause == errno.ENOSPC else Reason.BUSY
 
-    def _tell_no_room(self, why: str) -> None:
-        """Say that no entries are taken: for the reason `why`, or "" if the disk is full."""
-        if why:
+    def _log_no_room(self, detail: str) -> None:
+        """Say that no entries are taken: for the reason `detail`, or "" if the disk is full."""
+        if detail:
             self.log(
-                f"no new journal file can be made ({why}): entries are refused until that is mended"
+                f"no new journal file can be made ({detail}): entries are refused until that is mended"
             )
         else:
             self.log(

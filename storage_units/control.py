@@ -41,7 +41,7 @@ INSPECT_OFFSET_US = 4
 ControlRequest = Seal | Install | TrimTo | Probe | Resolve | Rebuild | Scrub
 
 
-class Control:
+class ControlHandler:
     """Takes orders from the sequencer; each is durable before it is answered."""
 
     def __init__(
@@ -68,7 +68,7 @@ class Control:
         self._on_install = on_install
         self._silent = silent
 
-    def misdirected(self, message: ControlRequest, sender: Address) -> list[Effect] | None:
+    def check_recipient(self, message: ControlRequest, sender: Address) -> list[Effect] | None:
         """Return the refusal of an order for another unit or incarnation; None if it is for us.
 
         A wiped and newly formatted folder at the old address must not be sealed into the place
@@ -141,7 +141,7 @@ class Control:
         context = self._context
         unit_state, store = context.unit_state, context.store
         layout = message.layout
-        reason = self._cannot_install(layout)
+        reason = self._install_refusal(layout)
         if reason is not None:
             return self.refuse(message, reason, sender)
         if not store.has_order_room(4 + len(message.lost)):
@@ -150,7 +150,7 @@ class Control:
             record = layout_record(layout)
             if not store.has_room(len(record.body), reserve=True):
                 return self.refuse(message, context.no_room(), sender)
-            unit_state.take_layout(layout)
+            unit_state.install_layout(layout)
             store.index.expect_step(unit_state.step)
             store.put_other(record)
             store.bound_doubt(layout.first_offset)
@@ -164,7 +164,7 @@ class Control:
         )
         return [Send(sender, installed)]
 
-    def _cannot_install(self, layout: Layout) -> Reason | None:
+    def _install_refusal(self, layout: Layout) -> Reason | None:
         unit_state = self._context.unit_state
         if layout.cluster != unit_state.cluster or problems(layout):
             return Reason.MALFORMED

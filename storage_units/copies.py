@@ -19,13 +19,13 @@ from .index import entry_digest
 from .settings import UnitSettings
 from .store import Store
 
-Then = Callable[[float], list[Effect]]
+Continuation = Callable[[float], list[Effect]]
 
-_PATIENCE_S = 1.0
+_RESTART_AFTER_S = 1.0
 """A request that comes again is not begun anew before."""
 
 
-class Wanted(Struct, frozen=True):
+class WantedEntry(Struct, frozen=True):
     """One value to copy: only an entry with this id and digest will do."""
 
     offset: Offset
@@ -33,19 +33,19 @@ class Wanted(Struct, frozen=True):
     digest: Digest
 
 
-class _Copying(Struct):
+class _PendingCopy(Struct):
     origin: RequestId
     source: Address
     epoch: Epoch
-    wanted: dict[Offset, Wanted]
+    wanted: dict[Offset, WantedEntry]
     reserve: bool
     replace: bool
     expires: float
-    then: Then
-    no_room: Then | None
+    then: Continuation
+    no_room: Continuation | None
 
 
-class Copies:
+class EntryCopier:
     """The copies under way, bounded; keyed by the request that needs them.
 
     Nothing is repeated from here: the request that needs the values comes again, if it matters,
@@ -59,13 +59,13 @@ class Copies:
         self._settings = settings
         self._session = session
         self._sequence = 0
-        self.asked: dict[RequestId, _Copying] = {}
+        self._pending: dict[RequestId, _PendingCopy] = {}
         """By the request for their values."""
         self._timer = timers.add(self._expire, self._deadline)
 
     def _deadline(self) -> float | None:
         """Return when the first of them is given up."""
-        return min([copying.expires for copying in self.asked.values()], default=None)
+        return min([copy.expires for copy in self._pending.values()], default=None)
 
     def new_request(self) -> RequestId:
         """Return a request id of this unit's own."""
@@ -77,13 +77,13 @@ class Copies:
         origin: RequestId,
         source: Address,
         epoch: Epoch,
-        wanted: Sequence[Wanted],
-        then: Then,
+        wanted: Sequence[WantedEntry],
+        then: Continuation,
         now: float,
         *,
         reserve: bool,
         replace: bool = False,
-        no_room: Then | None = None,
+        no_room: Continuation | None = None,
     ) -> list[Effect]:
         """Ask `source` for what is wanted; `then` once all of it is stored here.
 
@@ -98,82 +98,82 @@ class Copies:
             replace: They take the place of what is held; never where the unit has a seat.
             no_room: Says that there is no room for them; None: nobody waits to be told.
         """
-        for request in [r for r, copying in self.asked.items() if copying.origin == origin]:
-            del self.asked[request]
-        if len(self.asked) >= self._settings.copies_max:
-            del self.asked[next(iter(self.asked))]
+        for request in [r for r, copy in self._pending.items() if copy.origin == origin]:
+            del self._pending[request]
+        if len(self._pending) >= self._settings.copies_max:
+            del self._pending[next(iter(self._pending))]
         by_offset = {each.offset: each for each in wanted}
         expires = now + self._settings.copy_s_max
-        return self._ask(
-            _Copying(origin, source, epoch, by_offset, reserve, replace, expires, then, no_room)
+        return self._send_copy(
+            _PendingCopy(origin, source, epoch, by_offset, reserve, replace, expires, then, no_room)
         )
 
-    def busy(self, origin: RequestId, now: float) -> bool:
+    def is_copying(self, origin: RequestId, now: float) -> bool:
         """Tell whether values for a request were asked for lately, and are not all here yet."""
-        began = now + self._settings.copy_s_max - _PATIENCE_S
-        return any(c.origin == origin and c.expires > began for c in self.asked.values())
+        recent_expiry = now + self._settings.copy_s_max - _RESTART_AFTER_S
+        return any(c.origin == origin and c.expires > recent_expiry for c in self._pending.values())
 
-    def received(self, message: Entries, sender: Address, now: float) -> list[Effect]:
+    def on_entries(self, message: Entries, sender: Address, now: float) -> list[Effect]:
         """Take the answer of a Copy; store what is sound and wanted."""
-        copying = self.asked.pop(message.request, None)
+        copy = self._pending.pop(message.request, None)
         self._timer.move()
-        if copying is None or copying.epoch != message.epoch or copying.source != sender:
+        if copy is None or copy.epoch != message.epoch or copy.source != sender:
             return []
-        before = len(copying.wanted)
+        before = len(copy.wanted)
         lacks_room = False
         for entry in message.entries:
-            wanted = copying.wanted.get(entry.offset)
+            wanted = copy.wanted.get(entry.offset)
             if wanted is None or entry.state is not State.DATA:
                 continue
             # Only exactly the entry that the head named, whole.
             if entry.entry_id != wanted.entry_id or entry_digest(entry.entry) != wanted.digest:
                 continue
-            if self._take(copying, wanted, entry.entry):
-                del copying.wanted[entry.offset]
+            if self._store_entry(copy, wanted, entry.entry):
+                del copy.wanted[entry.offset]
             else:
                 lacks_room = True
-        if not copying.wanted:
-            return copying.then(now)
-        if lacks_room and copying.no_room is not None:
+        if not copy.wanted:
+            return copy.then(now)
+        if lacks_room and copy.no_room is not None:
             # A refusal settles nothing, so it may always be said; silence would cost the asker
             # all its time, and it would blame whom it asked.
-            return copying.no_room(now)
+            return copy.no_room(now)
         # A reply carries as many values as fit; without progress the source lacks them, too.
-        return self._ask(copying) if len(copying.wanted) < before else []
+        return self._send_copy(copy) if len(copy.wanted) < before else []
 
-    def sealed(self) -> None:
+    def cancel_all(self) -> None:
         """Drop all: what an old epoch admitted is not completed in a new one."""
-        self.asked.clear()
+        self._pending.clear()
         self._timer.move()
 
     def _expire(self, now: float) -> None:
         """Drop those that waited too long."""
-        for request in [r for r, copying in self.asked.items() if copying.expires <= now]:
-            del self.asked[request]
+        for request in [r for r, copy in self._pending.items() if copy.expires <= now]:
+            del self._pending[request]
 
-    def _take(self, copying: _Copying, wanted: Wanted, entry: bytes) -> bool:
+    def _store_entry(self, copy: _PendingCopy, wanted: WantedEntry, entry: bytes) -> bool:
         store, offset = self._store, wanted.offset
-        free = {State.EMPTY, State.DAMAGED}
-        if copying.replace:
-            free |= {State.DATA, State.JUNK}
+        writable_states = {State.EMPTY, State.DAMAGED}
+        if copy.replace:
+            writable_states |= {State.DATA, State.JUNK}
         tentative = store.tentative.get(offset)
         if tentative is not None and tentative.name[:2] == (wanted.entry_id, wanted.digest):
             # A forward brought it meanwhile; who asked for it knows it to be durable above.
             store.confirm(offset)
             return True
-        if store.state(offset) not in free:
+        if store.state(offset) not in writable_states:
             # A forward brought it meanwhile, or it was trimmed; the request will see.
             return True
         size = len(entry)
-        fits = store.has_room(size, reserve=copying.reserve)
+        fits = store.has_room(size, reserve=copy.reserve)
         if not (fits or store.has_completion_room(size)):
             return False
-        store.put_data(offset, copying.epoch, wanted.entry_id, wanted.digest, entry)
+        store.put_data(offset, copy.epoch, wanted.entry_id, wanted.digest, entry)
         return True
 
-    def _ask(self, copying: _Copying) -> list[Effect]:
+    def _send_copy(self, copy: _PendingCopy) -> list[Effect]:
         request = self.new_request()
-        self.asked[request] = copying
+        self._pending[request] = copy
         self._timer.move()
-        offsets = tuple(sorted(copying.wanted)[:HELD_MAX])
-        return [Send(copying.source, Copy(request, copying.epoch, offsets[0], offsets))]
+        offsets = tuple(sorted(copy.wanted)[:HELD_MAX])
+        return [Send(copy.source, Copy(request, copy.epoch, offsets[0], offsets))]

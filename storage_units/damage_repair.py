@@ -31,7 +31,7 @@ from corfu.timers import Timers
 from corfu.types import Offset, RequestId
 
 from .context import UnitContext
-from .copies import Copies, Wanted
+from .copies import EntryCopier, WantedEntry
 from .state import ChainPosition
 
 _AT_ONCE = 16
@@ -48,9 +48,9 @@ _ROUND_S_MAX = 30.0
 class Mending:
     """Goes over what is damaged, in rounds."""
 
-    def __init__(self, context: UnitContext, copies: Copies, timers: Timers) -> None:
+    def __init__(self, context: UnitContext, copies: EntryCopier, timers: Timers) -> None:
         self._context = context
-        self._copies = copies
+        self._copier = copies
         self._queue: deque[Offset] = deque()
         self._asked: dict[Offset, tuple[RequestId, float]] = {}
         self._round = 0
@@ -137,16 +137,16 @@ class Mending:
         # Another unit each round: the copy of one may be damaged, too.
         others = position.chain[1:]
         source = others[self._round % len(others)].address
-        origin = self._copies.new_request()
+        origin = self._copier.new_request()
         self._asked[offset] = (origin, now + _ANSWER_S)
-        wanted = [Wanted(offset, name.entry_id, name.digest)]
+        wanted = [WantedEntry(offset, name.entry_id, name.digest)]
         epoch = context.unit_state.sealed
-        return self._copies.start(
+        return self._copier.start(
             origin, source, epoch, wanted, lambda _: [], now, reserve=False
         )  # fmt: skip
 
     def _ask_head(self, offset: Offset, position: ChainPosition, now: float) -> list[Effect]:
-        request = self._copies.new_request()
+        request = self._copier.new_request()
         self._asked[offset] = (request, now + _ANSWER_S)
         epoch, end = self._context.unit_state.sealed, Offset(offset + 1)
         fill = Fill(request, epoch, offset, end, only_if_written=True)

@@ -12,7 +12,7 @@ from corfu.messages import Fill, Filled, FillList, HeldOffset, NotWritten, Reaso
 from corfu.types import JUNK_ID, OFFSET_MAX, Address, Digest, Epoch, Offset, Range, State
 
 from .context import UnitContext
-from .copies import Copies, Wanted
+from .copies import EntryCopier, WantedEntry
 from .index import StoredEntry
 from .memory import TentativeEntry
 from .state import ChainPosition
@@ -232,15 +232,15 @@ def list_is_sane(position: ChainPosition, message: FillList) -> bool:
 class Fills:
     """Settles offsets: with what the head holds, else with junk."""
 
-    def __init__(self, context: UnitContext, copies: Copies, notices: Notices) -> None:
+    def __init__(self, context: UnitContext, copies: EntryCopier, notices: Notices) -> None:
         self._context = context
-        self._copies = copies
+        self._copier = copies
         self._notices = notices
 
     def fill(self, message: Fill, sender: Address, now: float) -> list[Effect]:
         """Handle a Fill at the head: turn it into a list, store its junk, pass it on."""
         context = self._context
-        refused = context.not_served(message, sender)
+        refused = context.check_epoch(message, sender)
         if refused is not None:
             return refused
         start, end = message.offset, message.end
@@ -300,7 +300,7 @@ class Fills:
         out.
         """
         context, client = self._context, message.client
-        refused = context.not_served(message, client)
+        refused = context.check_epoch(message, client)
         if refused is not None:
             return refused
         position = context.unit_state.chain_position_of_range(message.offset, message.end)
@@ -308,7 +308,7 @@ class Fills:
             return context.refuse(message, Reason.WRONG_UNIT, client)
         if not list_is_sane(position, message):
             return context.refuse(message, Reason.MALFORMED, client)
-        context.believe_window(message.end)
+        context.raise_window_end(message.end)
         if message.end > context.unit_state.window_end:
             return context.refuse(message, Reason.ABOVE_WINDOW, client)
         work = work_of_list(context.store, position, message)
@@ -336,8 +336,8 @@ class Fills:
         if work.lacking:
             if not context.store.has_completion_room(0):
                 return context.refuse(message, context.no_room(), client)
-            wanted = [Wanted(held.offset, held.entry_id, held.digest) for held in work.lacking]
-            return self._copies.start(
+            wanted = [WantedEntry(held.offset, held.entry_id, held.digest) for held in work.lacking]
+            return self._copier.start(
                 message.request,
                 sender,
                 message.epoch,

@@ -39,7 +39,7 @@ class FolderError(CorfuError):
     """The data folder cannot be used as it is; nothing was changed."""
 
 
-class LeftError(FolderError):
+class UnitRemovedError(FolderError):
     """The unit left the cluster, and nothing that the folder holds counts any more."""
 
 
@@ -65,14 +65,14 @@ class UnitIdentity(Struct, frozen=True):
     boot_id: str
     clean: bool
 
-    def may_have_lost(self, boot_id: str) -> bool:
+    def may_have_lost_data(self, boot_id: str) -> bool:
         """Tell whether a stop of the machine may have taken what the unit acknowledged.
 
         In sync mode `os` that was in the page cache, which survives a kill of the process alone.
         """
         return self.sync is SyncMode.OS and not self.clean and self.boot_id != boot_id
 
-    def reborn(self, incarnation: Incarnation, bound: Offset) -> UnitIdentity:
+    def with_new_incarnation(self, incarnation: Incarnation, bound: Offset) -> UnitIdentity:
         """Return the same folder under a new incarnation; below `bound` the old one counts.
 
         What the old one took over from still earlier ones counts below their bounds alone.

@@ -38,8 +38,8 @@ from .identity import (
     IDENTITY_NAME,
     WITH_KEYS_VERSION,
     FolderError,
-    LeftError,
     UnitIdentity,
+    UnitRemovedError,
     identity_operations,
     identity_version,
     read_identity,
@@ -243,7 +243,7 @@ class UnitProcess:
             worker=self._worker, log=self._log, had_rules=self._version == WITH_KEYS_VERSION,
         )  # fmt: skip
         self._keep_old_versions_out()
-        if identity.may_have_lost(self._boot_id):
+        if identity.may_have_lost_data(self._boot_id):
             self._start_waiting()
             return
         if identity.sync is SyncMode.OS:
@@ -465,7 +465,7 @@ class UnitProcess:
         """Become a new incarnation: the old one was left out, and may hold values that lost."""
         identity = self.identity
         if bound is None:
-            raise LeftError(
+            raise UnitRemovedError(
                 f"unit {identity.unit} left the cluster, and nothing that it holds counts any "
                 "more: format it anew (corfu-storage format --force)"
             )

@@ -77,7 +77,7 @@ class Answering:
         What the tail unit holds, the whole chain holds durably, so it can never be unread.
         """
         context = self._context
-        refused = context.not_served(message, sender)
+        refused = context.check_epoch(message, sender)
         if refused is not None:
             return refused
         if not message.offset < message.end <= OFFSET_MAX:
@@ -202,7 +202,7 @@ class Reads(Answering):
 
     def _copy(self, message: Copy, sender: Address, _now: float) -> list[Effect]:
         context = self._context
-        refused = context.not_served(message, sender)
+        refused = context.check_epoch(message, sender)
         if refused is not None:
             return refused
         offsets = message.offsets

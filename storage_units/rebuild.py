@@ -27,16 +27,16 @@ from corfu.types import (
 
 from .context import UnitContext
 from .control import INSPECT_OFFSET_US
-from .copies import Copies, Wanted
+from .copies import EntryCopier, WantedEntry
 from .index import StoredEntry
 
 
-class Rebuilds:
+class RebuildHandler:
     """Makes what is held equal to what the leader lists."""
 
-    def __init__(self, context: UnitContext, copies: Copies) -> None:
+    def __init__(self, context: UnitContext, copies: EntryCopier) -> None:
         self._context = context
-        self._copies = copies
+        self._copier = copies
 
     def rebuild(
         self, message: Rebuild, sender: Address, now: float, copied: int = 0
@@ -54,16 +54,16 @@ class Rebuilds:
             return self._refuse(message, Reason.ABOVE_WINDOW, sender)
         if not store.has_junk_room(2 + len(message.items)):
             return self._refuse(message, context.no_room(), sender)
-        if self._copies.busy(message.request, now):
+        if self._copier.busy(message.request, now):
             return []
         context.scheduler.charge(2 * INSPECT_OFFSET_US * len(message.items))
         store.raise_marks(message.trim_mark, message.closed_until)
-        unnamed = [item.offset for item in message.items if self._must_look(item)]
+        unnamed = [item.offset for item in message.items if self._needs_disk_read(item)]
         if unnamed:
             return self._load_first(message, unnamed, sender, copied)
-        wanted: dict[UnitId, list[Wanted]] = {}
+        wanted: dict[UnitId, list[WantedEntry]] = {}
         for item in message.items:
-            self._take(item, message, wanted)
+            self._apply_item(item, message, wanted)
         if not wanted:
             # What counts is what is held in the end, whatever was done for it.
             wrong = [item.offset for item in message.items if not self._holds(item)]
@@ -73,18 +73,18 @@ class Rebuilds:
             done = RebuildDone(message.request, unit_state.unit, unit_state.incarnation, copied)
             return [Send(sender, done)]
         assert unit_state.layout is not None
-        known = {unit.id: unit.address for unit in unit_state.layout.units}
+        addresses = {unit.id: unit.address for unit in unit_state.layout.units}
         source, values = next(iter(wanted.items()))
-        if source not in known:
+        if source not in addresses:
             return self._refuse(message, Reason.MALFORMED, sender)
 
         def then(later: float) -> list[Effect]:
             size = sum(store.length_bound(value.offset) for value in values)
             return self.rebuild(message, sender, later, copied + size)
 
-        return self._copies.start(
+        return self._copier.start(
             message.request,
-            known[source],
+            addresses[source],
             message.epoch,
             values,
             then,
@@ -97,7 +97,7 @@ class Rebuilds:
         sealed = self._context.unit_state.sealed
         return [Send(sender, Refused(message.request, sealed, Offset(0), reason))]
 
-    def _must_look(self, item: RebuildItem) -> bool:
+    def _needs_disk_read(self, item: RebuildItem) -> bool:
         """Tell whether the name of what is held must be read from disk, to compare it."""
         store = self._context.store
         held = item.state is State.DATA and store.state(item.offset) is State.DATA
@@ -123,24 +123,24 @@ class Rebuilds:
         name = store.entry_name(offset)
         return name is not None and name[:2] == (item.entry_id, item.digest)
 
-    def _take(
-        self, item: RebuildItem, message: Rebuild, wanted: dict[UnitId, list[Wanted]]
+    def _apply_item(
+        self, item: RebuildItem, message: Rebuild, wanted: dict[UnitId, list[WantedEntry]]
     ) -> None:
         store, offset = self._context.store, item.offset
         state = store.state(offset)
         if state in (State.TRIMMED, State.LOST):
             return
-        here = Range(offset, Offset(offset + 1))
+        offsets = Range(offset, Offset(offset + 1))
         match item.state:
             case State.LOST:
-                store.put_lost([here])
+                store.put_lost([offsets])
             case State.JUNK:
                 if state is not State.JUNK:
-                    store.put_junk(here, 1, message.epoch)
+                    store.put_junk(offsets, 1, message.epoch)
             case State.DATA if item.source is not None:
                 name = store.entry_name(offset) if state is State.DATA else None
                 if name is None or name[:2] != (item.entry_id, item.digest):
-                    value = Wanted(offset, item.entry_id, item.digest)
+                    value = WantedEntry(offset, item.entry_id, item.digest)
                     wanted.setdefault(item.source, []).append(value)
             case _:
                 # No chain holds anything else; the comparison in the end shows it.

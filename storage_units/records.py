@@ -34,7 +34,7 @@ from corfu.types import (
 )
 
 _ZERO_ID = bytes(16)
-_RUN = struct.Struct("<QQ")
+_END_AND_STEP = struct.Struct("<QQ")
 
 
 class RecordKind(enum.IntEnum):
@@ -80,26 +80,28 @@ def data_record(
     return JournalRecord(RecordKind.DATA, flags, offset, epoch, entry_id, entry, digest)
 
 
-def confirmed_record(run: Range, step: int, epoch: Epoch) -> JournalRecord:
-    """Return the record that ends the tentative time of every `step`-th offset of `run`."""
-    fields = _RUN.pack(run.end, step)
-    return JournalRecord(RecordKind.CONFIRMED, 0, run.start, epoch, fields, b"")
+def confirmed_record(offsets: Range, step: int, epoch: Epoch) -> JournalRecord:
+    """Return the record that ends the tentative time of every `step`-th offset of `offsets`."""
+    fields = _END_AND_STEP.pack(offsets.end, step)
+    return JournalRecord(RecordKind.CONFIRMED, 0, offsets.start, epoch, fields, b"")
 
 
-def junk_record(run: Range, step: int, epoch: Epoch) -> JournalRecord:
-    """Return the record that makes every `step`-th offset of `run`, from its start, junk."""
-    fields = _RUN.pack(run.end, step)
-    return JournalRecord(RecordKind.JUNK, 0, run.start, epoch, fields, b"")
+def junk_record(offsets: Range, step: int, epoch: Epoch) -> JournalRecord:
+    """Return the record that makes every `step`-th offset of `offsets`, from its start, junk."""
+    fields = _END_AND_STEP.pack(offsets.end, step)
+    return JournalRecord(RecordKind.JUNK, 0, offsets.start, epoch, fields, b"")
 
 
 def lost_record(lost: Range, epoch: Epoch) -> JournalRecord:
     """Return the record that says: the sequencer declared this range lost."""
-    return JournalRecord(RecordKind.LOST, 0, lost.start, epoch, _RUN.pack(lost.end, 0), b"")
+    return JournalRecord(
+        RecordKind.LOST, 0, lost.start, epoch, _END_AND_STEP.pack(lost.end, 0), b""
+    )
 
 
-def run_of(header: RecordHeader) -> tuple[Range, int]:
+def range_of(header: RecordHeader) -> tuple[Range, int]:
     """Return the range and the step in the header of a JUNK, LOST or CONFIRMED record."""
-    end, step = _RUN.unpack(header.entry_id)
+    end, step = _END_AND_STEP.unpack(header.entry_id)
     return Range(Offset(header.offset), Offset(end)), step
 
 
@@ -108,12 +110,12 @@ def seal_record(epoch: Epoch, before: Epoch) -> JournalRecord:
     return JournalRecord(RecordKind.SEAL, 0, before, epoch, _ZERO_ID, b"")
 
 
-def clip_run(header: RecordHeader, bound: int) -> RecordHeader:
+def clip_range(header: RecordHeader, bound: int) -> RecordHeader:
     """Shorten a run that an earlier incarnation wrote to the offsets below its bound."""
     if header.kind not in (RecordKind.JUNK, RecordKind.CONFIRMED):
         return header
-    run, step = run_of(header)
-    return header._replace(entry_id=_RUN.pack(min(run.end, bound), step))
+    offsets, step = range_of(header)
+    return header._replace(entry_id=_END_AND_STEP.pack(min(offsets.end, bound), step))
 
 
 def layout_record(layout: Layout) -> JournalRecord:

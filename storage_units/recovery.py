@@ -53,7 +53,7 @@ from .index import (
     pack_cell,
 )
 from .memory import TentativeEntry
-from .records import FLAG_TENTATIVE, OFFSET_KINDS, RecordKind, clip_run, run_of
+from .records import FLAG_TENTATIVE, OFFSET_KINDS, RecordKind, clip_range, range_of
 from .settings import UnitSettings
 from .state import UnitState
 from .store import Store
@@ -110,7 +110,7 @@ def recover_store(
             replay=replay.record,
             opening=replay.opening,
             skip=replay.skip,
-            clip=clip_run,
+            clip=clip_range,
             native=native,
         )
     except JournalLostError as error:
@@ -158,10 +158,10 @@ class Replayer:
             return False
         self._unit_state.closed_until = max(self._unit_state.closed_until, index.closed_until)
         for run in index.runs:
-            self._junk(run)
+            self._index_junk(run)
         self._index.load(serial, index.offsets, index.cells)
-        for offset, known_as in index.names.items():
-            self._indexed_names[offset] = (self._index.get(offset), known_as)
+        for offset, entry_name in index.names.items():
+            self._indexed_names[offset] = (self._index.get(offset), entry_name)
         self._indexed.add(serial)
         return True
 
@@ -170,25 +170,25 @@ class Replayer:
         offset = Offset(header.offset)
         # Nearly all records are of this kind, and a start waits for each of them.
         if header.kind == _DATA:
-            self._take_data(offset, place, header)
+            self._replay_data(offset, place, header)
             return
         match RecordKind(header.kind):
             case RecordKind.JUNK:
-                run, step = run_of(header)
+                run, step = range_of(header)
                 cell = pack_cell(State.JUNK, place)
                 junk = JunkRun(run.start, run.end, step, cell)
-                self._junk(junk)
-                self._log(place.serial).runs.append(junk)
+                self._index_junk(junk)
+                self._file_log(place.serial).runs.append(junk)
             case RecordKind.CONFIRMED:
-                self._take_confirmed(*run_of(header))
+                self._replay_confirmed(*range_of(header))
             case RecordKind.LOST:
-                self._unit_state.add_lost(run_of(header)[0])
+                self._unit_state.add_lost(range_of(header)[0])
             case RecordKind.LAYOUT:
-                self._take_layout(place, body)
+                self._replay_layout(place, body)
             case RecordKind.STATE:
-                self._apply_state_record(place, body)
+                self._replay_state(place, body)
             case RecordKind.SEAL | RecordKind.TRIM | RecordKind.CLOSED | RecordKind.FROZEN:
-                self._take_small(header)
+                self._replay_header_only(header)
             case RecordKind.DATA:
                 raise AssertionError("taken above")
 
@@ -198,10 +198,10 @@ class Replayer:
 
     def store(self, recovered: Recovered, settings: UnitSettings) -> Store:
         """Return the store, once all records were taken."""
-        self._take_names()
+        self._load_indexed_names()
         for damage in recovered.damage:
-            self._take_damage(damage)
-        self._take_doubt(recovered)
+            self._record_damage(damage)
+        self._record_doubt(recovered)
         unit_state, index = self._unit_state, self._index
         unit_state.restart()
         index.drop_below(unit_state.trim_mark, 2**63)
@@ -226,16 +226,16 @@ class Replayer:
             native=self._native,
         )
 
-    def _log(self, serial: int) -> FileLog:
+    def _file_log(self, serial: int) -> FileLog:
         log = self._logs.get(serial)
         if log is None:
             log = self._logs[serial] = FileLog()
         return log
 
-    def _take_data(self, offset: Offset, place: Location, header: RecordHeader) -> None:
+    def _replay_data(self, offset: Offset, place: Location, header: RecordHeader) -> None:
         tentative = bool(header.flags & FLAG_TENTATIVE)
         self._index.set(offset, pack_cell(TENTATIVE if tentative else State.DATA, place))
-        log = self._logs.get(place.serial) or self._log(place.serial)
+        log = self._logs.get(place.serial) or self._file_log(place.serial)
         log.blocks.add(offset // INDEX_BLOCK_OFFSETS)
         if offset >= self._unit_state.closed_until:
             self._names[offset] = _name(header)
@@ -244,7 +244,7 @@ class Replayer:
             epoch = Epoch(header.epoch)
             self._tentative[offset] = TentativeEntry(_name(header), epoch, place.serial, -1)
 
-    def _take_confirmed(self, run: Range, step: int) -> None:
+    def _replay_confirmed(self, run: Range, step: int) -> None:
         self._confirmed.append((run, step))
         for number in range(run.start, run.end, step):
             cell = self._index.get(number)
@@ -255,7 +255,7 @@ class Replayer:
     def _was_confirmed(self, offset: Offset) -> bool:
         return any(offset in range(run.start, run.end, step) for run, step in self._confirmed)
 
-    def _suspect(self, header: RecordHeader) -> EntryName | None:
+    def _suspect_name(self, header: RecordHeader) -> EntryName | None:
         """Return the name that a bad record's offset is known by to others.
 
         None for a tentative entry: with a name a reader would take another unit's copy, which may
@@ -276,11 +276,11 @@ class Replayer:
                 found[offset] = entry
         return found
 
-    def _junk(self, run: JunkRun) -> None:
+    def _index_junk(self, run: JunkRun) -> None:
         for offset in range(run.start, run.end, run.step):
             self._index.set(offset, run.cell)
 
-    def _take_layout(self, place: Location, body: bytes) -> None:
+    def _replay_layout(self, place: Location, body: bytes) -> None:
         try:
             layout = schema.unpack(Layout, body)
         except WireError as error:
@@ -288,14 +288,14 @@ class Replayer:
         self._unit_state.layout = layout
         self._index.expect_step(self._unit_state.step)
 
-    def _apply_state_record(self, place: Location, body: bytes) -> None:
+    def _replay_state(self, place: Location, body: bytes) -> None:
         try:
-            self._unit_state.take_opening(body)
+            self._unit_state.merge_state_record(body)
         except WireError as error:
             raise CorruptionError(journal_name(place.serial), str(error)) from error
         self._index.expect_step(self._unit_state.step)
 
-    def _take_small(self, header: RecordHeader) -> None:
+    def _replay_header_only(self, header: RecordHeader) -> None:
         unit_state = self._unit_state
         if header.kind == RecordKind.SEAL and header.epoch > unit_state.sealed:
             unit_state.sealed = Epoch(header.epoch)
@@ -312,7 +312,7 @@ class Replayer:
         elif header.kind == RecordKind.FROZEN:
             unit_state.frozen = True
 
-    def _take_names(self) -> None:
+    def _load_indexed_names(self) -> None:
         """Take the names in the index files, of records that still count."""
         for offset, (cell, name) in self._indexed_names.items():
             if self._index.get(offset) != cell:
@@ -323,7 +323,7 @@ class Replayer:
                 self._names[offset] = name
         self._indexed_names.clear()
 
-    def _take_damage(self, damage: Damage) -> None:
+    def _record_damage(self, damage: Damage) -> None:
         """Take a bad record from before a mark: it was durable, so perhaps acknowledged."""
         serial = journal_serial(damage.file)
         assert serial is not None
@@ -338,11 +338,11 @@ class Replayer:
             self._suspicion.serials.add(serial)
             return
         if header.kind != RecordKind.DATA:
-            self._take_headline(header)
+            self._salvage_header(header)
             return
         place = Location(serial, damage.position, record_bytes(header.body_bytes))
         known = self._index.get(header.offset)
-        if known and _after(known, place):
+        if known and _is_after(known, place):
             # A sound record came later: it was repaired.
             return
         offset = Offset(header.offset)
@@ -354,11 +354,11 @@ class Replayer:
             f"the entry at offset {offset} fails its digest"
         )
         self._index.set(offset, pack_cell(State.DAMAGED, place))
-        self._log(serial).blocks.add(offset // INDEX_BLOCK_OFFSETS)
+        self._file_log(serial).blocks.add(offset // INDEX_BLOCK_OFFSETS)
         self._names.pop(offset, None)
-        self._suspicion.add(offset, self._suspect(header))
+        self._suspicion.add(offset, self._suspect_name(header))
 
-    def _take_doubt(self, recovered: Recovered) -> None:
+    def _record_doubt(self, recovered: Recovered) -> None:
         """Take what was never marked and is not whole: it may have been durable, or not."""
         suspicion = self._suspicion
         suspicion.unknown = suspicion.unknown or recovered.doubt.unknown or bool(recovered.missing)
@@ -371,13 +371,13 @@ class Replayer:
             suspicion.tell(f"{journal_name(serial)} is missing: what it held cannot be told")
         for header in recovered.doubt.named:
             if header.kind != RecordKind.DATA:
-                self._take_headline(header)
+                self._salvage_header(header)
             elif not self._index.get(header.offset):
                 # With a sound record of the offset it is settled: that is what counts.
-                suspicion.add(Offset(header.offset), self._suspect(header))
+                suspicion.add(Offset(header.offset), self._suspect_name(header))
                 suspicion.doubtful.add(Offset(header.offset))
 
-    def _take_headline(self, header: RecordHeader) -> None:
+    def _salvage_header(self, header: RecordHeader) -> None:
         """Take what the header alone says of a layout or standing whose body is bad.
 
         The body needs no repair: a unit serves nothing before the next epoch's layout comes.
@@ -400,5 +400,5 @@ def _name(header: RecordHeader) -> EntryName:
     return EntryName(EntryId(header.entry_id), Digest(header.body_digest), header.body_bytes)
 
 
-def _after(cell: int, place: Location) -> bool:
+def _is_after(cell: int, place: Location) -> bool:
     return (cell >> SERIAL_AT, cell_place(cell).position) > (place.serial, place.position)

@@ -26,18 +26,18 @@ from corfu.types import (
 )
 
 from .context import UnitContext
-from .control import INSPECT_OFFSET_US, Control
-from .copies import Copies, Wanted
+from .control import INSPECT_OFFSET_US, ControlHandler
+from .copies import EntryCopier, WantedEntry
 from .index import JUNK_NAME, StoredEntry
 
 
-class Repair:
+class ResolveHandler:
     """Tells what is held, and takes the leader's verdicts on what is damaged or in doubt."""
 
-    def __init__(self, context: UnitContext, control: Control, copies: Copies) -> None:
+    def __init__(self, context: UnitContext, control: ControlHandler, copies: EntryCopier) -> None:
         self._context = context
         self._control = control
-        self._copies = copies
+        self._copier = copies
 
     def inspect(self, message: Inspect, sender: Address) -> list[Effect]:
         """Handle an Inspect, in any epoch: all that is known of up to 1,024 offsets."""
@@ -58,7 +58,7 @@ class Repair:
             state = store.state(offset)
             if state is State.EMPTY or state is State.TRIMMED:
                 continue
-            if state is State.DAMAGED and self._unheard_of(offset):
+            if state is State.DAMAGED and self._belongs_to_other_chain(offset):
                 continue
             name = JUNK_NAME
             if state is State.DATA:
@@ -85,7 +85,7 @@ class Repair:
         )
         return [Send(sender, inspected)]
 
-    def _unheard_of(self, offset: Offset) -> bool:
+    def _belongs_to_other_chain(self, offset: Offset) -> bool:
         """Tell whether an offset counts as damaged only because it lies below closed_until.
 
         If it is another chain's, there is nothing to say about it.
@@ -123,15 +123,15 @@ class Repair:
             return self._control.refuse(message, Reason.ABOVE_WINDOW, sender)
         if not context.store.has_order_room(1 + len(message.items)):
             return self._control.refuse(message, context.no_room(), sender)
-        wanted: dict[Address, list[Wanted]] = {}
+        wanted: dict[Address, list[WantedEntry]] = {}
         for item in message.items:
-            reason = self._settle(item, message, wanted)
+            reason = self._apply_resolution(item, message, wanted)
             if reason is not None:
                 return self._control.refuse(message, reason, sender)
         if wanted:
             # One source after the other; the rest when the message is handled anew.
             source, values = next(iter(wanted.items()))
-            return self._copies.start(
+            return self._copier.start(
                 message.request,
                 source,
                 message.epoch,
@@ -152,14 +152,14 @@ class Repair:
         position = self._context.unit_state.chain_position_of(offset)
         return position is not None and position.previous is None
 
-    def _settle(
-        self, item: Resolution, message: Resolve, wanted: dict[Address, list[Wanted]]
+    def _apply_resolution(
+        self, item: Resolution, message: Resolve, wanted: dict[Address, list[WantedEntry]]
     ) -> Reason | None:
         """Apply one verdict, or note what must be copied for it; returns why it cannot be."""
         context = self._context
         store, offset = context.store, item.offset
         state = store.state_at_head(offset)
-        sound = state in (State.DATA, State.JUNK)
+        intact = state in (State.DATA, State.JUNK)
         match item.state:
             case _ if state in (State.TRIMMED, State.LOST):
                 return None
@@ -168,17 +168,17 @@ class Repair:
             case State.EMPTY:
                 # Below closed_until it was decided, so it cannot have been empty. And what is
                 # sound here is the head's decision, which nobody else's EMPTY can undo.
-                if not sound and offset >= context.unit_state.closed_until:
+                if not intact and offset >= context.unit_state.closed_until:
                     store.settle_empty(offset)
             case State.JUNK:
-                if not sound:
-                    run = Range(offset, Offset(offset + 1))
-                    store.put_junk(run, 1, message.epoch)
+                if not intact:
+                    offsets = Range(offset, Offset(offset + 1))
+                    store.put_junk(offsets, 1, message.epoch)
             case State.DATA:
                 if item.source is None:
                     return Reason.MALFORMED
-                if not sound:
-                    value = Wanted(offset, item.entry_id, item.digest)
+                if not intact:
+                    value = WantedEntry(offset, item.entry_id, item.digest)
                     wanted.setdefault(item.source, []).append(value)
                     return None
                 name = store.entry_name(offset)

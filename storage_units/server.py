@@ -38,7 +38,7 @@ from corfu.runtime.standard_streams import occupy_standard_streams
 from corfu.runtime.udp import bind_udp
 from corfu.types import Address, ClusterId, Incarnation, SyncMode, UnitId
 
-from .identity import FolderError, LeftError, read_identity
+from .identity import FolderError, UnitRemovedError, read_identity
 from .process import UnitProcess, format_unit
 from .settings import JOURNAL_MB, JOURNAL_MB_DEFAULT, UnitSettings
 
@@ -84,7 +84,7 @@ def _ending(options: argparse.Namespace, log: ServerLog | None, work: Callable[[
     """Return the exit status of `work`, also where it raises what it is documented to."""
     try:
         return work()
-    except LeftError as error:
+    except UnitRemovedError as error:
         return _complain(f"{options.folder}: {error}", STATUS_LEFT, log)
     except (FolderError, CorruptionError) as error:
         return _complain(f"{options.folder}: {error}", STATUS_FOLDER, log)

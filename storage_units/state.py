@@ -98,7 +98,7 @@ def _chain_position(
     )
 
 
-class _Written(Struct, frozen=True):
+class _StoredState(Struct, frozen=True):
     """The small state as it opens each journal file."""
 
     sealed: Epoch
@@ -164,7 +164,7 @@ class UnitState(Struct):
         """It was sealed before this process began, and serves nothing before a newer epoch."""
         return self.recovered_epoch > 0 and not self.served
 
-    def take_layout(self, layout: Layout) -> None:
+    def install_layout(self, layout: Layout) -> None:
         """Take the layout of the sealed epoch, and the seats that it gives."""
         self.layout = layout
         self.chain_positions = chain_positions_of(layout, self.unit, self.incarnation)
@@ -224,10 +224,10 @@ class UnitState(Struct):
         self.lost = merged
         return True
 
-    def opening(self) -> JournalRecord:
+    def state_record(self) -> JournalRecord:
         """Return the record that opens each journal file."""
         self.lost = [known for known in self.lost if known.end > self.trim_mark]
-        written = _Written(
+        stored = _StoredState(
             self.sealed,
             self.epoch_before,
             self.layout,
@@ -238,27 +238,27 @@ class UnitState(Struct):
             self.frozen,
         )
         return JournalRecord(
-            RecordKind.STATE, 0, self.trim_mark, self.sealed, bytes(16), schema.pack(written)
+            RecordKind.STATE, 0, self.trim_mark, self.sealed, bytes(16), schema.pack(stored)
         )
 
-    def take_opening(self, body: bytes) -> None:
+    def merge_state_record(self, body: bytes) -> None:
         """Take over what an opening record says, where it is newer.
 
         Raises:
             WireError: The body is none of ours.
         """
-        written = schema.unpack(_Written, body)
-        if written.sealed > self.sealed:
-            self.sealed, self.epoch_before = written.sealed, written.epoch_before
-        if written.layout is not None and (
-            self.layout is None or written.layout.epoch > self.layout.epoch
+        stored = schema.unpack(_StoredState, body)
+        if stored.sealed > self.sealed:
+            self.sealed, self.epoch_before = stored.sealed, stored.epoch_before
+        if stored.layout is not None and (
+            self.layout is None or stored.layout.epoch > self.layout.epoch
         ):
-            self.layout = written.layout
-        self.trim_mark = max(self.trim_mark, written.trim_mark)
-        self.closed_until = max(self.closed_until, written.closed_until)
-        self.window_end = max(self.window_end, written.window_end)
-        self.frozen = self.frozen or written.frozen
-        for lost in written.lost:
+            self.layout = stored.layout
+        self.trim_mark = max(self.trim_mark, stored.trim_mark)
+        self.closed_until = max(self.closed_until, stored.closed_until)
+        self.window_end = max(self.window_end, stored.window_end)
+        self.frozen = self.frozen or stored.frozen
+        for lost in stored.lost:
             self.add_lost(lost)
 
     def restart(self) -> None:

@@ -61,17 +61,17 @@ from corfu.types import OFFSET_MAX, Address, Incarnation, Offset
 
 from . import memory
 from .context import UnitContext
-from .control import Control, ControlRequest
-from .copies import Copies
+from .control import ControlHandler, ControlRequest
+from .copies import EntryCopier
 from .damage_repair import Mending
 from .fast_path import UnitFastPath
 from .fills import Fills
 from .index import least_bytes
 from .loads import Loads
-from .pings import Neighbours
+from .pings import SuccessorMonitor
 from .reads import FilteredReads, Reads
-from .rebuild import Rebuilds
-from .resolve import Repair
+from .rebuild import RebuildHandler
+from .resolve import ResolveHandler
 from .scrub import Scrubbing
 from .settings import UnitSettings
 from .store import Store
@@ -125,15 +125,15 @@ class StorageUnit:
         self._store = store
         self._loads = loads
         timers = self.timers = Timers()
-        self._copies = Copies(store, settings, session, timers)
+        self._copier = EntryCopier(store, settings, session, timers)
         self._step_at = 0.0
         self._step_timer = timers.add(self._step, self._step_deadline, early=True)
         self._damaged = bool(store.suspicion.named)
         """Whether anything was known to be damaged after the last event."""
         parts = native or memory
-        self._notices = Notices(context, self._copies, parts.Confirmations(), parts.EarlyNotices())
+        self._notices = Notices(context, self._copier, parts.Confirmations(), parts.EarlyNotices())
         self._writes = Writes(context, self._notices)
-        self._fills = Fills(context, self._copies, self._notices)
+        self._fills = Fills(context, self._copier, self._notices)
         self._reads = Reads(context, parts.ParkedReads(), timers)
         self._filtered = FilteredReads(context, parts.ParkedReads(), timers)
         self._fast_path = (
@@ -143,19 +143,19 @@ class StorageUnit:
                 native, context, self._notices, self._reads, self._filtered, session=session
             )
         )
-        self._neighbours = Neighbours(
-            store.unit_state, settings.ping_interval_s, self._copies.new_request, timers
+        self._neighbours = SuccessorMonitor(
+            store.unit_state, settings.ping_interval_s, self._copier.new_request, timers
         )
-        self._control = Control(
+        self._control = ControlHandler(
             context,
             session=session,
             on_seal=self._end_epoch,
             on_install=self._installed,
             silent=self._neighbours.silent,
         )
-        self._repair = Repair(context, self._control, self._copies)
-        self._rebuilds = Rebuilds(context, self._copies)
-        self._mending = Mending(context, self._copies, timers)
+        self._repair = ResolveHandler(context, self._control, self._copier)
+        self._rebuilds = RebuildHandler(context, self._copier)
+        self._mending = Mending(context, self._copier, timers)
         self._scrubbing = Scrubbing(context, timers)
         self._takers = self._table()
         self._serving_followers = False
@@ -379,7 +379,7 @@ class StorageUnit:
         return effects
 
     def _end_epoch(self, now: float) -> None:
-        self._copies.sealed()
+        self._copier.sealed()
         self._notices.sealed()
         self._reads.expire_below(OFFSET_MAX, now)
         self._filtered.expire_below(OFFSET_MAX, now)
@@ -418,7 +418,7 @@ class StorageUnit:
             Rebuild: self._rebuild,
             **dict.fromkeys(ordered, self._order),
             # What units say to each other, and what answers this unit's own requests.
-            Entries: self._copies.received,
+            Entries: self._copier.received,
             Ping: self._ping,
             Pong: self._pong,
             **dict.fromkeys(answers, self._answered),

@@ -25,7 +25,7 @@ from corfu.messages import (
 from corfu.types import JUNK_ID, OFFSET_MAX, Address, EntryId, Epoch, Offset, State
 
 from .context import UnitContext
-from .copies import Copies
+from .copies import EntryCopier
 from .index import EntryName, StoredEntry, entry_digest
 from .memory import Confirmation, Confirmations, ConfirmTo, EarlyNotices, TentativeEntry
 from .state import ChainPosition
@@ -52,7 +52,7 @@ class Writes:
     ) -> ChainPosition | list[Effect]:
         """Return the seat for what a client sends, or the refusal."""
         context = self._context
-        refused = context.not_served(message, sender)
+        refused = context.check_epoch(message, sender)
         if refused is not None:
             return refused
         unit_state, offset = context.unit_state, message.offset
@@ -67,7 +67,7 @@ class Writes:
         # could otherwise be told junk first and find its entry stored later.
         if offset < unit_state.layout.first_offset:
             return context.refuse(message, Reason.BELOW_FIRST_OFFSET, sender)
-        context.believe_window(message.window_end)
+        context.raise_window_end(message.window_end)
         # Rule `window-end`: one stray offset would count as the local tail and look as if the
         # sequencer had lost its state.
         if offset >= unit_state.window_end:
@@ -198,7 +198,7 @@ class Writes:
         Refusals go to the client, who owns every retry.
         """
         context, client = self._context, message.client
-        refused = context.not_served(message, client)
+        refused = context.check_epoch(message, client)
         if refused is not None:
             return refused
         unit_state, offset = context.unit_state, message.offset
@@ -209,12 +209,12 @@ class Writes:
         if position is None or position.previous is None:
             return context.refuse(message, Reason.WRONG_UNIT, client)
         if position.previous != sender:
-            context.tell_other_sender(sender, position.previous)
+            context.log_unexpected_sender(sender, position.previous)
             return context.refuse(message, Reason.WRONG_UNIT, client)
         assert unit_state.layout is not None
         if offset < unit_state.layout.first_offset:
             return context.refuse(message, Reason.BELOW_FIRST_OFFSET, client)
-        context.believe_window(Offset(offset + 1))
+        context.raise_window_end(Offset(offset + 1))
         if offset >= unit_state.window_end:
             return context.refuse(message, Reason.ABOVE_WINDOW, client)
         return self._forward_at(message, position, sender, now)
@@ -409,14 +409,14 @@ class Notices:
     def __init__(
         self,
         context: UnitContext,
-        copies: Copies,
+        copies: EntryCopier,
         confirmations: Confirmations,
         early_notices: EarlyNotices,
     ) -> None:
         self.confirmations = confirmations
         self.early_notices = early_notices
         self._context = context
-        self._copies = copies
+        self._copier = copies
 
     def forward_at_once(
         self, message: Write | Forward, position: ChainPosition, client: Address
@@ -449,7 +449,7 @@ class Notices:
 
         Ordered: it leaves when the entry is durable here, whether it came just now or before.
         """
-        request, entries = self._copies.new_request(), ((message.offset, message.entry_id),)
+        request, entries = self._copier.new_request(), ((message.offset, message.entry_id),)
         return Send(to, Durable(request, message.epoch, message.offset, entries))
 
     def take(self, message: Durable, sender: Address) -> list[Effect]:
@@ -459,7 +459,7 @@ class Notices:
         """
         context = self._context
         unit_state, store = context.unit_state, context.store
-        if context.not_served(message, sender) is not None:
+        if context.check_epoch(message, sender) is not None:
             return []
         confirmed: list[tuple[Offset, TentativeEntry]] = []
         for offset, entry_id in message.entries:
@@ -529,7 +529,7 @@ class Notices:
         for (to, epoch), entries in grouped.items():
             for at in range(0, len(entries), NOTICE_ENTRIES_MAX):
                 part = tuple(entries[at : at + NOTICE_ENTRIES_MAX])
-                request = self._copies.new_request()
+                request = self._copier.new_request()
                 effects.append(Send(to, Durable(request, epoch, part[0][0], part), ordered=False))
         return [*effects, *answers]
 

@@ -116,7 +116,7 @@ def _state_in(header: RecordHeader, body: bytes) -> tuple[int, int]:
         trim_mark, _, reserved = STATE.unpack(body)
         return trim_mark, reserved
     unit_state = UnitState(ClusterId(bytes(8)), UnitId(0), Incarnation(bytes(16)), SyncMode.ALWAYS)
-    unit_state.take_opening(body)
+    unit_state.merge_state_record(body)
     return unit_state.trim_mark, unit_state.window_end
 
 

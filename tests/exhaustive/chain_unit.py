@@ -17,15 +17,15 @@ from corfu.journal.recovery import allocate_spares
 from corfu.layout import Layout
 from corfu.messages import Entries, Filled, Install, Message, Seal, Stored, Written
 from corfu.storage_units.context import UnitContext
-from corfu.storage_units.control import Control
+from corfu.storage_units.control import ControlHandler
 from corfu.storage_units.damage_repair import Mending
 from corfu.storage_units.identity import UnitIdentity, read_identity
 from corfu.storage_units.index import STATE_MASK, OffsetIndex
-from corfu.storage_units.pings import Neighbours
+from corfu.storage_units.pings import SuccessorMonitor
 from corfu.storage_units.process import format_unit
-from corfu.storage_units.rebuild import Rebuilds
+from corfu.storage_units.rebuild import RebuildHandler
 from corfu.storage_units.recovery import recover_store
-from corfu.storage_units.resolve import Repair
+from corfu.storage_units.resolve import ResolveHandler
 from corfu.storage_units.scrub import Scrubbing
 from corfu.storage_units.settings import UnitSettings
 from corfu.storage_units.store import Store
@@ -343,7 +343,15 @@ _CANONICAL = Canonical(
         **{
             kind: (lambda part: None)
             for kind in (
-                *(Control, Journal, Mending, Neighbours, OffsetIndex, Rebuilds, Repair),
+                *(
+                    ControlHandler,
+                    Journal,
+                    Mending,
+                    SuccessorMonitor,
+                    OffsetIndex,
+                    RebuildHandler,
+                    ResolveHandler,
+                ),
                 *(Scrubbing, Timer, Timers, UnitSettings),
             )
         },

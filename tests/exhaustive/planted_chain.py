@@ -30,7 +30,7 @@ from corfu.storage_units import fills as fills_module
 from corfu.storage_units import recovery as recovery_module
 from corfu.storage_units import writes as writes_module
 from corfu.storage_units.context import UnitContext
-from corfu.storage_units.control import Control
+from corfu.storage_units.control import ControlHandler
 from corfu.storage_units.fills import Fills, HeadPlan, work_of_list
 from corfu.storage_units.records import RecordKind
 from corfu.storage_units.selection import Selector
@@ -174,31 +174,31 @@ def _refusal_before_durable() -> tuple[Patch, ...]:
 
 def _old_epoch_served() -> tuple[Patch, ...]:
     """A sealed unit goes on serving requests of the epoch before."""
-    not_served = UnitContext.not_served
+    check_epoch = UnitContext.check_epoch
 
     def careless(self: UnitContext, message: Any, to: Address) -> list[Effect] | None:
-        return None if message.epoch < self.unit_state.sealed else not_served(self, message, to)
+        return None if message.epoch < self.unit_state.sealed else check_epoch(self, message, to)
 
     return (Patch(UnitContext, "not_served", careless),)
 
 
 def _sealed_before_durable() -> tuple[Patch, ...]:
     """Sealed leaves before the seal, and what was admitted before it, is durable."""
-    seal = Control.seal
+    seal = ControlHandler.seal
 
-    def hasty(self: Control, *arguments: Any) -> list[Effect]:
+    def hasty(self: ControlHandler, *arguments: Any) -> list[Effect]:
         return _unordered(seal(self, *arguments))
 
-    return (Patch(Control, "seal", hasty),)
+    return (Patch(ControlHandler, "seal", hasty),)
 
 
 def _seal_forgotten() -> tuple[Patch, ...]:
     """A restart does not find the seal."""
-    take_small = recovery_module.Replayer._take_small
+    replay_header_only = recovery_module.Replayer._replay_header_only
 
     def forgetful(self: Any, header: Any) -> None:
         if header.kind != RecordKind.SEAL:
-            take_small(self, header)
+            replay_header_only(self, header)
 
     return (Patch(recovery_module.Replayer, "_take_small", forgetful),)
 
@@ -277,10 +277,10 @@ def _flag_of_the_sender_alone() -> tuple[Patch, ...]:
 
 def _tentative_forgotten() -> tuple[Patch, ...]:
     """A restart takes what was tentative for held."""
-    take_data = recovery_module.Replayer._take_data
+    replay_data = recovery_module.Replayer._replay_data
 
     def careless(self: Any, offset: Offset, place: Any, header: Any) -> None:
-        take_data(self, offset, place, header._replace(flags=0))
+        replay_data(self, offset, place, header._replace(flags=0))
 
     return (Patch(recovery_module.Replayer, "_take_data", careless),)
 

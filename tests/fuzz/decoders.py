@@ -218,7 +218,7 @@ def check_journal_file(data: bytes) -> None:
 def check_unit_state(data: bytes) -> None:
     """The small state that opens a unit's journal files."""
     try:
-        _BENCH.unit.store.unit_state.take_opening(data)
+        _BENCH.unit.store.unit_state.merge_state_record(data)
     except WireError:
         return
 

@@ -17,7 +17,7 @@ from corfu.link.reassembly import Reassembly
 from corfu.messages import KINDS, Grant
 from corfu.sequencer.handlers.tokens import Grants
 from corfu.sequencer.paxos import node
-from corfu.storage_units.resolve import Repair
+from corfu.storage_units.resolve import ResolveHandler
 from corfu.storage_units.writes import Writes
 from corfu.types import Offset
 from tests.planted import planting
@@ -96,9 +96,9 @@ def window_is_not_looked_at(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def verdicts_reach_above_the_window(monkeypatch: pytest.MonkeyPatch) -> None:
     """The bug that the fuzz found: kept here as a plant."""
-    resolve = Repair.resolve
+    resolve = ResolveHandler.resolve
 
-    def planted(self: Repair, message: Any, sender: Any, now: float) -> Any:
+    def planted(self: ResolveHandler, message: Any, sender: Any, now: float) -> Any:
         unit_state = self._context.unit_state
         before, unit_state.window_end = unit_state.window_end, Offset(2**63)
         try:
@@ -106,7 +106,7 @@ def verdicts_reach_above_the_window(monkeypatch: pytest.MonkeyPatch) -> None:
         finally:
             unit_state.window_end = before
 
-    monkeypatch.setattr(Repair, "resolve", planted)
+    monkeypatch.setattr(ResolveHandler, "resolve", planted)
 
 
 def strangers_are_taken(monkeypatch: pytest.MonkeyPatch) -> None:

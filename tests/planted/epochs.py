@@ -11,7 +11,7 @@ from corfu.sequencer.replica import ReplicaCore
 from corfu.sequencer.settings import SequencerSettings
 from corfu.sequencer.state import machine
 from corfu.storage_units.context import UnitContext
-from corfu.storage_units.control import Control
+from corfu.storage_units.control import ControlHandler
 from corfu.storage_units.recovery import Replayer
 from corfu.storage_units.settings import UnitSettings
 from corfu.storage_units.state import UnitState
@@ -202,7 +202,7 @@ BUGS = (
         broken="Sealed leaves before the seal, and what was admitted before it, is durable.",
         edits=(
             edit(
-                Control,
+                ControlHandler,
                 "seal",
                 (
                     "return [Send(sender, sealed)]",
@@ -271,7 +271,7 @@ BUGS = (
         broken="A unit obeys a Seal that was sent to the process before, and nobody sees that.",
         edits=(
             edit(
-                Control,
+                ControlHandler,
                 "seal",
                 (
                     "message.session != self._session",

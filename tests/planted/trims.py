@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from corfu.sequencer.leader.repair import Rebuilder
 from corfu.sequencer.leader.trim import OffsetCloser, TrimOperation
-from corfu.storage_units.control import Control
+from corfu.storage_units.control import ControlHandler
 from corfu.storage_units.identity import UnitIdentity
-from corfu.storage_units.rebuild import Rebuilds
+from corfu.storage_units.rebuild import RebuildHandler
 from corfu.tools.lab.sim.network import NetworkSettings
 
 from .bug import LOSSY, Bug, run_of
@@ -52,10 +52,10 @@ BUGS = (
         name="trim-mark-lost-on-rebuild",
         broken="Only TrimTo raises a unit's mark: one that comes later never hears of it.",
         edits=(
-            edit(Control, "seal", _NO_MARK),
-            edit(Control, "install", _NO_MARK),
-            edit(Control, "probe", _NO_MARK),
-            edit(Rebuilds, "rebuild", _NO_MARK),
+            edit(ControlHandler, "seal", _NO_MARK),
+            edit(ControlHandler, "install", _NO_MARK),
+            edit(ControlHandler, "probe", _NO_MARK),
+            edit(RebuildHandler, "rebuild", _NO_MARK),
         ),
         options=_TRIMS,
     ),
@@ -110,7 +110,7 @@ BUGS = (
                 ),
             ),
             edit(
-                Rebuilds,
+                RebuildHandler,
                 "_take",
                 (
                     "name[:2] != (item.entry_id, item.digest):",

@@ -79,7 +79,7 @@ def test_layout_table_has_the_fields_of_the_struct(heading: str) -> None:
         at += int(row[1])
 
 
-DISPLAYED = {corfu.storage_units.state._Written: "UnitState"}
+DISPLAYED = {corfu.storage_units.state._StoredState: "UnitState"}
 
 
 def _text(kind: Any) -> str:
@@ -136,7 +136,7 @@ def value_rows() -> list[list[str]]:
     outer = [*messages, *state.KINDS.values()]
     files = (
         corfu.storage_units.identity.UnitIdentity,
-        corfu.storage_units.state._Written,
+        corfu.storage_units.state._StoredState,
         corfu.sequencer.paxos.storage.ReplicaIdentity,
         corfu.sequencer.state.model.ReplicaState,
     )

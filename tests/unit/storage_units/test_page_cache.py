@@ -13,7 +13,12 @@ from corfu.messages import (
     Written,
 )
 from corfu.ports import UnansweredError
-from corfu.storage_units.identity import FolderError, LeftError, read_identity, write_identity
+from corfu.storage_units.identity import (
+    FolderError,
+    UnitRemovedError,
+    read_identity,
+    write_identity,
+)
 from corfu.storage_units.registrar import unclaimed
 from corfu.tools.lab.sim.disk import SimDisk
 from corfu.types import Address, Epoch, Offset, State, SyncMode
@@ -136,7 +141,7 @@ def test_os_mode_waiting_unit_that_left_without_a_bound_ends() -> None:
     machine.fake.left = True
     run_waiting(machine, 0.0)
     (error,) = machine.failures
-    assert isinstance(error, LeftError)
+    assert isinstance(error, UnitRemovedError)
     assert machine.reborn == []
 
 

@@ -15,7 +15,12 @@ from corfu.messages import (
     Write,
     Written,
 )
-from corfu.storage_units.identity import FolderError, LeftError, read_identity, write_identity
+from corfu.storage_units.identity import (
+    FolderError,
+    UnitRemovedError,
+    read_identity,
+    write_identity,
+)
 from corfu.storage_units.process import format_unit
 from corfu.tools.lab.sim.disk import SimDisk
 from corfu.types import Address, ClusterId, Epoch, Offset, State, SyncMode
@@ -200,7 +205,7 @@ def test_process_that_left_without_a_bound_ends_and_says_what_to_do() -> None:
 
     machine.loop.run(serve())
     (error,) = machine.failures
-    assert isinstance(error, LeftError)
+    assert isinstance(error, UnitRemovedError)
     assert "format it anew" in str(error)
     assert machine.reborn == []
 

@@ -10,7 +10,7 @@ from corfu.journal.format import journal_name
 from corfu.messages import Inspect, Scrub, ScrubIs
 from corfu.storage_units.index import SERIAL_AT, cell_place
 from corfu.storage_units.process import UnitProcess
-from corfu.storage_units.resolve import Repair
+from corfu.storage_units.resolve import ResolveHandler
 from corfu.tools.lab.sim.world import Host, World
 from corfu.types import Address, Offset, State
 from tests.unit.sequencer.leader.test_repair import AT, ENTRIES, in_world, states, store
@@ -88,16 +88,16 @@ def test_old_damage_of_a_head_is_settled_without_looking_at_all_that_is_old(
 ) -> None:
     async def steps(world: World) -> None:
         looked_at: set[int] = set()
-        inspect = Repair.inspect
+        inspect = ResolveHandler.inspect
 
-        def counted(self: Repair, message: Inspect, sender: Address) -> list[Effect]:
+        def counted(self: ResolveHandler, message: Inspect, sender: Address) -> list[Effect]:
             looked_at.update(range(message.start, message.end))
             return inspect(self, message, sender)
 
         head = world.units[0]
         for offset in (AT, AT + 1, AT + 20):
             rot(head, Offset(offset), at=20)
-        monkeypatch.setattr(Repair, "inspect", counted)
+        monkeypatch.setattr(ResolveHandler, "inspect", counted)
         reported = await scrub(world, head)
         assert reported.damaged == 3
         await until(lambda: states(head) == {State.DATA}, 30.0)
