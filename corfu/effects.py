@@ -62,7 +62,7 @@ class Fetch(Struct, frozen=True):
 class Notify(Struct, frozen=True):
     """Hand `what` to the process that the core belongs to: the driver knows nothing of it."""
 
-    what: object
+    event: object
 
 
 Effect = Send | SendEncoded | Persist | Fetch | Notify

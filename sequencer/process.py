@@ -259,7 +259,7 @@ class ReplicaProcess:
             on_fatal=self._failed,
             native=self._native,
             log=self._log,
-            told=self._handle_event,
+            on_event=self._handle_event,
             key=key_manager.policy,
         )
         key_manager.attach(self._driver)
@@ -537,7 +537,7 @@ class AddressUpdater:
 
     def _source(self) -> Address | None:
         """Return the source address that the other replicas see for this one."""
-        to = next(filter(None, map(self._driver.place, self._others())), None)
+        to = next(filter(None, map(self._driver.resolve, self._others())), None)
         if self._source_towards is None or to is None:
             return None
         host = self._source_towards(to)

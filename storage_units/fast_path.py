@@ -77,7 +77,7 @@ class UnitFastPath:
         """Let the role begin commits, too; see `StorageUnit.commit_directly`."""
         self._commits, self._descriptor, self._thread = True, descriptor, thread
 
-    def begun(self) -> tuple[DiskOperation, ...]:
+    def take_commit_operations(self) -> tuple[DiskOperation, ...]:
         """Return what carries out a commit that the role has begun and left to others."""
         left = self._unit.take_batch()
         if left is None:

@@ -312,7 +312,7 @@ class UnitProcess:
             native=self._native,
             disk_thread=self._disk_thread,
             log=self._log,
-            told=self._told,
+            on_event=self._told,
             key=self.keeper.policy,
         )
         self.keeper.attach(self._driver)
@@ -455,7 +455,7 @@ class UnitProcess:
 
     def _source(self) -> Address | None:
         """Return the address from which replicas hear this unit."""
-        places = filter(None, map(self.driver.place, self._replicas()))
+        places = filter(None, map(self.driver.resolve, self._replicas()))
         if self._source_towards is None or (to := next(places, None)) is None:
             return None
         host = self._source_towards(to)

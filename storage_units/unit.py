@@ -245,9 +245,9 @@ class StorageUnit:
             kind: take for kind, take in self._table().items() if not waits or kind in first
         }
 
-    def begun(self) -> tuple[DiskOperation, ...]:
+    def take_commit_operations(self) -> tuple[DiskOperation, ...]:
         """Return what carries out a commit that `active_handler` has begun; () if nobody is to."""
-        return () if self._fast_path is None else self._fast_path.begun()
+        return () if self._fast_path is None else self._fast_path.take_commit_operations()
 
     def after_fast_path(self, now: float) -> list[Effect]:
         """Wake who waits for what `active_handler` has stored and could not tell by itself."""

@@ -65,7 +65,7 @@ class Endpoint(Network, Clock, Protocol):
         """
         ...
 
-    def place(self, to: Address) -> Address | None:
+    def resolve(self, to: Address) -> Address | None:
         """Return the numeric address of a process, or None if its name is not resolved."""
         ...
 
@@ -230,7 +230,7 @@ class Cluster:
                 if self._denials and (late or 2 * len(self._denials) > len(self._seeds)):
                     raise AccessError(str(next(iter(self._denials.values()))))
                 if late:
-                    tried = format_tried(self._seeds, self.endpoint.place)
+                    tried = format_tried(self._seeds, self.endpoint.resolve)
                     raise UnavailableError(
                         f"no sequencer replica returned an active layout within {timeout_s:g} s; "
                         f"tried {tried}"
@@ -415,7 +415,7 @@ class Cluster:
         return next((r.address for r in self._layout.replicas if r.id == id_), None)
 
     def _resolved(self, replica: Address) -> Address:
-        return self.endpoint.place(replica) or replica
+        return self.endpoint.resolve(replica) or replica
 
     def _is_silent(self, replica: Address) -> bool:
         silent = self._silent is not None and self.endpoint.now() < self._silent_until

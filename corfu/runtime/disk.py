@@ -211,6 +211,6 @@ def _write_all(descriptor: int, position: int, data: bytes) -> None:
     while view:
         written = os.pwrite(descriptor, view, position)
         if not written:
-            raise OSError(errno.EIO, "the disk took nothing of a write")
+            raise OSError(errno.EIO, "a write to the disk stored 0 bytes")
         position += written
         view = view[written:]

@@ -101,17 +101,17 @@ def _installed_version() -> str:
 class _MultipartReply:
     """The replies of one `ask_parts`: how many came, and whether the last one did."""
 
-    __slots__ = ("_take", "ended", "seen")
+    __slots__ = ("_on_reply", "ended", "received")
 
     def __init__(self, on_reply: ReplyHandler, ended: asyncio.Future[bool]) -> None:
-        self._take = on_reply
+        self._on_reply = on_reply
         self.ended = ended
         self.received = 0
 
-    def take(self, message: Message) -> None:
+    def add(self, message: Message) -> None:
         if not self.ended.done():
             self.received += 1
-            if self._take(message):
+            if self._on_reply(message):
                 self.ended.set_result(True)
 
 
@@ -365,7 +365,7 @@ class Driver:
             self._fast_path.release(handler, self._loop.time())
             self._flush_fast_path()
 
-    def place(self, to: Address) -> Address | None:
+    def resolve(self, to: Address) -> Address | None:
         """Return the numeric address of a process; None: its name was not found, or not yet.
 
         Names are looked up beside the loop, and again when nobody answers where they led.
@@ -377,7 +377,7 @@ class Driver:
 
     async def is_port_closed(self, to: Address) -> bool:
         """Return True if the host reports that no process listens at an address."""
-        at = self.place(to)
+        at = self.resolve(to)
         return at is not None and await self._datagrams.is_port_closed(at)
 
     def send(self, to: Address, message: Message) -> None:
@@ -389,7 +389,7 @@ class Driver:
     def greet(self, addresses: Iterable[Address]) -> None:
         """Keep the ways back from these addresses open, and from no others; see `Link.greet`."""
         if not self._stopped:
-            resolved = [at for to in addresses if (at := self.place(to)) is not None]
+            resolved = [at for to in addresses if (at := self.resolve(to)) is not None]
             self.link.greet(resolved, self._loop.time())
             self._schedule_flush()
 
@@ -409,14 +409,14 @@ class Driver:
         # Its result is None if time ran out: an exception that a cancelled task never takes from
         # its future would be reported as lost.
         future: asyncio.Future[Message | Stranger | Denial | None] = self._loop.create_future()
-        at = self._names.numeric.get(to) or self.place(to)
+        at = self._names.numeric.get(to) or self.resolve(to)
         if at is None:
             started_at = self._loop.time()
             at = await self._wait_resolved(to, budget_s)
             budget_s = max(0.0, budget_s - (self._loop.time() - started_at))
         if not self._stopped:
             if not self.link.ask(at, message, self._loop.time(), budget_s):
-                raise UnansweredError("too many requests wait for an answer")
+                raise UnansweredError("too many requests are in flight; retry later")
             self._asks[request] = future
             self._schedule_flush()
         try:
@@ -446,7 +446,7 @@ class Driver:
             UnansweredError: It is not, within `budget_s` seconds.
         """
         until = self._loop.time() + budget_s
-        while (at := self.place(to)) is None:
+        while (at := self.resolve(to)) is None:
             remaining_s = until - self._loop.time()
             if remaining_s <= 0:
                 raise UnansweredError(f"no address is known for the name {to.host}")
@@ -481,7 +481,7 @@ class Driver:
 
     def _is_receiving_transfer(self, to: Address, within_s: float) -> bool:
         """Tell whether a long answer arrives from there: a part may be that, or wait behind it."""
-        at, now = self.place(to), self._loop.time()
+        at, now = self.resolve(to), self._loop.time()
         return at is not None and now < self.link.long_answer_at(at, now) + within_s
 
     # Effects.
@@ -509,7 +509,7 @@ class Driver:
                     self._fetch(effect)
                 case Notify():
                     assert self._on_event is not None
-                    self._on_event(effect.what)
+                    self._on_event(effect.event)
                 case _:
                     assert_never(effect)
 
@@ -532,7 +532,7 @@ class Driver:
         handler = None if self._drained is not None else core.active_handler()
         if handler is not None:
             fast_path.commit(handler, self._loop.time())
-        return core.begun()
+        return core.take_commit_operations()
 
     def _on_fast_path_commit(self) -> None:
         assert self._committer is not None
@@ -540,7 +540,7 @@ class Driver:
             self._committer.on_fast_path_commit()
 
     def _transmit(self, send: Send | SendEncoded) -> None:
-        at = self._names.numeric.get(send.to) or self.place(send.to)
+        at = self._names.numeric.get(send.to) or self.resolve(send.to)
         if at is None:
             # Lost, as any datagram may be: the request is retransmitted.
             return
@@ -572,10 +572,10 @@ class Driver:
         try:
             now = self._loop.time()
             if self.handshaker is None:
-                self._take(datagram, sender, now)
+                self._handle_datagram(datagram, sender, now)
             elif decrypted := self.handshaker.cipher.decrypt(datagram, sender, now):
                 for frames in decrypted:
-                    self._take(frames, sender, now)
+                    self._handle_datagram(frames, sender, now)
             elif not self.handshaker.cipher.has_events:
                 if self._filter is not None:
                     self._filter.poll(now)
@@ -608,14 +608,14 @@ class Driver:
                 self._needs_flush = self._needs_flush or self.link.has_outgoing
                 return not self._stopped
             self._needs_flush = True
-            self._take(declined, sender, now)
+            self._handle_datagram(declined, sender, now)
             if self._cluster_unknown and self.link.cluster is not None:
                 assert self._fast_path is not None
                 self._fast_path.cluster = self.link.cluster
                 self._cluster_unknown = False
         return not self._stopped
 
-    def _take(self, datagram: bytes, sender: Address, now: float) -> None:
+    def _handle_datagram(self, datagram: bytes, sender: Address, now: float) -> None:
         for message, origin in self.link.receive(datagram, sender, now):
             self._deliver(message, origin, now)
         if self.link.strangers.waiting:
@@ -688,7 +688,7 @@ class Driver:
                 self._multipart_replies.get(message.request) if self._multipart_replies else None
             )
             if parts is not None:
-                parts.take(message)
+                parts.add(message)
             if future is not None:
                 self.link.complete(message.request, now)
                 if not future.done():

@@ -141,7 +141,7 @@ def _attach_filter(
         return None
     from corfu.runtime.socket_filter import SocketFilter
 
-    attached = SocketFilter(datagrams.own, handshaker.policy, handshaker.cipher.drops, log)
+    attached = SocketFilter(datagrams.sock, handshaker.policy, handshaker.cipher.drops, log)
     handshaker.on_cookie_issued = attached.on_cookie_issued
     return attached
 

@@ -22,7 +22,7 @@ UDP_GRO = 104
 GSO_DATAGRAMS_MAX = 64
 """What every kernel with UDP_SEGMENT takes (UDP_MAX_SEGMENTS before Linux 6.9)."""
 
-BATCH_BYTES_MAX_GSO = 65_000
+GSO_BYTES_MAX = 65_000
 
 GSO_FAILURE_ERRNOS = frozenset({errno.EINVAL, errno.EIO, errno.EMSGSIZE})
 """What the system says where it does not cut: mostly, a path is narrower than the datagrams."""
@@ -65,7 +65,7 @@ class GsoBackoff:
     A path may become wider again, and others are as wide as they were.
     """
 
-    __slots__ = ("_left",)
+    __slots__ = ("_remaining",)
 
     def __init__(self) -> None:
         self._remaining: dict[Address, int] = {}
@@ -103,7 +103,7 @@ def gso_batches(datagrams: Sequence[tuple[bytes, Address]]) -> Iterator[GsoBatch
             extendable
             and target == to
             and 0 < size <= segment
-            and total + size <= BATCH_BYTES_MAX_GSO
+            and total + size <= GSO_BYTES_MAX
             and len(group) < GSO_DATAGRAMS_MAX
         )
         if not joins:

@@ -117,6 +117,7 @@ def drops(sock: AnySocket) -> int:
 
 
 def is_readable(sock: socket.socket) -> bool:
+    """Return True if the socket has unread datagrams."""
     # Not `select`, which fails for descriptors above 1,023.
     poll = select.poll()
     poll.register(sock, select.POLLIN)

@@ -162,7 +162,7 @@ class UdpDatagrams:
             if error.errno not in GSO_FAILURE_ERRNOS:
                 counters.errors_out += batch.datagrams
                 return
-            self._gso_backoff.put(batch.to)
+            self._gso_backoff.start(batch.to)
             for data in batch.payloads:
                 self._send(data, batch.to)
         else:

@@ -34,7 +34,7 @@ class ReplicaDriver(Network, Clock, Protocol):
         """Carry out the effects that the core returned."""
         ...
 
-    def place(self, to: Address) -> Address | None:
+    def resolve(self, to: Address) -> Address | None:
         """Return the numeric form of an address; None if its name is not resolved (yet)."""
         ...
 
@@ -76,7 +76,7 @@ class TermContext(Struct, frozen=True):
         Units and clients use that address for every entry, so it must not need a name server.
         """
         unit = self.core.locator.locate(unit)
-        at = self.driver.place(unit.address)
+        at = self.driver.resolve(unit.address)
         return unit if at is None else replace(unit, address=at)
 
     async def ask(self, to: Address, message: Message, budget_s: float) -> Message | None:

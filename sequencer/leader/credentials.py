@@ -262,7 +262,9 @@ async def collect_inventory(context: TermContext) -> KeyInventory:
     heard = [uses for _, uses in answers if uses is not None and uses.cluster_keys]
     # Servers, including former ones, send the same requests as clients and must not be counted.
     past = (at for each in context.state.history for at in _addresses(each))
-    own = set(map(context.driver.place, dict.fromkeys((*(each.address for each in found), *past))))
+    own = set(
+        map(context.driver.resolve, dict.fromkeys((*(each.address for each in found), *past)))
+    )
     last: dict[KeyName | str, KeyUse] = {}
     for use in sorted((use for each in heard for use in each.uses), key=lambda use: use.ago_s):
         if use.address not in own:

@@ -304,8 +304,8 @@ class ReplicaNode:
         """Return what the driver is to do; what the process is told of is an alarm, if anything."""
         effects = self._outbox.drain()
         for effect in effects:
-            if isinstance(effect, Notify) and isinstance(effect.what, Alarm | ReplicaRemoved):
-                self._alarms.append(repr(effect.what))
+            if isinstance(effect, Notify) and isinstance(effect.event, Alarm | ReplicaRemoved):
+                self._alarms.append(repr(effect.event))
         return effects
 
     # What the group asks of its core.

@@ -233,15 +233,15 @@ class AdminClient:
         answers = await self.statuses(asked, budget_s)
         if not answers:
             raise CommandError(
-                f"no replica answers at {format_tried(asked, self._driver.place)}",
+                f"no replica answers at {format_tried(asked, self._driver.resolve)}",
                 Status.UNAVAILABLE,
             )
         # Also query replacement replicas that the cluster string does not list.
         members = {each.address for answer in answers for each in answer.replicas}
         # A host name and its IP address identify the same replica.
-        place = self._driver.place
-        member_by_address = {place(member) or member: member for member in members}
-        asked = tuple(member_by_address.get(place(each) or each, each) for each in asked)
+        resolve = self._driver.resolve
+        member_by_address = {resolve(member) or member: member for member in members}
+        asked = tuple(member_by_address.get(resolve(each) or each, each) for each in asked)
         more = tuple(sorted(members - {*asked}))
         health = assess(asked, [*answers, *await self._statuses(more, budget_s)])
         return replace(health, remarks=(*health.remarks, *map(str, self.denials.values())))

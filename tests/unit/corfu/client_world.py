@@ -257,7 +257,7 @@ class FakeCluster:
     def attach(self, handler: FastPathHandler, on_processed: Callable[[], None]) -> None:
         self.attached = (handler, on_processed)
 
-    def place(self, to: Address) -> Address | None:
+    def resolve(self, to: Address) -> Address | None:
         return to
 
     def release(self, handler: FastPathHandler) -> None:

@@ -9,7 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from corfu.runtime.segmentation import (
-    BATCH_BYTES_MAX_GSO,
+    GSO_BYTES_MAX,
     GSO_DATAGRAMS_MAX,
     GsoBackoff,
     GsoBatch,
@@ -58,7 +58,7 @@ def test_runs_cut_again_are_the_datagrams_in_their_order(
 ) -> None:
     again: list[tuple[bytes, Address]] = []
     for batch in gso_batches(datagrams):
-        assert len(batch.data) <= max(BATCH_BYTES_MAX_GSO, 30_000)
+        assert len(batch.data) <= max(GSO_BYTES_MAX, 30_000)
         assert batch.datagrams <= GSO_DATAGRAMS_MAX
         step = batch.segment or max(1, len(batch.data))
         payloads = [batch.data[at : at + step] for at in range(0, len(batch.data), step)] or [b""]
@@ -97,7 +97,7 @@ def test_system_that_cuts_nothing_is_not_believed() -> None:
 def test_address_whose_datagrams_leave_alone_is_tried_again_later() -> None:
     backoff = GsoBackoff()
     assert not backoff.applies(A, 10)
-    backoff.put(A)
+    backoff.start(A)
     assert not backoff.applies(B, 10)
     turns = 0
     while backoff.applies(A, 10):

@@ -177,9 +177,9 @@ def test_what_the_system_does_not_cut_leaves_one_by_one_and_harms_no_other(
             pytest.skip("this system cuts nothing")
         inbox, other = Inbox(b), Inbox(c)
         # Without check sums the kernel refuses to cut (EINVAL).
-        a.own.setsockopt(socket.SOL_SOCKET, SO_NO_CHECK, 1)
+        a.sock.setsockopt(socket.SOL_SOCKET, SO_NO_CHECK, 1)
         a.send([(bytes(1000), b.address)] * 3)
-        a.own.setsockopt(socket.SOL_SOCKET, SO_NO_CHECK, 0)
+        a.sock.setsockopt(socket.SOL_SOCKET, SO_NO_CHECK, 0)
         await inbox.wait_for_bytes(3000)
         assert (a.counters.calls, a.counters.errors_out) == (3, 0)
         a.send([(bytes(1000), c.address)] * 3)

@@ -266,7 +266,7 @@ class ReplicaCluster:
         for effect in effects:
             if isinstance(effect, Notify):
                 assert node.leader is not None
-                node.leader.told(effect.what)
+                node.leader.told(effect.event)
             if not isinstance(effect, Send):
                 continue
             if effect.ordered and covering > node.durable:

@@ -16,7 +16,7 @@ use crate::link::outbox::Datagram;
 /// The segment count that every kernel with UDP_SEGMENT accepts (UDP_MAX_SEGMENTS before Linux
 /// 6.9).
 const GSO_DATAGRAMS_MAX: usize = 64;
-const BATCH_BYTES_MAX_GSO: usize = 65_000;
+const GSO_BYTES_MAX: usize = 65_000;
 const DATAGRAM_BYTES_MAX: usize = 65_507;
 
 /// After segmentation fails for an address, this many datagrams are sent singly before it is tried
@@ -217,7 +217,7 @@ fn run(datagrams: &[Datagram]) -> usize {
     let mut count = 1;
     for next in &datagrams[1..] {
         let size = next.size();
-        let fits = count < GSO_DATAGRAMS_MAX && total + size <= BATCH_BYTES_MAX_GSO;
+        let fits = count < GSO_DATAGRAMS_MAX && total + size <= GSO_BYTES_MAX;
         if next.to != first.to || size == 0 || size > segment || !fits {
             break;
         }

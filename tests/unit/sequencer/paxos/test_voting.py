@@ -105,7 +105,7 @@ class SingleReplica:
 
     def run(self, effects: Sequence[Effect]) -> list[Send]:
         """Commit, then deliver what it sends to itself; returns all sends but those to units."""
-        reported = [effect.what for effect in effects if isinstance(effect, Notify)]
+        reported = [effect.event for effect in effects if isinstance(effect, Notify)]
         self.alarms += [what.text for what in reported if isinstance(what, Alarm)]
         sends = [
             effect
