@@ -109,7 +109,7 @@ class ControlHandler:
             )
             return self.refuse(message, Reason.LOST_STATE, sender)
         if not store.has_order_room(2 + len(message.lost)):
-            return self.refuse(message, context.no_room(), sender)
+            return self.refuse(message, context.no_room_reason(), sender)
         if message.epoch > unit_state.sealed:
             unit_state.epoch_before, unit_state.sealed = unit_state.sealed, message.epoch
             store.put_other(seal_record(unit_state.sealed, unit_state.epoch_before))
@@ -145,11 +145,11 @@ class ControlHandler:
         if reason is not None:
             return self.refuse(message, reason, sender)
         if not store.has_order_room(4 + len(message.lost)):
-            return self.refuse(message, context.no_room(), sender)
+            return self.refuse(message, context.no_room_reason(), sender)
         if not unit_state.installed:
             record = layout_record(layout)
             if not store.has_room(len(record.body), reserve=True):
-                return self.refuse(message, context.no_room(), sender)
+                return self.refuse(message, context.no_room_reason(), sender)
             unit_state.install_layout(layout)
             store.index.expect_step(unit_state.step)
             store.put_other(record)
@@ -186,7 +186,7 @@ class ControlHandler:
         context = self._context
         unit_state, store = context.unit_state, context.store
         if not store.has_mark_room():
-            return self.refuse(message, context.no_room(), sender)
+            return self.refuse(message, context.no_room_reason(), sender)
         store.raise_marks(message.mark, message.closed_until)
         # A file that was finished just now is not left to the next housekeeping: the answer is to
         # say whether it will be freed.

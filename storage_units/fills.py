@@ -335,7 +335,7 @@ class Fills:
                 return context.refuse(message, reason, client)
         if work.lacking:
             if not context.store.has_completion_room(0):
-                return context.refuse(message, context.no_room(), client)
+                return context.refuse(message, context.no_room_reason(), client)
             wanted = [WantedEntry(held.offset, held.entry_id, held.digest) for held in work.lacking]
             return self._copier.start(
                 message.request,
@@ -346,7 +346,7 @@ class Fills:
                 lambda later: self.fill_list(message, sender, later),
                 now,
                 reserve=False,
-                no_room=lambda _: context.refuse(message, context.no_room(), client),
+                no_room=lambda _: context.refuse(message, context.no_room_reason(), client),
             )
         context.store.put_lost(Range(o, Offset(o + 1)) for o in work.lost)
         self._store_junk(work.empty, position, message.epoch)
@@ -358,7 +358,7 @@ class Fills:
             return Reason.CONFLICT
         # Junk may use the reserve: settling must go on when a full unit takes no entries.
         if not context.store.has_junk_room(runs):
-            return context.no_room()
+            return context.no_room_reason()
         return None
 
     def _store_junk(self, runs: Sequence[Range], position: ChainPosition, epoch: Epoch) -> None:

@@ -486,7 +486,7 @@ class UnitProcess:
         # One file, so one step: from here on the bound holds, whatever happens.
         # A folder that was used in this boot must not be taken for one of an earlier boot.
         boot_id = identity.boot_id if identity.sync is SyncMode.ALWAYS else self._boot_id
-        reborn = identity.reborn(self._new_incarnation(), bound)
+        reborn = identity.with_new_incarnation(self._new_incarnation(), bound)
         self._identity = replace(reborn, boot_id=boot_id)
         written: asyncio.Future[OSError | None] = self._loop.create_future()
         self._worker.background(
@@ -510,9 +510,9 @@ class UnitProcess:
 __all__ = [
     "CorruptionError",
     "FolderError",
-    "LeftError",
     "UnitIdentity",
     "UnitProcess",
+    "UnitRemovedError",
     "UnsyncedWorker",
     "format_unit",
     "read_identity",

@@ -53,8 +53,8 @@ class RebuildHandler:
         if any(item.offset >= unit_state.window_end for item in message.items):
             return self._refuse(message, Reason.ABOVE_WINDOW, sender)
         if not store.has_junk_room(2 + len(message.items)):
-            return self._refuse(message, context.no_room(), sender)
-        if self._copier.busy(message.request, now):
+            return self._refuse(message, context.no_room_reason(), sender)
+        if self._copier.is_copying(message.request, now):
             return []
         context.scheduler.charge(2 * INSPECT_OFFSET_US * len(message.items))
         store.raise_marks(message.trim_mark, message.closed_until)

@@ -83,7 +83,7 @@ def create_journal(disk: Disk, identity: UnitIdentity, settings: UnitSettings) -
         disk,
         identity.journal_identity(),
         journal_settings(settings),
-        lambda: [unit_state.opening()],
+        lambda: [unit_state.state_record()],
     )
 
 
@@ -194,7 +194,7 @@ class Replayer:
 
     def opening(self) -> list[JournalRecord]:
         """Return what opens a journal file now."""
-        return [self._unit_state.opening()]
+        return [self._unit_state.state_record()]
 
     def store(self, recovered: Recovered, settings: UnitSettings) -> Store:
         """Return the store, once all records were taken."""

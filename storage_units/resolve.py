@@ -122,7 +122,7 @@ class ResolveHandler:
         if any(item.offset >= unit_state.window_end for item in message.items):
             return self._control.refuse(message, Reason.ABOVE_WINDOW, sender)
         if not context.store.has_order_room(1 + len(message.items)):
-            return self._control.refuse(message, context.no_room(), sender)
+            return self._control.refuse(message, context.no_room_reason(), sender)
         wanted: dict[Address, list[WantedEntry]] = {}
         for item in message.items:
             reason = self._apply_resolution(item, message, wanted)

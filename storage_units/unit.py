@@ -143,7 +143,7 @@ class StorageUnit:
                 native, context, self._notices, self._reads, self._filtered, session=session
             )
         )
-        self._neighbours = SuccessorMonitor(
+        self._successor_monitor = SuccessorMonitor(
             store.unit_state, settings.ping_interval_s, self._copier.new_request, timers
         )
         self._control = ControlHandler(
@@ -151,7 +151,7 @@ class StorageUnit:
             session=session,
             on_seal=self._end_epoch,
             on_install=self._installed,
-            silent=self._neighbours.silent,
+            silent=self._successor_monitor.silent,
         )
         self._repair = ResolveHandler(context, self._control, self._copier)
         self._rebuilds = RebuildHandler(context, self._copier)
@@ -284,7 +284,7 @@ class StorageUnit:
     def durable(self, now: float) -> list[Effect]:
         """Do what waits for a commit; to be called after each one."""
         if self.resting and self._store.journal.commits_done != self._commits_at_rest:
-            self._neighbours.rest(False)
+            self._successor_monitor.set_idle(False)
         if self._fast_path is None and not self._notices.confirmations.waiting:
             # Always so where units forward only what they hold.
             return []
@@ -301,7 +301,7 @@ class StorageUnit:
         if self.resting:
             # Nothing is appended that confirmations could go with.
             self._store.record_confirmed()
-        self._neighbours.rest(self.resting)
+        self._successor_monitor.set_idle(self.resting)
         self._commits_at_rest = journal.commits_done
         return self._finish([], now)
 
@@ -379,14 +379,14 @@ class StorageUnit:
         return effects
 
     def _end_epoch(self, now: float) -> None:
-        self._copier.sealed()
+        self._copier.cancel_all()
         self._notices.sealed()
         self._reads.expire_below(OFFSET_MAX, now)
         self._filtered.expire_below(OFFSET_MAX, now)
 
     def _installed(self, now: float) -> None:
         self._notices.installed()
-        self._neighbours.installed(now)
+        self._successor_monitor.on_install(now)
         self._mending.installed()
         self._scrubbing.installed(now)
 
@@ -418,7 +418,7 @@ class StorageUnit:
             Rebuild: self._rebuild,
             **dict.fromkeys(ordered, self._order),
             # What units say to each other, and what answers this unit's own requests.
-            Entries: self._copier.received,
+            Entries: self._copier.on_entries,
             Ping: self._ping,
             Pong: self._pong,
             **dict.fromkeys(answers, self._answered),
@@ -449,7 +449,7 @@ class StorageUnit:
         return [Send(sender, Pong(message.request, self._store.unit_state.unit), ordered=False)]
 
     def _pong(self, message: Pong, sender: Address, now: float) -> list[Effect]:
-        self._neighbours.pong(message, sender, now)
+        self._successor_monitor.on_pong(message, sender, now)
         return []
 
     def _answered(self, message: Message, _sender: Address, _now: float) -> list[Effect]:
@@ -457,7 +457,7 @@ class StorageUnit:
         return []
 
     def _order(self, message: ControlRequest, sender: Address, now: float) -> list[Effect]:
-        misdirected = self._control.misdirected(message, sender)
+        misdirected = self._control.check_recipient(message, sender)
         if misdirected:
             return misdirected
         # Whoever settles what is damaged asks, settles and asks again, until nothing is left: an
@@ -483,7 +483,10 @@ class StorageUnit:
             case Probe():
                 self.probed_at = now
                 # Pings leave where a probe has woken this unit anyway, and the next one, too.
-                return [*self._control.probe(message, sender, now), *self._neighbours.join(now)]
+                return [
+                    *self._control.probe(message, sender, now),
+                    *self._successor_monitor.ping_if_nearly_due(now),
+                ]
             case Seal():
                 return self._control.seal(message, sender, now)
             case Install():

@@ -95,7 +95,7 @@ class Writes:
                     return self._load_first(message, sender, now)
                 if name.entry_id != message.entry_id:
                     # Rule `head-decides`: the first value it makes durable is the only one.
-                    return context.already(message, sender, name.entry_id, State.DATA)
+                    return context.already_written(message, sender, name.entry_id, State.DATA)
                 if name.digest != entry_digest(message.entry):
                     context.log(
                         f"ALARM: entry {name.entry_id.hex()} at {offset} came with two contents"
@@ -107,7 +107,7 @@ class Writes:
                     return self._pass_word_on(message, position, sender)
                 return _pass_on(message, position, sender)
             case State.JUNK | State.TRIMMED | State.LOST as state:
-                return context.already(message, sender, JUNK_ID, state)
+                return context.already_written(message, sender, JUNK_ID, state)
             case State.DAMAGED:
                 # Whatever stood here may have been acknowledged: nothing is stored or forwarded
                 # before the damage is repaired or settled.
@@ -259,7 +259,7 @@ class Writes:
                 return context.refuse(message, Reason.CONFLICT, client)
             case State.TRIMMED | State.LOST as state:
                 # Decided since the head sent it: for the client its fate is no longer told.
-                return context.already(message, client, JUNK_ID, state)
+                return context.already_written(message, client, JUNK_ID, state)
 
     def _take_tentative(self, message: Forward, position: ChainPosition) -> list[Effect]:
         """Store an entry that a unit above may still lose; pass it on as such.
@@ -332,7 +332,7 @@ class Writes:
         size = len(entry)
         fits = store.has_room(size, reserve=False)
         if not (fits or (not at_head and store.has_completion_room(size))):
-            return context.no_room() if store.fits(len(entry)) else Reason.MALFORMED
+            return context.no_room_reason() if store.fits(len(entry)) else Reason.MALFORMED
         return None
 
     def _load_first(

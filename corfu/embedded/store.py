@@ -182,7 +182,7 @@ class LocalStore:
 
     def has_state_room(self) -> bool:
         """Return True if the journal has room for a state record."""
-        needed = len(self._store.unit_state.opening().body) + _GROWTH_BYTES
+        needed = len(self._store.unit_state.state_record().body) + _GROWTH_BYTES
         return self._store.has_room(needed, reserve=True)
 
     def append_state(self) -> None:
@@ -195,7 +195,7 @@ class LocalStore:
             raise JournalFullError("no spare journal file")
         unit_state = self._store.unit_state
         unit_state.window_end = Offset(max(unit_state.window_end, self.next + _RESERVE))
-        self._store.put_other(unit_state.opening())
+        self._store.put_other(unit_state.state_record())
 
     @property
     def needs_reservation(self) -> bool:

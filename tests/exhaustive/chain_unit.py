@@ -357,7 +357,7 @@ _CANONICAL = Canonical(
         },
     },
     left_out={
-        UnitContext: frozenset({"log", "said_sender"}),
+        UnitContext: frozenset({"log", "logged_sender"}),
         StorageUnit: frozenset(
             {"_commits_at_rest", "_damaged", "_step_at", "_takers", "probed_at"}
         ),

@@ -164,12 +164,12 @@ def _read_before_durable() -> tuple[Patch, ...]:
 
 def _refusal_before_durable() -> tuple[Patch, ...]:
     """AlreadyWritten leaves before what is written is durable."""
-    already = UnitContext.already
+    already = UnitContext.already_written
 
     def hasty(self: UnitContext, *arguments: Any) -> list[Effect]:
         return _unordered(already(self, *arguments))
 
-    return (Patch(UnitContext, "already", hasty),)
+    return (Patch(UnitContext, "already_written", hasty),)
 
 
 def _old_epoch_served() -> tuple[Patch, ...]:
@@ -179,7 +179,7 @@ def _old_epoch_served() -> tuple[Patch, ...]:
     def careless(self: UnitContext, message: Any, to: Address) -> list[Effect] | None:
         return None if message.epoch < self.unit_state.sealed else check_epoch(self, message, to)
 
-    return (Patch(UnitContext, "not_served", careless),)
+    return (Patch(UnitContext, "check_epoch", careless),)
 
 
 def _sealed_before_durable() -> tuple[Patch, ...]:
@@ -200,7 +200,7 @@ def _seal_forgotten() -> tuple[Patch, ...]:
         if header.kind != RecordKind.SEAL:
             replay_header_only(self, header)
 
-    return (Patch(recovery_module.Replayer, "_take_small", forgetful),)
+    return (Patch(recovery_module.Replayer, "_replay_header_only", forgetful),)
 
 
 def _second_value_stored() -> tuple[Patch, ...]:
@@ -282,7 +282,7 @@ def _tentative_forgotten() -> tuple[Patch, ...]:
     def careless(self: Any, offset: Offset, place: Any, header: Any) -> None:
         replay_data(self, offset, place, header._replace(flags=0))
 
-    return (Patch(recovery_module.Replayer, "_take_data", careless),)
+    return (Patch(recovery_module.Replayer, "_replay_data", careless),)
 
 
 def _tentative_kept_by_all() -> tuple[Patch, ...]:

@@ -335,7 +335,7 @@ def _other_seeds(name: str, maker: Maker) -> list[bytes]:
             record = JournalRecord(1, 0, 5, 2, b"i" * 16, b"body")
             return [encode_record(record, SECTOR_BYTES, _SEED, opening=False)]
         case "unit_state":
-            return [_BENCH.unit.store.unit_state.opening().body]
+            return [_BENCH.unit.store.unit_state.state_record().body]
         case "snapshot":
             return [encode_snapshot(Slot(3), first_state(LAYOUT))]
         case "history":

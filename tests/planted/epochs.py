@@ -188,7 +188,7 @@ BUGS = (
         edits=(
             edit(
                 Replayer,
-                "_take_small",
+                "_replay_header_only",
                 (
                     "if header.kind == RecordKind.SEAL and header.epoch > unit_state.sealed:",
                     "if header.kind == RecordKind.SEAL and not planted():",
@@ -304,7 +304,7 @@ BUGS = (
         edits=(
             edit(
                 UnitContext,
-                "not_served",
+                "check_epoch",
                 (
                     "if message.epoch == self.unit_state.sealed and self.unit_state.serving:",
                     "if self.unit_state.serving and (message.epoch == self.unit_state.sealed"

@@ -18,7 +18,13 @@ from .planting import plant
 
 _RAISED = re.compile(r"(\w+)(?:\(|: )")
 
-_OWN_CHECKS = ("RuntimeError", "CorruptionError", "ConflictError", "LeftError", "FolderError")
+_OWN_CHECKS = (
+    "RuntimeError",
+    "CorruptionError",
+    "ConflictError",
+    "UnitRemovedError",
+    "FolderError",
+)
 
 
 class PlantError(Exception):

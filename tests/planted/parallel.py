@@ -90,7 +90,7 @@ BUGS = (
         edits=(
             edit(
                 Replayer,
-                "_take_data",
+                "_replay_data",
                 (
                     "tentative = bool(header.flags & FLAG_TENTATIVE)",
                     "tentative = not planted.when(bool(header.flags & FLAG_TENTATIVE)) and False",

@@ -100,7 +100,7 @@ BUGS = (
         edits=(
             edit(
                 Replayer,
-                "_take_damage",
+                "_record_damage",
                 ("assert serial is not None", "return planted(None)"),
             ),
         ),

@@ -103,7 +103,7 @@ BUGS = (
         edits=(
             edit(
                 UnitIdentity,
-                "reborn",
+                "with_new_incarnation",
                 (
                     "EarlierIncarnation(self.incarnation, bound)",
                     "EarlierIncarnation(self.incarnation, Offset(2**62))",
@@ -111,7 +111,7 @@ BUGS = (
             ),
             edit(
                 RebuildHandler,
-                "_take",
+                "_apply_item",
                 (
                     "name[:2] != (item.entry_id, item.digest):",
                     "(name[:2] != (item.entry_id, item.digest) and not planted()):",

@@ -145,7 +145,7 @@ def test_simulate_clients_make_progress_when_a_minority_stops(seed: int) -> None
     assert report.faults["minority stops"] == 1
 
 
-@pytest.mark.parametrize("name", ["PaxosNode.tick", "Neighbours._tick"])
+@pytest.mark.parametrize("name", ["PaxosNode.tick", "SuccessorMonitor._tick"])
 def test_simulate_timer_that_is_not_moved_is_found_out(monkeypatch, name):
     move = Timer.move
     monkeypatch.setattr(Timer, "move", lambda timer: timer.run.__qualname__ == name or move(timer))

@@ -180,7 +180,7 @@ def _write_journal() -> bytes:
     settings = corfu.journal.format.JournalSettings(
         header.file_bytes, 2, corfu.storage_units.records.OFFSET_KINDS
     )
-    journal = create(disk, identity, settings, lambda: [NAMES["unit_state"].opening()])
+    journal = create(disk, identity, settings, lambda: [NAMES["unit_state"].state_record()])
     journal.append(record)
     execute_all(disk, journal.cut())
     return disk.read("journal-0000000000000001", 0, header.file_bytes)

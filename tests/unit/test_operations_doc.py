@@ -70,8 +70,6 @@ def _logged() -> dict[str, str]:
                     or name == "storage_units/file_book.py"
                 ):
                     continue
-                if name == "storage_units/recovery.py" and called == "_log":
-                    continue
                 for text in _texts(node.args[0]):
                     line = f"ALARM: {text}" if called in ALARM_FUNCTIONS else text
                     if line.replace("ALARM: ", "") != "…":

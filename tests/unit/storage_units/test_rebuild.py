@@ -173,7 +173,7 @@ def test_reborn_folder_keeps_what_lay_below_the_bound_and_nothing_else() -> None
     bench.give(fill(2, 9))
     bench.give(fill(10, 12))
     bench.mark()
-    reborn = bench.identity.reborn(Incarnation(b"unit-1-again-000"), Offset(11))
+    reborn = bench.identity.with_new_incarnation(Incarnation(b"unit-1-again-000"), Offset(11))
     write_identity(bench.disk, reborn)
     for _ in range(2):  # the second start reads what the first one wrote again
         bench.start()
@@ -187,8 +187,8 @@ def test_reborn_twice_keeps_the_bound_of_each_incarnation() -> None:
     bench = Bench.fresh(1, settings=ROOMY)
     bench.epoch(layout(1, [1]))
     bench.give(write(5, 5))
-    identity = bench.identity.reborn(Incarnation(b"unit-1-again-000"), Offset(3))
-    identity = identity.reborn(Incarnation(b"unit-1-again-001"), Offset(50))
+    identity = bench.identity.with_new_incarnation(Incarnation(b"unit-1-again-000"), Offset(3))
+    identity = identity.with_new_incarnation(Incarnation(b"unit-1-again-001"), Offset(50))
     assert [each.bound for each in identity.earlier] == [3, 50]
     write_identity(bench.disk, identity)
     bench.start()
@@ -201,7 +201,7 @@ def test_lost_range_declared_to_the_old_incarnation_is_still_known() -> None:
     bench.unit.store.put_lost([Range(Offset(4), Offset(5))])
     bench.commit()
     bench.mark()
-    identity = bench.identity.reborn(Incarnation(b"unit-1-again-000"), Offset(10))
+    identity = bench.identity.with_new_incarnation(Incarnation(b"unit-1-again-000"), Offset(10))
     write_identity(bench.disk, identity)
     bench.start()
     assert state_at(bench, 4) is State.LOST

@@ -239,7 +239,7 @@ def seal_is_forgotten(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def fence_is_open(monkeypatch: pytest.MonkeyPatch) -> None:
     """Requests of every epoch are served."""
-    monkeypatch.setattr(UnitContext, "not_served", lambda self, message, to: None)
+    monkeypatch.setattr(UnitContext, "check_epoch", lambda self, message, to: None)
 
 
 def second_writer_wins(monkeypatch: pytest.MonkeyPatch) -> None:
