@@ -132,7 +132,7 @@ class ControlHandler:
             unit_state.trim_mark,
             unit_state.closed_until,
             store.blocks(_BLOCKS_MAX),
-            store.suspicion.unknown,
+            store.damage.unknown,
         )
         return [Send(sender, sealed)]
 
@@ -185,7 +185,7 @@ class ControlHandler:
         """Handle a TrimTo: raise the trim mark, durably; then free files."""
         context = self._context
         unit_state, store = context.unit_state, context.store
-        if not store.has_mark_room():
+        if not store.has_trim_room():
             return self.refuse(message, context.no_room_reason(), sender)
         store.raise_marks(message.mark, message.closed_until)
         # A file that was finished just now is not left to the next housekeeping: the answer is to
@@ -203,7 +203,7 @@ class ControlHandler:
         """Handle a Probe. Ordered like any reply, so a disk that hangs does not look alive."""
         context = self._context
         unit_state, store = context.unit_state, context.store
-        if store.has_mark_room():
+        if store.has_trim_room():
             store.raise_marks(message.trim_mark, message.closed_until)
         unit_state.window_end = max(unit_state.window_end, message.window_end)
         probed = Probed(
@@ -231,8 +231,8 @@ class ControlHandler:
 
         Only a head's doubt needs a new epoch: at a later unit the forwarded value is the repair.
         """
-        unit_state, suspicion = self._context.unit_state, self._context.store.suspicion
+        unit_state, damage = self._context.unit_state, self._context.store.damage
         heads = [position for position in unit_state.chain_positions if position.previous is None]
-        if suspicion.unknown and heads:
+        if damage.unknown and heads:
             return True
-        return any(position.holds(offset) for offset in suspicion.named for position in heads)
+        return any(position.holds(offset) for offset in damage.offsets for position in heads)

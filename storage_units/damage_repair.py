@@ -64,7 +64,7 @@ class Mending:
         """Return when to go on: never if nothing is damaged, or nothing served."""
         if not self._is_needed():
             return math.inf
-        named = self._context.store.suspicion.named
+        named = self._context.store.damage.offsets
         expires = [until for offset, (_, until) in self._asked.items() if offset in named]
         if self._queue:
             return min(expires) if len(expires) == _AT_ONCE else -math.inf
@@ -89,7 +89,7 @@ class Mending:
             self._queue.clear()
             self._asked.clear()
             return []
-        named = self._context.store.suspicion.named
+        named = self._context.store.damage.offsets
         for offset, (_, until) in list(self._asked.items()):
             if offset not in named or until <= now:
                 del self._asked[offset]
@@ -103,7 +103,7 @@ class Mending:
     def _is_needed(self) -> bool:
         context = self._context
         unit_state = context.unit_state
-        return bool(context.store.suspicion.named) and unit_state.serving and not unit_state.frozen
+        return bool(context.store.damage.offsets) and unit_state.serving and not unit_state.frozen
 
     def _next_round(self) -> float:
         # What was found or healed since may let more heal at once.
@@ -111,8 +111,8 @@ class Mending:
         return self._round_began + (_ROUND_S_MIN if changed else self._pause_s)
 
     def _progress(self) -> tuple[int, int]:
-        suspicion = self._context.store.suspicion
-        return suspicion.found, suspicion.repaired
+        damage = self._context.store.damage
+        return damage.found, damage.repaired
 
     def _begin_round(self, now: float) -> None:
         seen = self._progress()
@@ -121,18 +121,18 @@ class Mending:
         self._seen = seen
         self._round += 1
         self._round_began = now
-        self._queue.extend(sorted(self._context.store.suspicion.named))
+        self._queue.extend(sorted(self._context.store.damage.offsets))
 
     def _mend(self, offset: Offset, now: float) -> list[Effect]:
         context = self._context
-        suspicion = context.store.suspicion
+        damage = context.store.damage
         position = context.unit_state.chain_position_of(offset)
-        if position is None or offset not in suspicion.named:
+        if position is None or offset not in damage.offsets:
             return []
         if position.previous is not None:
             return self._ask_head(offset, position, now)
-        name = suspicion.named[offset]
-        if name is None or offset in suspicion.doubtful or position.next is None:
+        name = damage.offsets[offset]
+        if name is None or offset in damage.doubtful or position.next is None:
             return []
         # Another unit each round: the copy of one may be damaged, too.
         others = position.chain[1:]

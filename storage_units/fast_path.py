@@ -110,12 +110,12 @@ class UnitFastPath:
 
     def _look(self) -> bool:
         context = self._context
-        unit_state, store, suspicion = context.unit_state, context.store, context.store.suspicion
+        unit_state, store, damage = context.unit_state, context.store, context.store.damage
         position = unit_state.chain_positions[-1] if unit_state.chain_positions else None
         if (
             not unit_state.serving
-            or suspicion.named
-            or suspicion.unknown
+            or damage.offsets
+            or damage.unknown
             or position is None
             or position.end is not None
         ):

@@ -25,11 +25,11 @@ from .state import ChainPosition, UnitState
 
 # What a unit may have held and cannot read.
 
-_TOLD_MAX = 50
+_LOG_LINES_MAX = 50
 """Most lines about damage told at once."""
 
 
-class Suspicion(Struct):
+class DamageTracker(Struct):
     """Damage and doubt, found by recovery or when something is read.
 
     Attributes:
@@ -44,7 +44,7 @@ class Suspicion(Struct):
         told: Lines for an operator that nobody has taken yet: where the damage lies.
     """
 
-    named: dict[Offset, EntryName | None] = field(default_factory=dict)
+    offsets: dict[Offset, EntryName | None] = field(default_factory=dict)
     doubtful: set[Offset] = field(default_factory=set)
     unknown: bool = False
     bound: Offset | None = None
@@ -52,20 +52,20 @@ class Suspicion(Struct):
     missing: tuple[int, ...] = ()
     found: int = 0
     repaired: int = 0
-    told: list[str] = field(default_factory=list)
+    log_lines: list[str] = field(default_factory=list)
 
     def add(self, offset: Offset, name: EntryName | None) -> None:
         """Suspect an offset that surely had a record."""
-        if offset not in self.named:
+        if offset not in self.offsets:
             self.found += 1
-        self.named[offset] = name
+        self.offsets[offset] = name
 
-    def tell(self, line: str) -> None:
+    def log(self, line: str) -> None:
         """Keep a line for the operator; of very many, the first ones say enough."""
-        if len(self.told) < _TOLD_MAX:
-            self.told.append(line)
-        elif len(self.told) == _TOLD_MAX:
-            self.told.append("... and more damage than is listed here")
+        if len(self.log_lines) < _LOG_LINES_MAX:
+            self.log_lines.append(line)
+        elif len(self.log_lines) == _LOG_LINES_MAX:
+            self.log_lines.append("... and more damage than is listed here")
 
     def may_be_at(self, offset: Offset) -> bool:
         """Tell whether a record that cannot be named may have stood at an EMPTY offset."""
@@ -73,32 +73,32 @@ class Suspicion(Struct):
 
     def drop(self, offset: Offset) -> bool:
         """Forget one offset, which is settled; False if it was not suspected."""
-        if offset not in self.named:
+        if offset not in self.offsets:
             return False
-        del self.named[offset]
+        del self.offsets[offset]
         self.doubtful.discard(offset)
         return True
 
     def drop_range(self, start: Offset, end: Offset) -> bool:
         """Forget the offsets in `[start, end)`; False if none was suspected."""
-        dropped = [offset for offset in self.named if start <= offset < end]
+        dropped = [offset for offset in self.offsets if start <= offset < end]
         for offset in dropped:
             self.drop(offset)
         return bool(dropped)
 
-    def closed(self, closed_until: Offset) -> bool:
+    def unknown_is_closed(self, closed_until: Offset) -> bool:
         """Tell whether the unnamed doubt is moot: every offset it may be about is decided.
 
         Below closed_until nothing is answered EMPTY anyway, so it hides nothing more.
         """
         return self.unknown and self.bound is not None and self.bound <= closed_until
 
-    def holds_back(self, serial: int) -> bool:
+    def pins_file(self, serial: int) -> bool:
         """Tell whether a journal file is needed as it is until the doubt is settled."""
         return serial in self.serials or serial in self.missing
 
 
-class FileLog(Struct):
+class FileContents(Struct):
     """What was put into one journal file that has no index file yet.
 
     Of entries only the blocks of the index that they lie in: the index has the rest.
@@ -108,28 +108,28 @@ class FileLog(Struct):
     runs: list[JunkRun] = field(default_factory=list)
 
 
-class FileBook:
+class JournalFiles:
     """Keeps the account of finished journal files: frees them, and has them indexed."""
 
     def __init__(
         self,
         journal: Journal,
         index: OffsetIndex,
-        suspicion: Suspicion,
+        damage: DamageTracker,
         memory: Memory,
         tentative: Tentatives,
         *,
-        logs: dict[int, FileLog],
+        unindexed: dict[int, FileContents],
         indexed: set[int],
     ) -> None:
         self.indexed = indexed
         """Serials that have an index file."""
         self._journal = journal
         self._index = index
-        self._suspicion = suspicion
+        self._damage = damage
         self._memory = memory
         self._tentative = tentative
-        self._logs = logs
+        self._unindexed = unindexed
         self._finished: set[int] = set(journal.live)
         # Looked at some times a second, so neither is searched for among all files.
         self._empty = set(self._finished)
@@ -142,12 +142,12 @@ class FileBook:
 
     def put_block(self, serial: int, number: int) -> None:
         """Note that records of offsets in a block of the index went to the file `serial`."""
-        log = self._logs.get(serial) or self._log(serial)
+        log = self._unindexed.get(serial) or self._contents_of(serial)
         log.blocks.add(number)
 
     def put_run(self, serial: int, run: JunkRun) -> None:
         """Note that a junk record went to the file `serial`."""
-        self._log(serial).runs.append(run)
+        self._contents_of(serial).runs.append(run)
 
     def replaced(self) -> None:
         """Note that a record just appended takes the place of older ones, or trims them."""
@@ -163,12 +163,10 @@ class FileBook:
         # Those that wait for their end, or for a doubt to be settled, are looked at again.
         self._empty = {serial for serial in self._empty if not self._index.live_in(serial)}
         dead = sorted(
-            serial
-            for serial in self._empty & self._finished
-            if not self._suspicion.holds_back(serial)
+            serial for serial in self._empty & self._finished if not self._damage.pins_file(serial)
         )
         for serial in dead:
-            self._logs.pop(serial, None)
+            self._unindexed.pop(serial, None)
             self.release(serial)
         return len(dead)
 
@@ -202,22 +200,22 @@ class FileBook:
         """
         if self._replaced_commit >= self._journal.commits_done:
             return None
-        due = (s for s in self._logs if s in self._finished and s not in self.indexed)
-        return min((s for s in due if not self._holds_back(s)), default=None)
+        due = (s for s in self._unindexed if s in self._finished and s not in self.indexed)
+        return min((s for s in due if not self._is_pinned(s)), default=None)
 
-    def _holds_back(self, serial: int) -> bool:
-        return self._suspicion.holds_back(serial) or self._tentative.has_entries_in(serial)
+    def _is_pinned(self, serial: int) -> bool:
+        return self._damage.pins_file(serial) or self._tentative.has_entries_in(serial)
 
     def file_index(self, serial: int, closed_until: Offset) -> FileIndex:
         """Return what of one finished journal file still counts."""
-        log = self._logs[serial]
+        log = self._unindexed[serial]
         index = FileIndex(serial, closed_until)
         for number in sorted(log.blocks):
             self._add_block(index, number, junk=bool(log.runs))
         offsets = index.offsets
         for offset in map(Offset, offsets[bisect_left(offsets, closed_until) :]):
             index.names[offset] = self._memory.name(offset) or JUNK_NAME
-        for offset, name in self._suspicion.named.items():
+        for offset, name in self._damage.offsets.items():
             if self._index.get(offset) >> SERIAL_AT == serial:
                 index.names[offset] = name or JUNK_NAME
         index.runs = [
@@ -246,11 +244,11 @@ class FileBook:
         self.indexed.add(serial)
         if serial not in self._finished:
             self._stale.add(serial)
-        self._logs.pop(serial, None)
+        self._unindexed.pop(serial, None)
 
     def give_up_index(self, serial: int) -> None:
         """Do without an index file of `serial`: a restart reads the journal file itself."""
-        self._logs.pop(serial, None)
+        self._unindexed.pop(serial, None)
 
     def is_finished(self, serial: int) -> bool:
         """Tell whether nothing is written to a journal file any more, and it still counts."""
@@ -260,31 +258,31 @@ class FileBook:
         """Return the serials of finished files that have no index file and will get none."""
         return sorted(
             serial
-            for serial in self._finished - self.indexed - self._logs.keys()
-            if not self._suspicion.holds_back(serial)
+            for serial in self._finished - self.indexed - self._unindexed.keys()
+            if not self._damage.pins_file(serial)
         )
 
-    def renew_index(self, serial: int, log: FileLog) -> None:
+    def renew_index(self, serial: int, log: FileContents) -> None:
         """Have the index file of `serial` written again; `log` is what the index has of it."""
         if serial in self._finished:
             self.indexed.discard(serial)
-            self._logs[serial] = log
+            self._unindexed[serial] = log
 
     def stale_indexes(self) -> list[int]:
         """Return the serials of released files that still have an index file."""
         self._stale &= self.indexed
         return sorted(self._stale)
 
-    def _log(self, serial: int) -> FileLog:
-        log = self._logs.get(serial)
+    def _contents_of(self, serial: int) -> FileContents:
+        log = self._unindexed.get(serial)
         if log is None:
-            log = self._logs[serial] = FileLog()
+            log = self._unindexed[serial] = FileContents()
         return log
 
 
 # The search for gaps: what a unit should hold below closed_until and does not.
 
-_NAMED_MAX = 4096
+_DAMAGED_MAX = 4096
 """The search waits while so many offsets are suspected: each probe and report looks at them all."""
 
 _GAPS_STEP = 2048
@@ -308,21 +306,21 @@ class GapSearch:
         self,
         unit_state: UnitState,
         index: OffsetIndex,
-        suspicion: Suspicion,
+        damage: DamageTracker,
         tentative: Tentatives,
     ) -> None:
         self._unit_state = unit_state
         self._index = index
-        self._suspicion = suspicion
+        self._damage = damage
         self._tentative = tentative
         self._searched: dict[ChainPosition, Offset] = {}
         self._until = Offset(0)
         self._ended = True
 
     @property
-    def goes_on(self) -> bool:
+    def can_continue(self) -> bool:
         """Something is left to search, and there is room for what it may name."""
-        return not self._ended and len(self._suspicion.named) < _NAMED_MAX
+        return not self._ended and len(self._damage.offsets) < _DAMAGED_MAX
 
     def begin(self) -> None:
         """Search below closed_until as it is now, in the seats as they are; takes the first step.
@@ -340,33 +338,33 @@ class GapSearch:
         mark = self._unit_state.trim_mark
         for offset in self._tentative.in_range(mark, self._until):
             in_chain = self._unit_state.chain_position_of(offset) is not None
-            if in_chain and offset not in self._suspicion.named:
-                self._suspicion.add(offset, None)
+            if in_chain and offset not in self._damage.offsets:
+                self._damage.add(offset, None)
         self.step()
 
     def step(self) -> None:
-        """Search on, up to a bound of work; does nothing unless it `goes_on`."""
-        if not self.goes_on:
+        """Search on, up to a bound of work; does nothing unless it `can_continue`."""
+        if not self.can_continue:
             return
-        unit_state, named = self._unit_state, self._suspicion.named
-        gaps, span = min(_GAPS_STEP, _NAMED_MAX - len(named)), _SPAN_STEP
+        unit_state, named = self._unit_state, self._damage.offsets
+        gaps, span = min(_GAPS_STEP, _DAMAGED_MAX - len(named)), _SPAN_STEP
         for position, searched in self._searched.items():
             until = self._until if position.end is None else min(position.end, self._until)
             start = max(searched, unit_state.trim_mark)
             end = Offset(min(until, start + span))
             span -= max(0, end - start)
             while start < end and gaps:
-                start, gaps = self._name(position, start, end, gaps)
+                start, gaps = self._mark_gaps(position, start, end, gaps)
             self._searched[position] = max(start, searched)
             if start < until:
                 return
         self._ended = True
 
-    def _name(
+    def _mark_gaps(
         self, position: ChainPosition, start: Offset, end: Offset, gaps: int
     ) -> tuple[Offset, int]:
         """Name up to `gaps` gaps, up to a lost range; returns where to go on, and how many more."""
-        named = self._suspicion.named
+        named = self._damage.offsets
         for offset in self._index.without_cell(position.offsets(start, end)):
             if not gaps:
                 return offset, 0
@@ -376,5 +374,5 @@ class GapSearch:
             if after > offset:
                 return after, gaps
             if offset not in named:
-                self._suspicion.add(offset, None)
+                self._damage.add(offset, None)
         return end, gaps

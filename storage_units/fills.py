@@ -27,7 +27,7 @@ LIST_OFFSETS_MAX = 65536
 """Most offsets of junk in one list: bounds the work that one message can ask for."""
 
 
-class Runs:
+class RangeBuilder:
     """Joins offsets that follow each other in a chain into ranges."""
 
     def __init__(self, step: int) -> None:
@@ -53,7 +53,7 @@ class Runs:
         return tuple(self._runs)
 
 
-class HeadPlan(Struct, frozen=True):
+class FillPlan(Struct, frozen=True):
     """The head's decision for `[start, end)`.
 
     Attributes:
@@ -73,7 +73,7 @@ class HeadPlan(Struct, frozen=True):
 
 def plan_at_head(
     store: Store, position: ChainPosition, start: Offset, end: Offset, offsets_max: int
-) -> HeadPlan:
+) -> FillPlan:
     """Decide a fill of `[start, end)`.
 
     Rule `fill-is-a-list`: what is junk is said for each offset, here and nowhere else. "Junk where
@@ -82,7 +82,7 @@ def plan_at_head(
 
     A record that waits for its fsync counts as held; the list waits with it.
     """
-    junk, empty = Runs(position.step), Runs(position.step)
+    junk, empty = RangeBuilder(position.step), RangeBuilder(position.step)
     held: list[HeldOffset] = []
     unnamed: list[Offset] = []
     trimmed_below = store.unit_state.trim_mark
@@ -99,7 +99,7 @@ def plan_at_head(
                 end = Offset(walk[offsets_max])
             break
         if looked_at == offsets_max or len(held) + len(unnamed) == HELD_MAX:
-            return HeadPlan(offset, junk.ranges(), empty.ranges(), tuple(held), tuple(unnamed))
+            return FillPlan(offset, junk.ranges(), empty.ranges(), tuple(held), tuple(unnamed))
         match store.state_at_head(offset):
             case State.EMPTY:
                 junk.add(offset)
@@ -117,13 +117,13 @@ def plan_at_head(
             case State.DAMAGED:
                 # The range ends before a damaged offset: that must not be filled, since an
                 # acknowledged entry may have stood there.
-                return HeadPlan(offset, junk.ranges(), empty.ranges(), tuple(held), tuple(unnamed))
+                return FillPlan(offset, junk.ranges(), empty.ranges(), tuple(held), tuple(unnamed))
             case State.TRIMMED:
                 raise AssertionError("the walk begins at the trim mark")
-    return HeadPlan(end, junk.ranges(), empty.ranges(), tuple(held), tuple(unnamed))
+    return FillPlan(end, junk.ranges(), empty.ranges(), tuple(held), tuple(unnamed))
 
 
-class ListWork(Struct):
+class FillListWork(Struct):
     """What a unit after the head still has to do for a list.
 
     Attributes:
@@ -135,7 +135,7 @@ class ListWork(Struct):
         conflict: Says what differs from the head's decision; None if nothing does.
     """
 
-    lacking: list[HeldOffset] = field(default_factory=list)
+    missing: list[HeldOffset] = field(default_factory=list)
     empty: tuple[Range, ...] = ()
     lost: list[Offset] = field(default_factory=list)
     unnamed: list[Offset] = field(default_factory=list)
@@ -143,12 +143,12 @@ class ListWork(Struct):
     conflict: str | None = None
 
 
-def work_of_list(store: Store, position: ChainPosition, message: FillList) -> ListWork:
+def compare_fill_list(store: Store, position: ChainPosition, message: FillList) -> FillListWork:
     """Compare a list with what is held here."""
-    work = ListWork()
+    work = FillListWork()
     for held in message.held:
         _compare_held(store, held, message.epoch, work)
-    empty = Runs(position.step)
+    empty = RangeBuilder(position.step)
     for run in message.junk:
         for number in range(run.start, run.end, position.step):
             offset = Offset(number)
@@ -176,7 +176,7 @@ def _was_decided(tentative: TentativeEntry, epoch: Epoch) -> bool:
     return tentative.epoch == epoch and not tentative.offered
 
 
-def _compare_held(store: Store, held: HeldOffset, epoch: Epoch, work: ListWork) -> None:
+def _compare_held(store: Store, held: HeldOffset, epoch: Epoch, work: FillListWork) -> None:
     state = store.state(held.offset)
     if state in (State.TRIMMED, State.LOST):
         return
@@ -187,14 +187,14 @@ def _compare_held(store: Store, held: HeldOffset, epoch: Epoch, work: ListWork) 
         case State.EMPTY | State.DAMAGED:
             tentative = store.tentative.get(held.offset)
             if tentative is None:
-                work.lacking.append(held)
+                work.missing.append(held)
             elif tentative.name[:2] == (held.entry_id, held.digest):
                 # Every unit above has journalled what the list names.
                 work.tentative.append(held.offset)
             elif _was_decided(tentative, epoch):
                 work.conflict = f"{held.offset} was forwarded in this epoch as another entry"
             else:
-                work.lacking.append(held)
+                work.missing.append(held)
         case State.JUNK:
             work.conflict = f"{held.offset} holds junk, the head holds {held.entry_id.hex()}"
         case State.DATA:
@@ -205,7 +205,7 @@ def _compare_held(store: Store, held: HeldOffset, epoch: Epoch, work: ListWork) 
                 work.conflict = f"{held.offset} holds another entry than the head"
 
 
-def list_is_sane(position: ChainPosition, message: FillList) -> bool:
+def is_valid_fill_list(position: ChainPosition, message: FillList) -> bool:
     """Tell whether a list is well formed: within the range and the chain, ascending, disjoint."""
     if len(message.held) > HELD_MAX or not message.offset < message.end <= OFFSET_MAX:
         return False
@@ -290,7 +290,7 @@ class Fills:
             if reason is not None:
                 return context.refuse(message, reason, sender)
             self._store_junk(plan.empty, position, message.epoch)
-        return _pass_list_on(message, position, plan, sender)
+        return _forward_list_or_reply(message, position, plan, sender)
 
     def fill_list(self, message: FillList, sender: Address, now: float) -> list[Effect]:
         """Handle a FillList: apply exactly the head's decision, then pass it on.
@@ -306,12 +306,12 @@ class Fills:
         position = context.unit_state.chain_position_of_range(message.offset, message.end)
         if position is None or position.previous is None or position.previous != sender:
             return context.refuse(message, Reason.WRONG_UNIT, client)
-        if not list_is_sane(position, message):
+        if not is_valid_fill_list(position, message):
             return context.refuse(message, Reason.MALFORMED, client)
         context.raise_window_end(message.end)
         if message.end > context.unit_state.window_end:
             return context.refuse(message, Reason.ABOVE_WINDOW, client)
-        work = work_of_list(context.store, position, message)
+        work = compare_fill_list(context.store, position, message)
         if work.conflict is not None:
             context.freeze(work.conflict)
             return context.refuse(message, Reason.CONFLICT, client)
@@ -323,20 +323,20 @@ class Fills:
     def _apply(
         self,
         message: FillList,
-        work: ListWork,
+        work: FillListWork,
         position: ChainPosition,
         sender: Address,
         now: float,
     ) -> list[Effect]:
         context, client = self._context, message.client
-        if work.lacking or work.empty or work.lost:
+        if work.missing or work.empty or work.lost:
             reason = self._cannot_store_junk(len(work.empty) + len(work.lost))
             if reason is not None:
                 return context.refuse(message, reason, client)
-        if work.lacking:
+        if work.missing:
             if not context.store.has_completion_room(0):
                 return context.refuse(message, context.no_room_reason(), client)
-            wanted = [WantedEntry(held.offset, held.entry_id, held.digest) for held in work.lacking]
+            wanted = [WantedEntry(held.offset, held.entry_id, held.digest) for held in work.missing]
             return self._copier.start(
                 message.request,
                 sender,
@@ -350,7 +350,7 @@ class Fills:
             )
         context.store.put_lost(Range(o, Offset(o + 1)) for o in work.lost)
         self._store_junk(work.empty, position, message.epoch)
-        return _pass_list_on(message, position, message, client)
+        return _forward_list_or_reply(message, position, message, client)
 
     def _cannot_store_junk(self, runs: int) -> Reason | None:
         context = self._context
@@ -385,8 +385,8 @@ class Fills:
         return context.loads.start(offsets, then)
 
 
-def _pass_list_on(
-    message: Fill | FillList, position: ChainPosition, decided: HeadPlan | FillList, client: Address
+def _forward_list_or_reply(
+    message: Fill | FillList, position: ChainPosition, decided: FillPlan | FillList, client: Address
 ) -> list[Effect]:
     """Send the list to the next unit, or the answer to the asker; ordered, in its own epoch."""
     request, epoch, offset = message.request, message.epoch, message.offset

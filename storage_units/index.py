@@ -38,28 +38,28 @@ TENTATIVE = 6
 """In a cell, instead of a state: an entry that is not known to be durable above (see `tentative`).
 To all but that module's book the offset is as if it had no cell."""
 
-_GRAIN = 8
+_ALIGNMENT = 8
 """Records lie at, and take, whole multiples of this."""
 
 _CODE_MIN = 8
 """Code of the shortest record, a header alone: codes are counted from it."""
 
-FILE_BYTES_MAX = _GRAIN << _POSITION_BITS
+FILE_BYTES_MAX = _ALIGNMENT << _POSITION_BITS
 """Journal files of a unit are at most so long; 2^31 serials of 32 MiB files outlast any disk."""
 
 INDEX_BLOCK_OFFSETS = 8192
 """What a block costs beside its cells, some 300 bytes, counts little even with many chains."""
 
 _BLOCK_BITS = 13
-_WITHIN = INDEX_BLOCK_OFFSETS - 1
+_BLOCK_MASK = INDEX_BLOCK_OFFSETS - 1
 
 assert INDEX_BLOCK_OFFSETS == 1 << _BLOCK_BITS
-assert RECORD_HEADER_BYTES // _GRAIN == _CODE_MIN
+assert RECORD_HEADER_BYTES // _ALIGNMENT == _CODE_MIN
 
 
 def length_code(length: int) -> int:
     """Return a code of 6 bits for a record's length; lengths are rounded up by at most 25 %."""
-    units = length // _GRAIN
+    units = length // _ALIGNMENT
     exponent = units.bit_length() - 1
     step = exponent - 2
     return 4 * (exponent - 1) + -(-(units - (1 << exponent)) >> step) - _CODE_MIN
@@ -69,7 +69,7 @@ def length_bound(code: int) -> int:
     """Return the greatest length that has this code."""
     code += _CODE_MIN
     exponent = code // 4 + 1
-    return ((1 << exponent) + (code % 4 << exponent - 2)) * _GRAIN
+    return ((1 << exponent) + (code % 4 << exponent - 2)) * _ALIGNMENT
 
 
 def pack_cell(state: int, place: Location) -> int:
@@ -79,16 +79,16 @@ def pack_cell(state: int, place: Location) -> int:
     return (
         state
         | length_code(place.length) << _LENGTH_AT
-        | place.position // _GRAIN << _POSITION_AT
+        | place.position // _ALIGNMENT << _POSITION_AT
         | place.serial << SERIAL_AT
     )
 
 
-def cell_place(cell: int) -> Location:
+def cell_location(cell: int) -> Location:
     """Return the place in a cell; its length is an upper bound."""
     return Location(
         cell >> SERIAL_AT,
-        (cell >> _POSITION_AT & _POSITION_MASK) * _GRAIN,
+        (cell >> _POSITION_AT & _POSITION_MASK) * _ALIGNMENT,
         length_bound(cell >> _LENGTH_AT & _LENGTH_MASK),
     )
 
@@ -103,7 +103,7 @@ def cell_limit(cell: int, length: int) -> int:
 
     Of one journal file, cells rise with the positions in it.
     """
-    reach = cell + (length // _GRAIN << _POSITION_AT)
+    reach = cell + (length // _ALIGNMENT << _POSITION_AT)
     return min(reach, (cell >> SERIAL_AT) + 1 << SERIAL_AT)
 
 
@@ -138,19 +138,19 @@ class OffsetIndex:
             return 0
         first, step, cells = block
         if step == 1:
-            return cells[offset & _WITHIN]
+            return cells[offset & _BLOCK_MASK]
         # What lies before `first` lies less than a step before it, so it leaves a rest.
-        at, rest = divmod((offset & _WITHIN) - first, step)
+        at, rest = divmod((offset & _BLOCK_MASK) - first, step)
         return 0 if rest else cells[at]
 
     def set(self, offset: int, cell: int) -> int:
         """Replace the cell of `offset` (0: forget it); returns what was there."""
-        number, within = offset >> _BLOCK_BITS, offset & _WITHIN
+        number, within = offset >> _BLOCK_BITS, offset & _BLOCK_MASK
         block = self._blocks.get(number)
         if block is None:
             if not cell:
                 return 0
-            block = self._begin(number, within, self._step)
+            block = self._add_block(number, within, self._step)
         first, step, cells = block
         at, rest = divmod(within - first, step)
         if rest:
@@ -164,7 +164,7 @@ class OffsetIndex:
             if offset >= self.end:
                 self.end = Offset(offset + 1)
         if before:
-            self._less(before >> SERIAL_AT, 1)
+            self._decrement_live(before >> SERIAL_AT, 1)
         return before
 
     def stored_until(self, start: int, end: int, step: int) -> Offset:
@@ -195,7 +195,7 @@ class OffsetIndex:
             if not self._load_evenly(serial, part, cells[start:end]):
                 if number not in self._blocks:
                     step = gcd(*map(sub, part[1:], part)) or self._step
-                    self._begin(number, part[0] & _WITHIN, step)
+                    self._add_block(number, part[0] & _BLOCK_MASK, step)
                 for offset, cell in zip(part, cells[start:end], strict=True):
                     self.set(offset, cell)
             start = end
@@ -212,8 +212,8 @@ class OffsetIndex:
             return False
         known = self._blocks.get(number)
         step = min(spacing, INDEX_BLOCK_OFFSETS) if known is None else known[1]
-        first, step, block = known or self._begin(number, low & _WITHIN, step)
-        at, rest = divmod((low & _WITHIN) - first, step)
+        first, step, block = known or self._add_block(number, low & _BLOCK_MASK, step)
+        at, rest = divmod((low & _BLOCK_MASK) - first, step)
         if rest or spacing % step:
             return False
         where = slice(at, at + (count - 1) * (spacing // step) + 1, spacing // step)
@@ -261,7 +261,7 @@ class OffsetIndex:
 
     def _without_cell_in(self, block: _Block, part: range) -> Iterator[Offset]:
         first, step, cells = block
-        at, rest = divmod((part[0] & _WITHIN) - first, step)
+        at, rest = divmod((part[0] & _BLOCK_MASK) - first, step)
         if rest or part.step % step:
             yield from (Offset(offset) for offset in part if not self.get(offset))
             return
@@ -272,31 +272,31 @@ class OffsetIndex:
 
     def drop_below(self, mark: Offset, blocks_max: int) -> bool:
         """Forget cells below `mark`, of at most so many blocks; tells whether all are done."""
-        number, rest = mark >> _BLOCK_BITS, mark & _WITHIN
+        number, rest = mark >> _BLOCK_BITS, mark & _BLOCK_MASK
         below = bisect_left(self._numbers, number)
         dropped = self._numbers[:blocks_max] if below > blocks_max else self._numbers[:below]
         for known in dropped:
-            self._forget(self._blocks.pop(known)[2])
+            self._release_cells(self._blocks.pop(known)[2])
         del self._numbers[: len(dropped)]
         partly = self._blocks.get(number)
         if partly is not None:
             first, step, cells = partly
             count = max(0, -(-(rest - first) // step))
-            self._forget(cells[:count])
+            self._release_cells(cells[:count])
             cells[:count] = array("Q", bytes(8 * count))
         return below <= blocks_max
 
-    def _forget(self, cells: array[int]) -> None:
+    def _release_cells(self, cells: array[int]) -> None:
         for serial, count in Counter(cell >> SERIAL_AT for cell in cells if cell).items():
-            self._less(serial, count)
+            self._decrement_live(serial, count)
 
-    def _less(self, serial: int, count: int) -> None:
+    def _decrement_live(self, serial: int, count: int) -> None:
         self.live[serial] -= count
         if not self.live[serial]:
             del self.live[serial]
             self.emptied.add(serial)
 
-    def _begin(self, number: int, within: int, step: int) -> _Block:
+    def _add_block(self, number: int, within: int, step: int) -> _Block:
         """Add a block for every `step`-th offset of it, `within` being one of them."""
         first = within % step
         cells = array("Q", bytes(8 * -(-(INDEX_BLOCK_OFFSETS - first) // step)))
@@ -316,7 +316,7 @@ class OffsetIndex:
         return wide
 
 
-def least_bytes(index: OffsetIndex, offsets: range) -> int:
+def min_entry_bytes(index: OffsetIndex, offsets: range) -> int:
     """Return a lower bound of the bytes of the entries at `offsets`, within the block of the first.
 
     A cell tells only that its record is too long for the next lower code.
@@ -449,7 +449,7 @@ def encode_index(index: FileIndex, unit: UnitId, incarnation: Incarnation) -> by
     return body + _DIGEST.pack(xxh3_64_intdigest(body))
 
 
-def is_whole(data: bytes) -> bool:
+def is_intact(data: bytes) -> bool:
     """Tell whether an index file is as somebody wrote it."""
     if len(data) < _HEADER.size + _DIGEST.size or not data.startswith(_MAGIC):
         return False
@@ -457,9 +457,9 @@ def is_whole(data: bytes) -> bool:
     return bool(_DIGEST.unpack_from(data, len(body))[0] == xxh3_64_intdigest(body))
 
 
-def is_sound(data: bytes, serial: int, unit: UnitId, incarnation: Incarnation) -> bool:
+def is_valid_index(data: bytes, serial: int, unit: UnitId, incarnation: Incarnation) -> bool:
     """Tell whether an index file is whole, and of this journal file and writer."""
-    if not is_whole(data):
+    if not is_intact(data):
         return False
     _, version, _, owner, writer, of, _, _, _ = _HEADER.unpack_from(data)
     return bool((version, owner, writer, of) == (_VERSION, unit, incarnation, serial))
@@ -469,7 +469,7 @@ def decode_index(
     data: bytes, serial: int, unit: UnitId, incarnation: Incarnation
 ) -> FileIndex | None:
     """Return what an index file says; None if it cannot be used for any reason."""
-    if not is_sound(data, serial, unit, incarnation):
+    if not is_valid_index(data, serial, unit, incarnation):
         return None
     _, _, named, *_, closed, count, runs = _HEADER.unpack_from(data)
     body = memoryview(data)[: -_DIGEST.size]

@@ -16,7 +16,7 @@ from corfu.journal.format import DamagedRecordError, journal_name
 from corfu.scheduler import Job, Scheduler, Suspended, WorkKind
 from corfu.types import Digest, EntryId, Offset, State
 
-from .index import JUNK_NAME, SERIAL_AT, STATE_MASK, EntryName, StoredEntry, cell_place
+from .index import JUNK_NAME, SERIAL_AT, STATE_MASK, EntryName, StoredEntry, cell_location
 from .records import RecordKind
 from .store import Store
 
@@ -195,7 +195,7 @@ class Loads:
         for offset in offsets:
             cell = self._store.index.get(offset)
             assert cell
-            place = cell_place(cell)
+            place = cell_location(cell)
             located.append((cell >> SERIAL_AT, place.position, place.length, cell, offset))
         located.sort()
         extents: list[_Extent] = []

@@ -431,18 +431,18 @@ class ParkedReads:
 # Entries and readers are filed under keys: their streams, and these two. An entry and a reader
 # share a key if the entry may be of one of the reader's streams.
 
-_UNTOLD = 2**32
+_UNKNOWN_STREAMS = 2**32
 """Entries that do not tell their streams."""
 
-_EVERY = _UNTOLD + 1
+_ANY_STREAM = _UNKNOWN_STREAMS + 1
 """All entries of streams."""
 
-_FORGET_SHARE = 64
+_EVICT_DIVISOR = 64
 """When there are too many, one in so many is forgotten."""
 
 
 def _reader_keys(only: Filter) -> tuple[int, ...]:
-    return (*only.streams, _UNTOLD) if only.streams else (_EVERY,)
+    return (*only.streams, _UNKNOWN_STREAMS) if only.streams else (_ANY_STREAM,)
 
 
 class RecentStreams:
@@ -469,19 +469,21 @@ class RecentStreams:
             return
         # One that takes another's place is found as both: too much does no harm.
         keys, before = self._entries.get(offset, ((), 0))
-        more = [key for key in (*(streams or (_UNTOLD,)), _EVERY) if key not in keys]
+        more = [key for key in (*(streams or (_UNKNOWN_STREAMS,)), _ANY_STREAM) if key not in keys]
         self._entries[offset] = (*keys, *more), slots | before
         for key in more:
             insort(self._offsets.setdefault(key, []), offset)
         self._room -= len(more)
         while self._room < 0:
-            self._forget_oldest()
+            self._evict_oldest()
 
     def matching(self, only: Filter, start: Offset, end: Offset, most: int) -> list[Offset]:
         """Return the first `most` offsets in `[start, end)` whose entries pass a filter."""
         found: set[Offset] = set()
         for key in _reader_keys(only):
-            passing = (o for o in self._under(key, start, end) if self._entries[o][1] & only.slots)
+            passing = (
+                o for o in self._offsets_of(key, start, end) if self._entries[o][1] & only.slots
+            )
             found.update(islice(passing, most))
         return sorted(found)[:most]
 
@@ -515,7 +517,7 @@ class RecentStreams:
         """Wake the requests that values in `[start, end)` concern."""
         first, last = (bisect_left(self._by_offset, (edge,)) for edge in (start, end))
         self._woken.update(request for _, request in self._by_offset[first:last])
-        for offset in self._under(_EVERY, start, end):
+        for offset in self._offsets_of(_ANY_STREAM, start, end):
             keys, slots = self._entries[offset]
             for key in keys:
                 readers = self._by_key.get(key, {})
@@ -526,13 +528,13 @@ class RecentStreams:
         woken, self._woken = self._woken, set()
         return sorted(woken)
 
-    def _under(self, key: int, start: Offset, end: Offset) -> Iterable[Offset]:
+    def _offsets_of(self, key: int, start: Offset, end: Offset) -> Iterable[Offset]:
         offsets = self._offsets.get(key, [])
         places = range(bisect_left(offsets, start), bisect_left(offsets, end))
         return map(offsets.__getitem__, places)
 
-    def _forget_oldest(self) -> None:
-        oldest = self._offsets[_EVERY][: 1 + len(self._entries) // _FORGET_SHARE]
+    def _evict_oldest(self) -> None:
+        oldest = self._offsets[_ANY_STREAM][: 1 + len(self._entries) // _EVICT_DIVISOR]
         self.start = Offset(oldest[-1] + 1)
         counts = Counter(key for offset in oldest for key in self._entries.pop(offset)[0])
         self._room += counts.total()

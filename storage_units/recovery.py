@@ -35,7 +35,7 @@ from corfu.types import (
 )
 
 from . import memory
-from .file_book import FileLog, Suspicion
+from .file_book import DamageTracker, FileContents
 from .identity import UnitIdentity
 from .index import (
     INDEX_BLOCK_OFFSETS,
@@ -45,11 +45,11 @@ from .index import (
     EntryName,
     JunkRun,
     OffsetIndex,
-    cell_place,
+    cell_location,
     decode_index,
     index_name,
     index_serial,
-    is_whole,
+    is_intact,
     pack_cell,
 )
 from .memory import TentativeEntry
@@ -133,11 +133,11 @@ class Replayer:
         self._unit_state = new_unit_state(identity)
         self._native = native
         self._index: OffsetIndex = (native or memory).OffsetIndex()
-        self._suspicion = Suspicion()
+        self._damage = DamageTracker()
         self._names: dict[Offset, EntryName] = {}
         self._tentative: dict[Offset, TentativeEntry] = {}
         self._confirmed: list[tuple[Range, int]] = []
-        self._logs: dict[int, FileLog] = {}
+        self._logs: dict[int, FileContents] = {}
         self._indexed_names: dict[Offset, tuple[int, EntryName]] = {}
         self._indexed: set[int] = set()
 
@@ -153,8 +153,8 @@ class Replayer:
         index = decode_index(data, serial, identity.unit, identity.incarnation)
         if index is None:
             # A whole one is from before the unit returned as a new incarnation, and of no use now.
-            if not is_whole(data):
-                self._suspicion.tell(f"{name} is damaged: {journal_name(serial)} is read instead")
+            if not is_intact(data):
+                self._damage.log(f"{name} is damaged: {journal_name(serial)} is read instead")
             return False
         self._unit_state.closed_until = max(self._unit_state.closed_until, index.closed_until)
         for run in index.runs:
@@ -208,28 +208,28 @@ class Replayer:
         self._remove_stale_indexes(recovered)
         first = max(unit_state.closed_until, unit_state.trim_mark)
         names = {offset: name for offset, name in self._names.items() if offset >= first}
-        named = self._suspicion.named
+        named = self._damage.offsets
         # What is trimmed or lost nobody is given any more; as damage it would never end.
         for offset in [o for o in named if o < unit_state.trim_mark or unit_state.is_lost(o)]:
-            self._suspicion.drop(offset)
+            self._damage.drop(offset)
         return Store(
             recovered.journal,
             unit_state,
             index,
-            self._suspicion,
+            self._damage,
             names=names,
             tentative=self._still_tentative(),
-            logs=self._logs,
+            unindexed=self._logs,
             indexed=self._indexed,
             cache_bytes_max=settings.cache_bytes_max,
             names_loaded_max=settings.names_loaded_max,
             native=self._native,
         )
 
-    def _file_log(self, serial: int) -> FileLog:
+    def _file_log(self, serial: int) -> FileContents:
         log = self._logs.get(serial)
         if log is None:
-            log = self._logs[serial] = FileLog()
+            log = self._logs[serial] = FileContents()
         return log
 
     def _replay_data(self, offset: Offset, place: Location, header: RecordHeader) -> None:
@@ -318,7 +318,7 @@ class Replayer:
             if self._index.get(offset) != cell:
                 continue
             if cell & STATE_MASK == State.DAMAGED:
-                self._suspicion.add(offset, None if name.entry_id == JUNK_ID else name)
+                self._damage.add(offset, None if name.entry_id == JUNK_ID else name)
             elif offset >= self._unit_state.closed_until:
                 self._names[offset] = name
         self._indexed_names.clear()
@@ -330,12 +330,12 @@ class Replayer:
         header = damage.header
         if header is None:
             # Any offset that seems EMPTY may be it.
-            self._suspicion.tell(
+            self._damage.log(
                 f"{damage.file} is damaged at byte {damage.position}: "
                 "what stood there cannot be told"
             )
-            self._suspicion.unknown = True
-            self._suspicion.serials.add(serial)
+            self._damage.unknown = True
+            self._damage.serials.add(serial)
             return
         if header.kind != RecordKind.DATA:
             self._salvage_header(header)
@@ -349,33 +349,33 @@ class Replayer:
         if offset < self._unit_state.trim_mark or self._unit_state.is_lost(offset):
             # Nobody is given it any more; as damage it would be reported for ever.
             return
-        self._suspicion.tell(
+        self._damage.log(
             f"{damage.file} is damaged at byte {damage.position}: "
             f"the entry at offset {offset} fails its digest"
         )
         self._index.set(offset, pack_cell(State.DAMAGED, place))
         self._file_log(serial).blocks.add(offset // INDEX_BLOCK_OFFSETS)
         self._names.pop(offset, None)
-        self._suspicion.add(offset, self._suspect_name(header))
+        self._damage.add(offset, self._suspect_name(header))
 
     def _record_doubt(self, recovered: Recovered) -> None:
         """Take what was never marked and is not whole: it may have been durable, or not."""
-        suspicion = self._suspicion
-        suspicion.unknown = suspicion.unknown or recovered.doubt.unknown or bool(recovered.missing)
-        suspicion.missing = recovered.missing
+        damage = self._damage
+        damage.unknown = damage.unknown or recovered.doubt.unknown or bool(recovered.missing)
+        damage.missing = recovered.missing
         for torn in recovered.torn:
-            suspicion.tell(
+            damage.log(
                 f"{torn.file} is torn at byte {torn.position}: what was written last is not whole"
             )
         for serial in recovered.missing:
-            suspicion.tell(f"{journal_name(serial)} is missing: what it held cannot be told")
+            damage.log(f"{journal_name(serial)} is missing: what it held cannot be told")
         for header in recovered.doubt.named:
             if header.kind != RecordKind.DATA:
                 self._salvage_header(header)
             elif not self._index.get(header.offset):
                 # With a sound record of the offset it is settled: that is what counts.
-                suspicion.add(Offset(header.offset), self._suspect_name(header))
-                suspicion.doubtful.add(Offset(header.offset))
+                damage.add(Offset(header.offset), self._suspect_name(header))
+                damage.doubtful.add(Offset(header.offset))
 
     def _salvage_header(self, header: RecordHeader) -> None:
         """Take what the header alone says of a layout or standing whose body is bad.
@@ -401,4 +401,4 @@ def _name(header: RecordHeader) -> EntryName:
 
 
 def _is_after(cell: int, place: Location) -> bool:
-    return (cell >> SERIAL_AT, cell_place(cell).position) > (place.serial, place.position)
+    return (cell >> SERIAL_AT, cell_location(cell).position) > (place.serial, place.position)

@@ -68,8 +68,8 @@ class ResolveHandler:
                     continue
                 name = known
             elif state is State.DAMAGED:
-                name = store.suspect(offset) or JUNK_NAME
-            doubtful = offset in store.suspicion.doubtful
+                name = store.damaged_name(offset) or JUNK_NAME
+            doubtful = offset in store.damage.doubtful
             listed.append(InspectedOffset(offset, state, *name, doubtful=doubtful))
         if unnamed:
             return self._load_first(message, unnamed, sender)
@@ -91,7 +91,7 @@ class ResolveHandler:
         If it is another chain's, there is nothing to say about it.
         """
         store = self._context.store
-        if store.index.get(offset) or offset in store.suspicion.named:
+        if store.index.get(offset) or offset in store.damage.offsets:
             return False
         return self._context.unit_state.chain_position_of(offset) is None
 

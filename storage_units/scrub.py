@@ -21,7 +21,7 @@ from corfu.timers import Timers
 from corfu.types import Address, Offset, RequestId, State
 
 from .context import UnitContext
-from .file_book import FileLog
+from .file_book import FileContents
 from .fills import Runs
 from .index import (
     INDEX_BLOCK_OFFSETS,
@@ -30,10 +30,10 @@ from .index import (
     JunkRun,
     StoredEntry,
     cell_length,
-    cell_place,
+    cell_location,
     entry_digest,
     index_name,
-    is_sound,
+    is_valid_index,
 )
 
 _FIRST_AFTER_S = 60.0
@@ -67,7 +67,7 @@ class Scrubbing:
         self._blocks: deque[int] = deque()
         self._at = 0
         self._indexes: deque[int] = deque()
-        self._renewed: dict[int, FileLog] = {}
+        self._renewed: dict[int, FileContents] = {}
         self._opened: set[int] = set()
         self._waiting = False
         self._timer = timers.add(self._tick)
@@ -106,9 +106,9 @@ class Scrubbing:
         return [*effects, Send(sender, self._report(message), ordered=False)]
 
     def _report(self, message: Scrub) -> ScrubIs:
-        unit_state, suspicion = self._context.unit_state, self._context.store.suspicion
+        unit_state, damage = self._context.unit_state, self._context.store.damage
         left = sorted(
-            offset for offset in suspicion.named if unit_state.chain_position_of(offset) is not None
+            offset for offset in damage.offsets if unit_state.chain_position_of(offset) is not None
         )
         return ScrubIs(
             message.request,
@@ -118,11 +118,11 @@ class Scrubbing:
             self._passes,
             self._bytes_done,
             self._bytes_total(),
-            suspicion.found,
-            suspicion.repaired,
+            damage.found,
+            damage.repaired,
             len(left),
             tuple(left[:_LISTED_MAX]),
-            suspicion.unknown,
+            damage.unknown,
         )
 
     def _bytes_total(self) -> int:
@@ -141,7 +141,7 @@ class Scrubbing:
         self._bytes_done = self._blocks_done = self._at = 0
         self._blocks = deque(self._context.store.index.numbers())
         self._indexes = deque(sorted(files.indexed))
-        self._renewed = {serial: FileLog() for serial in files.without_index()}
+        self._renewed = {serial: FileContents() for serial in files.without_index()}
         self._opened.clear()
 
     def _end(self, now: float) -> list[Effect]:
@@ -197,7 +197,7 @@ class Scrubbing:
             return
         if data is None:
             self._context.log(f"{index_name(serial)} is missing: it is written again")
-        elif not is_sound(data, serial, unit_state.unit, unit_state.incarnation):
+        elif not is_valid_index(data, serial, unit_state.unit, unit_state.incarnation):
             self._context.log(
                 f"{index_name(serial)} is damaged: bytes 0 to {len(data)} fail their digest; "
                 "it is written again"
@@ -205,7 +205,7 @@ class Scrubbing:
         else:
             return
         # What belongs into it is found on the way through the index in memory.
-        self._renewed[serial] = FileLog()
+        self._renewed[serial] = FileContents()
 
     # Records.
 
@@ -293,7 +293,7 @@ class Scrubbing:
         The index knows it from that record, or from a sound index file: it is decided, and to
         say it once more decides nothing.
         """
-        store, place = self._context.store, cell_place(cell)
+        store, place = self._context.store, cell_location(cell)
         block = store.index.block(offset // INDEX_BLOCK_OFFSETS)
         assert block is not None
         offsets = [Offset(at) for at, each in zip(*block, strict=True) if each == cell]

@@ -86,12 +86,12 @@ class FastSelector:
         self, message: Read, offsets: Sequence[int], end: Offset, only: Filter | None = None
     ) -> _native.Selection | None:
         """Select what fits in one reply; return None if anything is unusual or nothing is there."""
-        unit_state, suspicion = self._context.unit_state, self._context.store.suspicion
+        unit_state, damage = self._context.unit_state, self._context.store.damage
         if not offsets or message.offset < unit_state.trim_mark:
             return None
         if any(lost.start < end and message.offset < lost.end for lost in unit_state.lost):
             return None
-        in_doubt = suspicion.named or suspicion.unknown
+        in_doubt = damage.offsets or damage.unknown
         selection = self._unit.select(
             offsets,
             end,
@@ -287,7 +287,7 @@ class Selector:
                 return Entry(offset, state, JUNK_ID, Digest(0), b"")
             case State.DAMAGED | State.EMPTY:
                 # It was listed, so EMPTY means the doubt of a head that cannot name it.
-                name = store.suspect(offset) or JUNK_NAME
+                name = store.damaged_name(offset) or JUNK_NAME
                 return Entry(offset, State.DAMAGED, name.entry_id, name.digest, b"")
             case State.TRIMMED:
                 return None

@@ -23,7 +23,7 @@ from corfu.ports import DiskOperation, Remove
 from corfu.types import OFFSET_MAX, Digest, EntryId, Epoch, Offset, Range, State
 
 from . import memory
-from .file_book import FileBook, FileLog, GapSearch, Suspicion
+from .file_book import DamageTracker, FileContents, GapSearch, JournalFiles
 from .index import (
     JUNK_NAME,
     STATE_MASK,
@@ -33,7 +33,7 @@ from .index import (
     OffsetIndex,
     StoredEntry,
     cell_length,
-    cell_place,
+    cell_location,
     encode_index,
     held_digest,
     index_name,
@@ -73,10 +73,10 @@ class Store:
         journal: Journal,
         unit_state: UnitState,
         index: OffsetIndex,
-        suspicion: Suspicion,
+        damage: DamageTracker,
         *,
         names: dict[Offset, EntryName],
-        logs: dict[int, FileLog],
+        unindexed: dict[int, FileContents],
         indexed: set[int],
         tentative: dict[Offset, TentativeEntry],
         cache_bytes_max: int,
@@ -87,15 +87,21 @@ class Store:
         self.journal = journal
         self.unit_state = unit_state
         self.index = index
-        self.suspicion = suspicion
+        self.damage = damage
         self.memory: Memory = parts.Memory(
             names, cache_bytes_max=cache_bytes_max, names_loaded_max=names_loaded_max
         )
         self.tentative: Tentatives = parts.Tentatives(tentative)
         self.streams: RecentStreams = parts.RecentStreams(index.end, _STREAM_KEYS_MAX)
-        self.gaps = GapSearch(unit_state, index, suspicion, self.tentative)
-        self.files = FileBook(
-            journal, index, suspicion, self.memory, self.tentative, logs=logs, indexed=indexed
+        self.gaps = GapSearch(unit_state, index, damage, self.tentative)
+        self.files = JournalFiles(
+            journal,
+            index,
+            damage,
+            self.memory,
+            self.tentative,
+            unindexed=unindexed,
+            indexed=indexed,
         )
         self.appended = False
         """Something was appended since this was last set to False."""
@@ -121,7 +127,7 @@ class Store:
             return _STATES[cell & STATE_MASK]
         # Rule `no-empty-below-closed`: every offset there is decided on the whole chain, so a
         # record that is not here was here and is gone.
-        if offset < unit_state.closed_until or offset in self.suspicion.named:
+        if offset < unit_state.closed_until or offset in self.damage.offsets:
             return State.DAMAGED
         return State.EMPTY
 
@@ -133,7 +139,7 @@ class Store:
         be any, but not one of a newer epoch.
         """
         state = self.state(offset)
-        if state is State.EMPTY and self.suspicion.may_be_at(offset):
+        if state is State.EMPTY and self.damage.may_be_at(offset):
             return State.DAMAGED
         return state
 
@@ -146,9 +152,9 @@ class Store:
             return JUNK_NAME
         return self.memory.name(offset)
 
-    def suspect(self, offset: Offset) -> EntryName | None:
+    def damaged_name(self, offset: Offset) -> EntryName | None:
         """Return the name of a damaged or doubtful record; None if it cannot be named."""
-        return self.suspicion.named.get(offset)
+        return self.damage.offsets.get(offset)
 
     def length_bound(self, offset: Offset) -> int:
         """Return at least the length of the entry held at `offset`."""
@@ -171,14 +177,14 @@ class Store:
 
     def horizon(self, *, is_head: bool) -> Offset:
         """Return above which offset nothing is held, or in doubt: all is EMPTY there."""
-        unit_state, suspicion = self.unit_state, self.suspicion
+        unit_state, damage = self.unit_state, self.damage
         horizon = max(self.local_tail, unit_state.closed_until)
         if unit_state.lost:
             horizon = max(horizon, unit_state.lost[-1].end)
-        if suspicion.named:
-            horizon = max(horizon, Offset(max(suspicion.named) + 1))
-        if is_head and suspicion.unknown:
-            horizon = max(horizon, OFFSET_MAX if suspicion.bound is None else suspicion.bound)
+        if damage.offsets:
+            horizon = max(horizon, Offset(max(damage.offsets) + 1))
+        if is_head and damage.unknown:
+            horizon = max(horizon, OFFSET_MAX if damage.bound is None else damage.bound)
         return Offset(horizon)
 
     def has_room(self, body_bytes: int, *, reserve: bool) -> bool:
@@ -207,7 +213,7 @@ class Store:
         """Tell whether so many records of a seal, layout or verdict fit, and a trim still does."""
         return self._has_records_room(count, leave=self.journal.record_bytes_max() // 8)
 
-    def has_mark_room(self) -> bool:
+    def has_trim_room(self) -> bool:
         """Tell whether a trim mark fits: it alone may use all, for it makes room."""
         return self._has_records_room(1, leave=0)
 
@@ -226,7 +232,7 @@ class Store:
     ) -> None:
         """Store an entry; the caller has decided that it belongs here."""
         place = self._append(data_record(offset, epoch, entry_id, entry, digest))
-        self._note(offset, pack_cell(State.DATA, place))
+        self._set_cell(offset, pack_cell(State.DATA, place))
         self.files.put(place.serial, offset)
         self.streams.put(offset, entry)
         self.memory.put(
@@ -251,7 +257,7 @@ class Store:
         """Store an entry that is not known to be durable above; the offset stays EMPTY."""
         record = data_record(offset, epoch, name.entry_id, entry, name.digest, tentative=True)
         place = self._append(record)
-        self._note(offset, pack_cell(TENTATIVE, place))
+        self._set_cell(offset, pack_cell(TENTATIVE, place))
         self.files.put(place.serial, offset)
         self.streams.put(offset, entry)
         commit = self.journal.commits_begun
@@ -270,8 +276,8 @@ class Store:
         """
         entry = self.tentative.confirm(offset)
         self.index.set(offset, self.index.get(offset) & ~STATE_MASK | State.DATA)
-        if self.suspicion.named:
-            self._settled(dropped=self.suspicion.drop(offset))
+        if self.damage.offsets:
+            self._clear_doubt_if_settled(dropped=self.damage.drop(offset))
         self.fresh.append(Range(offset, Offset(offset + 1)))
         return entry
 
@@ -292,7 +298,7 @@ class Store:
         self.other_commit = self.journal.commits_begun
         cell = pack_cell(State.JUNK, place)
         for offset in range(run.start, run.end, step):
-            self._note(Offset(offset), cell)
+            self._set_cell(Offset(offset), cell)
         self.files.put_run(place.serial, JunkRun(run.start, run.end, step, cell))
         self.fresh.append(run)
         self._record_lazily()
@@ -308,7 +314,7 @@ class Store:
             if self.unit_state.add_lost(each):
                 self.put_other(lost_record(each, self.unit_state.sealed))
                 self._forget_tentative(each.start, each.end)
-                self._settled(dropped=self.suspicion.drop_range(each.start, each.end))
+                self._clear_doubt_if_settled(dropped=self.damage.drop_range(each.start, each.end))
                 self.fresh.append(each)
 
     def raise_marks(self, trim_mark: Offset, closed_until: Offset) -> bool:
@@ -332,7 +338,7 @@ class Store:
         # crash that took the mark, neither would be found.
         self.files.replaced()
         self._reclaiming = True
-        self._settled(dropped=self.suspicion.drop_range(Offset(0), mark))
+        self._clear_doubt_if_settled(dropped=self.damage.drop_range(Offset(0), mark))
         return True
 
     def mark_damaged(self, offset: Offset, cell: int, header: RecordHeader | None) -> None:
@@ -342,8 +348,8 @@ class Store:
         """
         if self.index.get(offset) != cell:
             return
-        place = cell_place(cell)
-        self.suspicion.tell(
+        place = cell_location(cell)
+        self.damage.log(
             f"{journal_name(place.serial)} is damaged at byte {place.position}: "
             f"the entry at offset {offset} fails its digest"
         )
@@ -358,32 +364,32 @@ class Store:
                 EntryId(header.entry_id), Digest(header.body_digest), header.body_bytes
             )
         self.index.set(offset, cell & ~STATE_MASK | State.DAMAGED)
-        self.suspicion.add(offset, name)
+        self.damage.add(offset, name)
         self.memory.forget_name(offset)
 
     def settle_empty(self, offset: Offset) -> None:
         """Forget a damaged or doubtful record: it was never acknowledged."""
         if self.index.get(offset) & STATE_MASK == State.DAMAGED:
             self.index.set(offset, 0)
-        self._settled(dropped=self.suspicion.drop(offset))
+        self._clear_doubt_if_settled(dropped=self.damage.drop(offset))
 
     def settle_unknown(self) -> None:
         """End the doubt that could not name its offsets."""
-        suspicion = self.suspicion
-        if not suspicion.unknown:
+        damage = self.damage
+        if not damage.unknown:
             return
-        suspicion.unknown = False
-        for serial in suspicion.missing:
+        damage.unknown = False
+        for serial in damage.missing:
             self.files.release(serial)
             self.appended = True
-        suspicion.missing = ()
-        suspicion.serials.clear()
-        self._settled(dropped=True)
+        damage.missing = ()
+        damage.serials.clear()
+        self._clear_doubt_if_settled(dropped=True)
 
     def bound_doubt(self, first_offset: Offset) -> None:
         """Note T of the epoch that is installed now: newer offsets cannot be in doubt."""
-        if self.suspicion.unknown and self.suspicion.bound is None:
-            self.suspicion.bound = first_offset
+        if self.damage.unknown and self.damage.bound is None:
+            self.damage.bound = first_offset
             self._end_unknown_if_closed()
 
     # What is read back.
@@ -397,7 +403,7 @@ class Store:
         Raises:
             DamagedRecordError: It fails its digest.
         """
-        place = cell_place(cell)
+        place = cell_location(cell)
         return self.journal.parse_prefix(place.serial, place.position, data[: place.length])
 
     # What is reported.
@@ -421,7 +427,7 @@ class Store:
             bitmap[index // 8] |= 1 << index % 8
             held[number] = (bitmap, digest ^ held_digest(offset, name.entry_id), named)
         # A tentative entry may have been held before a restart, so it is neither held nor lacking.
-        for offset in sorted({*self.suspicion.named, *self.tentative.offsets()}):
+        for offset in sorted({*self.damage.offsets, *self.tentative.offsets()}):
             if offset >= start:
                 block_of(offset // BLOCK_OFFSETS)[2].append(offset)
         return tuple(
@@ -431,7 +437,7 @@ class Store:
 
     # Housekeeping.
 
-    def settle(self) -> None:
+    def release_committed(self) -> None:
         """Note what has become durable since the last call."""
         self.memory.committed(self.journal.commits_done)
 
@@ -493,14 +499,14 @@ class Store:
         self.appended = True
         return self.journal.append(record)
 
-    def _note(self, offset: Offset, cell: int) -> None:
+    def _set_cell(self, offset: Offset, cell: int) -> None:
         if self.index.set(offset, cell):
             self.files.replaced()
             self.tentative.drop(offset)
-        if self.suspicion.named:
-            dropped = self.suspicion.drop(offset)
-            self.suspicion.repaired += dropped
-            self._settled(dropped=dropped)
+        if self.damage.offsets:
+            dropped = self.damage.drop(offset)
+            self.damage.repaired += dropped
+            self._clear_doubt_if_settled(dropped=dropped)
 
     def _forget_tentative(self, start: Offset, end: Offset) -> None:
         for offset in self.tentative.in_range(start, end):
@@ -516,12 +522,12 @@ class Store:
             self._append(closed_record(self._closed_recorded))
 
     def _end_unknown_if_closed(self) -> None:
-        if self.suspicion.closed(self.unit_state.closed_until):
+        if self.damage.unknown_is_closed(self.unit_state.closed_until):
             self.settle_unknown()
 
-    def _settled(self, *, dropped: bool) -> None:
+    def _clear_doubt_if_settled(self, *, dropped: bool) -> None:
         """Tell the journal when nothing of its doubt is left."""
-        suspicion = self.suspicion
-        if dropped and self.journal.doubt and not (suspicion.unknown or suspicion.doubtful):
+        damage = self.damage
+        if dropped and self.journal.doubt and not (damage.unknown or damage.doubtful):
             self.journal.doubt_settled()
             self.appended = True

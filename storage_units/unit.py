@@ -66,7 +66,7 @@ from .copies import EntryCopier
 from .damage_repair import Mending
 from .fast_path import UnitFastPath
 from .fills import Fills
-from .index import least_bytes
+from .index import min_entry_bytes
 from .loads import Loads
 from .pings import SuccessorMonitor
 from .reads import FilteredReads, Reads
@@ -128,7 +128,7 @@ class StorageUnit:
         self._copier = EntryCopier(store, settings, session, timers)
         self._step_at = 0.0
         self._step_timer = timers.add(self._step, self._step_deadline, early=True)
-        self._damaged = bool(store.suspicion.named)
+        self._damaged = bool(store.damage.offsets)
         """Whether anything was known to be damaged after the last event."""
         parts = native or memory
         self._notices = Notices(context, self._copier, parts.Confirmations(), parts.EarlyNotices())
@@ -289,7 +289,7 @@ class StorageUnit:
             # Always so where units forward only what they hold.
             return []
         self._begin()
-        return self._finish(self._notices.durable(), now)
+        return self._finish(self._notices.due_messages(), now)
 
     def maintain(self, now: float) -> list[Effect]:
         """Look after journal files that were finished; to be called some times a second."""
@@ -317,7 +317,7 @@ class StorageUnit:
         self._store.index_done(serial, error)
 
     def _step_deadline(self) -> float | None:
-        return self._step_at if self._store.reclaiming or self._store.gaps.goes_on else None
+        return self._step_at if self._store.reclaiming or self._store.gaps.can_continue else None
 
     def _step(self, now: float) -> None:
         """Go on forgetting what was trimmed, and searching for gaps."""
@@ -331,14 +331,14 @@ class StorageUnit:
         """Note what has happened since the last event."""
         if self._fast_path is not None:
             self._fast_path.catch_up()
-        self._store.settle()
+        self._store.release_committed()
 
     def _finish(self, effects: list[Effect], now: float) -> list[Effect]:
         """Wake who waits for what was stored; say first that something was appended."""
-        suspicion = self._store.suspicion
-        for line in suspicion.told:
+        damage = self._store.damage
+        for line in damage.log_lines:
             self._context.log(line)
-        suspicion.told.clear()
+        damage.log_lines.clear()
         if self._filtered.parked.deadline is not None:
             self._filtered.wake()
         if self._store.fresh:
@@ -346,8 +346,8 @@ class StorageUnit:
             self._store.fresh.clear()
         if self._reads.parked.has_woken or self._filtered.parked.has_woken:
             effects += self._schedule_followers(now)
-        if suspicion.named or self._damaged:
-            self._damaged = bool(suspicion.named)
+        if damage.offsets or self._damaged:
+            self._damaged = bool(damage.offsets)
             self._mending.timer.move()
             # A search for gaps pauses while too much is damaged.
             self._step_timer.move()
@@ -380,12 +380,12 @@ class StorageUnit:
 
     def _end_epoch(self, now: float) -> None:
         self._copier.cancel_all()
-        self._notices.sealed()
+        self._notices.on_seal()
         self._reads.expire_below(OFFSET_MAX, now)
         self._filtered.expire_below(OFFSET_MAX, now)
 
     def _installed(self, now: float) -> None:
-        self._notices.installed()
+        self._notices.on_install()
         self._successor_monitor.on_install(now)
         self._mending.installed()
         self._scrubbing.installed(now)
@@ -404,7 +404,7 @@ class StorageUnit:
             **(offers if self._context.settings.offers else {}),
             Write: self._writes.write,
             Forward: self._writes.forward,
-            Durable: lambda message, sender, _now: self._notices.take(message, sender),
+            Durable: lambda message, sender, _now: self._notices.handle_durable(message, sender),
             Read: self._reads.read,
             ReadFiltered: self._filtered.read,
             Fill: self._fills.fill,
@@ -439,7 +439,9 @@ class StorageUnit:
             return []
         first = message.start + (message.chain - message.start) % message.chains
         offsets = range(min(first, message.end), message.end, message.chains)
-        return [Send(sender, Measured(message.request, least_bytes(self._store.index, offsets)))]
+        return [
+            Send(sender, Measured(message.request, min_entry_bytes(self._store.index, offsets)))
+        ]
 
     def _tell_ways(self, message: GetFeatures, sender: Address, _now: float) -> list[Effect]:
         ways = FEATURE_FAN_OUT | FEATURE_FILTERS | FEATURE_HEADS

@@ -56,7 +56,7 @@ class Writes:
         if refused is not None:
             return refused
         unit_state, offset = context.unit_state, message.offset
-        if message.entry_id == JUNK_ID or not _sane(offset, message.entry):
+        if message.entry_id == JUNK_ID or not _within_limits(offset, message.entry):
             return context.refuse(message, Reason.MALFORMED, sender)
         position = unit_state.chain_position_of(offset)
         if position is None or (position.previous is None) is isinstance(message, Offer):
@@ -87,8 +87,8 @@ class Writes:
                 digest = entry_digest(message.entry)
                 store.put_data(offset, message.epoch, message.entry_id, digest, message.entry)
                 if isinstance(message, FanOutWrite):
-                    return self._pass_word_on(message, position, sender)
-                return self._pass_fresh(message, position, sender)
+                    return self._confirm_fan_out(message, position, sender)
+                return self._forward_new(message, position, sender)
             case State.DATA:
                 name = store.entry_name(offset)
                 if name is None:
@@ -104,8 +104,8 @@ class Writes:
                 # The same entry again is a retransmission: what was lost on the way down is sent
                 # again. If the record still waits for its fsync, so does this (ordered).
                 if isinstance(message, FanOutWrite):
-                    return self._pass_word_on(message, position, sender)
-                return _pass_on(message, position, sender)
+                    return self._confirm_fan_out(message, position, sender)
+                return _forward_or_reply(message, position, sender)
             case State.JUNK | State.TRIMMED | State.LOST as state:
                 return context.already_written(message, sender, JUNK_ID, state)
             case State.DAMAGED:
@@ -126,19 +126,27 @@ class Writes:
         store = context.store
         tentative = store.tentative.get(offset)
         if tentative is not None:
-            return [_stored(message, position, sender)] if _same(tentative.name, message) else []
+            return (
+                [_stored_reply(message, position, sender)]
+                if _is_same_entry(tentative.name, message)
+                else []
+            )
         match store.state(offset):
             case State.EMPTY:
                 # What later units keep free is for entries that a head has taken.
                 reason = self._cannot_store(message.entry, at_head=True)
                 if reason is not None:
                     return context.refuse(message, reason, sender)
-                return self._take_offered(message, position, sender)
+                return self._store_offer(message, position, sender)
             case State.DATA:
                 name = store.entry_name(offset)
                 if name is None:
                     return self._load_first(message, sender, now)
-                return [_stored(message, position, sender)] if _same(name, message) else []
+                return (
+                    [_stored_reply(message, position, sender)]
+                    if _is_same_entry(name, message)
+                    else []
+                )
             case State.DAMAGED:
                 # It may have been junk. What is certain repairs it: a Forward, or a list.
                 return context.refuse(message, Reason.DAMAGED, sender)
@@ -161,7 +169,7 @@ class Writes:
             return self.write(sent, message.client, now)
         return self.offer(sent, message.client, now)
 
-    def _take_offered(
+    def _store_offer(
         self, message: Offer, position: ChainPosition, client: Address
     ) -> list[Effect]:
         """Store an entry that its client has sent: held, if the word from above came before it."""
@@ -169,27 +177,27 @@ class Writes:
         digest = entry_digest(message.entry)
         if self._notices.early_notices.take(offset, entry_id):
             store.put_data(offset, message.epoch, entry_id, digest, message.entry)
-            return self._pass_word_on(message, position, client)
+            return self._confirm_fan_out(message, position, client)
         # Whoever waits for the word is the next unit alone: the client is told here and now.
         confirm_to = (
             None if position.next is None else ConfirmTo(message.request, client, position.next)
         )
         name = EntryName(entry_id, digest, len(message.entry))
         store.put_tentative(offset, message.epoch, name, message.entry, confirm_to, offered=True)
-        return [_stored(message, position, client)]
+        return [_stored_reply(message, position, client)]
 
-    def _pass_word_on(
+    def _confirm_fan_out(
         self, message: FanOutWrite | Offer, position: ChainPosition, client: Address
     ) -> list[Effect]:
         """Say that an entry held here is durable: to its client, and to the next unit.
 
-        That one has the entry from the client. Ordered, as in `_pass_on`.
+        That one has the entry from the client. Ordered, as in `_forward_or_reply`.
         """
-        stored = _stored(message, position, client)
+        stored = _stored_reply(message, position, client)
         return (
             [stored]
             if position.next is None
-            else [stored, self._notices.of_one(message, position.next)]
+            else [stored, self._notices.notice_for(message, position.next)]
         )
 
     def forward(self, message: Forward, sender: Address, now: float) -> list[Effect]:
@@ -202,7 +210,7 @@ class Writes:
         if refused is not None:
             return refused
         unit_state, offset = context.unit_state, message.offset
-        if message.entry_id == JUNK_ID or not _sane(offset, message.entry):
+        if message.entry_id == JUNK_ID or not _within_limits(offset, message.entry):
             return context.refuse(message, Reason.MALFORMED, client)
         position = unit_state.chain_position_of(offset)
         # Only the unit before it in the chain of this very layout speaks for the head.
@@ -226,13 +234,15 @@ class Writes:
         store = context.store
         tentative = store.tentative.get(offset)
         # Rule `offered-gives-way`: the head knows nothing of another entry that a client has sent.
-        if tentative is not None and not (tentative.offered and not _same(tentative.name, message)):
-            return self._forward_again(message, tentative, position)
+        if tentative is not None and not (
+            tentative.offered and not _is_same_entry(tentative.name, message)
+        ):
+            return self._repeated_forward(message, tentative, position)
         durable_above = message.durable_above or self._notices.early_notices.take(
             offset, message.entry_id
         )
         if not durable_above and store.state(offset) is not State.DATA:
-            return self._take_tentative(message, position)
+            return self._store_tentative(message, position)
         match store.state(offset):
             case State.EMPTY | State.DAMAGED:
                 # The forwarded value repairs damage. Rule `held-above-first`: whatever this unit
@@ -242,13 +252,13 @@ class Writes:
                     return context.refuse(message, reason, client)
                 digest = entry_digest(message.entry)
                 store.put_data(offset, message.epoch, message.entry_id, digest, message.entry)
-                return self._pass_fresh(message, position, client)
+                return self._forward_new(message, position, client)
             case State.DATA:
                 name = store.entry_name(offset)
                 if name is None:
                     return self._load_first(message, sender, now)
-                if _same(name, message):
-                    return _pass_on(message, position, client)
+                if _is_same_entry(name, message):
+                    return _forward_or_reply(message, position, client)
                 if not durable_above:
                     # Rule `unflagged-claims-nothing`: it comes late.
                     return []
@@ -261,7 +271,7 @@ class Writes:
                 # Decided since the head sent it: for the client its fate is no longer told.
                 return context.already_written(message, client, JUNK_ID, state)
 
-    def _take_tentative(self, message: Forward, position: ChainPosition) -> list[Effect]:
+    def _store_tentative(self, message: Forward, position: ChainPosition) -> list[Effect]:
         """Store an entry that a unit above may still lose; pass it on as such.
 
         Rule `tentative-hidden`: it shows nowhere and answers nobody before the notice has come.
@@ -281,15 +291,15 @@ class Writes:
         return (
             []
             if position.next is None
-            else [self._notices.forward_at_once(message, position, client)]
+            else [self._notices.forward_early(message, position, client)]
         )
 
-    def _forward_again(
+    def _repeated_forward(
         self, message: Forward, tentative: TentativeEntry, position: ChainPosition
     ) -> list[Effect]:
         """Take the Forward of what is tentative here: sent again, and perhaps certain by now."""
         context, offset, client = self._context, message.offset, message.client
-        if not _same(tentative.name, message):
+        if not _is_same_entry(tentative.name, message):
             # Writes to an offset are of one epoch, in which the head decides once.
             context.freeze(f"{offset} holds {tentative.name.entry_id.hex()}, forwarded was another")
             return context.refuse(message, Reason.CONFLICT, client)
@@ -301,22 +311,22 @@ class Writes:
             return (
                 effects
                 if position.next is None
-                else [*effects, *_pass_on(message, position, client)]
+                else [*effects, *_forward_or_reply(message, position, client)]
             )
         return (
             []
             if position.next is None
-            else [self._notices.forward_at_once(message, position, client)]
+            else [self._notices.forward_early(message, position, client)]
         )
 
-    def _pass_fresh(
+    def _forward_new(
         self, message: Write | Forward, position: ChainPosition, client: Address
     ) -> list[Effect]:
         """Pass on what was stored just now and is durable above, at once if that is wanted."""
         if position.next is None or not self._context.settings.parallel_persist:
-            return _pass_on(message, position, client)
+            return _forward_or_reply(message, position, client)
         self._notices.confirm_later(message, position)
-        return [self._notices.forward_at_once(message, position, client)]
+        return [self._notices.forward_early(message, position, client)]
 
     def _cannot_store(self, entry: bytes, *, at_head: bool) -> Reason | None:
         """Return why a new entry cannot be stored, None if it can."""
@@ -359,15 +369,15 @@ class Writes:
         return context.loads.start([message.offset], then)
 
 
-def _sane(offset: Offset, entry: bytes) -> bool:
+def _within_limits(offset: Offset, entry: bytes) -> bool:
     return offset < OFFSET_MAX and len(entry) <= ENTRY_BYTES_MAX
 
 
-def _same(name: EntryName, message: Forward | Offer) -> bool:
+def _is_same_entry(name: EntryName, message: Forward | Offer) -> bool:
     return name.entry_id == message.entry_id and name.digest == entry_digest(message.entry)
 
 
-def _stored(message: FanOutWrite | Offer, position: ChainPosition, client: Address) -> Send:
+def _stored_reply(message: FanOutWrite | Offer, position: ChainPosition, client: Address) -> Send:
     """Tell a client that its entry is here.
 
     Rule `stored-is-durable`: ordered, so it leaves when exactly this entry is durable here.
@@ -377,7 +387,9 @@ def _stored(message: FanOutWrite | Offer, position: ChainPosition, client: Addre
     return Send(client, stored)
 
 
-def _pass_on(message: Write | Forward, position: ChainPosition, client: Address) -> list[Effect]:
+def _forward_or_reply(
+    message: Write | Forward, position: ChainPosition, client: Address
+) -> list[Effect]:
     """Send the entry to the next unit, or the answer to the client.
 
     Rule `request-keeps-epoch`: both carry the message's epoch and follow the seat of that epoch's
@@ -418,7 +430,7 @@ class Notices:
         self._context = context
         self._copier = copies
 
-    def forward_at_once(
+    def forward_early(
         self, message: Write | Forward, position: ChainPosition, client: Address
     ) -> Send:
         """Return the Forward of an entry that is not known to be durable here and above."""
@@ -444,7 +456,7 @@ class Notices:
         )
         self.confirmations.put(commit, confirmation)
 
-    def of_one(self, message: FanOutWrite | Offer, to: Address) -> Send:
+    def notice_for(self, message: FanOutWrite | Offer, to: Address) -> Send:
         """Return the notice of an entry that its client sends to all units.
 
         Ordered: it leaves when the entry is durable here, whether it came just now or before.
@@ -452,7 +464,7 @@ class Notices:
         request, entries = self._copier.new_request(), ((message.offset, message.entry_id),)
         return Send(to, Durable(request, message.epoch, message.offset, entries))
 
-    def take(self, message: Durable, sender: Address) -> list[Effect]:
+    def handle_durable(self, message: Durable, sender: Address) -> list[Effect]:
         """Handle a notice of the unit above.
 
         One of another epoch, or from elsewhere, is nobody's word; there is nobody to answer.
@@ -471,19 +483,19 @@ class Notices:
                 self.early_notices.put(offset, entry_id)
             elif entry.name.entry_id == entry_id:
                 confirmed.append((offset, store.confirm(offset)))
-        return self._pass_on(confirmed)
+        return self._queue_confirmations(confirmed)
 
     def confirm(self, offsets: Iterable[Offset]) -> list[Effect]:
         """Make tentative entries held because a fill list or a flagged Forward confirmed them."""
         store = self._context.store
-        return self._pass_on([(offset, store.confirm(offset)) for offset in offsets])
+        return self._queue_confirmations([(offset, store.confirm(offset)) for offset in offsets])
 
-    def durable(self) -> list[Effect]:
+    def due_messages(self) -> list[Effect]:
         """Return what is owed for the commits that are done."""
         due = self.confirmations.take(self._context.store.journal.commits_done)
-        return self._tell(due) if due else []
+        return self._messages_for(due) if due else []
 
-    def sealed(self) -> None:
+    def on_seal(self) -> None:
         """Forget what belongs to the epoch that ends; what is tentative stays so.
 
         What is owed goes out all the same: a request ends in the epoch that admitted it, and a
@@ -492,7 +504,7 @@ class Notices:
         self.early_notices.clear()
         self._context.store.tentative.end_waiting()
 
-    def installed(self) -> None:
+    def on_install(self) -> None:
         """Hold what is tentative where the new layout makes this unit the head.
 
         It has no unit above: what it holds of the old chain is what the chain holds. Nobody was
@@ -508,14 +520,16 @@ class Notices:
                 store.confirm(offset)
         store.record_confirmed()
 
-    def _pass_on(self, confirmed: Iterable[tuple[Offset, TentativeEntry]]) -> list[Effect]:
+    def _queue_confirmations(
+        self, confirmed: Iterable[tuple[Offset, TentativeEntry]]
+    ) -> list[Effect]:
         """Say further down what is durable here already; owe the rest."""
         for offset, entry in confirmed:
             if entry.confirm_to is not None:
                 self.confirmations.put(entry.commit, _confirmation(offset, entry, entry.confirm_to))
-        return self.durable()
+        return self.due_messages()
 
-    def _tell(self, due: list[Confirmation]) -> list[Effect]:
+    def _messages_for(self, due: list[Confirmation]) -> list[Effect]:
         """Return the notices, those to one unit together, and the answers to clients."""
         grouped: dict[tuple[Address, Epoch], list[tuple[Offset, EntryId]]] = {}
         answers: list[Effect] = []

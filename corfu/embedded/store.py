@@ -29,7 +29,7 @@ from corfu.storage_units.index import (
     FILE_BYTES_MAX,
     INDEX_BLOCK_OFFSETS,
     cell_limit,
-    cell_place,
+    cell_location,
     entry_digest,
     pack_cell,
 )
@@ -241,7 +241,7 @@ class LocalStore:
         """Record that everything appended so far is durable."""
         store = self._store
         self._reserved_durable = store.unit_state.window_end
-        store.settle()
+        store.release_committed()
         store.fresh.clear()
         store.files.drain_finished()
 
@@ -253,7 +253,7 @@ class LocalStore:
         Raises:
             JournalFullError: There is no room. Nothing was changed.
         """
-        if not self._store.has_mark_room():
+        if not self._store.has_trim_room():
             raise JournalFullError("no spare journal file")
         self._store.raise_marks(mark, self.next)
 
@@ -310,7 +310,7 @@ class LocalStore:
         found = [cell for cell in cells if cell]
         if not found:
             return None
-        first, last = cell_place(found[0]), cell_place(found[-1])
+        first, last = cell_location(found[0]), cell_location(found[-1])
         length = last.position + last.length - first.position
         return journal_name(first.serial), first.position, length
 
@@ -321,7 +321,7 @@ class LocalStore:
         """
         if not cell:
             return None
-        place = cell_place(cell)
+        place = cell_location(cell)
         at = place.position - start
         try:
             header, body = self._store.journal.parse_prefix(

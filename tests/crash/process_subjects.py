@@ -12,7 +12,7 @@ from corfu.sequencer.paxos.storage import SNAPSHOT_NAME, RestoredReplica, _read_
 from corfu.sequencer.settings import SequencerSettings
 from corfu.storage_units import identity as unit_identity
 from corfu.storage_units.identity import FolderError
-from corfu.storage_units.index import cell_place, entry_digest
+from corfu.storage_units.index import cell_location, entry_digest
 from corfu.storage_units.recovery import recover_store
 from corfu.storage_units.settings import UnitSettings
 from corfu.storage_units.store import Store
@@ -46,9 +46,9 @@ class UnitSubject(Subject):
         """See `Subject`."""
         identity = unit_identity.read_identity(disk)
         store = recover_store(disk, identity, self._settings)
-        unit_state, suspicion = store.unit_state, store.suspicion
+        unit_state, damage = store.unit_state, store.damage
         values: dict[int, Value] = {}
-        suspected = {int(offset) for offset in suspicion.named}
+        suspected = {int(offset) for offset in damage.offsets}
         unreadable: list[str] = []
         for number in range(unit_state.trim_mark, self._end):
             offset = Offset(number)
@@ -79,7 +79,7 @@ class UnitSubject(Subject):
             "lives": (len(identity.earlier),),
         }
         damaged, torn = list(unreadable), list[str]()
-        for line in suspicion.told:
+        for line in damage.log_lines:
             # A new incarnation cannot use the index files of an earlier one: nothing is damaged.
             foreign = line.startswith("index-") and bool(identity.earlier)
             (torn if foreign or " is torn at " in line else damaged).append(line)
@@ -87,7 +87,7 @@ class UnitSubject(Subject):
             values,
             marks,
             frozenset(suspected),
-            suspicion.unknown,
+            damage.unknown,
             tuple(damaged),
             tuple(torn),
         )
@@ -100,7 +100,7 @@ class UnitSubject(Subject):
 def _entry(disk: Disk, store: Store, offset: Offset) -> Value:
     """Read an entry by its cell, as a reader is given it."""
     cell = store.index.get(offset)
-    name, position, length = store.journal.locate(cell_place(cell))
+    name, position, length = store.journal.locate(cell_location(cell))
     record, body = store.parse(cell, memoryview(disk.read(name, position, length)))
     held = store.memory.name(offset)
     value = data(record.entry_id, entry_digest(bytes(body)))

@@ -164,7 +164,7 @@ def identity_written_in_place(patch: Patch) -> None:
 
 
 def index_trusted_without_its_digest(patch: Patch) -> None:
-    def is_sound(data: bytes, *_: object) -> bool:
+    def is_valid_index(data: bytes, *_: object) -> bool:
         return len(data) > 100
 
     decode = corfu.storage_units.index.decode_index
@@ -176,7 +176,7 @@ def index_trusted_without_its_digest(patch: Patch) -> None:
             index.runs = [run for run in index.runs if run.end - run.start < 100 and run.step]
         return index
 
-    patch.setattr(corfu.storage_units.index, "is_sound", is_sound)
+    patch.setattr(corfu.storage_units.index, "is_valid_index", is_valid_index)
     patch.setattr(corfu.storage_units.recovery, "decode_index", decoded)
 
 
@@ -200,12 +200,12 @@ def seal_answered_before_it_is_durable(patch: Patch) -> None:
 
 
 def stored_told_before_it_is_durable(patch: Patch) -> None:
-    stored = corfu.storage_units.writes._stored
+    stored = corfu.storage_units.writes._stored_reply
 
     def hasty(*args: Any) -> Send:
         return structs.replace(stored(*args), ordered=False)
 
-    patch.setattr(corfu.storage_units.writes, "_stored", hasty)
+    patch.setattr(corfu.storage_units.writes, "_stored_reply", hasty)
 
 
 def acceptor_that_votes_in_doubt(patch: Patch) -> None:

@@ -322,7 +322,7 @@ def _store(store: Store) -> tuple[object, ...]:
         },
         sorted(store.tentative._confirmed),
         store.tentative.flushed_commit == journal.commits_begun,
-        store.suspicion,
+        store.damage,
         store.unit_state,
         store.fresh,
     )

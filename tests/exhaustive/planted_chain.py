@@ -31,7 +31,7 @@ from corfu.storage_units import recovery as recovery_module
 from corfu.storage_units import writes as writes_module
 from corfu.storage_units.context import UnitContext
 from corfu.storage_units.control import ControlHandler
-from corfu.storage_units.fills import Fills, HeadPlan, work_of_list
+from corfu.storage_units.fills import FillPlan, Fills, compare_fill_list
 from corfu.storage_units.records import RecordKind
 from corfu.storage_units.selection import Selector
 from corfu.storage_units.state import ChainPosition
@@ -78,47 +78,47 @@ def _fill_junks_data() -> tuple[Patch, ...]:
 
     def plan(
         store: Store, position: ChainPosition, start: Offset, end: Offset, offsets_max: int
-    ) -> HeadPlan:
+    ) -> FillPlan:
         run = (Range(start, end),)
-        return HeadPlan(end, run, run, (), ())
+        return FillPlan(end, run, run, (), ())
 
     return (Patch(fills_module, "plan_at_head", plan),)
 
 
 def _head_acknowledges() -> tuple[Patch, ...]:
     """The head acknowledges a write that the tail unit has not got."""
-    pass_on = writes_module._pass_on
+    pass_on = writes_module._forward_or_reply
 
     def hasty(message: Write | Forward, position: ChainPosition, client: Address) -> list[Effect]:
         done = Written(message.request, message.epoch, message.offset, message.entry_id)
         return [*pass_on(message, position, client), Send(client, done)]
 
-    return (Patch(writes_module, "_pass_on", hasty),)
+    return (Patch(writes_module, "_forward_or_reply", hasty),)
 
 
 def _forward_before_durable() -> tuple[Patch, ...]:
     """A unit forwards a write that its own disk has not got."""
-    pass_on = writes_module._pass_on
+    pass_on = writes_module._forward_or_reply
 
     def hasty(message: Write | Forward, position: ChainPosition, client: Address) -> list[Effect]:
         return _unordered(pass_on(message, position, client))
 
-    return (Patch(writes_module, "_pass_on", hasty),)
+    return (Patch(writes_module, "_forward_or_reply", hasty),)
 
 
 def _fill_list_before_durable() -> tuple[Patch, ...]:
     """A unit passes on junk that its own disk has not got."""
-    pass_on = fills_module._pass_list_on
+    pass_on = fills_module._forward_list_or_reply
 
     def hasty(
         message: Fill | FillList,
         position: ChainPosition,
-        decided: HeadPlan | FillList,
+        decided: FillPlan | FillList,
         client: Address,
     ) -> list[Effect]:
         return _unordered(pass_on(message, position, decided, client))
 
-    return (Patch(fills_module, "_pass_list_on", hasty),)
+    return (Patch(fills_module, "_forward_list_or_reply", hasty),)
 
 
 def _fill_list_without_values() -> tuple[Patch, ...]:
@@ -133,7 +133,7 @@ def _fill_list_without_values() -> tuple[Patch, ...]:
         sender: Address,
         now: float,
     ) -> list[Effect]:
-        work.lacking.clear()
+        work.missing.clear()
         return apply(self, message, work, position, sender, now)
 
     return (Patch(Fills, "_apply", careless),)
@@ -143,13 +143,13 @@ def _fill_list_junks_what_lacks() -> tuple[Patch, ...]:
     """A later unit makes junk of every offset of a list that is EMPTY there."""
 
     def careless(store: Store, position: ChainPosition, message: FillList) -> Any:
-        work = work_of_list(store, position, message)
-        lacking = tuple(Range(held.offset, Offset(held.offset + 1)) for held in work.lacking)
+        work = compare_fill_list(store, position, message)
+        lacking = tuple(Range(held.offset, Offset(held.offset + 1)) for held in work.missing)
         work.empty += lacking
-        work.lacking.clear()
+        work.missing.clear()
         return work
 
-    return (Patch(fills_module, "work_of_list", careless),)
+    return (Patch(fills_module, "compare_fill_list", careless),)
 
 
 def _read_before_durable() -> tuple[Patch, ...]:
@@ -258,21 +258,21 @@ def _written_before_own_fsync() -> tuple[Patch, ...]:
             for at, entry in confirmed
             if entry.confirm_to
         ]
-        return self._tell(said)
+        return self._messages_for(said)
 
-    return (Patch(Notices, "_pass_on", hasty),)
+    return (Patch(Notices, "_queue_confirmations", hasty),)
 
 
 def _flag_of_the_sender_alone() -> tuple[Patch, ...]:
     """A unit says that an entry is durable above when it is durable at itself."""
-    take = Writes._take_tentative
+    take = Writes._store_tentative
 
     def careless(self: Writes, message: Forward, position: ChainPosition) -> list[Effect]:
         if position.next is not None:
             self._notices.confirm_later(message, position)
         return take(self, message, position)
 
-    return (Patch(Writes, "_take_tentative", careless),)
+    return (Patch(Writes, "_store_tentative", careless),)
 
 
 def _tentative_forgotten() -> tuple[Patch, ...]:
@@ -293,7 +293,7 @@ def _tentative_kept_by_all() -> tuple[Patch, ...]:
         for offset in sorted(store.tentative.entries):
             store.confirm(offset)
 
-    return (Patch(Notices, "installed", careless),)
+    return (Patch(Notices, "on_install", careless),)
 
 
 def _offer_stays() -> tuple[Patch, ...]:
@@ -308,17 +308,17 @@ def _offer_stays() -> tuple[Patch, ...]:
 
 def _stored_before_durable() -> tuple[Patch, ...]:
     """Stored leaves before the entry is durable."""
-    stored = writes_module._stored
+    stored = writes_module._stored_reply
 
     def hasty(message: Offer | FanOutWrite, position: ChainPosition, client: Address) -> Send:
         return replace(stored(message, position, client), ordered=False)
 
-    return (Patch(writes_module, "_stored", hasty),)
+    return (Patch(writes_module, "_stored_reply", hasty),)
 
 
 def _offer_dropped_by_new_head() -> tuple[Patch, ...]:
     """A unit that becomes head forgets what it was offered."""
-    installed = Notices.installed
+    installed = Notices.on_install
 
     def forgetful(self: Notices) -> None:
         store = self._context.store
@@ -328,7 +328,7 @@ def _offer_dropped_by_new_head() -> tuple[Patch, ...]:
                 store.index.set(offset, 0)
         installed(self)
 
-    return (Patch(Notices, "installed", forgetful),)
+    return (Patch(Notices, "on_install", forgetful),)
 
 
 def _unordered(effects: list[Effect]) -> list[Effect]:

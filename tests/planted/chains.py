@@ -59,13 +59,13 @@ BUGS = (
         edits=(
             edit(
                 fills,
-                "work_of_list",
+                "compare_fill_list",
                 (
                     "work.empty = empty.ranges()",
-                    "planted.when(bool(work.lacking))\n"
-                    "    lacking = [Range(h.offset, Offset(h.offset + 1)) for h in work.lacking]\n"
+                    "planted.when(bool(work.missing))\n"
+                    "    lacking = [Range(h.offset, Offset(h.offset + 1)) for h in work.missing]\n"
                     "    work.empty = tuple(sorted((*empty.ranges(), *lacking)))\n"
-                    "    work.lacking = []",
+                    "    work.missing = []",
                 ),
             ),
         ),
@@ -185,7 +185,7 @@ BUGS = (
         edits=(
             edit(
                 writes,
-                "_pass_on",
+                "_forward_or_reply",
                 (
                     "return [Send(client, Written(request, epoch, offset, entry_id))]",
                     "return [Send(client, Written(request, epoch, offset, entry_id),"
@@ -201,7 +201,7 @@ BUGS = (
         edits=(
             edit(
                 writes,
-                "_pass_on",
+                "_forward_or_reply",
                 (
                     "return [Send(position.next, forward)]",
                     "return [Send(position.next, forward, ordered=planted(False))]",
@@ -241,7 +241,7 @@ BUGS = (
             edit(
                 Fills,
                 "_apply",
-                ("if work.lacking:", "if work.lacking and not planted():"),
+                ("if work.missing:", "if work.missing and not planted():"),
             ),
         ),
         options=_ABSENT,

@@ -58,7 +58,7 @@ BUGS = (
         edits=(
             edit(
                 Notices,
-                "_pass_on",
+                "_queue_confirmations",
                 (
                     "self.confirmations.put(entry.commit,",
                     "self.confirmations.put(planted(-1),",
@@ -73,7 +73,7 @@ BUGS = (
         edits=(
             edit(
                 Writes,
-                "_take_tentative",
+                "_store_tentative",
                 (
                     "digest = entry_digest(message.entry)",
                     "if planted.when(position.next is not None):\n"

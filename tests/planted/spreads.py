@@ -72,7 +72,7 @@ BUGS = (
     Bug(
         name="offer-taken-for-the-heads-word",
         broken="What a client has offered stays where the head has decided for junk.",
-        edits=(edit(Writes, "_take_offered", ("offered=True", "offered=planted(False)")),),
+        edits=(edit(Writes, "_store_offer", ("offered=True", "offered=planted(False)")),),
         options=_FILLED,
     ),
     Bug(
@@ -104,7 +104,7 @@ BUGS = (
         edits=(
             edit(
                 writes,
-                "_stored",
+                "_stored_reply",
                 ("Send(client, stored)", "Send(client, stored, ordered=planted(False))"),
             ),
         ),

@@ -78,8 +78,8 @@ BUGS = (
                 Store,
                 "state_at_head",
                 (
-                    "if state is State.EMPTY and self.suspicion.may_be_at(offset):",
-                    "if state is not State.EMPTY and self.suspicion.may_be_at(offset):",
+                    "if state is State.EMPTY and self.damage.may_be_at(offset):",
+                    "if state is not State.EMPTY and self.damage.may_be_at(offset):",
                 ),
             ),
         ),

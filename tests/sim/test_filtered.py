@@ -14,7 +14,7 @@ from corfu.errors import UnavailableError
 from corfu.journal.format import journal_name
 from corfu.ports import UnansweredError
 from corfu.storage_units import store
-from corfu.storage_units.index import cell_place
+from corfu.storage_units.index import cell_location
 from corfu.storage_units.settings import UnitSettings
 from corfu.tools.lab.sim.bit_rot import _store
 from corfu.tools.lab.sim.nemesis import Nemesis
@@ -169,7 +169,7 @@ def test_damaged_entries_are_read_from_another_copy_and_filtered(older_share):
             await put(writer, entry)
         tail_unit = world.units[1]
         for offset in (0, 1):
-            place = cell_place(_store(tail_unit).index.get(offset))
+            place = cell_location(_store(tail_unit).index.get(offset))
             tail_unit.disk.flip(journal_name(place.serial), place.position + 500, 1)
         for stream, offsets in ((2, [0]), (1, [1, 2])):
             seen = await Seen().read(reader, only(stream), 0, 3)

@@ -105,7 +105,7 @@ class Process:
             [(store.memory.entry(offset), store.memory.pending(offset)) for offset in OFFSETS],
             store.memory.uncommitted_bytes,
             store.unit_state,
-            store.files._logs,
+            store.files._unindexed,
             store.journal.commits_needed,
         )
 

@@ -46,15 +46,15 @@ def test_head_names_what_it_lacks_below_closed_until() -> None:
     head = written((1, 2))[1]
     lost = lose_file_of(head, 5)
     head.epoch(layout(2, [1, 2], first_offset=40), closed_until=40)
-    assert not head.unit.store.suspicion.unknown
-    assert set(head.unit.store.suspicion.named) == lost
+    assert not head.unit.store.damage.unknown
+    assert set(head.unit.store.damage.offsets) == lost
     assert in_doubt(head)
     # The file is released by now: a later process sees no damage, and still what is lacking.
     head.commit()
     head.mark()
     head.start()
     head.epoch(layout(3, [1, 2], first_offset=40), closed_until=40)
-    assert set(head.unit.store.suspicion.named) == lost
+    assert set(head.unit.store.damage.offsets) == lost
 
 
 def test_later_unit_that_becomes_head_names_what_it_lacks() -> None:
@@ -63,7 +63,7 @@ def test_later_unit_that_becomes_head_names_what_it_lacks() -> None:
     tail.epoch(layout(2, [1, 2], first_offset=40), closed_until=40)
     assert not in_doubt(tail)
     tail.epoch(layout(3, [2], first_offset=40), closed_until=40)
-    assert set(tail.unit.store.suspicion.named) == lost
+    assert set(tail.unit.store.damage.offsets) == lost
     assert in_doubt(tail)
 
 
@@ -72,7 +72,7 @@ def test_head_names_nothing_above_closed_until_nor_below_the_trim_mark() -> None
     lost = lose_file_of(head, 5)
     low, high = min(lost) + 1, max(lost)
     head.epoch(layout(2, [1, 2], first_offset=40), trim_mark=low, closed_until=high)
-    assert set(head.unit.store.suspicion.named) == lost - {low - 1, high}
+    assert set(head.unit.store.damage.offsets) == lost - {low - 1, high}
     assert head.unit.store.state(Offset(low - 1)) is State.TRIMMED
 
 

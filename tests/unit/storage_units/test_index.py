@@ -21,14 +21,14 @@ from corfu.storage_units.index import (
     FileIndex,
     JunkRun,
     OffsetIndex,
-    cell_place,
+    cell_location,
     decode_index,
     encode_index,
     index_name,
     index_serial,
-    least_bytes,
     length_bound,
     length_code,
+    min_entry_bytes,
     pack_cell,
 )
 from corfu.types import Digest, EntryId, Incarnation, Offset, State, UnitId
@@ -48,7 +48,7 @@ def test_cell_keeps_state_and_place_and_a_close_bound_of_the_length(
     state: State, serial: int, position: int, units: int
 ) -> None:
     cell = pack_cell(state, Location(serial, position * 8, units * 8))
-    place = cell_place(cell)
+    place = cell_location(cell)
     assert cell < 2**64
     assert cell & STATE_MASK == state
     assert (place.serial, place.position) == (serial, position * 8)
@@ -272,5 +272,5 @@ def test_measured_size_is_never_too_high_and_of_one_chain_s_entries_alone():
             (State.DATA, State.DATA, State.JUNK, State.DATA, State.DATA)
         ):
             index.set(offset, pack_cell(state, Location(1, 512, record_bytes(size))))
-        least = least_bytes(index, range(0, 4, 2))
+        least = min_entry_bytes(index, range(0, 4, 2))
         assert least <= size <= 1.25 * least + 16

@@ -28,7 +28,7 @@ from corfu.messages import (
     Write,
     Written,
 )
-from corfu.storage_units.index import cell_place, entry_digest, index_name
+from corfu.storage_units.index import cell_location, entry_digest, index_name
 from corfu.types import Address, Epoch, Incarnation, Offset, Range, RequestId, State
 from tests.unit.storage_units.unit_bench import (
     CLIENT,
@@ -555,7 +555,7 @@ def test_file_with_a_tentative_entry_gets_no_index_file_before_it_is_settled(
 ) -> None:
     message = write(0, 1)
     tail.give(forward(message), MIDDLE)
-    serial = cell_place(tail.unit.store.index.get(0)).serial
+    serial = cell_location(tail.unit.store.index.get(0)).serial
     for offset in range(1, 30):
         tail.give(forward(write(offset, offset, entry=bytes(1000)), durable_above=True), MIDDLE)
     tail.maintain()
@@ -585,13 +585,13 @@ def test_damaged_tentative_record_is_told_without_its_name(tail: Bench) -> None:
     message = write(7, 1)
     tail.give(forward(message), MIDDLE)
     tail.mark()
-    place = cell_place(tail.unit.store.index.get(7))
+    place = cell_location(tail.unit.store.index.get(7))
     name = f"journal-{place.serial:016x}"
     at = place.position + 64
     tail.disk.flip(name, at, 1)
     crash(tail)
     assert state(tail, 7) is State.DAMAGED
-    assert tail.unit.store.suspicion.named == {Offset(7): None}
+    assert tail.unit.store.damage.offsets == {Offset(7): None}
 
 
 @pytest.mark.rule("held-with-next-commit")
@@ -609,7 +609,7 @@ def test_tentative_entry_below_closed_until_is_asked_of_the_head_after_a_restart
     assert any(send.to == HEAD and type(send.message).__name__ == "Fill" for send in asked)
     tail.give(_list(7, message, epoch=2), MIDDLE)
     assert state(tail, 7) is State.DATA
-    assert Offset(7) not in tail.unit.store.suspicion.named
+    assert Offset(7) not in tail.unit.store.damage.offsets
 
 
 def test_power_cut_at_the_head_alone_ends_in_junk_everywhere() -> None:

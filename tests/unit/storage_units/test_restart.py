@@ -317,12 +317,12 @@ def test_unnamed_doubt_ends_with_all_known_and_not_before() -> None:
     assert isinstance(answer, Resolved)
     assert answer.doubt
     bench.start()
-    assert bench.unit.store.suspicion.unknown
+    assert bench.unit.store.damage.unknown
     bench.epoch(layout(3, [1], first_offset=10))
     bench.give(replace(resolve(), epoch=Epoch(3)), LEADER)
     assert bench.unit.store.state_at_head(Offset(5)) is State.EMPTY
     bench.start()
-    assert not bench.unit.store.suspicion.unknown
+    assert not bench.unit.store.damage.unknown
 
 
 def test_unnamed_doubt_ends_when_all_it_may_be_about_is_closed() -> None:
@@ -355,7 +355,7 @@ def test_later_unit_in_doubt_is_repaired_by_the_forwarded_value() -> None:
     assert states(bench, 0, 10)[3] is State.DATA
     bench.start()
     assert bench.unit.store.state(Offset(3)) is State.DATA
-    assert not bench.unit.store.suspicion.named
+    assert not bench.unit.store.damage.offsets
 
 
 def many(bench: Bench, count: int = 100) -> list[Write]:
@@ -403,7 +403,7 @@ def test_bad_or_missing_index_file_costs_nothing_but_time(harm: str) -> None:
             written = encode_index(FileIndex(serial, Offset(0)), UnitId(1), Incarnation(bytes(16)))
             bench.disk.write(index_name(serial), 0, written)
     bench.start()
-    told = any("read instead" in line for line in bench.unit.store.suspicion.told)
+    told = any("read instead" in line for line in bench.unit.store.damage.log_lines)
     assert told == (harm == "flip")
     assert not bench.unit.store.files.indexed
     for offset in range(100):
@@ -429,7 +429,7 @@ def test_damage_nobody_can_name_keeps_its_file_from_being_indexed_until_settled(
         bench.disk.flip(name, at, 0xFF)
     for _ in range(2):
         bench.start()
-        assert bench.unit.store.suspicion.unknown
+        assert bench.unit.store.damage.unknown
         bench.maintain()
         assert name == journal_name(place)
         assert place not in bench.unit.store.files.indexed
@@ -439,7 +439,7 @@ def test_damage_nobody_can_name_keeps_its_file_from_being_indexed_until_settled(
     bench.maintain()
     assert place in bench.unit.store.files.indexed
     bench.start()
-    assert not bench.unit.store.suspicion.unknown
+    assert not bench.unit.store.damage.unknown
 
 
 def test_index_file_waits_for_a_repair_that_is_not_durable() -> None:
@@ -568,7 +568,7 @@ def crash(bench: Bench, rng: random.Random) -> None:
 
 def settle(bench: Bench, epoch: int, offset: int) -> None:
     """What was never committed may be there, be gone, or be in doubt: settle it as empty."""
-    named = sorted(bench.unit.store.suspicion.named)
+    named = sorted(bench.unit.store.damage.offsets)
     items = tuple(Resolution(o, State.EMPTY, JUNK_ID, Digest(0), None) for o in named)
     assert all(o >= offset for o in named)
     own = unit_value(1)

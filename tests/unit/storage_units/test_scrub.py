@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from corfu.effects import Effect, Fetch, Send
 from corfu.journal.format import journal_name
 from corfu.messages import Copy, Entries, Fill, Inspect, Inspected, Reason, Refused, Scrub, ScrubIs
-from corfu.storage_units.index import SERIAL_AT, cell_place, index_name
+from corfu.storage_units.index import SERIAL_AT, cell_location, index_name
 from corfu.storage_units.settings import UnitSettings
 from corfu.types import Incarnation, Offset, Range, RequestId, State
 from tests.unit.storage_units.unit_bench import (
@@ -83,7 +83,7 @@ def chain(size: int = 900) -> Chain:
 def flip(bench: Bench, offset: int, at: int = 100) -> str:
     """Flip bits in the record of an offset, of which nothing stays in memory."""
     store = bench.unit.store
-    place = cell_place(store.index.get(offset))
+    place = cell_location(store.index.get(offset))
     bench.disk.flip(journal_name(place.serial), place.position + at, 1)
     store.memory._cache.pop(Offset(offset), None)
     return f"{journal_name(place.serial)} is damaged at byte {place.position}"
@@ -103,7 +103,7 @@ def test_pass_reads_every_index_file_and_every_record_once() -> None:
     assert [name for name in names if name.startswith("index-")] == list(map(index_name, indexed))
     read_bytes = {(f.name, at) for f in fetches for at in range(f.position, f.position + f.length)}
     for offset in range(COUNT):
-        place = cell_place(store.index.get(offset))
+        place = cell_location(store.index.get(offset))
         assert (journal_name(place.serial), place.position) in read_bytes
     report = told(bench)
     assert (report.passes, report.damaged, report.left, report.doubt) == (1, 0, 0, False)
@@ -133,7 +133,7 @@ def test_record_that_is_not_committed_yet_is_not_looked_for() -> None:
         else:
             break
     assert bench.unit.store.state(Offset(3)) is State.DATA
-    assert bench.unit.store.suspicion.found == 0
+    assert bench.unit.store.damage.found == 0
 
 
 def test_names_read_by_a_pass_push_no_others_out() -> None:
@@ -255,7 +255,7 @@ def test_bad_or_missing_index_file_is_told_and_written_again_as_it_was(harm: str
     bench.start()
     assert bench.unit.store.files.indexed == before.keys()
     assert {o: bench.unit.store.index.get(o) for o in range(COUNT + 30)} == held
-    assert not any("read instead" in line for line in bench.unit.store.suspicion.told)
+    assert not any("read instead" in line for line in bench.unit.store.damage.log_lines)
 
 
 @pytest.mark.rule("rewritten-by-itself")
@@ -312,13 +312,13 @@ def test_damage_at_an_offset_that_is_lost_is_not_reported_again_after_a_restart(
     bench.mark()
     flip(bench, 5)
     bench.start()
-    assert set(bench.unit.store.suspicion.named) == {5}
+    assert set(bench.unit.store.damage.offsets) == {5}
     lost = (Range(Offset(5), Offset(6)),)
     bench.give(replace(bench.seal_message(2), lost=lost), LEADER)
     bench.install(layout(2, [1]))
-    assert not bench.unit.store.suspicion.named
+    assert not bench.unit.store.damage.offsets
     bench.start()
-    assert not bench.unit.store.suspicion.named
+    assert not bench.unit.store.damage.offsets
     assert bench.unit.store.state(Offset(5)) is State.LOST
 
 
@@ -345,7 +345,7 @@ def test_torn_end_is_told_with_file_and_byte() -> None:
     for offset in range(3):
         bench.give(write(offset, offset + 1, entry=bytes([offset]) * 900))
     name = journal_name(bench.unit.store.index.get(2) >> SERIAL_AT)
-    position = cell_place(bench.unit.store.index.get(2)).position
+    position = cell_location(bench.unit.store.index.get(2)).position
     bench.disk.write(name, position + 500, bytes(500))
     bench.start()
     bench.seal(2)
@@ -385,7 +385,7 @@ def test_later_unit_asks_its_head_for_what_it_lost(id_: int, named: bool) -> Non
     assert (message.offset, message.end, message.only_if_written) == (7, 8, True)
     units.give(1, message, bench.address)
     assert bench.unit.store.state(Offset(7)) is State.DATA
-    assert bench.unit.store.suspicion.repaired == 1
+    assert bench.unit.store.damage.repaired == 1
 
 
 @pytest.mark.rule("head-copies-known")
@@ -433,7 +433,7 @@ def test_restarted_unit_asks_nobody_before_it_serves_again() -> None:
     bench.commit()
     flip(bench, COUNT - 1)
     bench.start()
-    assert set(bench.unit.store.suspicion.named) == {COUNT - 1}
+    assert set(bench.unit.store.damage.offsets) == {COUNT - 1}
     assert bench.unit.deadline is None
     units.epoch(layout(2, [1, 2, 3], first_offset=COUNT))
     (send,) = asked(bench)
@@ -468,7 +468,7 @@ def test_lost_file_below_closed_until_comes_back_to_a_later_unit_without_a_reade
     bench.disk.remove(journal_name(serial))
     bench.start()
     units.epoch(layout(2, [1, 2, 3], first_offset=COUNT), closed_until=COUNT)
-    while bench.unit.store.suspicion.named:
+    while bench.unit.store.damage.offsets:
         for send in asked(bench):
             units.give(1, send.message, bench.address)
     assert {bench.unit.store.state(Offset(o)) for o in range(COUNT)} == {State.DATA}

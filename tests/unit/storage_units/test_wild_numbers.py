@@ -78,13 +78,13 @@ def test_install_whose_closed_until_is_far_above_all_names_a_bounded_number_of_g
     store = bench.unit.store
     # An order costs a step, no more; and so does each tick, until as many are named as may be.
     assert looks[0] <= STEP + 1
-    assert len(store.suspicion.named) <= STEP
+    assert len(store.damage.offsets) <= STEP
     for _ in range(10):
         before = looks[0]
         tick_when_due(bench)
         assert looks[0] - before <= STEP + 1
-    assert len(store.suspicion.named) == file_book._NAMED_MAX
-    assert not store.gaps.goes_on
+    assert len(store.damage.offsets) == file_book._DAMAGED_MAX
+    assert not store.gaps.can_continue
     # What has no name is answered DAMAGED all the same.
     assert store.state(Offset(5000)) is State.DAMAGED
     # Further epochs and orders change nothing of that.
@@ -92,24 +92,24 @@ def test_install_whose_closed_until_is_far_above_all_names_a_bounded_number_of_g
         bench.seal(epoch)
         bench.install(layout(epoch, [1]))
     bench.give(bench.probe_message(40), LEADER)
-    assert len(store.suspicion.named) == file_book._NAMED_MAX
+    assert len(store.damage.offsets) == file_book._DAMAGED_MAX
 
 
 def test_gaps_beyond_the_bound_are_named_when_others_are_settled() -> None:
     bench = serving(1)
     bench.seal(2)
-    bench.install(layout(2, [1]), closed_until=3 * file_book._NAMED_MAX)
+    bench.install(layout(2, [1]), closed_until=3 * file_book._DAMAGED_MAX)
     store, seen = bench.unit.store, set[Offset]()
     for _ in range(10):
-        named = set(store.suspicion.named)
-        assert len(named) <= file_book._NAMED_MAX
+        named = set(store.damage.offsets)
+        assert len(named) <= file_book._DAMAGED_MAX
         seen |= named
         if named:
             store.put_lost([Range(min(named), Offset(max(named) + 1))])
         tick_when_due(bench)
-    assert seen == set(range(1, 3 * file_book._NAMED_MAX))
-    assert not store.gaps.goes_on
-    assert not store.suspicion.named
+    assert seen == set(range(1, 3 * file_book._DAMAGED_MAX))
+    assert not store.gaps.can_continue
+    assert not store.damage.offsets
 
 
 def test_gaps_of_a_lost_range_without_an_end_are_passed_at_once(
@@ -122,8 +122,8 @@ def test_gaps_of_a_lost_range_without_an_end_are_passed_at_once(
     bench.install(layout(2, [1]), closed_until=FAR)
     tick_when_due(bench)
     assert looks[0] < 20
-    assert not bench.unit.store.gaps.goes_on
-    assert set(bench.unit.store.suspicion.named) == {1, 2, *range(FAR - 5, FAR)}
+    assert not bench.unit.store.gaps.can_continue
+    assert set(bench.unit.store.damage.offsets) == {1, 2, *range(FAR - 5, FAR)}
 
 
 def test_gaps_in_a_long_sound_log_are_searched_in_steps(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -136,13 +136,13 @@ def test_gaps_in_a_long_sound_log_are_searched_in_steps(monkeypatch: pytest.Monk
     store.index.set(Offset(35), 0)
     bench.seal(2)
     bench.install(layout(2, [1]), closed_until=40)
-    assert not store.suspicion.named
+    assert not store.damage.offsets
     ticks = 0
-    while store.gaps.goes_on:
+    while store.gaps.can_continue:
         tick_when_due(bench)
         ticks += 1
     assert ticks == 3
-    assert set(store.suspicion.named) == {35}
+    assert set(store.damage.offsets) == {35}
 
 
 def test_order_that_asks_what_is_damaged_takes_a_step_of_the_search_first() -> None:
@@ -151,7 +151,7 @@ def test_order_that_asks_what_is_damaged_takes_a_step_of_the_search_first() -> N
     bench.seal(2)
     bench.install(layout(2, [1]), closed_until=3 * STEP)
     store = bench.unit.store
-    store.put_lost([Range(Offset(0), Offset(max(store.suspicion.named) + 1))])
+    store.put_lost([Range(Offset(0), Offset(max(store.damage.offsets) + 1))])
     own = unit_value(1)
     reply = bench.reply(Scrub(request(), own.id, own.incarnation, start=False), LEADER)
     assert isinstance(reply, ScrubIs)

@@ -9,7 +9,7 @@ from corfu.journal.format import DamagedRecordError, journal_name, record_bytes
 from corfu.messages import Scrub, ScrubIs
 from corfu.ports import UnansweredError
 from corfu.runtime.driver import Driver
-from corfu.storage_units.index import STATE_MASK, cell_place
+from corfu.storage_units.index import STATE_MASK, cell_location
 from corfu.storage_units.process import UnitProcess
 from corfu.storage_units.store import Store
 from corfu.types import Offset, State
@@ -56,7 +56,7 @@ class BitRot:
             if self._is_replicated(store, offset):
                 chosen[offset] = cell
         for offset, cell in chosen.items():
-            place = cell_place(cell)
+            place = cell_location(cell)
             name = journal_name(place.serial)
             data = host.disk.read(name, place.position, place.length)
             length = record_bytes(store.parse(cell, memoryview(data))[0].body_bytes)
@@ -79,7 +79,7 @@ class BitRot:
             if store is not None:
                 named = [
                     o
-                    for o in store.suspicion.named
+                    for o in store.damage.offsets
                     if store.unit_state.chain_position_of(o) is not None
                 ]
                 found += [f"{host.name} is damaged at {offset}" for offset in sorted(named)]
@@ -146,7 +146,7 @@ def _is_repaired(flipped: _CorruptRecord) -> bool:
         return store.state(offset) is not State.DAMAGED
     if current != cell:
         return False
-    place = cell_place(cell)
+    place = cell_location(cell)
     data = flipped.host.disk.read(journal_name(place.serial), place.position, place.length)
     try:
         store.parse(cell, memoryview(data))

@@ -10,7 +10,7 @@ import pytest
 
 from corfu.errors import AppendUnknownError, UnavailableError
 from corfu.journal.format import journal_name
-from corfu.storage_units.index import SERIAL_AT, cell_place
+from corfu.storage_units.index import SERIAL_AT, cell_location
 from corfu.storage_units.process import UnitProcess
 from corfu.storage_units.store import Store
 from corfu.tools.lab.sim.options import Options
@@ -78,7 +78,7 @@ def test_head_is_repaired_from_another_unit_if_the_first_ones_copy_is_bad() -> N
     async def steps(world: World) -> None:
         for unit in world.units[:2]:
             held = store(unit)
-            place = cell_place(held.index.get(AT))
+            place = cell_location(held.index.get(AT))
             unit.disk.flip(journal_name(place.serial), place.position + 100, 1)
             # The entry is indexed but not in memory, so only a read reveals the damage.
             entry = held.memory._cache.pop(AT)

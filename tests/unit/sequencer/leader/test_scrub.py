@@ -8,7 +8,7 @@ from corfu.effects import Effect
 from corfu.errors import LostError
 from corfu.journal.format import journal_name
 from corfu.messages import Inspect, Scrub, ScrubIs
-from corfu.storage_units.index import SERIAL_AT, cell_place
+from corfu.storage_units.index import SERIAL_AT, cell_location
 from corfu.storage_units.process import UnitProcess
 from corfu.storage_units.resolve import ResolveHandler
 from corfu.tools.lab.sim.world import Host, World
@@ -20,7 +20,7 @@ from tests.unit.sequencer.leader.test_term import client, core, epoch, leader, u
 def rot(host: Host, offset: Offset, at: int = 100) -> None:
     """Flip a bit in the record of an offset; nothing of it stays in memory."""
     held = store(host)
-    place = cell_place(held.index.get(offset))
+    place = cell_location(held.index.get(offset))
     host.disk.flip(journal_name(place.serial), place.position + at, 1)
     held.memory._cache.pop(offset, None)
 
@@ -58,7 +58,7 @@ def test_rotten_record_at_each_place_of_the_chain_is_healed_in_the_same_epoch(pl
         # Entry ids below closed_until are not kept, so the head copies by the record's header.
         reported = await scrub(world, host)
         assert reported.damaged == 3
-        await until(lambda: store(host).suspicion.repaired == 3)
+        await until(lambda: store(host).damage.repaired == 3)
         assert states(host) == {State.DATA}
         assert epoch(world) == before
         again = await scrub(world, host)
@@ -77,7 +77,7 @@ def test_record_whose_header_is_rotten_is_healed_at_each_place(place: int) -> No
         reported = await scrub(world, host)
         assert reported.damaged == 1
         await until(lambda: states(host) == {State.DATA}, 30.0)
-        assert store(host).suspicion.repaired == 1
+        assert store(host).damage.repaired == 1
         assert any("is damaged at byte" in line for line in host.log)
 
     in_world(steps, 3)
@@ -159,7 +159,7 @@ def test_entry_rotten_at_every_unit_is_lost_and_readers_step_over_it() -> None:
         world.units[0].start()
         await until(lambda: epoch(world) > before)
         await until(lambda: store(world.units[0]).unit_state.serving)
-        assert not store(world.units[0]).suspicion.named
+        assert not store(world.units[0]).damage.offsets
 
     in_world(steps, 2)
 
@@ -187,6 +187,6 @@ def test_damage_is_found_by_the_background_pass_without_anybody_asking() -> None
     async def steps(world: World) -> None:
         host = world.units[1]
         rot(host, AT)
-        await until(lambda: store(host).suspicion.repaired == 1, 120.0)
+        await until(lambda: store(host).damage.repaired == 1, 120.0)
 
     in_world(steps, 2)
