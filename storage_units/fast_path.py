@@ -18,7 +18,7 @@ from corfu.types import OFFSET_MAX, Incarnation, Offset, Range
 from .context import UnitContext
 from .reads import FilteredReads, Reads
 from .selection import FastSelector
-from .writes import Notices
+from .writes import NoticeHandler
 
 if TYPE_CHECKING:
     from corfu.fastpath._native import DiskThread, FastPathHandler, Unit
@@ -31,7 +31,7 @@ class UnitFastPath:
         self,
         native: ModuleType,
         context: UnitContext,
-        notices: Notices,
+        notices: NoticeHandler,
         reads: Reads,
         filtered: FilteredReads,
         *,

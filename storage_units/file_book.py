@@ -33,7 +33,7 @@ class DamageTracker(Struct):
     """Damage and doubt, found by recovery or when something is read.
 
     Attributes:
-        named: Offsets that surely had a record, with its name where that is known.
+        damaged: Offsets that surely had a record, with its name where that is known.
         doubtful: Those of them that only the journal's doubt names.
         unknown: There may be others, at any offset that seems EMPTY below `bound`.
         bound: T of the first epoch installed since; None until then: no offset is excepted.
@@ -142,8 +142,8 @@ class JournalFiles:
 
     def put_block(self, serial: int, number: int) -> None:
         """Note that records of offsets in a block of the index went to the file `serial`."""
-        log = self._unindexed.get(serial) or self._contents_of(serial)
-        log.blocks.add(number)
+        contents = self._unindexed.get(serial) or self._contents_of(serial)
+        contents.blocks.add(number)
 
     def put_run(self, serial: int, run: JunkRun) -> None:
         """Note that a junk record went to the file `serial`."""
@@ -208,10 +208,10 @@ class JournalFiles:
 
     def file_index(self, serial: int, closed_until: Offset) -> FileIndex:
         """Return what of one finished journal file still counts."""
-        log = self._unindexed[serial]
+        contents = self._unindexed[serial]
         index = FileIndex(serial, closed_until)
-        for number in sorted(log.blocks):
-            self._add_block(index, number, junk=bool(log.runs))
+        for number in sorted(contents.blocks):
+            self._add_block(index, number, junk=bool(contents.runs))
         offsets = index.offsets
         for offset in map(Offset, offsets[bisect_left(offsets, closed_until) :]):
             index.names[offset] = self._memory.name(offset) or JUNK_NAME
@@ -220,7 +220,7 @@ class JournalFiles:
                 index.names[offset] = name or JUNK_NAME
         index.runs = [
             run
-            for run in log.runs
+            for run in contents.runs
             if any(self._index.get(o) == run.cell for o in range(run.start, run.end, run.step))
         ]
         return index
@@ -228,14 +228,14 @@ class JournalFiles:
     def _add_block(self, index: FileIndex, number: int, *, junk: bool) -> None:
         """Add the entries of one block that lie in the journal file; `junk`: it has junk, too."""
         offsets, cells = self._index.block(number) or (range(0), array("Q"))
-        least, most = index.serial << SERIAL_AT, (index.serial + 1 << SERIAL_AT) - 1
-        if cells and not junk and least <= min(cells) and max(cells) <= most:
+        lowest, highest = index.serial << SERIAL_AT, (index.serial + 1 << SERIAL_AT) - 1
+        if cells and not junk and lowest <= min(cells) and max(cells) <= highest:
             # As under load: a file of small entries fills whole blocks.
             index.offsets.extend(offsets)
             index.cells.extend(cells)
             return
         for offset, cell in zip(offsets, cells, strict=True):
-            if least <= cell <= most and cell & STATE_MASK != State.JUNK:
+            if lowest <= cell <= highest and cell & STATE_MASK != State.JUNK:
                 index.offsets.append(offset)
                 index.cells.append(cell)
 
@@ -262,11 +262,11 @@ class JournalFiles:
             if not self._damage.pins_file(serial)
         )
 
-    def renew_index(self, serial: int, log: FileContents) -> None:
-        """Have the index file of `serial` written again; `log` is what the index has of it."""
+    def renew_index(self, serial: int, contents: FileContents) -> None:
+        """Have the index file of `serial` written again; `contents` is what the index has of it."""
         if serial in self._finished:
             self.indexed.discard(serial)
-            self._unindexed[serial] = log
+            self._unindexed[serial] = contents
 
     def stale_indexes(self) -> list[int]:
         """Return the serials of released files that still have an index file."""
@@ -274,10 +274,10 @@ class JournalFiles:
         return sorted(self._stale)
 
     def _contents_of(self, serial: int) -> FileContents:
-        log = self._unindexed.get(serial)
-        if log is None:
-            log = self._unindexed[serial] = FileContents()
-        return log
+        contents = self._unindexed.get(serial)
+        if contents is None:
+            contents = self._unindexed[serial] = FileContents()
+        return contents
 
 
 # The search for gaps: what a unit should hold below closed_until and does not.
@@ -346,8 +346,8 @@ class GapSearch:
         """Search on, up to a bound of work; does nothing unless it `can_continue`."""
         if not self.can_continue:
             return
-        unit_state, named = self._unit_state, self._damage.offsets
-        gaps, span = min(_GAPS_STEP, _DAMAGED_MAX - len(named)), _SPAN_STEP
+        unit_state, damaged = self._unit_state, self._damage.offsets
+        gaps, span = min(_GAPS_STEP, _DAMAGED_MAX - len(damaged)), _SPAN_STEP
         for position, searched in self._searched.items():
             until = self._until if position.end is None else min(position.end, self._until)
             start = max(searched, unit_state.trim_mark)
@@ -364,7 +364,7 @@ class GapSearch:
         self, position: ChainPosition, start: Offset, end: Offset, gaps: int
     ) -> tuple[Offset, int]:
         """Name up to `gaps` gaps, up to a lost range; returns where to go on, and how many more."""
-        named = self._damage.offsets
+        damaged = self._damage.offsets
         for offset in self._index.without_cell(position.offsets(start, end)):
             if not gaps:
                 return offset, 0
@@ -373,6 +373,6 @@ class GapSearch:
             after = self._unit_state.lost_until(offset)
             if after > offset:
                 return after, gaps
-            if offset not in named:
+            if offset not in damaged:
                 self._damage.add(offset, None)
         return end, gaps

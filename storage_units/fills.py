@@ -17,7 +17,7 @@ from .index import StoredEntry
 from .memory import TentativeEntry
 from .state import ChainPosition
 from .store import Store
-from .writes import Notices
+from .writes import NoticeHandler
 
 # What a fill means, offset by offset: at the head out of what it holds, after it out of a list.
 #
@@ -87,18 +87,18 @@ def plan_at_head(
     unnamed: list[Offset] = []
     trimmed_below = store.unit_state.trim_mark
     horizon = store.horizon(is_head=True)
-    walk = position.offsets(max(start, trimmed_below), end)
-    for looked_at, number in enumerate(walk):
+    chain_offsets = position.offsets(max(start, trimmed_below), end)
+    for examined, number in enumerate(chain_offsets):
         offset = Offset(number)
-        if offset >= horizon and looked_at < offsets_max and len(held) + len(unnamed) < HELD_MAX:
+        if offset >= horizon and examined < offsets_max and len(held) + len(unnamed) < HELD_MAX:
             # What a window has left, most likely: long, and the same in all of it.
-            rest = walk[looked_at:offsets_max]
+            rest = chain_offsets[examined:offsets_max]
             junk.add_all(rest)
             empty.add_all(rest)
-            if offsets_max < len(walk):
-                end = Offset(walk[offsets_max])
+            if offsets_max < len(chain_offsets):
+                end = Offset(chain_offsets[offsets_max])
             break
-        if looked_at == offsets_max or len(held) + len(unnamed) == HELD_MAX:
+        if examined == offsets_max or len(held) + len(unnamed) == HELD_MAX:
             return FillPlan(offset, junk.ranges(), empty.ranges(), tuple(held), tuple(unnamed))
         match store.state_at_head(offset):
             case State.EMPTY:
@@ -229,10 +229,10 @@ def is_valid_fill_list(position: ChainPosition, message: FillList) -> bool:
     return in_junk.isdisjoint([held.offset for held in message.held])
 
 
-class Fills:
+class FillHandler:
     """Settles offsets: with what the head holds, else with junk."""
 
-    def __init__(self, context: UnitContext, copies: EntryCopier, notices: Notices) -> None:
+    def __init__(self, context: UnitContext, copies: EntryCopier, notices: NoticeHandler) -> None:
         self._context = context
         self._copier = copies
         self._notices = notices
@@ -276,8 +276,8 @@ class Fills:
         if message.only_if_written and store.state_at_head(message.offset) is State.EMPTY:
             # A fact about the head at this moment; a write may come right after. It settles
             # nothing, so it is not called Filled.
-            answer = NotWritten(message.request, message.epoch, message.offset)
-            return [Send(sender, answer)]
+            reply = NotWritten(message.request, message.epoch, message.offset)
+            return [Send(sender, reply)]
         offsets_max = context.settings.fill_offsets_max
         plan = plan_at_head(store, position, message.offset, message.end, offsets_max)
         if plan.unnamed:
@@ -382,7 +382,7 @@ class Fills:
                 return self.fill(message, sender, later)
             return self.fill_list(message, sender, later)
 
-        return context.loads.start(offsets, then)
+        return context.loads.start(offsets, _then)
 
 
 def _forward_list_or_reply(

@@ -72,15 +72,15 @@ def length_bound(code: int) -> int:
     return ((1 << exponent) + (code % 4 << exponent - 2)) * _ALIGNMENT
 
 
-def pack_cell(state: int, place: Location) -> int:
-    """Return the cell of a record at `place`; `state` is a State, or `TENTATIVE`."""
-    assert 0 < place.serial <= SERIAL_MAX
-    assert place.position < FILE_BYTES_MAX
+def pack_cell(state: int, location: Location) -> int:
+    """Return the cell of a record at `location`; `state` is a State, or `TENTATIVE`."""
+    assert 0 < location.serial <= SERIAL_MAX
+    assert location.position < FILE_BYTES_MAX
     return (
         state
-        | length_code(place.length) << _LENGTH_AT
-        | place.position // _ALIGNMENT << _POSITION_AT
-        | place.serial << SERIAL_AT
+        | length_code(location.length) << _LENGTH_AT
+        | location.position // _ALIGNMENT << _POSITION_AT
+        | location.serial << SERIAL_AT
     )
 
 
@@ -278,9 +278,9 @@ class OffsetIndex:
         for known in dropped:
             self._release_cells(self._blocks.pop(known)[2])
         del self._numbers[: len(dropped)]
-        partly = self._blocks.get(number)
-        if partly is not None:
-            first, step, cells = partly
+        partial_block = self._blocks.get(number)
+        if partial_block is not None:
+            first, step, cells = partial_block
             count = max(0, -(-(rest - first) // step))
             self._release_cells(cells[:count])
             cells[:count] = array("Q", bytes(8 * count))
@@ -326,10 +326,10 @@ def min_entry_bytes(index: OffsetIndex, offsets: range) -> int:
     held, wanted = held[low:high], cells[low:high].tolist()
     if held != offsets:
         wanted = [cell for offset, cell in zip(held, wanted, strict=True) if offset in offsets]
-    alike = Counter(map(((1 << _POSITION_AT) - 1).__and__, wanted))
+    counts = Counter(map(((1 << _POSITION_AT) - 1).__and__, wanted))
     return sum(
         count * max(0, length_bound((cell >> _LENGTH_AT) - 1) + 1 - RECORD_HEADER_BYTES)
-        for cell, count in alike.items()
+        for cell, count in counts.items()
         if cell & STATE_MASK == State.DATA
     )
 
@@ -461,8 +461,8 @@ def is_valid_index(data: bytes, serial: int, unit: UnitId, incarnation: Incarnat
     """Tell whether an index file is whole, and of this journal file and writer."""
     if not is_intact(data):
         return False
-    _, version, _, owner, writer, of, _, _, _ = _HEADER.unpack_from(data)
-    return bool((version, owner, writer, of) == (_VERSION, unit, incarnation, serial))
+    _, version, _, owner, writer, file_serial, _, _, _ = _HEADER.unpack_from(data)
+    return bool((version, owner, writer, file_serial) == (_VERSION, unit, incarnation, serial))
 
 
 def decode_index(
@@ -471,10 +471,10 @@ def decode_index(
     """Return what an index file says; None if it cannot be used for any reason."""
     if not is_valid_index(data, serial, unit, incarnation):
         return None
-    _, _, named, *_, closed, count, runs = _HEADER.unpack_from(data)
+    _, _, name_count, *_, closed, count, runs = _HEADER.unpack_from(data)
     body = memoryview(data)[: -_DIGEST.size]
     names_at = _HEADER.size + 16 * count
-    runs_at = names_at + _NAME.size * named
+    runs_at = names_at + _NAME.size * name_count
     if len(body) != runs_at + 8 * _RUN_WORDS * runs:
         return None
     index = FileIndex(serial, Offset(closed))
@@ -486,8 +486,8 @@ def decode_index(
     words.frombytes(body[runs_at:])
     starts = range(0, len(words), _RUN_WORDS)
     index.runs = [JunkRun(*words[word : word + _RUN_WORDS]) for word in starts]
-    least, most = serial << SERIAL_AT, (serial + 1 << SERIAL_AT) - 1
+    lowest, highest = serial << SERIAL_AT, (serial + 1 << SERIAL_AT) - 1
     columns = (index.cells, [run.cell for run in index.runs])
-    if any(column and not least <= min(column) <= max(column) <= most for column in columns):
+    if any(column and not lowest <= min(column) <= max(column) <= highest for column in columns):
         return None
     return index

@@ -83,16 +83,16 @@ class Store:
         names_loaded_max: int,
         native: ModuleType | None = None,
     ) -> None:
-        parts = native or memory
+        implementation = native or memory
         self.journal = journal
         self.unit_state = unit_state
         self.index = index
         self.damage = damage
-        self.memory: Memory = parts.Memory(
+        self.memory: Memory = implementation.Memory(
             names, cache_bytes_max=cache_bytes_max, names_loaded_max=names_loaded_max
         )
-        self.tentative: Tentatives = parts.Tentatives(tentative)
-        self.streams: RecentStreams = parts.RecentStreams(index.end, _STREAM_KEYS_MAX)
+        self.tentative: Tentatives = implementation.Tentatives(tentative)
+        self.streams: RecentStreams = implementation.RecentStreams(index.end, _STREAM_KEYS_MAX)
         self.gaps = GapSearch(unit_state, index, damage, self.tentative)
         self.files = JournalFiles(
             journal,
@@ -198,8 +198,8 @@ class Store:
         head took last would stay half written, and every reader would stop there.
         """
         needed = record_bytes(body_bytes)
-        leave = 3 * self.journal.record_bytes_max() // 4
-        return needed + leave <= self.journal.room(reserve=True)
+        keep_free = 3 * self.journal.record_bytes_max() // 4
+        return needed + keep_free <= self.journal.room(reserve=True)
 
     def has_junk_room(self, count: int) -> bool:
         """Tell whether so many records of junk fit, and much of the last file stays.
@@ -207,19 +207,19 @@ class Store:
         On a full disk each refused append ends as junk, so clients that try again would use up
         whatever junk may use, and then no trim could make the unit less full.
         """
-        return self._has_records_room(count, leave=self.journal.record_bytes_max() // 2)
+        return self._has_records_room(count, keep_free=self.journal.record_bytes_max() // 2)
 
     def has_order_room(self, count: int) -> bool:
         """Tell whether so many records of a seal, layout or verdict fit, and a trim still does."""
-        return self._has_records_room(count, leave=self.journal.record_bytes_max() // 8)
+        return self._has_records_room(count, keep_free=self.journal.record_bytes_max() // 8)
 
     def has_trim_room(self) -> bool:
         """Tell whether a trim mark fits: it alone may use all, for it makes room."""
-        return self._has_records_room(1, leave=0)
+        return self._has_records_room(1, keep_free=0)
 
-    def _has_records_room(self, count: int, *, leave: int) -> bool:
+    def _has_records_room(self, count: int, *, keep_free: int) -> bool:
         # Twice as many: the end of a file may be too short for a record that would fit in all.
-        return 2 * count * record_bytes(0) + leave <= self.journal.room(reserve=True)
+        return 2 * count * record_bytes(0) + keep_free <= self.journal.room(reserve=True)
 
     def fits(self, body_bytes: int) -> bool:
         """Tell whether a record with such a body can ever fit a journal file."""
@@ -231,9 +231,9 @@ class Store:
         self, offset: Offset, epoch: Epoch, entry_id: EntryId, digest: Digest, entry: bytes
     ) -> None:
         """Store an entry; the caller has decided that it belongs here."""
-        place = self._append(data_record(offset, epoch, entry_id, entry, digest))
-        self._set_cell(offset, pack_cell(State.DATA, place))
-        self.files.put(place.serial, offset)
+        location = self._append(data_record(offset, epoch, entry_id, entry, digest))
+        self._set_cell(offset, pack_cell(State.DATA, location))
+        self.files.put(location.serial, offset)
         self.streams.put(offset, entry)
         self.memory.put(
             offset,
@@ -256,14 +256,14 @@ class Store:
     ) -> None:
         """Store an entry that is not known to be durable above; the offset stays EMPTY."""
         record = data_record(offset, epoch, name.entry_id, entry, name.digest, tentative=True)
-        place = self._append(record)
-        self._set_cell(offset, pack_cell(TENTATIVE, place))
-        self.files.put(place.serial, offset)
+        location = self._append(record)
+        self._set_cell(offset, pack_cell(TENTATIVE, location))
+        self.files.put(location.serial, offset)
         self.streams.put(offset, entry)
         commit = self.journal.commits_begun
         closed = offset < self.unit_state.closed_until
         self.memory.put(offset, StoredEntry(name, entry), commit, closed=closed)
-        tentative = TentativeEntry(name, epoch, place.serial, commit, confirm_to, offered)
+        tentative = TentativeEntry(name, epoch, location.serial, commit, confirm_to, offered)
         self.tentative.add(offset, tentative)
         self._record_lazily()
 
@@ -283,23 +283,23 @@ class Store:
 
     def record_confirmed(self) -> None:
         """Append what the journal does not say yet of entries that are tentative no more."""
-        book = self.tentative
-        if not book.unjournalled or not self.has_room(0, reserve=False):
+        tentative = self.tentative
+        if not tentative.unjournalled or not self.has_room(0, reserve=False):
             return
-        book.flushed_commit = self.journal.commits_begun
-        for run, step in book.take_confirmed(_CONFIRMED_RUNS_MAX):
+        tentative.flushed_commit = self.journal.commits_begun
+        for run, step in tentative.take_confirmed(_CONFIRMED_RUNS_MAX):
             if not self.has_room(0, reserve=False):
                 break
             self._append(confirmed_record(run, step, self.unit_state.sealed))
 
     def put_junk(self, run: Range, step: int, epoch: Epoch) -> None:
         """Make every `step`-th offset of `run`, from its start, junk, by one record."""
-        place = self._append(junk_record(run, step, epoch))
+        location = self._append(junk_record(run, step, epoch))
         self.other_commit = self.journal.commits_begun
-        cell = pack_cell(State.JUNK, place)
+        cell = pack_cell(State.JUNK, location)
         for offset in range(run.start, run.end, step):
             self._set_cell(Offset(offset), cell)
-        self.files.put_run(place.serial, JunkRun(run.start, run.end, step, cell))
+        self.files.put_run(location.serial, JunkRun(run.start, run.end, step, cell))
         self.fresh.append(run)
         self._record_lazily()
 
@@ -348,9 +348,9 @@ class Store:
         """
         if self.index.get(offset) != cell:
             return
-        place = cell_location(cell)
+        location = cell_location(cell)
         self.damage.log(
-            f"{journal_name(place.serial)} is damaged at byte {place.position}: "
+            f"{journal_name(location.serial)} is damaged at byte {location.position}: "
             f"the entry at offset {offset} fails its digest"
         )
         name = None
@@ -403,8 +403,10 @@ class Store:
         Raises:
             DamagedRecordError: It fails its digest.
         """
-        place = cell_location(cell)
-        return self.journal.parse_prefix(place.serial, place.position, data[: place.length])
+        location = cell_location(cell)
+        return self.journal.parse_prefix(
+            location.serial, location.position, data[: location.length]
+        )
 
     # What is reported.
 
@@ -423,16 +425,16 @@ class Store:
             name = JUNK_NAME if lost else self.entry_name(offset)
             assert name is not None
             number, index = divmod(offset, BLOCK_OFFSETS)
-            bitmap, digest, named = block_of(number)
+            bitmap, digest, doubtful = block_of(number)
             bitmap[index // 8] |= 1 << index % 8
-            held[number] = (bitmap, digest ^ held_digest(offset, name.entry_id), named)
+            held[number] = (bitmap, digest ^ held_digest(offset, name.entry_id), doubtful)
         # A tentative entry may have been held before a restart, so it is neither held nor lacking.
         for offset in sorted({*self.damage.offsets, *self.tentative.offsets()}):
             if offset >= start:
                 block_of(offset // BLOCK_OFFSETS)[2].append(offset)
         return tuple(
-            Block(number, bytes(bitmap), digest, tuple(named))
-            for number, (bitmap, digest, named) in sorted(held.items())[:blocks_max]
+            Block(number, bytes(bitmap), digest, tuple(doubtful))
+            for number, (bitmap, digest, doubtful) in sorted(held.items())[:blocks_max]
         )
 
     # Housekeeping.
@@ -480,8 +482,8 @@ class Store:
         if serial is None:
             return None
         unit_state = self.unit_state
-        found = self.files.file_index(serial, unit_state.closed_until)
-        data = encode_index(found, unit_state.unit, unit_state.incarnation)
+        file_index = self.files.file_index(serial, unit_state.closed_until)
+        data = encode_index(file_index, unit_state.unit, unit_state.incarnation)
         return serial, replace_file(index_name(serial), data)
 
     def index_done(self, serial: int, error: OSError | None) -> None:

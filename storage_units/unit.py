@@ -65,7 +65,7 @@ from .control import ControlHandler, ControlRequest
 from .copies import EntryCopier
 from .damage_repair import Mending
 from .fast_path import UnitFastPath
-from .fills import Fills
+from .fills import FillHandler
 from .index import min_entry_bytes
 from .loads import Loads
 from .pings import SuccessorMonitor
@@ -75,7 +75,7 @@ from .resolve import ResolveHandler
 from .scrub import Scrubbing
 from .settings import UnitSettings
 from .store import Store
-from .writes import Notices, Writes
+from .writes import NoticeHandler, WriteHandler
 
 if TYPE_CHECKING:
     from corfu.fastpath._native import DiskThread, FastPathHandler
@@ -131,9 +131,11 @@ class StorageUnit:
         self._damaged = bool(store.damage.offsets)
         """Whether anything was known to be damaged after the last event."""
         parts = native or memory
-        self._notices = Notices(context, self._copier, parts.Confirmations(), parts.EarlyNotices())
-        self._writes = Writes(context, self._notices)
-        self._fills = Fills(context, self._copier, self._notices)
+        self._notices = NoticeHandler(
+            context, self._copier, parts.Confirmations(), parts.EarlyNotices()
+        )
+        self._writes = WriteHandler(context, self._notices)
+        self._fills = FillHandler(context, self._copier, self._notices)
         self._reads = Reads(context, parts.ParkedReads(), timers)
         self._filtered = FilteredReads(context, parts.ParkedReads(), timers)
         self._fast_path = (

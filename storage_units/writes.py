@@ -1,8 +1,8 @@
 """Write at the head and Forward after it: one entry, stored and passed down the chain.
 
 CORFU (NSDI 2012, section 3) lets clients walk the chain; here units forward, as in chain
-replication (OSDI 2004), and the tail unit answers the client. `Writes` stores and forwards,
-`Notices` says what follows once entries are durable here.
+replication (OSDI 2004), and the tail unit answers the client. `WriteHandler` stores and forwards,
+`NoticeHandler` says what follows once entries are durable here.
 """
 
 from __future__ import annotations
@@ -31,10 +31,10 @@ from .memory import Confirmation, Confirmations, ConfirmTo, EarlyNotices, Tentat
 from .state import ChainPosition
 
 
-class Writes:
+class WriteHandler:
     """Stores entries that arrive by Write or Forward."""
 
-    def __init__(self, context: UnitContext, notices: Notices) -> None:
+    def __init__(self, context: UnitContext, notices: NoticeHandler) -> None:
         self._context = context
         self._notices = notices
 
@@ -415,7 +415,7 @@ def _forward_or_reply(
 # a retransmitted Write, which says what is true then, or by the fill that settles the offset.
 
 
-class Notices:
+class NoticeHandler:
     """Takes the notices of the unit above, and owes those that follow from them."""
 
     def __init__(
@@ -532,20 +532,20 @@ class Notices:
     def _messages_for(self, due: list[Confirmation]) -> list[Effect]:
         """Return the notices, those to one unit together, and the answers to clients."""
         grouped: dict[tuple[Address, Epoch], list[tuple[Offset, EntryId]]] = {}
-        answers: list[Effect] = []
+        replies: list[Effect] = []
         for to, epoch, offset, entry_id, request in due:
             if request is None:
                 grouped.setdefault((to, epoch), []).append((offset, entry_id))
             else:
                 written = Written(request, epoch, offset, entry_id)
-                answers.append(Send(to, written, ordered=False))
+                replies.append(Send(to, written, ordered=False))
         effects: list[Effect] = []
         for (to, epoch), entries in grouped.items():
             for at in range(0, len(entries), NOTICE_ENTRIES_MAX):
                 part = tuple(entries[at : at + NOTICE_ENTRIES_MAX])
                 request = self._copier.new_request()
                 effects.append(Send(to, Durable(request, epoch, part[0][0], part), ordered=False))
-        return [*effects, *answers]
+        return [*effects, *replies]
 
 
 def _confirmation(offset: Offset, entry: TentativeEntry, confirm_to: ConfirmTo) -> Confirmation:

@@ -30,7 +30,7 @@ from corfu.storage_units.scrub import Scrubbing
 from corfu.storage_units.settings import UnitSettings
 from corfu.storage_units.store import Store
 from corfu.storage_units.unit import StorageUnit
-from corfu.storage_units.writes import Notices
+from corfu.storage_units.writes import NoticeHandler
 from corfu.timers import Timer, Timers
 from corfu.types import Address, Epoch, Incarnation, Offset, RequestId, State, SyncMode
 from tests.unit.corfu.fake_disk import FakeDisk
@@ -328,7 +328,7 @@ def _store(store: Store) -> tuple[object, ...]:
     )
 
 
-def _notices(notices: Notices) -> tuple[object, ...]:
+def _notices(notices: NoticeHandler) -> tuple[object, ...]:
     done = notices._context.store.journal.commits_done
     confirmations = {commit - done: what for commit, what in notices.confirmations.waiting.items()}
     return (confirmations, notices.early_notices._notices)
@@ -338,7 +338,7 @@ def _notices(notices: Notices) -> tuple[object, ...]:
 _CANONICAL = Canonical(
     handlers={
         Store: _store,
-        Notices: _notices,
+        NoticeHandler: _notices,
         Layout: lambda layout: (layout.epoch, layout.digest()),
         **{
             kind: (lambda part: None)

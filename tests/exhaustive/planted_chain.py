@@ -31,12 +31,12 @@ from corfu.storage_units import recovery as recovery_module
 from corfu.storage_units import writes as writes_module
 from corfu.storage_units.context import UnitContext
 from corfu.storage_units.control import ControlHandler
-from corfu.storage_units.fills import FillPlan, Fills, compare_fill_list
+from corfu.storage_units.fills import FillHandler, FillPlan, compare_fill_list
 from corfu.storage_units.records import RecordKind
 from corfu.storage_units.selection import Selector
 from corfu.storage_units.state import ChainPosition
 from corfu.storage_units.store import Store
-from corfu.storage_units.writes import Notices, Writes, _confirmation
+from corfu.storage_units.writes import NoticeHandler, WriteHandler, _confirmation
 from corfu.types import Address, Offset, Range, State
 
 from . import chain_clients
@@ -63,13 +63,13 @@ def _fill_begins_at_tail() -> tuple[Patch, ...]:
             return held
         return reply if isinstance(reply, NotWritten) else Inconclusive("refused")
 
-    def chain_position_of(self: Fills, message: Fill) -> ChainPosition | None:
+    def chain_position_of(self: FillHandler, message: Fill) -> ChainPosition | None:
         return self._context.unit_state.chain_position_of_range(message.offset, message.end)
 
     return (
         Patch(write_module, "ask_fill", ask_fill),
         Patch(chain_clients, "ask_fill", ask_fill),
-        Patch(Fills, "_chain_position", chain_position_of),
+        Patch(FillHandler, "_chain_position", chain_position_of),
     )
 
 
@@ -123,10 +123,10 @@ def _fill_list_before_durable() -> tuple[Patch, ...]:
 
 def _fill_list_without_values() -> tuple[Patch, ...]:
     """A later unit passes on a fill list without the values that it lacks."""
-    apply = Fills._apply
+    apply = FillHandler._apply
 
     def careless(
-        self: Fills,
+        self: FillHandler,
         message: FillList,
         work: Any,
         position: ChainPosition,
@@ -136,7 +136,7 @@ def _fill_list_without_values() -> tuple[Patch, ...]:
         work.missing.clear()
         return apply(self, message, work, position, sender, now)
 
-    return (Patch(Fills, "_apply", careless),)
+    return (Patch(FillHandler, "_apply", careless),)
 
 
 def _fill_list_junks_what_lacks() -> tuple[Patch, ...]:
@@ -205,17 +205,17 @@ def _seal_forgotten() -> tuple[Patch, ...]:
 
 def _second_value_stored() -> tuple[Patch, ...]:
     """A head stores a second write over the junk that it holds."""
-    write_at = Writes._write_at
+    write_at = WriteHandler._write_at
 
     def careless(
-        self: Writes, message: Write, position: ChainPosition, sender: Address, now: float
+        self: WriteHandler, message: Write, position: ChainPosition, sender: Address, now: float
     ) -> list[Effect]:
         store = self._context.store
         if store.state_at_head(message.offset) is State.JUNK:
             store.index.set(message.offset, 0)
         return write_at(self, message, position, sender, now)
 
-    return (Patch(Writes, "_write_at", careless),)
+    return (Patch(WriteHandler, "_write_at", careless),)
 
 
 def _refusal_settles() -> tuple[Patch, ...]:
@@ -252,7 +252,7 @@ def _tentative_read() -> tuple[Patch, ...]:
 def _written_before_own_fsync() -> tuple[Patch, ...]:
     """A unit passes a notice on, or answers, before its own fsync."""
 
-    def hasty(self: Notices, confirmed: Any) -> list[Effect]:
+    def hasty(self: NoticeHandler, confirmed: Any) -> list[Effect]:
         said = [
             _confirmation(at, entry, entry.confirm_to)
             for at, entry in confirmed
@@ -260,19 +260,19 @@ def _written_before_own_fsync() -> tuple[Patch, ...]:
         ]
         return self._messages_for(said)
 
-    return (Patch(Notices, "_queue_confirmations", hasty),)
+    return (Patch(NoticeHandler, "_queue_confirmations", hasty),)
 
 
 def _flag_of_the_sender_alone() -> tuple[Patch, ...]:
     """A unit says that an entry is durable above when it is durable at itself."""
-    take = Writes._store_tentative
+    take = WriteHandler._store_tentative
 
-    def careless(self: Writes, message: Forward, position: ChainPosition) -> list[Effect]:
+    def careless(self: WriteHandler, message: Forward, position: ChainPosition) -> list[Effect]:
         if position.next is not None:
             self._notices.confirm_later(message, position)
         return take(self, message, position)
 
-    return (Patch(Writes, "_store_tentative", careless),)
+    return (Patch(WriteHandler, "_store_tentative", careless),)
 
 
 def _tentative_forgotten() -> tuple[Patch, ...]:
@@ -288,12 +288,12 @@ def _tentative_forgotten() -> tuple[Patch, ...]:
 def _tentative_kept_by_all() -> tuple[Patch, ...]:
     """In a new epoch every unit, not the head alone, holds what was tentative."""
 
-    def careless(self: Notices) -> None:
+    def careless(self: NoticeHandler) -> None:
         store = self._context.store
         for offset in sorted(store.tentative.entries):
             store.confirm(offset)
 
-    return (Patch(Notices, "on_install", careless),)
+    return (Patch(NoticeHandler, "on_install", careless),)
 
 
 def _offer_stays() -> tuple[Patch, ...]:
@@ -318,9 +318,9 @@ def _stored_before_durable() -> tuple[Patch, ...]:
 
 def _offer_dropped_by_new_head() -> tuple[Patch, ...]:
     """A unit that becomes head forgets what it was offered."""
-    installed = Notices.on_install
+    installed = NoticeHandler.on_install
 
-    def forgetful(self: Notices) -> None:
+    def forgetful(self: NoticeHandler) -> None:
         store = self._context.store
         for offset, entry in list(store.tentative.entries.items()):
             if entry.offered:
@@ -328,7 +328,7 @@ def _offer_dropped_by_new_head() -> tuple[Patch, ...]:
                 store.index.set(offset, 0)
         installed(self)
 
-    return (Patch(Notices, "on_install", forgetful),)
+    return (Patch(NoticeHandler, "on_install", forgetful),)
 
 
 def _unordered(effects: list[Effect]) -> list[Effect]:

@@ -18,7 +18,7 @@ from corfu.messages import KINDS, Grant
 from corfu.sequencer.handlers.tokens import Grants
 from corfu.sequencer.paxos import node
 from corfu.storage_units.resolve import ResolveHandler
-from corfu.storage_units.writes import Writes
+from corfu.storage_units.writes import WriteHandler
 from corfu.types import Offset
 from tests.planted import planting
 from tests.unit.machines import Plant
@@ -84,14 +84,14 @@ def decoder_of_lists_raises(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def window_is_not_looked_at(monkeypatch: pytest.MonkeyPatch) -> None:
-    write = Writes.write
+    write = WriteHandler.write
 
-    def planted(self: Writes, message: Any, sender: Any, now: float) -> Any:
+    def planted(self: WriteHandler, message: Any, sender: Any, now: float) -> Any:
         unit_state = self._context.unit_state
         unit_state.window_end = max(unit_state.window_end, min(message.offset + 1, Offset(2**40)))
         return write(self, message, sender, now)
 
-    monkeypatch.setattr(Writes, "write", planted)
+    monkeypatch.setattr(WriteHandler, "write", planted)
 
 
 def verdicts_reach_above_the_window(monkeypatch: pytest.MonkeyPatch) -> None:

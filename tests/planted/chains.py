@@ -5,10 +5,10 @@ from __future__ import annotations
 from corfu.client import write
 from corfu.client.chain_reader import ChainReader
 from corfu.storage_units import fills, writes
-from corfu.storage_units.fills import Fills
+from corfu.storage_units.fills import FillHandler
 from corfu.storage_units.reads import Answering
 from corfu.storage_units.selection import Selector
-from corfu.storage_units.writes import Writes
+from corfu.storage_units.writes import WriteHandler
 from corfu.tools.lab.sim.disk_worker import DiskLatency
 from corfu.tools.lab.sim.network import NetworkSettings
 
@@ -43,7 +43,7 @@ BUGS = (
                 ),
             ),
             edit(
-                Fills,
+                FillHandler,
                 "_chain_position",
                 (
                     "return position if position.previous is None else Reason.WRONG_UNIT",
@@ -119,7 +119,7 @@ BUGS = (
         broken="A head stores an entry where it holds junk.",
         edits=(
             edit(
-                Writes,
+                WriteHandler,
                 "_write_at",
                 (
                     "match store.state_at_head(offset):",
@@ -146,7 +146,7 @@ BUGS = (
         broken="A writer takes its own entry, sent again, for another one's.",
         edits=(
             edit(
-                Writes,
+                WriteHandler,
                 "_write_at",
                 (
                     "if name.entry_id != message.entry_id:",
@@ -239,7 +239,7 @@ BUGS = (
         broken="A later unit answers a fill though it lacks the values that the list names.",
         edits=(
             edit(
-                Fills,
+                FillHandler,
                 "_apply",
                 ("if work.missing:", "if work.missing and not planted():"),
             ),

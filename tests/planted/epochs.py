@@ -15,7 +15,7 @@ from corfu.storage_units.control import ControlHandler
 from corfu.storage_units.recovery import Replayer
 from corfu.storage_units.settings import UnitSettings
 from corfu.storage_units.state import UnitState
-from corfu.storage_units.writes import Writes
+from corfu.storage_units.writes import WriteHandler
 from corfu.tools.lab.sim.disk_worker import DiskLatency
 from corfu.tools.lab.sim.network import NetworkSettings
 
@@ -222,7 +222,7 @@ BUGS = (
         broken="A Forward of an older epoch is stored and goes on by the newer layout.",
         edits=(
             edit(
-                Writes,
+                WriteHandler,
                 "forward",
                 (
                     "if refused is not None:",
@@ -311,8 +311,8 @@ BUGS = (
                     " or planted.when(message.epoch < self.unit_state.sealed)):",
                 ),
             ),
-            edit(Writes, "_admit", (BELOW_T, BELOW_T_NOW)),
-            edit(Writes, "forward", (BELOW_T, BELOW_T_NOW)),
+            edit(WriteHandler, "_admit", (BELOW_T, BELOW_T_NOW)),
+            edit(WriteHandler, "forward", (BELOW_T, BELOW_T_NOW)),
         ),
         options=replace(
             STALE_WRITERS,

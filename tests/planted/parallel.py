@@ -5,7 +5,7 @@ from __future__ import annotations
 from corfu.storage_units.recovery import Replayer
 from corfu.storage_units.selection import Selector
 from corfu.storage_units.store import Store
-from corfu.storage_units.writes import Notices, Writes
+from corfu.storage_units.writes import NoticeHandler, WriteHandler
 from corfu.tools.lab.sim.disk_worker import DiskLatency
 
 from .bug import Bug, run_of
@@ -57,7 +57,7 @@ BUGS = (
         broken="A unit passes a notice on, or answers, before its own fsync has finished.",
         edits=(
             edit(
-                Notices,
+                NoticeHandler,
                 "_queue_confirmations",
                 (
                     "self.confirmations.put(entry.commit,",
@@ -72,7 +72,7 @@ BUGS = (
         broken="A unit calls an entry durable above that is durable at itself.",
         edits=(
             edit(
-                Writes,
+                WriteHandler,
                 "_store_tentative",
                 (
                     "digest = entry_digest(message.entry)",

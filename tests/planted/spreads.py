@@ -8,7 +8,7 @@ from corfu.sequencer.handlers.tokens import RelayHandler
 from corfu.sequencer.settings import SequencerSettings
 from corfu.storage_units import writes
 from corfu.storage_units.selection import Selector
-from corfu.storage_units.writes import Writes
+from corfu.storage_units.writes import WriteHandler
 from corfu.tools.lab.sim.disk_worker import DiskLatency
 from corfu.tools.lab.sim.network import NetworkSettings
 
@@ -72,7 +72,7 @@ BUGS = (
     Bug(
         name="offer-taken-for-the-heads-word",
         broken="What a client has offered stays where the head has decided for junk.",
-        edits=(edit(Writes, "_store_offer", ("offered=True", "offered=planted(False)")),),
+        edits=(edit(WriteHandler, "_store_offer", ("offered=True", "offered=planted(False)")),),
         options=_FILLED,
     ),
     Bug(

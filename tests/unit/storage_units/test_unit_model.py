@@ -27,7 +27,7 @@ from corfu.messages import (
 )
 from corfu.storage_units.context import UnitContext
 from corfu.storage_units.store import Store
-from corfu.storage_units.writes import Writes
+from corfu.storage_units.writes import WriteHandler
 from corfu.types import EntryId, Offset, State
 from tests.unit.machines import Plant, explore
 from tests.unit.storage_units.unit_bench import (
@@ -248,14 +248,14 @@ def second_writer_wins(monkeypatch: pytest.MonkeyPatch) -> None:
     def state_at_head(self: Store, offset: Offset) -> State:
         return State.EMPTY if state(self, offset) is State.DATA else state(self, offset)
 
-    write_at = Writes._write_at
+    write_at = WriteHandler._write_at
 
     def planted(self, *args):  # type: ignore[no-untyped-def]
         with pytest.MonkeyPatch.context() as patch:
             patch.setattr(Store, "state_at_head", state_at_head)
             return write_at(self, *args)
 
-    monkeypatch.setattr(Writes, "_write_at", planted)
+    monkeypatch.setattr(WriteHandler, "_write_at", planted)
 
 
 def trim_passes_closed(monkeypatch: pytest.MonkeyPatch) -> None:
