@@ -92,9 +92,9 @@ class LocalReplayer(Replayer):
     def record(self, place: Location, header: RecordHeader, body: bytes) -> None:
         """See `Replayer`."""
         if header.kind == _DATA:
-            self._take_data(Offset(header.offset), place, header)
+            self._replay_data(Offset(header.offset), place, header)
         elif header.kind == KIND_STATE:
-            self._take_state(body)
+            self._replay_version_1_state(body)
         else:
             super().record(place, header, body)
             if header.kind == RecordKind.TRIM:
@@ -113,35 +113,35 @@ class LocalReplayer(Replayer):
 
     # Records that an embedded log handles differently from a storage unit.
 
-    def _take_data(self, offset: Offset, place: Location, header: RecordHeader) -> None:
+    def _replay_data(self, offset: Offset, place: Location, header: RecordHeader) -> None:
         if place.position >= FILE_BYTES_MAX:
             self.unindexable[offset] = place
             self._next = Offset(offset + 1)
             return
         self._index.set(offset, pack_cell(State.DATA, place))
-        log = self._logs.get(place.serial) or self._log(place.serial)
+        log = self._logs.get(place.serial) or self._file_log(place.serial)
         log.blocks.add(offset // INDEX_BLOCK_OFFSETS)
 
-    def _take_state(self, body: bytes) -> None:
+    def _replay_version_1_state(self, body: bytes) -> None:
         unit_state = self._unit_state
         trim_mark, next_, reserved = map(Offset, STATE.unpack(body))
         unit_state.trim_mark = max(unit_state.trim_mark, trim_mark)
         unit_state.closed_until = max(unit_state.closed_until, next_)
         unit_state.window_end = max(unit_state.window_end, reserved)
 
-    def _take_damage(self, damage: Damage) -> None:
+    def _record_damage(self, damage: Damage) -> None:
         header = damage.header
         if header is not None and header.kind == _DATA:
             self._next = max(self._next, Offset(header.offset + 1))
             return
         if header is not None:
-            self._take_headline(header)
+            self._salvage_header(header)
         if (journal_serial(damage.file) or 0, damage.position) > self._last_progress_at:
             # This includes a damaged state record, which may have been the only evidence of offsets
             # that were reported lost.
             self._unknown = True
 
-    def _take_doubt(self, recovered: Recovered) -> None:
+    def _record_doubt(self, recovered: Recovered) -> None:
         # There is no other unit to ask whether a record in doubt was acknowledged, so it is treated
         # as lost, never as unwritten.
         doubt = recovered.doubt
@@ -150,7 +150,7 @@ class LocalReplayer(Replayer):
             if header.kind == _DATA:
                 self._next = max(self._next, Offset(header.offset + 1))
             else:
-                self._take_headline(header)
+                self._salvage_header(header)
                 self._unknown = True
 
 
