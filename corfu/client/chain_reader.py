@@ -367,10 +367,8 @@ class ChainReader:
     ) -> tuple[ReadResult, Offset]:
         """Send a Read and collect its multi-part reply, of which some parts may be lost."""
         unit = span.tail_unit
-        handle_part = (
-            self._add_filtered_reply if isinstance(message, ReadFiltered) else self._add_reply
-        )
-        parts = _MultipartReply(message, unit.id, lambda reply: handle_part(span, reply, found))
+        add = self._add_filtered_reply if isinstance(message, ReadFiltered) else self._add_reply
+        parts = _MultipartReply(message, unit.id, lambda reply: add(span, reply, found))
         budget = message.wait_ms / 1000 + self._settings.unit_budget_s
         gap = self._settings.part_gap_s
         try:

@@ -273,7 +273,7 @@ class _SegmentScan:
         self._changed.set()
 
     async def _catch_up(self, chain: _ChainScan) -> None:
-        """Advance a chain towards `_granted_until`, with a grace period for entries still in flight."""
+        """Advance a chain towards `_granted_until`, with a grace period for entries in flight."""
         start, end = chain.reached, self._granted_until
         if start >= end:
             return

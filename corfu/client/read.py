@@ -361,13 +361,8 @@ class Reader:
         try:
             while pending or requested_until < end:
                 while requested_until < end and read_ahead.has_room:
-                    stop = Offset(
-                        min(
-                            end,
-                            requested_until
-                            + read_ahead.window_offsets(self._chain_count(requested_until)),
-                        )
-                    )
+                    offsets = read_ahead.window_offsets(self._chain_count(requested_until))
+                    stop = Offset(min(end, requested_until + offsets))
                     pending.append(self._start_window(requested_until, stop, wait))
                     read_ahead.on_requested(stop - requested_until)
                     requested_until = stop
