@@ -7,9 +7,9 @@ import asyncio
 from collections.abc import AsyncGenerator, Sequence
 from typing import NamedTuple, Protocol
 
-from corfu.client.chain_reader import Value
+from corfu.client.cache import ValueCache
 from corfu.client.packing import AnyRecord, Submitted
-from corfu.client.read import ValueCache
+from corfu.client.value import Value
 from corfu.compression import EntryCodec
 from corfu.errors import (
     UnwrittenError,

@@ -18,9 +18,9 @@ from types import TracebackType
 from typing import Self, TypeVar, assert_never, overload
 
 from corfu.backend import Backend, Edges
-from corfu.client.chain_reader import Value
 from corfu.client.directory import checked_name
 from corfu.client.packing import AnyRecord, Submitted, chunks
+from corfu.client.value import Value
 from corfu.config import ENTRY_BYTES_MAX
 from corfu.entry import ENTRY_HEAD_BYTES
 from corfu.entry_ids import ClientId

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 
-from corfu.client.chain_reader import Value
+from corfu.client.value import Value
 from corfu.types import Offset, State
 
 _RANGE_OFFSETS = 8

@@ -10,7 +10,7 @@ from typing import NamedTuple
 from msgspec import Struct
 
 from corfu.batches import expand_batch, fields_of
-from corfu.client.chain_reader import Value
+from corfu.client.value import Value
 from corfu.compression import EntryCodec, MissingCodec
 from corfu.errors import ConflictError, MissingCodecError, WireError
 from corfu.labels import (

@@ -10,28 +10,19 @@ from __future__ import annotations
 import asyncio
 import math
 from collections import defaultdict
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable
 from functools import partial
-from typing import NamedTuple
 
 import xxhash
 from msgspec import Struct, field
 
+from corfu.client.chain_span import ChainSpan
 from corfu.client.cluster import Cluster, Spawn
+from corfu.client.value import Value, data_value, head_value
 from corfu.client.write import Inconclusive, ask_fill, describe_reply, state_without_chain
-from corfu.compression import EntryCodec, MissingCodec
 from corfu.config import PART_BYTES_MAX
-from corfu.entry import (
-    FORMAT_VERSION,
-    has_valid_head,
-    headers_of,
-    record_count_of,
-    timestamp_us_of,
-    uncompressed_bytes,
-)
 from corfu.errors import ConflictError, WireError
 from corfu.filters import ALL_SLOTS, Filter
-from corfu.layout import Layout, Segment, Unit
 from corfu.messages import (
     FILTER_STREAMS_MAX,
     READ_BURST,
@@ -48,137 +39,6 @@ from corfu.messages import (
 )
 from corfu.ports import UnansweredError
 from corfu.types import JUNK_ID, Address, Offset, Range, RequestId, State, UnitId
-
-# Mapping between a segment's chains and the offsets that they store. Does no I/O.
-
-
-class ChainSpan(Struct, frozen=True):
-    """One chain of one segment in one layout, which stores every `stride`-th offset."""
-
-    layout: Layout
-    segment: Segment
-    index: int
-    units: tuple[Unit, ...]
-
-    @property
-    def stride(self) -> int:
-        """Distance between consecutive offsets of this chain."""
-        return len(self.segment.chains)
-
-    @property
-    def head(self) -> Unit:
-        """The first unit of the chain, which decides each offset's value."""
-        return self.units[0]
-
-    @property
-    def tail_unit(self) -> Unit:
-        """The last unit of the chain, which serves reads."""
-        return self.units[-1]
-
-    def first_from(self, offset: Offset) -> Offset:
-        """Return the chain's first offset at or above `offset`."""
-        return Offset(offset + (self.index - offset) % self.stride)
-
-    def offsets(self, start: Offset, end: Offset) -> range:
-        """Return the chain's offsets in `[start, end)`."""
-        return range(self.first_from(start), end, self.stride)
-
-    def to_ranges(self, offsets: Iterable[Offset]) -> list[tuple[Offset, Offset]]:
-        """Group ascending offsets into ranges `(start, end)` of consecutive chain offsets."""
-        result: list[tuple[Offset, Offset]] = []
-        for offset in offsets:
-            end = Offset(offset + 1)
-            if result and offset - (result[-1][1] - 1) == self.stride:
-                result[-1] = (result[-1][0], end)
-            else:
-                result.append((offset, end))
-        return result
-
-
-def spans_of(layout: Layout, segment: Segment) -> list[ChainSpan]:
-    """Return a span for each chain of a segment. The span of an abandoned chain has no units."""
-    return [
-        ChainSpan(layout, segment, index, tuple(layout.unit(id_) for id_ in chain))
-        for index, chain in enumerate(segment.chains)
-    ]
-
-
-# The decoded value of an offset, as the read path returns it.
-
-
-class Value(NamedTuple):
-    """The final value of one offset: records for DATA, none for JUNK, TRIMMED and LOST.
-
-    This is a tuple for speed, because one is created for every offset read.
-
-    Attributes:
-        size: Approximate memory use in bytes: the length of the uncompressed entry.
-        timestamp_us: The writer's clock when it packed the entry.
-        missing: The codec that this process lacks to decode the records. The state is still DATA,
-            and only a caller that needs the records gets an error.
-        headers: The entry's headers, which `corfu.labels` parses.
-        omitted: If the records are omitted, their count and the entry's uncompressed length.
-    """
-
-    offset: Offset
-    state: State
-    records: Sequence[bytes] = ()
-    size: int = 0
-    timestamp_us: int = 0
-    missing: MissingCodec | None = None
-    headers: bytes = b""
-    omitted: tuple[int, int] | None = None
-
-    @property
-    def record_count(self) -> int:
-        """Number of records in the entry, even if they are omitted from this value."""
-        return len(self.records) if self.omitted is None else self.omitted[0]
-
-    @property
-    def entry_bytes(self) -> int:
-        """Uncompressed length of the entry, even if its records are omitted from this value."""
-        return self.size if self.omitted is None else self.omitted[1]
-
-
-def data_value(offset: Offset, entry: bytes, codec: EntryCodec) -> Value:
-    """Decode an entry into a DATA value.
-
-    Raises:
-        WireError: The bytes are not a valid entry.
-    """
-    body = codec.decode(entry)
-    headers = headers_of(entry)
-    if isinstance(body, MissingCodec):
-        return _without_records(offset, entry, body)
-    # Count the uncompressed size, because that is what stays in memory.
-    size = uncompressed_bytes(entry)
-    return Value(offset, State.DATA, body.records, size, body.timestamp_us, None, headers)
-
-
-def head_value(offset: Offset, entry: bytes, codec: EntryCodec) -> Value:
-    """Decode an entry for a reader that needs only its head (record count, time and headers).
-
-    The unit may have sent the whole entry or only its head, so malformed records are treated as
-    omitted. An entry with a malformed head belongs to no stream.
-
-    Raises:
-        WireError: The entry has a newer format version.
-    """
-    if entry[:1] <= bytes((FORMAT_VERSION,)) and not has_valid_head(entry):
-        return Value(offset, State.DATA)
-    try:
-        return data_value(offset, entry, codec)
-    except WireError:
-        if entry[0] > FORMAT_VERSION:
-            raise
-        return _without_records(offset, entry)
-
-
-def _without_records(offset: Offset, entry: bytes, missing: MissingCodec | None = None) -> Value:
-    omitted = record_count_of(entry), uncompressed_bytes(entry)
-    time_us = timestamp_us_of(entry)
-    return Value(offset, State.DATA, (), len(entry), time_us, missing, headers_of(entry), omitted)
-
 
 _CONCURRENT_FILLS_MAX = 32
 _CONCURRENT_RANGES_MAX = 16

@@ -15,10 +15,13 @@ from contextlib import suppress
 
 from msgspec import Struct, field
 
-from corfu.client.chain_reader import ChainSpan, HoleTimeout, ReadResult, Retry, Value, spans_of
+from corfu.client.cache import memory_cost
+from corfu.client.chain_reader import HoleTimeout, ReadResult, Retry
+from corfu.client.chain_span import ChainSpan, spans_of
 from corfu.client.cluster import Backoff, Cluster, Spawn
 from corfu.client.fast_path import LongBursts
-from corfu.client.read import Reader, memory_cost
+from corfu.client.read import Reader
+from corfu.client.value import Value
 from corfu.config import ENTRY_BYTES_MAX, PART_BYTES_MAX
 from corfu.errors import UnavailableError
 from corfu.filters import Filter

@@ -16,16 +16,18 @@ from msgspec.structs import replace
 
 from corfu.backend import Backend, Edges
 from corfu.client.append import Appender
-from corfu.client.chain_reader import Value
+from corfu.client.cache import ValueCache
 from corfu.client.cluster import Cluster, Endpoint
 from corfu.client.directory import DirectoryClient
 from corfu.client.fast_path import FastPathBinding
 from corfu.client.filtered import FilteredReader
+from corfu.client.follow import follow
 from corfu.client.heartbeat import HeartbeatRunner
 from corfu.client.packing import AnyRecord, Submitted
-from corfu.client.read import Reader, ValueCache, follow
+from corfu.client.read import Reader
 from corfu.client.settings import ClientSettings
 from corfu.client.tail_estimate import estimate_tail
+from corfu.client.value import Value
 from corfu.client.write import Inconclusive, ask_fill
 from corfu.entry_ids import EntryIds, new_client_id
 from corfu.errors import AccessError, UnavailableError, UsageError

@@ -6,10 +6,10 @@ import asyncio
 from collections.abc import AsyncGenerator, Callable, Coroutine, Sequence
 
 from corfu.backend import Backend, Edges
-from corfu.client.chain_reader import Value, data_value
+from corfu.client.cache import ValueCache
 from corfu.client.packing import AnyRecord, Call, Queue, Submitted, data_of, encode_calls
-from corfu.client.read import ValueCache
 from corfu.client.stream_resolver import StreamResolver
+from corfu.client.value import Value, data_value
 from corfu.compression import Compression, EntryCodec
 from corfu.embedded.names import LocalNames
 from corfu.embedded.store import LocalStore

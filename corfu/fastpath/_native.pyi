@@ -10,7 +10,7 @@ from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
 from typing import Protocol, final
 
 from corfu.batches import Fields, Row
-from corfu.client.chain_reader import Value
+from corfu.client.value import Value
 from corfu.codec import Encoded
 from corfu.entry import EntryBody
 from corfu.filters import Filter

@@ -17,8 +17,8 @@ from typing import NamedTuple, TypeVar, cast
 from msgspec import Struct
 from msgspec.structs import replace
 
-from corfu.client.chain_reader import Value
 from corfu.client.log_client import LogClient
+from corfu.client.value import Value
 from corfu.entry import encode_entry
 from corfu.errors import (
     AppendError,

@@ -18,8 +18,8 @@ from typing import NamedTuple
 from msgspec import Struct, field
 
 from corfu.batches import BATCH_HEAD_BYTES, make_batch, make_marker
-from corfu.client.chain_reader import Value
-from corfu.client.read import memory_cost
+from corfu.client.cache import memory_cost
+from corfu.client.value import Value
 from corfu.compression import EntryCodec, MissingCodec
 from corfu.errors import CorfuError, MissingCodecError
 from corfu.filters import Filter

@@ -20,8 +20,8 @@ from functools import partial
 
 from msgspec.structs import replace
 
-from corfu.client.chain_reader import Value
 from corfu.client.log_client import LogClient
+from corfu.client.value import Value
 from corfu.compression import dictionary_id
 from corfu.entry import encode_entry
 from corfu.gateway.state.commands import RequestRebuild, apply_entry, encode_command

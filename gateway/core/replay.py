@@ -12,8 +12,8 @@ import itertools
 from collections.abc import Callable
 from contextlib import aclosing
 
-from corfu.client.chain_reader import Value
 from corfu.client.log_client import LogClient
+from corfu.client.value import Value
 from corfu.compression import EntryCodec
 from corfu.errors import UnavailableError
 from corfu.gateway.state.commands import AppliedEntry, apply_entry

@@ -13,7 +13,7 @@ from typing import Generic, NamedTuple, TypeVar
 
 from msgspec import DecodeError, Struct, field, msgpack
 
-from corfu.client.chain_reader import Value
+from corfu.client.value import Value
 from corfu.errors import WireError
 from corfu.labels import (
     NO_STREAM,

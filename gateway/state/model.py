@@ -15,7 +15,7 @@ from typing import NamedTuple
 
 from msgspec import Struct, field, msgpack
 
-from corfu.client.chain_reader import Value
+from corfu.client.value import Value
 from corfu.compression import EntryCodec, MissingCodec
 from corfu.config import ENTRY_BYTES_MAX
 from corfu.errors import MissingCodecError, WireError

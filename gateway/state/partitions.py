@@ -20,7 +20,7 @@ from typing import NamedTuple
 from msgspec import Struct, field
 from msgspec.structs import replace
 
-from corfu.client.chain_reader import Value
+from corfu.client.value import Value
 from corfu.labels import BATCH_TRANSACTIONAL, SLOTS, BatchLabel, Columns, partition_of
 from corfu.types import Offset, Position, StreamId
 

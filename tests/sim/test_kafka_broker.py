@@ -6,7 +6,7 @@ from itertools import accumulate
 
 import pytest
 
-from corfu.client.chain_reader import Value
+from corfu.client.value import Value
 from corfu.entry import encode_entry
 from corfu.errors import AppendUnknownError, ConflictError, UsageError
 from corfu.gateway.core.broker import Broker, FencedError

@@ -10,7 +10,7 @@ from aiokafka.record.memory_records import MemoryRecords
 from msgspec.structs import replace
 
 from corfu.batches import BATCH_BYTES_MAX, Codec, make_batch
-from corfu.client.chain_reader import Value
+from corfu.client.value import Value
 from corfu.compression import Compression
 from corfu.gateway.core import read_cache as cache
 from corfu.gateway.core.recovery import BrokerSettings

@@ -5,9 +5,9 @@ from __future__ import annotations
 import pytest
 
 import corfu
-from corfu.client.chain_reader import Value
+from corfu.client.cache import ValueCache
 from corfu.client.log_client import LogClient
-from corfu.client.read import ValueCache
+from corfu.client.value import Value
 from corfu.errors import JunkError, TrimmedError, UsageError
 from corfu.messages import Read
 from corfu.types import Offset, Position, State

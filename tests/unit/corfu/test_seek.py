@@ -10,8 +10,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from corfu.client.chain_reader import Value
 from corfu.client.log_client import LogClient
+from corfu.client.value import Value
 from corfu.entry import encode_entry
 from corfu.errors import UsageError
 from corfu.messages import Read

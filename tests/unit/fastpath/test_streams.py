@@ -5,8 +5,8 @@ import random
 
 import pytest
 
-from corfu.client.chain_reader import data_value
 from corfu.client.packing import Call, Queue, encode_calls
+from corfu.client.value import data_value
 from corfu.compression import Compression, EntryCodec
 from corfu.errors import WireError
 from corfu.labels import SLOTS, new_record, summary_of

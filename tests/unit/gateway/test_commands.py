@@ -6,7 +6,7 @@ import pytest
 import zstandard
 from msgspec import inspect
 
-from corfu.client.chain_reader import data_value
+from corfu.client.value import data_value
 from corfu.compression import Compression, EntryCodec, dictionary_id
 from corfu.entry import encode_entry
 from corfu.errors import MissingCodecError

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from corfu.client.chain_reader import Value
+from corfu.client.value import Value
 from corfu.gateway.state.commands import (
     FENCED,
     CreateTopic,

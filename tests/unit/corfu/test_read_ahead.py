@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from corfu.client.chain_reader import Value
-from corfu.client.read import ReadAhead
+from corfu.client.read_ahead import ReadAhead
 from corfu.client.settings import ClientSettings
+from corfu.client.value import Value
 from corfu.types import Offset, State
 
 SETTINGS = ClientSettings(read_bytes=256 << 10, window_bytes=1 << 20, ahead_bytes=2 << 20)

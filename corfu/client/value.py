@@ -1,0 +1,92 @@
+"""The decoded value of an offset, as the read path returns it."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import NamedTuple
+
+from corfu.compression import EntryCodec, MissingCodec
+from corfu.entry import (
+    FORMAT_VERSION,
+    has_valid_head,
+    headers_of,
+    record_count_of,
+    timestamp_us_of,
+    uncompressed_bytes,
+)
+from corfu.errors import WireError
+from corfu.types import Offset, State
+
+
+class Value(NamedTuple):
+    """The final value of one offset: records for DATA, none for JUNK, TRIMMED and LOST.
+
+    This is a tuple for speed, because one is created for every offset read.
+
+    Attributes:
+        size: Approximate memory use in bytes: the length of the uncompressed entry.
+        timestamp_us: The writer's clock when it packed the entry.
+        missing: The codec that this process lacks to decode the records. The state is still DATA,
+            and only a caller that needs the records gets an error.
+        headers: The entry's headers, which `corfu.labels` parses.
+        omitted: If the records are omitted, their count and the entry's uncompressed length.
+    """
+
+    offset: Offset
+    state: State
+    records: Sequence[bytes] = ()
+    size: int = 0
+    timestamp_us: int = 0
+    missing: MissingCodec | None = None
+    headers: bytes = b""
+    omitted: tuple[int, int] | None = None
+
+    @property
+    def record_count(self) -> int:
+        """Number of records in the entry, even if they are omitted from this value."""
+        return len(self.records) if self.omitted is None else self.omitted[0]
+
+    @property
+    def entry_bytes(self) -> int:
+        """Uncompressed length of the entry, even if its records are omitted from this value."""
+        return self.size if self.omitted is None else self.omitted[1]
+
+
+def data_value(offset: Offset, entry: bytes, codec: EntryCodec) -> Value:
+    """Decode an entry into a DATA value.
+
+    Raises:
+        WireError: The bytes are not a valid entry.
+    """
+    body = codec.decode(entry)
+    headers = headers_of(entry)
+    if isinstance(body, MissingCodec):
+        return _without_records(offset, entry, body)
+    # Count the uncompressed size, because that is what stays in memory.
+    size = uncompressed_bytes(entry)
+    return Value(offset, State.DATA, body.records, size, body.timestamp_us, None, headers)
+
+
+def head_value(offset: Offset, entry: bytes, codec: EntryCodec) -> Value:
+    """Decode an entry for a reader that needs only its head (record count, time and headers).
+
+    The unit may have sent the whole entry or only its head, so malformed records are treated as
+    omitted. An entry with a malformed head belongs to no stream.
+
+    Raises:
+        WireError: The entry has a newer format version.
+    """
+    if entry[:1] <= bytes((FORMAT_VERSION,)) and not has_valid_head(entry):
+        return Value(offset, State.DATA)
+    try:
+        return data_value(offset, entry, codec)
+    except WireError:
+        if entry[0] > FORMAT_VERSION:
+            raise
+        return _without_records(offset, entry)
+
+
+def _without_records(offset: Offset, entry: bytes, missing: MissingCodec | None = None) -> Value:
+    omitted = record_count_of(entry), uncompressed_bytes(entry)
+    time_us = timestamp_us_of(entry)
+    return Value(offset, State.DATA, (), len(entry), time_us, missing, headers_of(entry), omitted)
