@@ -265,7 +265,9 @@ class ReplicaProcess:
         key_manager.attach(self._driver)
         if self._driver.handshaker is not None:
             self._driver.handshaker.set_address(self._advertise or self._datagrams.address)
-        self._key_handler = KeyHandler(self._context(), key_manager, self._driver.link.asker)
+        self._key_handler = KeyHandler(
+            self._context(), key_manager, self._driver.link.key_of_request
+        )
         for order in ORDERS if self._keys else ():
             core.report_orders(order)
         self._address_updater = AddressUpdater(

@@ -22,7 +22,14 @@ from corfu import codec
 from corfu.codec import HEADER_BYTES, NO_CLUSTER
 from corfu.config import CIPHER_OVERHEAD_BYTES
 from corfu.keys import ClusterKey, Role, derive
-from corfu.link.control import FRAGMENT_ACK, GREETING, LINK_KINDS_MIN, PASS, QUESTION, REFUSAL
+from corfu.link.control import (
+    DIAGNOSTIC_PROBE,
+    FRAGMENT_ACK,
+    KEEPALIVE_PROBE,
+    LINK_KINDS_MIN,
+    REFUSAL,
+    VALIDATION_PROBE,
+)
 from corfu.types import Address, ClusterId
 
 MAGIC = b"\xc0\xf5"
@@ -295,7 +302,7 @@ class DatagramCipher:
             kind, length, name = _FRAME.unpack_from(datagram, at)
             if kind < LINK_KINDS_MIN:
                 is_reply = self._answers[kind]
-            elif (inner_kind := datagram[at + HEADER_BYTES]) in (GREETING, PASS):
+            elif (inner_kind := datagram[at + HEADER_BYTES]) in (KEEPALIVE_PROBE, VALIDATION_PROBE):
                 is_reply = True
             elif kind == FRAGMENT_ACK:
                 # A Forward also carries its client's request id, but it came from a server.
@@ -515,7 +522,7 @@ class DatagramCipher:
         size = len(data)
         for_handshaker = size >= HEADER_BYTES and (
             data[3] == REFUSAL
-            or (data[3] >= LINK_KINDS_MIN and size > HEADER_BYTES and data[76] == QUESTION)
+            or (data[3] >= LINK_KINDS_MIN and size > HEADER_BYTES and data[76] == DIAGNOSTIC_PROBE)
         )
         if self._required or for_handshaker:
             self._drop("plain")

@@ -25,13 +25,13 @@ ATTEMPT_MASK = 0x00FF
 
 UNKNOWN, PARTIAL, COMPLETE = 0, 1, 2
 
-GREETING = 0
+KEEPALIVE_PROBE = 0
 """Stands for the kind in a probe about no transfer at all, which is answered as any other."""
 
-QUESTION = 254
+DIAGNOSTIC_PROBE = 254
 """Stands for the kind in a plain probe that asks why a key gets no answer."""
 
-PASS = 255
+VALIDATION_PROBE = 255
 """Stands for the kind in a probe whose serial proves that whoever returns it was reached."""
 
 _PROBE = struct.Struct(">BI")
@@ -77,10 +77,10 @@ def encode_probe(probe: FragmentProbe) -> bytes:
 def decode_probe(payload: bytes | memoryview) -> FragmentProbe:
     """Decode a probe's payload; raises WireError."""
     if len(payload) != _PROBE.size:
-        raise WireError("no probe")
+        raise WireError(f"probe payload has length {len(payload)}: expected {_PROBE.size}")
     probe = FragmentProbe(*_PROBE.unpack(payload))
     if not probe.serial:
-        raise WireError("a probe without a serial")
+        raise WireError("probe serial is 0: expected at least 1")
     return probe
 
 
@@ -94,13 +94,16 @@ def encode_ack(ack: FragmentAck) -> bytes:
 def decode_ack(payload: bytes | memoryview) -> FragmentAck:
     """Decode an ack's payload; raises WireError."""
     if len(payload) < _ACK.size:
-        raise WireError("no ack")
+        raise WireError(f"ack payload has length {len(payload)}: expected at least {_ACK.size}")
     kind, state, serial, base, covered, trigger = _ACK.unpack_from(payload)
     if len(payload) != _ACK.size + (covered + 7) // 8 or state > COMPLETE:
-        raise WireError("an ack whose length or state is wrong")
+        raise WireError(
+            f"ack has length {len(payload)} and state {state}: expected a bitmap length "
+            f"that matches covered={covered}, and a state of at most {COMPLETE}"
+        )
     bits = int.from_bytes(payload[_ACK.size :], "little")
     if bits >> covered:
-        raise WireError("an ack with bits beyond its end")
+        raise WireError(f"ack bitmap has bits set at or above covered={covered}: they must be 0")
     return FragmentAck(kind, state, serial, base, covered, trigger, bits)
 
 

@@ -19,15 +19,15 @@ from corfu.config import LinkSettings
 from corfu.errors import WireError
 from corfu.keys import KeyName
 from corfu.link.access import Denial, DenialReason, denial
-from corfu.link.address_validation import ANSWER_BYTES_MAX, Gate
+from corfu.link.address_validation import UNVALIDATED_BYTES_MAX, AddressValidator
 from corfu.link.control import (
     ACK_BYTES_MIN,
     FRAGMENT_ACK,
     FRAGMENT_PROBE,
-    GREETING,
+    KEEPALIVE_PROBE,
     LINK_KINDS_MIN,
-    PASS,
     REFUSAL,
+    VALIDATION_PROBE,
     FragmentProbe,
     decode_ack,
     decode_probe,
@@ -35,20 +35,20 @@ from corfu.link.control import (
     is_transfer,
 )
 from corfu.link.counters import LinkCounters
-from corfu.link.foreign_clusters import Strangers
-from corfu.link.keepalive import Greetings
+from corfu.link.foreign_clusters import ForeignPeers
+from corfu.link.keepalive import Keepalives
 from corfu.link.outbox import FrameOutbox
-from corfu.link.reassembly import Key, Reassembly
-from corfu.link.sender import Sending
+from corfu.link.reassembly import Reassembly, ReassemblyKey
+from corfu.link.sender import Sender
 from corfu.messages import KINDS, REPLIES, Message, ReadDelayed
 from corfu.types import Address, ClusterId, Incarnation, RequestId
 
-_OPEN_KINDS = codec.OPEN_KINDS | {FRAGMENT_ACK, FRAGMENT_PROBE, REFUSAL}
+_DISCOVERY_KINDS = codec.OPEN_KINDS | {FRAGMENT_ACK, FRAGMENT_PROBE, REFUSAL}
 
 
-def _is_open(frame: Frame) -> bool:
+def _is_discovery(frame: Frame) -> bool:
     """Tell whether this may be asked by who does not know the cluster yet."""
-    return frame.cluster == NO_CLUSTER and frame.kind in _OPEN_KINDS
+    return frame.cluster == NO_CLUSTER and frame.kind in _DISCOVERY_KINDS
 
 
 class Delivery(NamedTuple):
@@ -65,7 +65,7 @@ class Link:
 
     Attributes:
         counters: Totals.
-        strangers: Who of another cluster spoke to this process.
+        foreign_peers: Who of another cluster spoke to this process.
         denials: Servers that have refused this process, until `take_denials`.
     """
 
@@ -88,7 +88,7 @@ class Link:
                 able to guess it.
         """
         self.counters = LinkCounters()
-        self.strangers = Strangers()
+        self.foreign_peers = ForeignPeers()
         self.denials: list[Denial] = []
         self._cluster = cluster
         self._session = session
@@ -96,13 +96,13 @@ class Link:
         self._outbox = FrameOutbox(cluster, settings.datagram_bytes_max, self.counters)
         self.outgoing: Callable[[], list[tuple[bytes, Address]]] = self._outbox.take
         """Returns and forgets the datagrams to send."""
-        self._sending = Sending(settings, rng, self._outbox, self.counters)
-        self._greetings = Greetings()
-        self._gate = Gate(rng, self._outbox)
+        self._sender = Sender(settings, rng, self._outbox, self.counters)
+        self._keepalives = Keepalives()
+        self._validator = AddressValidator(rng, self._outbox)
         self._reassembly = Reassembly(
             bytes_max=settings.reassembly_bytes_max,
             s_max=settings.reassembly_s_max,
-            ack_room=min(settings.datagram_bytes_max, ANSWER_BYTES_MAX)
+            ack_room=min(settings.datagram_bytes_max, UNVALIDATED_BYTES_MAX)
             - HEADER_BYTES
             - ACK_BYTES_MIN,
             counters=self.counters,
@@ -119,9 +119,9 @@ class Link:
         self._outbox.cluster = cluster
 
     @property
-    def asks(self) -> int:
+    def pending_count(self) -> int:
         """How many requests wait for their answer."""
-        return self._sending.asks
+        return self._sender.pending_count
 
     @property
     def reassembly_bytes(self) -> int:
@@ -131,25 +131,25 @@ class Link:
     @property
     def transfer_bytes(self) -> int:
         """Bytes held of large messages that were sent, until they have arrived."""
-        return self._sending.held.bytes
+        return self._sender.quota.bytes_used
 
     @property
-    def waiting_bytes(self) -> int:
+    def deferred_bytes(self) -> int:
         """Bytes of answers that wait until their receivers have shown that they hear us."""
-        return self._gate.waiting_bytes
+        return self._validator.deferred_bytes
 
-    def flight(self, to: Address, now: float) -> tuple[int, int]:
+    def window_usage(self, to: Address, now: float) -> tuple[int, int]:
         """Return (bytes in flight, window in bytes) towards a peer."""
-        peer = self._sending.peer(to, now)
-        return peer.flight, peer.window
+        peer = self._sender.peer(to, now)
+        return peer.in_flight, peer.window
 
     def round_trip(self, to: Address, now: float) -> float | None:
         """Return the smoothed round trip to a peer in seconds; None if none was measured."""
-        return self._sending.peer(to, now).mean
+        return self._sender.peer(to, now).mean
 
-    def long_answer_at(self, sender: Address, now: float) -> float:
+    def large_reply_at(self, sender: Address, now: float) -> float:
         """Return when a part of a long answer came from a peer last; -inf: never."""
-        return self._sending.peer(sender, now).long_at
+        return self._sender.peer(sender, now).large_reply_at
 
     def new_request(self, count: int = 1) -> RequestId:
         """Return a request id never used before, or the first of so many in a row."""
@@ -168,17 +168,17 @@ class Link:
             ValueError: The message is larger than any may be.
         """
         wire = codec.encode(message)
-        if type(message) not in REPLIES or self._gate.opens(to, wire, now):
-            self._sending.send(to, wire, now)
+        if type(message) not in REPLIES or self._validator.admit(to, wire, now):
+            self._sender.send(to, wire, now)
 
     def send_reply(self, to: Address, wire: Encoded, now: float) -> None:
         """Send a reply that is already encoded; see `send`."""
-        if self._gate.opens(to, wire, now):
-            self._sending.send(to, wire, now)
+        if self._validator.admit(to, wire, now):
+            self._sender.send(to, wire, now)
 
-    def delayed(self, notice: ReadDelayed, sender: Address, now: float) -> None:
+    def on_read_delayed(self, notice: ReadDelayed, sender: Address, now: float) -> None:
         """Postpone the retransmission and the timeout of a Read that its unit has queued."""
-        self._sending.delayed(notice, sender, now)
+        self._sender.on_read_delayed(notice, sender, now)
 
     def ask(self, to: Address, message: Message, now: float, budget_s: float) -> bool:
         """Send a request and repeat it until `complete` or `cancel`, or for `budget_s` seconds.
@@ -192,48 +192,48 @@ class Link:
         Raises:
             ValueError: The message is larger than any may be.
         """
-        return self._sending.ask(to, message, now, budget_s)
+        return self._sender.ask(to, message, now, budget_s)
 
     def complete(self, request: RequestId, now: float) -> bool:
         """Note that a request was answered; False if it is not waiting (any more)."""
-        return self._sending.complete(request, now)
+        return self._sender.complete(request, now)
 
     def cancel(self, request: RequestId, now: float) -> None:
         """Stop repeating a request; nothing happens if it is not waiting."""
-        self._sending.cancel(request, now)
+        self._sender.cancel(request, now)
 
-    def greet(self, addresses: Iterable[Address], now: float) -> None:
+    def keep_alive(self, addresses: Iterable[Address], now: float) -> None:
         """Send a small datagram to each of these now, and again before firewalls forget it.
 
         So from now on, and to no others than these. What they answer without being asked, as a
         chain's tail unit does, then comes through.
         """
-        self._greetings.keep(addresses, now)
-        self._greet(now)
+        self._keepalives.set_targets(addresses, now)
+        self._send_keepalives(now)
 
-    def asker(self, request: RequestId) -> KeyName | None:
+    def key_of_request(self, request: RequestId) -> KeyName | None:
         """Return under which key a program's request came; None: plainly, or from a server."""
-        return self._outbox.asker(request)
+        return self._outbox.key_of_request(request)
 
-    def tell_askers(self, asker: Callable[[RequestId], KeyName | None]) -> None:
-        """Have `asker` answered by who checks the keys."""
-        self._outbox.asker = asker
+    def set_key_lookup(self, lookup: Callable[[RequestId], KeyName | None]) -> None:
+        """Have `key_of_request` answered by who checks the keys."""
+        self._outbox.key_of_request = lookup
 
     def take_denials(self) -> list[tuple[Denial, list[RequestId]]]:
         """Return and forget the denials, each with the waiting requests that it is about."""
         denials, self.denials = self.denials, []
-        asked_of = self._sending.asked_of
+        pending_to = self._sender.pending_to
         return [
             (
                 each,
-                [request for request in asked_of(each.server) if each.request in (None, request)],
+                [request for request in pending_to(each.server) if each.request in (None, request)],
             )
             for each in denials
         ]
 
-    def watch_proofs(self, proven: Callable[[Address, float, float], None]) -> None:
-        """Have `proven` called with who hears us, until when that is certain, and the time."""
-        self._gate.proven = proven
+    def watch_validations(self, callback: Callable[[Address, float, float], None]) -> None:
+        """Have `callback` called with who hears us, until when that is certain, and the time."""
+        self._validator.on_validated = callback
 
     @property
     def has_outgoing(self) -> bool:
@@ -243,10 +243,10 @@ class Link:
     @property
     def deadline(self) -> float | None:
         """When `tick` has something to do; None: never."""
-        deadline = self._greetings.deadline
-        repeat = self._sending.timers.deadline
-        if repeat is not None and repeat < deadline:
-            deadline = repeat
+        deadline = self._keepalives.deadline
+        sender_deadline = self._sender.timers.deadline
+        if sender_deadline is not None and sender_deadline < deadline:
+            deadline = sender_deadline
         if self._reassembly.bytes_held:
             deadline = min(deadline, self._reassembly.deadline)
         return None if deadline == math.inf else deadline
@@ -254,8 +254,8 @@ class Link:
     def tick(self, now: float) -> list[RequestId]:
         """Do what is due; returns the requests whose time is over. They are forgotten."""
         self._reassembly.expire(now)
-        self._greet(now)
-        return self._sending.tick(now)
+        self._send_keepalives(now)
+        return self._sender.tick(now)
 
     def receive(self, datagram: bytes, sender: Address, now: float) -> list[Delivery]:
         """Take a datagram; returns the messages that are whole now. Never raises for its bytes."""
@@ -266,14 +266,18 @@ class Link:
         frames, fault = codec.decode_untrusted(datagram)
         for frame in frames:
             counters.frames_in += 1
-            if self._cluster is not None and frame.cluster != self._cluster and not _is_open(frame):
+            if (
+                self._cluster is not None
+                and frame.cluster != self._cluster
+                and not _is_discovery(frame)
+            ):
                 # The rest came in the same datagram, so from the same stranger.
                 counters.drops["cluster"] += 1
-                refusal = self.strangers.meet(frame, sender, now)
-                if refusal is not None:
-                    self.send(sender, refusal, now)
+                rejection = self.foreign_peers.on_frame(frame, sender, now)
+                if rejection is not None:
+                    self.send(sender, rejection, now)
                 return deliveries
-            message = self._take(frame, sender, now)
+            message = self._handle_frame(frame, sender, now)
             if message is not None:
                 counters.messages_in += 1
                 deliveries.append(Delivery(message, sender))
@@ -281,15 +285,17 @@ class Link:
             counters.drops[fault] += 1
         return deliveries
 
-    def _take(self, frame: Frame, sender: Address, now: float) -> Message | None:
+    def _handle_frame(self, frame: Frame, sender: Address, now: float) -> Message | None:
         """Return the message that a frame completes, if it does."""
-        overtaken = self._reassembly.overtaken(frame, sender)
-        if overtaken is not None:
-            key, lacks = overtaken
-            about = frame._replace(flags=0, request=key.request, epoch=key.epoch, offset=key.offset)
-            self._outbox.put_control(sender, FRAGMENT_ACK, about, encode_ack(lacks))
+        gap_report = self._reassembly.report_gaps(frame, sender)
+        if gap_report is not None:
+            key, gaps = gap_report
+            header = frame._replace(
+                flags=0, request=key.request, epoch=key.epoch, offset=key.offset
+            )
+            self._outbox.put_control(sender, FRAGMENT_ACK, header, encode_ack(gaps))
         if frame.kind >= LINK_KINDS_MIN:
-            self._take_control(frame, sender, now)
+            self._handle_control(frame, sender, now)
             return None
         if frame.kind not in KINDS or (frame.flags and not is_transfer(frame.flags)):
             self.counters.drops["kind"] += 1
@@ -297,9 +303,9 @@ class Link:
         body: memoryview | bytes | None = frame.payload
         if frame.fragments > 1:
             if is_transfer(frame.flags) and KINDS[frame.kind] in REPLIES:
-                self._sending.arrives(frame.request, sender, now)
-            whole, ack = self._reassembly.add(frame, sender, now)
-            body = None if whole is None else memoryview(whole)
+                self._sender.on_reply_fragment(frame.request, sender, now)
+            assembled, ack = self._reassembly.add(frame, sender, now)
+            body = None if assembled is None else memoryview(assembled)
             if ack is not None:
                 self._outbox.put_control(sender, FRAGMENT_ACK, frame, encode_ack(ack))
         if body is None:
@@ -310,11 +316,13 @@ class Link:
             self.counters.drops["body"] += 1
             return None
 
-    def _greet(self, now: float) -> None:
-        for to in self._greetings.take_due(now):
-            self._outbox.put_probe(to, FragmentProbe(GREETING, 1), RequestId(self._session, 0))
+    def _send_keepalives(self, now: float) -> None:
+        for to in self._keepalives.take_due(now):
+            self._outbox.put_probe(
+                to, FragmentProbe(KEEPALIVE_PROBE, 1), RequestId(self._session, 0)
+            )
 
-    def _take_control(self, frame: Frame, sender: Address, now: float) -> None:
+    def _handle_control(self, frame: Frame, sender: Address, now: float) -> None:
         try:
             if frame.kind == REFUSAL and frame.request.client == self._session:
                 self.denials.append(denial(sender, DenialReason.NO_KEY))
@@ -322,19 +330,21 @@ class Link:
                 self.counters.drops["kind"] += 1
             elif frame.kind == FRAGMENT_ACK:
                 ack = decode_ack(frame.payload)
-                if ack.kind == GREETING:
-                    self._greetings.answered(sender)
-                elif ack.kind == PASS:
-                    for waiting in self._gate.returned(sender, ack.serial, now):
-                        self._sending.send(sender, waiting, now)
+                if ack.kind == KEEPALIVE_PROBE:
+                    self._keepalives.on_ack(sender)
+                elif ack.kind == VALIDATION_PROBE:
+                    for reply in self._validator.on_response(sender, ack.serial, now):
+                        self._sender.send(sender, reply, now)
                 else:
-                    self._sending.acknowledged(ack, frame, sender, now)
+                    self._sender.on_ack(ack, frame, sender, now)
             else:
                 kind, serial = decode_probe(frame.payload)
-                key = Key(sender, kind, frame.flags, frame.request, frame.epoch, frame.offset)
-                answer = encode_ack(self._reassembly.answer(key, kind, serial))
-                self._outbox.put_control(sender, FRAGMENT_ACK, frame, answer)
-                if kind == GREETING:
-                    self._gate.ask(sender, frame.request, now)
+                key = ReassemblyKey(
+                    sender, kind, frame.flags, frame.request, frame.epoch, frame.offset
+                )
+                payload = encode_ack(self._reassembly.ack_probe(key, kind, serial))
+                self._outbox.put_control(sender, FRAGMENT_ACK, frame, payload)
+                if kind == KEEPALIVE_PROBE:
+                    self._validator.challenge(sender, frame.request, now)
         except WireError:
             self.counters.drops["body"] += 1

@@ -6,7 +6,7 @@ import heapq
 from typing import Generic, TypeVar
 
 
-class Timed:
+class Scheduled:
     """Something with a time at which it is looked at.
 
     `scheduled` is the time under which it stands in the heap, if it does; `due` may have moved
@@ -21,10 +21,10 @@ class Timed:
         self.scheduled: float | None = None
 
 
-T = TypeVar("T", bound=Timed)
+T = TypeVar("T", bound=Scheduled)
 
 
-class DueTimes(Generic[T]):
+class DeadlineHeap(Generic[T]):
     """Each item has at most one time; a later one replaces it without touching the heap."""
 
     __slots__ = ("_heap", "_pushes")

@@ -18,20 +18,20 @@ from corfu.messages import (
 )
 from corfu.types import Address, ClusterId, Epoch, RequestId
 
-REFUSALS_GAP_S = 0.01
+REJECTION_INTERVAL_S = 0.01
 """At most one refusal in this time: whoever floods a server with wrong requests gets no flood."""
 
-_MET_MAX = 100
+_SEEN_MAX = 100
 """So many are told of; a process that met more has said enough."""
 
-_ASKED = frozenset(
+_REQUEST_KINDS = frozenset(
     number
     for number, message in KINDS.items()
     if message not in REPLIES and not issubclass(message, PaxosMessage)
 )
 
 
-class Stranger(NamedTuple):
+class ForeignPeer(NamedTuple):
     """Somebody of another cluster.
 
     Attributes:
@@ -47,31 +47,31 @@ class Stranger(NamedTuple):
     new: bool
 
 
-class Strangers:
-    """Those that one link has met; `waiting` are to be told of, with `take`."""
+class ForeignPeers:
+    """Those that one link has met; `unreported` are to be told of, with `take`."""
 
     def __init__(self) -> None:
-        self._met: set[tuple[str, ClusterId]] = set()
-        self.waiting: list[Stranger] = []
-        self._refuse_from = 0.0
+        self._seen: set[tuple[str, ClusterId]] = set()
+        self.unreported: list[ForeignPeer] = []
+        self._next_rejection_at = 0.0
 
-    def meet(self, frame: Frame, sender: Address, now: float) -> Rejected | None:
+    def on_frame(self, frame: Frame, sender: Address, now: float) -> Rejected | None:
         """Note whose frame this is; return what to answer, if anything."""
         if frame.cluster == NO_CLUSTER or frame.kind not in KINDS:
             return None
-        who = sender.host, frame.cluster
-        new = who not in self._met and len(self._met) < _MET_MAX
+        origin = sender.host, frame.cluster
+        new = origin not in self._seen and len(self._seen) < _SEEN_MAX
         if new:
-            self._met.add(who)
-        answers = KINDS[frame.kind] in REPLIES
-        if new or answers:
-            self.waiting.append(Stranger(sender, frame.cluster, frame.request, new))
-        if frame.kind not in _ASKED or now < self._refuse_from:
+            self._seen.add(origin)
+        is_reply = KINDS[frame.kind] in REPLIES
+        if new or is_reply:
+            self.unreported.append(ForeignPeer(sender, frame.cluster, frame.request, new))
+        if frame.kind not in _REQUEST_KINDS or now < self._next_rejection_at:
             return None
-        self._refuse_from = now + REFUSALS_GAP_S
+        self._next_rejection_at = now + REJECTION_INTERVAL_S
         return Rejected(frame.request, Epoch(0), Rejection.FOREIGN, "")
 
-    def take(self) -> list[Stranger]:
+    def take(self) -> list[ForeignPeer]:
         """Return and forget those met since the last call."""
-        waiting, self.waiting = self.waiting, []
-        return waiting
+        unreported, self.unreported = self.unreported, []
+        return unreported

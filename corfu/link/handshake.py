@@ -26,9 +26,9 @@ from corfu.link import cipher
 from corfu.link.access import Denial, DenialReason, KeyPolicy, denial, role_needed, role_text
 from corfu.link.cipher import DatagramCipher, evict_for
 from corfu.link.control import (
+    DIAGNOSTIC_PROBE,
     FRAGMENT_ACK,
     FRAGMENT_PROBE,
-    QUESTION,
     REFUSAL,
     FragmentProbe,
     encode_probe,
@@ -140,7 +140,7 @@ class Handshaker:
         self._ended_at: dict[Address, float] = {}
         self._refused: list[tuple[float, Address, DenialReason]] = []
         self._outgoing: list[tuple[bytes, Address]] = []
-        link.tell_askers(self._key_of_request)
+        link.set_key_lookup(self._key_of_request)
         if isinstance(key, AccessKey):
             self._names = [key.name]
             self.cipher.set_client_key(key.name, key.secret)
@@ -355,7 +355,7 @@ class Handshaker:
             requester = Incarnation(self._names[0] + bytes(7))
             request = RequestId(requester, int.from_bytes(handshake.nonce))
             self._send_plaintext(
-                to, FRAGMENT_PROBE, request, 0, encode_probe(FragmentProbe(QUESTION, 1))
+                to, FRAGMENT_PROBE, request, 0, encode_probe(FragmentProbe(DIAGNOSTIC_PROBE, 1))
             )
 
     def _issue_cookie(self, to: Address, now: float) -> int:
@@ -434,7 +434,7 @@ class Handshaker:
         return DenialReason.REVOKED if name in self.policy.revoked else None
 
     def _handle_plaintext(self, peer: Address, frame: Frame, now: float) -> None:
-        is_diagnostic = frame.payload[:1] == bytes([QUESTION])
+        is_diagnostic = frame.payload[:1] == bytes([DIAGNOSTIC_PROBE])
         if frame.kind == REFUSAL or (frame.kind == FRAGMENT_ACK and is_diagnostic):
             if self._names and self._pending_handshake(
                 peer, frame.request.sequence.to_bytes(8), now

@@ -19,7 +19,7 @@ _NO_TRANSFER = Frame(
 )
 
 
-KEPT_BYTES_MAX = 4 << 20
+RESEND_BUFFER_BYTES_MAX = 4 << 20
 """Bursts of several fragments that are kept, the newest ones: what is lost of them is sent again
 when the receiver says so, and nobody has to wait until the whole message is."""
 
@@ -34,12 +34,12 @@ class MessageKey(NamedTuple):
     offset: Offset
 
 
-class _Kept(Struct):
+class _SentBurst(Struct):
     """A burst, and how many of its frames may be sent again: as many as it has."""
 
     frames: list[bytes]
     size: int
-    left: int
+    resends_left: int
 
 
 class FrameOutbox:
@@ -49,11 +49,11 @@ class FrameOutbox:
         "_counters",
         "_datagram_bytes_max",
         "_frames",
-        "_kept",
-        "_kept_bytes",
-        "asker",
+        "_sent_burst_bytes",
+        "_sent_bursts",
+        "challenged",
         "cluster",
-        "probed",
+        "key_of_request",
     )
 
     def __init__(
@@ -63,10 +63,10 @@ class FrameOutbox:
         self._datagram_bytes_max = datagram_bytes_max
         self._counters = counters
         self._frames: dict[Address, list[bytes]] = {}
-        self._kept: dict[MessageKey, _Kept] = {}
-        self._kept_bytes = 0
-        self.asker: Callable[[RequestId], KeyName | None] = lambda _request: None
-        self.probed: set[Address] = set()
+        self._sent_bursts: dict[MessageKey, _SentBurst] = {}
+        self._sent_burst_bytes = 0
+        self.key_of_request: Callable[[RequestId], KeyName | None] = lambda _request: None
+        self.challenged: set[Address] = set()
         """Who is asked to prove that it hears us, with what is to leave now."""
 
     def burst(self, wire: Encoded) -> list[bytes]:
@@ -91,41 +91,45 @@ class FrameOutbox:
         """Let all frames of a message leave with the next datagrams."""
         self._frames.setdefault(to, []).extend(frames)
         if len(frames) > 1:
-            self._keep(MessageKey(to, wire.kind, wire.request, wire.epoch, wire.offset), frames)
+            self._remember_burst(
+                MessageKey(to, wire.kind, wire.request, wire.epoch, wire.offset), frames
+            )
 
     def put_missing(self, key: MessageKey, gaps: list[int]) -> int:
         """Let leave again what a receiver lacks of a burst; returns its bytes."""
-        kept = self._kept.get(key)
-        if kept is None:
+        burst = self._sent_bursts.get(key)
+        if burst is None:
             return 0
-        frames = [kept.frames[number] for number in gaps if number < len(kept.frames)][: kept.left]
+        frames = [burst.frames[number] for number in gaps if number < len(burst.frames)][
+            : burst.resends_left
+        ]
         if not frames:
             return 0
-        kept.left -= len(frames)
+        burst.resends_left -= len(frames)
         self._frames.setdefault(key.to, []).extend(frames)
         self._counters.retransmits += len(frames)
         return sum(map(len, frames))
 
-    def _keep(self, key: MessageKey, frames: list[bytes]) -> None:
-        before = self._kept.pop(key, None)
+    def _remember_burst(self, key: MessageKey, frames: list[bytes]) -> None:
+        previous = self._sent_bursts.pop(key, None)
         size = sum(map(len, frames))
-        self._kept[key] = _Kept(frames, size, len(frames))
-        self._kept_bytes += size - (0 if before is None else before.size)
-        while self._kept_bytes > KEPT_BYTES_MAX:
-            self._kept_bytes -= self._kept.pop(next(iter(self._kept))).size
+        self._sent_bursts[key] = _SentBurst(frames, size, len(frames))
+        self._sent_burst_bytes += size - (0 if previous is None else previous.size)
+        while self._sent_burst_bytes > RESEND_BUFFER_BYTES_MAX:
+            self._sent_burst_bytes -= self._sent_bursts.pop(next(iter(self._sent_bursts))).size
 
-    def put_control(self, to: Address, kind: int, about: Frame, payload: bytes) -> None:
-        """Let a link's own frame leave, about the transfer that `about` belongs to."""
-        head = (kind, about.flags, 0, 1, len(payload), self.cluster)
-        frame = Frame(*head, about.request, about.epoch, about.offset, payload)
+    def put_control(self, to: Address, kind: int, header: Frame, payload: bytes) -> None:
+        """Let a link's own frame leave, about the transfer that `header` belongs to."""
+        head = (kind, header.flags, 0, 1, len(payload), self.cluster)
+        frame = Frame(*head, header.request, header.epoch, header.offset, payload)
         self.put(to, encode_frame(frame))
 
-    def put_probe(self, to: Address, probe: FragmentProbe, cause: RequestId) -> None:
+    def put_probe(self, to: Address, probe: FragmentProbe, trigger: RequestId) -> None:
         """Let a probe about no transfer leave, under the key of a request, if that names one."""
-        about = _NO_TRANSFER
-        if (name := self.asker(cause)) is not None:
-            about = about._replace(request=RequestId(Incarnation(name.ljust(16, b"\0")), 0))
-        self.put_control(to, FRAGMENT_PROBE, about, encode_probe(probe))
+        header = _NO_TRANSFER
+        if (name := self.key_of_request(trigger)) is not None:
+            header = header._replace(request=RequestId(Incarnation(name.ljust(16, b"\0")), 0))
+        self.put_control(to, FRAGMENT_PROBE, header, encode_probe(probe))
 
     @property
     def is_empty(self) -> bool:
@@ -136,7 +140,7 @@ class FrameOutbox:
         """Return and forget the datagrams to send: per peer in order, frames packed together."""
         if not self._frames:
             return []
-        self.probed.clear()
+        self.challenged.clear()
         queued, self._frames = self._frames, {}
         datagrams: list[tuple[bytes, Address]] = []
         counters = self._counters

@@ -1,8 +1,8 @@
 """What a link knows of those at the other end, and what it may send them.
 
 `Peer` has round trips, the window and the budget for repetitions; `FrameOutbox` what is to leave;
-`Gate` who has shown that it hears us; `Greetings` who may have to answer unasked; `HeldBytes` what
-large answers take; `Strangers` who came from another cluster.
+`AddressValidator` who has shown that it hears us; `Keepalives` who may have to answer unasked; `TransferQuota` what
+large answers take; `ForeignPeers` who came from another cluster.
 
 Sources: RFC 6298 (retransmission timer), RFC 8085 section 3.1 (a window even for UDP), RFC 5681
 section 3.1 (how it grows), Bronson et al., Metastable Failures in Distributed Systems, HotOS 2021
@@ -16,7 +16,7 @@ import random
 from collections import deque
 
 from corfu.config import LinkSettings
-from corfu.link.transfer import Ask, BodyTransfer
+from corfu.link.transfer import BodyTransfer, PendingRequest
 
 WINDOW_STEP_BYTES = 64 << 10
 """What the window grows by while one window of bytes is answered. To a peer that is far away it
@@ -55,103 +55,103 @@ class Peer:
     """State towards one address."""
 
     __slots__ = (
-        "_answered",
-        "_answered_at",
+        "_backed_off_at",
         "_backoff",
-        "_enough",
         "_halved_at",
-        "_nearest",
-        "_overdue_at",
-        "_retries",
-        "_retries_at",
+        "_highest_replied",
+        "_loss_allowance",
+        "_replied_at",
+        "_retry_budget",
+        "_retry_budget_at",
         "_rng",
         "_settings",
         "_shortest",
         "_shortest_at",
-        "_spare",
+        "_shortest_ever",
+        "_slow_start_threshold",
         "_timeout",
         "_variance",
-        "flight",
         "heard_at",
-        "long_at",
+        "in_flight",
+        "large_reply_at",
         "mean",
-        "sent",
-        "waiting",
+        "send_count",
+        "send_queue",
         "window",
     )
 
     def __init__(
-        self, settings: LinkSettings, rng: random.Random, now: float, *, here: bool = False
+        self, settings: LinkSettings, rng: random.Random, now: float, *, local: bool = False
     ) -> None:
-        """Make one of which nothing is known, but perhaps that it is on this machine (`here`)."""
+        """Make one of which nothing is known, but perhaps that it is on this machine (`local`)."""
         self._settings = settings
         self._rng = rng
         self._timeout = settings.retransmit_s_initial
         self._variance = 0.0
         self._backoff = 0
-        self.sent = 0
+        self.send_count = 0
         """How many requests have left for the first time."""
-        self._answered = 0
-        self._answered_at = -1.0
-        self._overdue_at = self._halved_at = -1.0
+        self._highest_replied = 0
+        self._replied_at = -1.0
+        self._backed_off_at = self._halved_at = -1.0
         self._shortest = math.inf
         # A machine that has much to do makes its own processes look far away.
-        self._nearest = 0.0 if here else math.inf
+        self._shortest_ever = 0.0 if local else math.inf
         self._shortest_at = now
-        self._spare = SPARE_BYTES_MAX
-        self._enough = settings.window_bytes_max
-        self._retries = float(settings.retry_budget_burst)
-        self._retries_at = now
+        self._loss_allowance = SPARE_BYTES_MAX
+        self._slow_start_threshold = settings.window_bytes_max
+        self._retry_budget = float(settings.retry_budget_burst)
+        self._retry_budget_at = now
         self.heard_at = -math.inf
         """When it has answered or acknowledged anything last."""
-        self.long_at = -math.inf
+        self.large_reply_at = -math.inf
         """When a part of a long answer came from it last."""
         self.mean: float | None = None
         """Smoothed round trip in seconds; None before the first sample."""
         self.window = settings.window_bytes_initial
-        self.flight = 0
-        self.waiting: deque[Ask | BodyTransfer] = deque()
+        self.in_flight = 0
+        self.send_queue: deque[PendingRequest | BodyTransfer] = deque()
 
     @property
     def idle(self) -> bool:
         """Nothing is under way to this peer: it can be forgotten."""
-        return not self.flight and not self.waiting
+        return not self.in_flight and not self.send_queue
 
     def fits(self, size: int) -> bool:
         """Tell whether `size` more bytes may be in flight; something always may."""
-        return not self.flight or self.flight + size <= self.window
+        return not self.in_flight or self.in_flight + size <= self.window
 
-    def took_off(self, size: int) -> None:
+    def on_send(self, size: int) -> None:
         """Count bytes as in flight."""
-        self.flight += size
+        self.in_flight += size
 
-    def landed(self, size: int, *, answered: bool) -> None:
+    def release(self, size: int, *, answered: bool) -> None:
         """Count bytes as out of flight; `answered` lets the window grow."""
         if answered:
-            self._spare = min(SPARE_BYTES_MAX, self._spare + size // LOST_SHARE)
+            self._loss_allowance = min(SPARE_BYTES_MAX, self._loss_allowance + size // LOST_SHARE)
             # A window that is not used proves nothing and does not grow (RFC 7661).
-            if 2 * self.flight > self.window and not self._waits_in_queue:
-                doubles = self._is_far and self.window < self._enough
-                step = size if doubles else max(1, WINDOW_STEP_BYTES * size // self.window)
+            if 2 * self.in_flight > self.window and not self._is_queueing:
+                slow_start = self._is_far and self.window < self._slow_start_threshold
+                step = size if slow_start else max(1, WINDOW_STEP_BYTES * size // self.window)
                 self.window = min(self._settings.window_bytes_max, self.window + step)
-        self.flight -= size
-        assert self.flight >= 0
+        self.in_flight -= size
+        assert self.in_flight >= 0
 
     @property
-    def _waits_in_queue(self) -> bool:
-        waits = self.mean is not None and self.mean > self._shortest + QUEUE_S_MAX
-        return self._is_far and waits
+    def _is_queueing(self) -> bool:
+        delayed = self.mean is not None and self.mean > self._shortest + QUEUE_S_MAX
+        return self._is_far and delayed
 
     @property
     def _is_far(self) -> bool:
-        return self._nearest > FAR_S
+        return self._shortest_ever > FAR_S
 
-    def answered(self, number: int, now: float) -> None:
+    def on_reply(self, number: int, now: float) -> None:
         """Note that the request which left as that many-th was answered."""
-        self._answered_at = now
-        self._answered = max(self._answered, number)
+        self._replied_at = now
+        self._highest_replied = max(self._highest_replied, number)
 
-    def answers_within(self, seconds: float, now: float) -> bool:
+    def replied_within(self, seconds: float, now: float) -> bool:
         """Tell whether it has answered or acknowledged anything for so long.
 
         Only then what waits for the window has more time: else all that waits for a peer that is
@@ -165,7 +165,7 @@ class Peer:
         It has answered something lately, and nothing that was sent later: then it has yet to come
         to this one, most likely, and to send that again would make it slower still.
         """
-        return number > self._answered and now - self._answered_at < self._timeout
+        return number > self._highest_replied and now - self._replied_at < self._timeout
 
     def sample(self, round_trip_s: float, now: float) -> None:
         """Take a measured round trip. Karn: never one of something that was sent twice."""
@@ -179,14 +179,14 @@ class Peer:
             self.mean += (round_trip_s - self.mean) / 8
         # However even round trips are, the next one may take a little longer.
         timeout = self.mean + max(4 * self._variance, self.mean / 4)
-        self._nearest = min(self._nearest, round_trip_s)
-        least = settings.retransmit_s_min
+        self._shortest_ever = min(self._shortest_ever, round_trip_s)
+        minimum = settings.retransmit_s_min
         if self._is_far:
-            least = min(least, FAR_TIMEOUT_S_MIN)
-        self._timeout = min(max(timeout, least), settings.retransmit_s_max)
+            minimum = min(minimum, FAR_TIMEOUT_S_MIN)
+        self._timeout = min(max(timeout, minimum), settings.retransmit_s_max)
         self._backoff = 0
 
-    def interval(self, repetitions: int) -> float:
+    def interval(self, retries: int) -> float:
         """Return how long to wait for an answer after so many repetitions, with jitter.
 
         The peer's own backoff counts too and lasts until the next sample (RFC 6298, 5.5 to
@@ -194,44 +194,44 @@ class Peer:
         and nothing could be sampled. One timeout of a peer far away does not tell that:
         something was lost.
         """
-        doublings = min(max(repetitions, self._backoff - self._is_far), BACKOFF_MAX)
-        waited = min(self._timeout * (1 << doublings), self._settings.retransmit_s_max)
-        return waited * (1 + JITTER * self._rng.random())
+        doublings = min(max(retries, self._backoff - self._is_far), BACKOFF_MAX)
+        timeout = min(self._timeout * (1 << doublings), self._settings.retransmit_s_max)
+        return timeout * (1 + JITTER * self._rng.random())
 
     def timed_out(self, size: int, now: float) -> None:
         """Note that the answer to so many bytes did not come in time."""
-        if now >= self._overdue_at + self._timeout:
-            self._overdue_at = now
+        if now >= self._backed_off_at + self._timeout:
+            self._backed_off_at = now
             self._backoff = min(self._backoff + 1, BACKOFF_MAX)
         # The first timeout is only a guess: all that it can tell is that the path is longer.
         if self.mean is not None:
-            self.lost(size, now)
+            self.on_loss(size, now)
 
-    def lacked(self, size: int, now: float) -> None:
+    def on_nack(self, size: int, now: float) -> None:
         """Note that the peer said in time which bytes did not arrive: trips are as they were."""
         self._backoff = 0
-        self.lost(size, now)
+        self.on_loss(size, now)
 
-    def lost(self, size: int, now: float) -> None:
+    def on_loss(self, size: int, now: float) -> None:
         """Note bytes that did not arrive; if they are many, the window halves, once for all."""
-        many = size > self._spare
-        self._spare = max(0, self._spare - size)
-        if many and now >= self._halved_at + self._timeout:
+        heavy = size > self._loss_allowance
+        self._loss_allowance = max(0, self._loss_allowance - size)
+        if heavy and now >= self._halved_at + self._timeout:
             self._halved_at = now
             self.window = max(self._settings.window_bytes_min, self.window // 2)
-            self._enough = self.window
+            self._slow_start_threshold = self.window
 
     def earn_retry(self) -> None:
         """Note a first send."""
         allowance = self._settings.retry_budget_burst
-        self._retries = min(allowance, self._retries + self._settings.retry_budget_ratio)
+        self._retry_budget = min(allowance, self._retry_budget + self._settings.retry_budget_ratio)
 
     def spend_retry(self, now: float) -> bool:
         """Take one repetition from the budget; False if there is none."""
-        earned = max(0.0, now - self._retries_at) * RETRIES_PER_S
-        self._retries = min(self._settings.retry_budget_burst, self._retries + earned)
-        self._retries_at = now
-        if self._retries < 1:
+        earned = max(0.0, now - self._retry_budget_at) * RETRIES_PER_S
+        self._retry_budget = min(self._settings.retry_budget_burst, self._retry_budget + earned)
+        self._retry_budget_at = now
+        if self._retry_budget < 1:
             return False
-        self._retries -= 1
+        self._retry_budget -= 1
         return True

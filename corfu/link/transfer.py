@@ -8,11 +8,11 @@ from collections.abc import Iterator
 
 from corfu.codec import HEADER_BYTES, Encoded, Frame, encode_frame
 from corfu.link.control import FRAGMENT_PROBE, UNKNOWN, FragmentAck, FragmentProbe, encode_probe
-from corfu.link.deadlines import Timed
+from corfu.link.deadlines import Scheduled
 from corfu.types import Address, ClusterId
 
 
-class Ask(Timed):
+class PendingRequest(Scheduled):
     """A request and how often it was sent. `transfer` is set while its body is on the way."""
 
     __slots__ = (
@@ -20,19 +20,19 @@ class Ask(Timed):
         "delayed",
         "expires",
         "frames",
-        "number",
-        "patience",
-        "repetitions",
+        "park_s",
+        "queued",
+        "retries",
+        "send_number",
         "sent_at",
         "size",
         "to",
         "transfer",
-        "waiting",
         "wire",
     )
 
     def __init__(
-        self, to: Address, wire: Encoded, budget_s: float, patience: float, frames: list[bytes]
+        self, to: Address, wire: Encoded, budget_s: float, park_s: float, frames: list[bytes]
     ) -> None:
         super().__init__()
         self.to = to
@@ -40,7 +40,7 @@ class Ask(Timed):
         self.budget_s = budget_s
         """How long it may be unanswered, from when it has left."""
         self.expires = 0.0
-        self.patience = patience
+        self.park_s = park_s
         """Seconds for which the peer may rightly be silent (a parked read)."""
         self.delayed = False
         """True once the peer has reported that it queued the request."""
@@ -48,10 +48,10 @@ class Ask(Timed):
         """The whole request; empty if its body goes by transfers."""
         self.size = sum(map(len, frames))
         self.sent_at = 0.0
-        self.number = 0
+        self.send_number = 0
         """Its place among those that have left to this peer; 0: it has not, or by transfers."""
-        self.repetitions = 0
-        self.waiting = True
+        self.retries = 0
+        self.queued = True
         self.transfer: BodyTransfer | None = None
 
 
@@ -91,35 +91,35 @@ REORDER_S_MIN = 0.001
 """A fragment that later ones have overtaken may still be on its way for so long, at least."""
 
 
-class BodyTransfer(Timed):
+class BodyTransfer(Scheduled):
     """Which fragments of a body have been sent, and which the receiver holds."""
 
     __slots__ = (
+        "_acked",
         "_body",
-        "_flying",
-        "_held",
+        "_latest_acked",
+        "_latest_round_trip",
         "_layout",
-        "_newest",
-        "_passed",
+        "_loss_candidates",
+        "_outstanding",
         "_probed_at",
         "_queued",
-        "_sendings",
+        "_resent",
+        "_send_count",
+        "_send_numbers",
         "_sent",
         "_sent_at",
-        "_trip",
-        "_turns",
-        "_twice",
         "_unsent",
-        "ask",
         "budget_s",
         "expires",
         "flags",
         "in_flight",
-        "overtaken_at",
+        "loss_check_at",
+        "pending",
         "probe_at",
         "probe_sent_at",
         "queued",
-        "repetitions",
+        "retries",
         "started",
         "to",
         "wire",
@@ -133,23 +133,23 @@ class BodyTransfer(Timed):
         flags: int,
         datagram_bytes_max: int,
         budget_s: float,
-        ask: Ask | None,
+        pending: PendingRequest | None,
     ) -> None:
         super().__init__()
         self.to = to
         self.wire = wire
-        self.ask = ask
+        self.pending = pending
         self.flags = flags
         """Flags of its frames: that it is a transfer, and which attempt."""
         self.started = 0.0
         self.budget_s = budget_s
         """How long it may go on without anything new arriving."""
         self.expires = 0.0
-        self.repetitions = 0
+        self.retries = 0
         """Probes since anything was heard of the receiver."""
         self.probe_at = 0.0
         """When to ask what has arrived, if nothing is heard before."""
-        self.overtaken_at = math.inf
+        self.loss_check_at = math.inf
         """When something that has been overtaken counts as lost."""
         self.queued = False
         self.in_flight = 0
@@ -160,25 +160,25 @@ class BodyTransfer(Timed):
         self._layout = fragments_of(len(self._body), datagram_bytes_max)
         fragments = self._layout[0]
         self._sent_at = [0.0] * fragments
-        self._turns = [0] * fragments
-        self._sendings = 0
-        """Fragments sent so far, each as often as it was; `_turns` has the last one of each."""
+        self._send_numbers = [0] * fragments
+        self._send_count = 0
+        """Fragments sent so far, each as often as it was; `_send_numbers` has the last one of each."""
         # The last sending that has arrived, how long it took, and what may have left before it.
-        self._newest = 0
-        self._trip = math.inf
-        self._passed = 0
+        self._latest_acked = 0
+        self._latest_round_trip = math.inf
+        self._loss_candidates = 0
         self._probed_at: list[float] = []
         # In the order of sending; those that turn out to have arrived are skipped.
         self._unsent = deque(range(fragments))
         # Sets of fragments, as bits of integers. `queued` is what `unsent` names.
         self._queued = (1 << fragments) - 1
-        self._sent = self._twice = self._flying = self._held = 0
+        self._sent = self._resent = self._outstanding = self._acked = 0
 
     @property
     def next_size(self) -> int:
         """Length of the next frame to send; 0 if all that is known to be missing is under way."""
         unsent = self._unsent
-        while unsent and self._held >> unsent[0] & 1:
+        while unsent and self._acked >> unsent[0] & 1:
             self._queued ^= 1 << unsent.popleft()
         return self._size(unsent[0]) if unsent else 0
 
@@ -187,16 +187,16 @@ class BodyTransfer(Timed):
         number = self._unsent.popleft()
         bit = 1 << number
         self._queued ^= bit
-        again = bool(self._sent & bit)
-        self._twice |= self._sent & bit
+        resent = bool(self._sent & bit)
+        self._resent |= self._sent & bit
         self._sent |= bit
-        self._flying |= bit
+        self._outstanding |= bit
         self._sent_at[number] = now
-        self._sendings += 1
-        self._turns[number] = self._sendings
+        self._send_count += 1
+        self._send_numbers[number] = self._send_count
         self.in_flight += self._size(number)
         frame = fragment_frame(self.wire, self._body, cluster, self.flags, number, self._layout)
-        return frame, again
+        return frame, resent
 
     def probe(self, cluster: ClusterId, now: float) -> bytes:
         """Return a frame that asks what has arrived."""
@@ -218,7 +218,7 @@ class BodyTransfer(Timed):
             # one's counts: after round trips have grown, no other would ever come in time.
             known = ack.serial <= len(self._probed_at)
             return now - self._probed_at[ack.serial - 1] if known else None
-        if self._sent & ~self._twice & self._flying & (1 << ack.trigger):
+        if self._sent & ~self._resent & self._outstanding & (1 << ack.trigger):
             return now - self._sent_at[ack.trigger]
         return None
 
@@ -230,71 +230,73 @@ class BodyTransfer(Timed):
         have evicted what it had.
         """
         before = self.in_flight
-        everything = (1 << self._layout[0]) - 1
+        all_fragments = (1 << self._layout[0]) - 1
         if ack.state == UNKNOWN:
-            arrived, spoken_of = 0, everything
+            arrived, reported = 0, all_fragments
         else:
-            arrived = ((1 << ack.base) - 1 | ack.bits << ack.base) & everything
-            spoken_of = (1 << ack.base + ack.covered) - 1 & everything
-        self._held |= arrived
-        self._note_newest(self._flying & arrived, now)
-        self._land(arrived)
-        landed = before - self.in_flight
+            arrived = ((1 << ack.base) - 1 | ack.bits << ack.base) & all_fragments
+            reported = (1 << ack.base + ack.covered) - 1 & all_fragments
+        self._acked |= arrived
+        self._update_latest_acked(self._outstanding & arrived, now)
+        self._remove_from_flight(arrived)
+        acked = before - self.in_flight
         if not self.answers_probe(ack):
-            return landed, self.take_overtaken(now)
+            return acked, self.detect_losses(now)
         self.probe_sent_at = None
-        self.overtaken_at = math.inf
+        self.loss_check_at = math.inf
         # All was sent a timeout ago or more. What the ack has no room for will be settled by a
         # later one; in flight it is not, and must not keep what is known to be missing out of
         # the window.
         lost = self.in_flight
-        self._land(self._flying)
-        missing = spoken_of & ~arrived
-        self._held &= ~missing
-        self._send_again(missing)
-        return landed, lost
+        self._remove_from_flight(self._outstanding)
+        missing = reported & ~arrived
+        self._acked &= ~missing
+        self._requeue(missing)
+        return acked, lost
 
-    def take_overtaken(self, now: float) -> int:
+    def detect_losses(self, now: float) -> int:
         """Send again what has not arrived though something sent later has; returns its bytes.
 
         It may take a quarter longer than that took: networks change the order a little (RFC 8985,
-        section 6.2). Until then, `overtaken_at` says when to look again.
+        section 6.2). Until then, `loss_check_at` says when to look again.
         """
-        if now < self.overtaken_at < math.inf:
+        if now < self.loss_check_at < math.inf:
             return 0
-        patience = self._trip + max(REORDER_S_MIN, self._trip / 4)
-        lost, self.overtaken_at = 0, math.inf
-        for number in _numbers(self._flying & self._passed):
-            if self._turns[number] < self._newest:
-                due = self._sent_at[number] + patience
+        loss_delay = self._latest_round_trip + max(REORDER_S_MIN, self._latest_round_trip / 4)
+        lost, self.loss_check_at = 0, math.inf
+        for number in _set_bits(self._outstanding & self._loss_candidates):
+            if self._send_numbers[number] < self._latest_acked:
+                due = self._sent_at[number] + loss_delay
                 if due <= now:
                     lost |= 1 << number
                 else:
-                    self.overtaken_at = min(self.overtaken_at, due)
+                    self.loss_check_at = min(self.loss_check_at, due)
         before = self.in_flight
-        self._land(lost)
-        self._send_again(lost)
+        self._remove_from_flight(lost)
+        self._requeue(lost)
         return before - self.in_flight
 
-    def _note_newest(self, landed: int, now: float) -> None:
-        for number in _numbers(landed):
-            took, twice = now - self._sent_at[number], self._twice >> number & 1
+    def _update_latest_acked(self, acked: int, now: float) -> None:
+        for number in _set_bits(acked):
+            elapsed, resent = now - self._sent_at[number], self._resent >> number & 1
             # What was sent twice and is here sooner than anything can be was late, not lost.
-            if self._turns[number] > self._newest and not (twice and took < self._trip / 2):
-                self._newest, self._trip = self._turns[number], took
+            if self._send_numbers[number] > self._latest_acked and not (
+                resent and elapsed < self._latest_round_trip / 2
+            ):
+                self._latest_acked, self._latest_round_trip = self._send_numbers[number], elapsed
                 # First sendings are in the order of the numbers.
-                self._passed = self._sent if twice else (1 << number) - 1 | self._twice
+                self._loss_candidates = self._sent if resent else (1 << number) - 1 | self._resent
 
-    def _send_again(self, numbers: int) -> None:
+    def _requeue(self, numbers: int) -> None:
         """Send these before all that waits: the whole body waits for them."""
-        again = numbers & ~self._queued
-        self._queued |= again
-        self._unsent.extendleft(reversed(list(_numbers(again))))
+        added = numbers & ~self._queued
+        self._queued |= added
+        self._unsent.extendleft(reversed(list(_set_bits(added))))
 
-    def _land(self, numbers: int) -> None:
-        landed = self._flying & numbers
-        self._flying ^= landed
-        for number in _numbers(landed):
+    def _remove_from_flight(self, numbers: int) -> None:
+        removed = self._outstanding & numbers
+        self._outstanding ^= removed
+        for number in _set_bits(removed):
             self.in_flight -= self._size(number)
 
     def _size(self, number: int) -> int:
@@ -304,7 +306,7 @@ class BodyTransfer(Timed):
         return HEADER_BYTES + len(self._body) - (fragments - 1) * chunk
 
 
-def _numbers(bits: int) -> Iterator[int]:
+def _set_bits(bits: int) -> Iterator[int]:
     """Yield the numbers of the set bits, ascending."""
     while bits:
         low = bits & -bits

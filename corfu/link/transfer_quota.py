@@ -13,30 +13,32 @@ from corfu.messages import (
 )
 from corfu.types import Address
 
-_ANSWERS = frozenset(KIND_OF[message] for message in REPLIES)
+_REPLY_KINDS = frozenset(KIND_OF[message] for message in REPLIES)
 
 
-class HeldBytes:
+class TransferQuota:
     """Counts them: all, those of answers, and those of answers to each address."""
 
-    __slots__ = ("_answers", "_answers_to", "_most", "bytes")
+    __slots__ = ("_limit", "_reply_bytes", "_reply_bytes_to", "bytes_used")
 
-    def __init__(self, most: int) -> None:
-        self._most = most
-        self.bytes = 0
+    def __init__(self, limit: int) -> None:
+        self._limit = limit
+        self.bytes_used = 0
         """All of them."""
-        self._answers = 0
-        self._answers_to: dict[Address, int] = {}
+        self._reply_bytes = 0
+        self._reply_bytes_to: dict[Address, int] = {}
 
     def has_room(self, to: Address, wire: Encoded) -> bool:
         """Tell whether another message may be held."""
-        size, most = wire.size, self._most
-        if wire.kind in _ANSWERS:
-            own = self._answers_to.get(to, 0)
+        size, limit = wire.size, self._limit
+        if wire.kind in _REPLY_KINDS:
+            to_address = self._reply_bytes_to.get(to, 0)
             # One alone always may.
-            if self._answers + size > most // 2 or (own and own + size > most // 8):
+            if self._reply_bytes + size > limit // 2 or (
+                to_address and to_address + size > limit // 8
+            ):
                 return False
-        return self.bytes + size <= most
+        return self.bytes_used + size <= limit
 
     def add(self, to: Address, wire: Encoded) -> None:
         """Count a message as held."""
@@ -47,9 +49,9 @@ class HeldBytes:
         self._count(to, wire, -wire.size)
 
     def _count(self, to: Address, wire: Encoded, size: int) -> None:
-        self.bytes += size
-        if wire.kind in _ANSWERS:
-            self._answers += size
-            own = self._answers_to.pop(to, 0) + size
-            if own:
-                self._answers_to[to] = own
+        self.bytes_used += size
+        if wire.kind in _REPLY_KINDS:
+            self._reply_bytes += size
+            to_address = self._reply_bytes_to.pop(to, 0) + size
+            if to_address:
+                self._reply_bytes_to[to] = to_address

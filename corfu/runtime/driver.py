@@ -21,7 +21,7 @@ from corfu.codec import encode
 from corfu.effects import Effect, Fetch, Notify, Persist, Send, SendEncoded
 from corfu.link import Link, LinkCounters
 from corfu.link.access import ROLE_BY_FIELDS, Denial, KeyPolicy
-from corfu.link.foreign_clusters import Stranger
+from corfu.link.foreign_clusters import ForeignPeer
 from corfu.messages import (
     REPLIES,
     Count,
@@ -179,7 +179,7 @@ class Driver:
         self._fast_path = fast_path
         if fast_path is not None and isinstance(core, FastPathCore):
             fast_path.handler = core.active_handler
-            link.watch_proofs(fast_path.proven)
+            link.watch_validations(fast_path.proven)
         if fast_path is not None and handshaker is not None:
             fast_path.cipher, fast_path.on_events = handshaker.cipher, self._schedule_flush
         # Until the link has learned its cluster nothing is plain.
@@ -218,7 +218,7 @@ class Driver:
         self._resolver = resolver or system_resolver(loop, family_of(datagrams.address))
         self._log = log
         self._on_event = on_event
-        self._asks: dict[RequestId, asyncio.Future[Message | Stranger | Denial | None]] = {}
+        self._asks: dict[RequestId, asyncio.Future[Message | ForeignPeer | Denial | None]] = {}
         self._multipart_replies: dict[RequestId, _MultipartReply] = {}
         self._started = self._stopped = False
         self._started_at = loop.time()
@@ -387,10 +387,10 @@ class Driver:
             self._schedule_flush()
 
     def greet(self, addresses: Iterable[Address]) -> None:
-        """Keep the ways back from these addresses open, and from no others; see `Link.greet`."""
+        """Keep the ways back from these addresses open, and from no others; see `Link.keep_alive`."""
         if not self._stopped:
             resolved = [at for to in addresses if (at := self.resolve(to)) is not None]
-            self.link.greet(resolved, self._loop.time())
+            self.link.keep_alive(resolved, self._loop.time())
             self._schedule_flush()
 
     async def ask(self, to: Address, message: Message, budget_s: float) -> Message:
@@ -408,7 +408,7 @@ class Driver:
         request = message.request
         # Its result is None if time ran out: an exception that a cancelled task never takes from
         # its future would be reported as lost.
-        future: asyncio.Future[Message | Stranger | Denial | None] = self._loop.create_future()
+        future: asyncio.Future[Message | ForeignPeer | Denial | None] = self._loop.create_future()
         at = self._names.numeric.get(to) or self.resolve(to)
         if at is None:
             started_at = self._loop.time()
@@ -435,7 +435,7 @@ class Driver:
             raise UnansweredError(f"no answer from {to} within {budget_s} s")
         if isinstance(reply, Message):
             return reply
-        if isinstance(reply, Stranger):
+        if isinstance(reply, ForeignPeer):
             raise OtherClusterError(to, reply.cluster)
         raise DeniedError(reply.text, certain=reply.certain)
 
@@ -482,7 +482,7 @@ class Driver:
     def _is_receiving_transfer(self, to: Address, within_s: float) -> bool:
         """Tell whether a long answer arrives from there: a part may be that, or wait behind it."""
         at, now = self.resolve(to), self._loop.time()
-        return at is not None and now < self.link.long_answer_at(at, now) + within_s
+        return at is not None and now < self.link.large_reply_at(at, now) + within_s
 
     # Effects.
 
@@ -618,11 +618,11 @@ class Driver:
     def _handle_datagram(self, datagram: bytes, sender: Address, now: float) -> None:
         for message, origin in self.link.receive(datagram, sender, now):
             self._deliver(message, origin, now)
-        if self.link.strangers.waiting:
+        if self.link.foreign_peers.unreported:
             self._report_foreign_peers(now)
 
     def _report_foreign_peers(self, now: float) -> None:
-        for stranger in self.link.strangers.take():
+        for stranger in self.link.foreign_peers.take():
             future = self._asks.pop(stranger.request, None)
             if future is not None and not future.done():
                 self.link.complete(stranger.request, now)
@@ -680,7 +680,7 @@ class Driver:
             self._names.record_response(sender, now)
         if type(message) in REPLIES:
             if type(message) is ReadDelayed:
-                self.link.delayed(message, sender, now)
+                self.link.on_read_delayed(message, sender, now)
                 self._schedule_flush()
                 return
             future = self._asks.pop(message.request, None)

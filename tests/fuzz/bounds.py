@@ -9,7 +9,7 @@ from types import FrameType
 
 from corfu.config import LinkSettings
 from corfu.link import Link
-from corfu.link.address_validation import WAITING_BYTES_MAX
+from corfu.link.address_validation import DEFERRED_BYTES_MAX
 from corfu.link.reassembly import COMPLETED_MAX, PARTIAL_BYTES_MIN
 from corfu.link.sender import PEERS_MAX
 
@@ -34,7 +34,7 @@ def check_link(link: Link) -> None:
     Raises:
         BrokenRuleError: A table grew beyond its bound.
     """
-    reassembly, sending = link._reassembly, link._sending
+    reassembly, sending = link._reassembly, link._sender
     partials = reassembly._partials
     held = sum(len(partial.buffer) + PARTIAL_BYTES_MIN for partial in partials.values())
     rules = (
@@ -43,8 +43,8 @@ def check_link(link: Link) -> None:
         ("bodies under way", held <= LINK.reassembly_bytes_max or len(partials) == 1),
         ("completed transfers", len(reassembly._completed) <= COMPLETED_MAX),
         ("peers", len(sending._peers) <= PEERS_MAX),
-        ("asks", link.asks <= LINK.asks_max),
-        ("answers that wait for a proof", link.waiting_bytes <= WAITING_BYTES_MAX),
+        ("asks", link.pending_count <= LINK.asks_max),
+        ("answers that wait for a proof", link.deferred_bytes <= DEFERRED_BYTES_MAX),
         ("large messages under way", link.transfer_bytes <= LINK.transfers_bytes_max),
     )
     for what, holds in rules:

@@ -110,7 +110,7 @@ def verdicts_reach_above_the_window(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def strangers_are_taken(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(core, "_is_open", lambda frame: True)
+    monkeypatch.setattr(core, "_is_discovery", lambda frame: True)
 
 
 def paxos_values_are_not_screened(monkeypatch: pytest.MonkeyPatch) -> None:

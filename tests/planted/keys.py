@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from corfu.link.address_validation import Gate
+from corfu.link.address_validation import AddressValidator
 from corfu.link.cipher import DatagramCipher
 from corfu.link.handshake import Handshaker
 from corfu.messages import KIND_OF, Trim
@@ -166,7 +166,11 @@ BUGS = (
     Bug(
         name="long-answer-to-anybody",
         broken="A long answer leaves to an address that has proven nothing.",
-        edits=(edit(Gate, "opens", ("self._age(to, now) < PROVEN_S", "planted()")),),
+        edits=(
+            edit(
+                AddressValidator, "admit", ("self._validation_age(to, now) < VALID_S", "planted()")
+            ),
+        ),
         options=keys_with("from_nowhere", keys="half-way"),
     ),
 )

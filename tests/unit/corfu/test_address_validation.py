@@ -6,7 +6,12 @@ import pytest
 
 from corfu.codec import HEADER_BYTES
 from corfu.config import PART_BYTES_MAX, LinkSettings
-from corfu.link.address_validation import ANSWER_BYTES_MAX, PROVEN_S, RENEW_S, WAITING_BYTES_MAX
+from corfu.link.address_validation import (
+    DEFERRED_BYTES_MAX,
+    RENEW_S,
+    UNVALIDATED_BYTES_MAX,
+    VALID_S,
+)
 from corfu.link.control import FRAGMENT_ACK
 from corfu.messages import (
     Entries,
@@ -90,7 +95,7 @@ def read(host: Host, size: int, offset: int = 0) -> Read:
 @pytest.mark.rule("three-times-at-most")
 @pytest.mark.parametrize("size", [0, 14, 15, 100, 60_000, PART_BYTES_MAX + 1, MIB])
 @pytest.mark.parametrize("times", [1, 5])
-def test_address_that_answers_nothing_gets_three_times_what_came_in_its_name(
+def test_unvalidated_address_gets_at_most_three_times_the_request_bytes(
     size: int, times: int
 ) -> None:
     world = World(1)
@@ -101,7 +106,7 @@ def test_address_that_answers_nothing_gets_three_times_what_came_in_its_name(
         sent[sender] += len(datagram)
 
     world.tap = tap
-    victim.link.greet((B,), world.now)
+    victim.link.keep_alive((B,), world.now)
     for n in range(times):
         victim.link.send(B, read(victim, size, n), world.now)
         fill = Fill(victim.link.new_request(), Epoch(1), Offset(0), Offset(1000), False)
@@ -131,7 +136,7 @@ def test_parked_read_costs_a_silent_address_one_probe_however_much_is_pushed(siz
 
 
 @pytest.mark.rule("three-times-at-most")
-def test_member_is_called_only_once_it_has_proven_its_address():
+def test_heartbeat_is_requested_only_from_a_validated_address():
     world = World(1)
     member, leader = world.host(A), world.host(B)
     request = member.link.new_request()
@@ -146,7 +151,7 @@ def test_member_is_called_only_once_it_has_proven_its_address():
     assert member.received[-1] == GroupHeartbeatWanted(request)
 
 
-def test_long_answer_waits_for_the_proof_and_then_leaves_whole() -> None:
+def test_large_reply_is_deferred_until_validation_and_then_sent_in_full() -> None:
     world = World(2)
     a, _ = world.host(A), world.host(B, handler=answer)
     request = read(a, PART_BYTES_MAX + 1)
@@ -161,7 +166,7 @@ def test_long_answer_waits_for_the_proof_and_then_leaves_whole() -> None:
     assert world.datagrams == 2
 
 
-def test_short_answers_leave_to_anybody_at_once() -> None:
+def test_short_replies_need_no_validation() -> None:
     world = World(3)
     a, b = world.host(A), world.host(B)
     request = a.link.new_request()
@@ -170,36 +175,36 @@ def test_short_answers_leave_to_anybody_at_once() -> None:
     world.run_for(1.0)
     assert a.received == [short]
     assert world.datagrams == 1
-    assert ANSWER_BYTES_MAX == 3 * HEADER_BYTES == 228
+    assert UNVALIDATED_BYTES_MAX == 3 * HEADER_BYTES == 228
 
 
-def test_proof_counts_for_two_minutes_and_is_renewed_while_it_is_used() -> None:
+def test_validation_lasts_two_minutes_and_is_renewed_while_in_use() -> None:
     world = World(4)
     a, b = world.host(A), world.host(B, handler=answer)
     until: list[float] = []
-    b.link.watch_proofs(lambda _, end, __: until.append(end))
+    b.link.watch_validations(lambda _, end, __: until.append(end))
 
-    def trip() -> int:
+    def datagrams_per_read() -> int:
         """Return how many datagrams a long answer costs."""
         before = world.datagrams
         a.ask(B, read(a, 100))
-        world.run(lambda: not a.link.asks)
+        world.run(lambda: not a.link.pending_count)
         world.run_for(0.1)
         return world.datagrams - before
 
-    assert [trip(), trip()] == [4, 2]
+    assert [datagrams_per_read(), datagrams_per_read()] == [4, 2]
     assert until == [pytest.approx(RENEW_S, abs=0.1)]
     world.run_for(RENEW_S)
     # The answer does not wait for the new proof: the probe for that leaves with it.
-    assert [trip(), trip()] == [3, 2]
-    world.run_for(PROVEN_S)
-    assert [trip(), trip()] == [4, 2]
+    assert [datagrams_per_read(), datagrams_per_read()] == [3, 2]
+    world.run_for(VALID_S)
+    assert [datagrams_per_read(), datagrams_per_read()] == [4, 2]
 
 
-def test_greeting_brings_the_proof_before_anything_waits_for_it() -> None:
+def test_keepalive_validates_the_address_in_advance() -> None:
     world = World(5)
     a, _ = world.host(A), world.host(B, handler=answer)
-    a.link.greet((B,), world.now)
+    a.link.keep_alive((B,), world.now)
     world.run_for(100.0)
     before = world.datagrams
     a.ask(B, read(a, 100))
@@ -207,7 +212,7 @@ def test_greeting_brings_the_proof_before_anything_waits_for_it() -> None:
     assert world.datagrams == before + 2
 
 
-def test_replica_that_probes_a_unit_has_the_proof_before_anything_waits_for_it() -> None:
+def test_replica_that_probes_a_unit_is_validated_in_advance() -> None:
     world = World(5)
     replica, _ = world.host(A), world.host(B, handler=answer)
     own, at = Incarnation(bytes(16)), Offset(0)
@@ -215,47 +220,47 @@ def test_replica_that_probes_a_unit_has_the_proof_before_anything_waits_for_it()
     world.run_for(1.0)
     before = world.datagrams
     replica.ask(B, read(replica, 1000))
-    world.run(lambda: not replica.link.asks)
+    world.run(lambda: not replica.link.pending_count)
     assert world.datagrams == before + 2
 
 
-def test_number_that_an_address_returns_proves_no_other() -> None:
+def test_serial_validates_only_its_own_address_and_expires() -> None:
     world = World(6)
     a, b, _ = world.host(A), world.host(B, handler=answer), world.host(C)
-    proven: list[Address] = []
-    b.link.watch_proofs(lambda to, *_: proven.append(to))
-    returned: list[bytes] = []
+    validated: list[Address] = []
+    b.link.watch_validations(lambda to, *_: validated.append(to))
+    responses: list[bytes] = []
 
     def tap(datagram: bytes, _: Address, to: Address) -> None:
         if to == B and datagram[KIND_AT] == FRAGMENT_ACK:
-            returned.append(datagram)
+            responses.append(datagram)
 
     world.tap = tap
     a.send(B, read(a, 1000))
     world.run_for(0.1)
-    assert proven == [A]
-    (answer_to_probe,) = returned
-    world.transmit(answer_to_probe, C, B)
+    assert validated == [A]
+    (response,) = responses
+    world.transmit(response, C, B)
     world.run_for(0.1)
-    assert proven == [A]
+    assert validated == [A]
     # Nor does it, later, the one that it was sent to.
-    world.run_for(PROVEN_S)
-    world.transmit(answer_to_probe, A, B)
+    world.run_for(VALID_S)
+    world.transmit(response, A, B)
     world.run_for(0.1)
-    assert proven == [A]
+    assert validated == [A]
 
 
 @pytest.mark.rule("three-times-at-most")
-def test_answers_that_wait_take_a_bounded_room_and_are_had_by_asking_again() -> None:
+def test_deferred_replies_are_bounded_and_dropped_ones_can_be_requested_again() -> None:
     world = World(7)
     b = world.host(B, handler=answer)
     for n in range(100):
-        stranger = Address("10.9.9.9", 1000 + n)
-        host = world.host(stranger)
+        forged = Address("10.9.9.9", 1000 + n)
+        host = world.host(forged)
         host.send(B, read(host, 60_000))
-        del world.hosts[stranger]
+        del world.hosts[forged]
     world.run_for(0.01)
-    assert WAITING_BYTES_MAX / 2 < b.link.waiting_bytes <= WAITING_BYTES_MAX
+    assert DEFERRED_BYTES_MAX / 2 < b.link.deferred_bytes <= DEFERRED_BYTES_MAX
     a = world.host(A)
     request = read(a, 60_000)
     a.ask(B, request)
@@ -263,14 +268,14 @@ def test_answers_that_wait_take_a_bounded_room_and_are_had_by_asking_again() -> 
 
 
 @pytest.mark.rule("held-answers-bounded")
-def test_large_answers_that_nobody_takes_are_held_within_a_bound() -> None:
+def test_unacknowledged_large_replies_stay_within_the_quota() -> None:
     settings = LinkSettings()
     world = World(8)
     b = world.host(B, handler=answer)
 
-    def ask_and_go(address: Address) -> None:
+    def request_and_disappear(address: Address) -> None:
         host = world.host(address)
-        host.link.greet((B,), world.now)
+        host.link.keep_alive((B,), world.now)
         world.flush(host)
         world.run_for(0.1)
         for n in range(300):
@@ -284,10 +289,10 @@ def test_large_answers_that_nobody_takes_are_held_within_a_bound() -> None:
         host.link.send(sender, entries(message, 0, 1, message.bytes_max), host.world.now)
 
     b.handler = answer_whole
-    ask_and_go(A)
+    request_and_disappear(A)
     assert MIB < b.link.transfer_bytes <= settings.transfers_bytes_max // 8
     for n in range(8):
-        ask_and_go(Address("10.9.9.9", 1 + n))
+        request_and_disappear(Address("10.9.9.9", 1 + n))
     assert b.link.transfer_bytes <= settings.transfers_bytes_max // 2
     # Units still pass on what they must.
     c = world.host(C)

@@ -497,7 +497,7 @@ def test_ask_returns_the_reply_and_the_core_sees_nothing(bench: Bench) -> None:
     assert asked.result() == reply
     assert not bench.core.handled
     bench.core.failure = None
-    assert bench.driver.link.asks == 0
+    assert bench.driver.link.pending_count == 0
 
 
 def test_reply_that_nobody_waits_for_goes_to_the_core(bench: Bench) -> None:
@@ -525,7 +525,7 @@ def test_cancelled_ask_is_not_repeated(bench: Bench) -> None:
     asked.cancel()
     bench.turn(10)
     assert len(bench.datagrams.sent) == 1
-    assert bench.driver.link.asks == 0
+    assert bench.driver.link.pending_count == 0
 
 
 def test_parts_of_an_answer_go_to_who_asked_until_the_last_one(bench: Bench) -> None:
@@ -544,7 +544,7 @@ def test_parts_of_an_answer_go_to_who_asked_until_the_last_one(bench: Bench) -> 
     bench.datagrams.deliver(parts[1])
     bench.turn()
     assert not asked.done()
-    assert bench.driver.link.asks == 0  # not repeated: an answer is on its way
+    assert bench.driver.link.pending_count == 0  # not repeated: an answer is on its way
     bench.datagrams.deliver(*parts[2:])
     bench.turn()
     assert asked.result() is True

@@ -8,7 +8,7 @@ import pytest
 
 from corfu.client.log_client import LogClient
 from corfu.errors import AppendError, UsageError
-from corfu.link.foreign_clusters import REFUSALS_GAP_S
+from corfu.link.foreign_clusters import REJECTION_INTERVAL_S
 from corfu.messages import GetTail, Message
 from corfu.ports import OtherClusterError
 from corfu.types import Address, ClusterId
@@ -24,24 +24,24 @@ def test_server_refuses_another_cluster_and_both_sides_learn_the_ids() -> None:
     ask = GetTail(a.link.new_request(), linearizable=True)
     a.ask(B, ask)
     world.run_for(0.01)
-    ((asker,), (refuser,)) = b.link.strangers.take(), a.link.strangers.take()
-    assert (asker.address, asker.cluster, asker.new) == (A, OTHER, True)
-    assert (refuser.address, refuser.cluster, refuser.request) == (B, CLUSTER, ask.request)
+    ((client,), (server,)) = b.link.foreign_peers.take(), a.link.foreign_peers.take()
+    assert (client.address, client.cluster, client.new) == (A, OTHER, True)
+    assert (server.address, server.cluster, server.request) == (B, CLUSTER, ask.request)
     assert not a.received
     assert not b.received
 
 
-def test_refusals_are_few_and_no_longer_than_what_was_asked() -> None:
+def test_rejections_are_rate_limited_and_about_as_short_as_the_request() -> None:
     world = World(2)
     a, b = world.host(A, cluster=OTHER), world.host(B)
     sizes: dict[Address, list[int]] = {A: [], B: []}
     world.tap = lambda datagram, sender, to: sizes[sender].append(len(datagram))
     for _ in range(50):
         a.send(B, GetTail(a.link.new_request(), linearizable=True))
-    world.run_for(REFUSALS_GAP_S / 2)
+    world.run_for(REJECTION_INTERVAL_S / 2)
     assert len(sizes[B]) == 1
     assert sizes[B][0] <= min(sizes[A]) + 4
-    assert len(b.link.strangers.take()) == 1, "told of once"
+    assert len(b.link.foreign_peers.take()) == 1, "reported only once"
 
 
 def taken_over(*replicas: Address) -> FakeCluster:
@@ -76,7 +76,7 @@ def test_client_of_a_replaced_cluster_fails_immediately() -> None:
     run(test, taken_over(*REPLICAS))
 
 
-def test_client_goes_on_while_most_replicas_are_its_own() -> None:
+def test_client_continues_while_most_replicas_belong_to_its_cluster() -> None:
     async def test(cluster: FakeCluster, log: LogClient) -> None:
         for _ in range(3):
             await log.append(b"x", timeout=5)
@@ -96,8 +96,8 @@ def test_addresses_of_two_clusters_are_refused_when_the_log_is_opened() -> None:
 
     cluster.script = script
     with pytest.raises(UsageError, match=f"one cluster, but {C} belongs to {OTHER.hex()}"):
-        run(_nothing, cluster, sequencers=(REPLICAS[0], C))
+        run(_open_only, cluster, sequencers=(REPLICAS[0], C))
 
 
-async def _nothing(cluster: FakeCluster, log: LogClient) -> None:
+async def _open_only(cluster: FakeCluster, log: LogClient) -> None:
     """Only open the log."""

@@ -315,7 +315,7 @@ def test_open_server_serves_clients_with_and_without_keys_and_lists_them(net):
         (WRITER.name, CLIENT),
         (b"", OTHER),
     ]
-    assert [head.link.asker(each.request) for each in net.got[::2]] == [WRITER.name, None]
+    assert [head.link.key_of_request(each.request) for each in net.got[::2]] == [WRITER.name, None]
 
 
 @pytest.mark.parametrize(

@@ -60,7 +60,7 @@ def answer(host: Host, message: Message, sender: Address) -> None:
             raise AssertionError(message)
 
 
-def test_ask_without_faults_is_answered_with_two_datagrams() -> None:
+def test_request_without_faults_takes_two_datagrams() -> None:
     world = World(1)
     a, _ = world.host(A), world.host(B, handler=answer)
     request = ping(a)
@@ -69,29 +69,29 @@ def test_ask_without_faults_is_answered_with_two_datagrams() -> None:
     assert a.answered == {request.request: Pong(request.request, request.unit)}
     assert world.datagrams == 2
     assert a.link.deadline is None
-    assert a.link.flight(B, world.now)[0] == 0
+    assert a.link.window_usage(B, world.now)[0] == 0
 
 
 @pytest.mark.rule("fragments-unmixed")
 @pytest.mark.parametrize("seed", range(6))
-def test_asks_under_loss_duplication_and_damage_are_all_answered(seed: int) -> None:
+def test_requests_are_answered_despite_loss_duplication_and_corruption(seed: int) -> None:
     faults = Faults(loss=0.2, duplicate=0.1, corrupt=0.02, delay_s=(0.0001, 0.02), long_delay=0.01)
     world = World(seed, faults)
     a, b = world.host(A), world.host(B, handler=answer)
     rng = random.Random(seed)
-    asked: dict[object, Write] = {}
+    requests: dict[object, Write] = {}
     for n in range(60):
         message = write(a, rng.randbytes(rng.choice((0, 10, 1000, 5000, 60_000))), n)
-        asked[message.request] = message
+        requests[message.request] = message
         a.ask(B, message, 500)
-    world.run(lambda: len(a.answered) == len(asked))
+    world.run(lambda: len(a.answered) == len(requests))
     assert not a.expired
     # No damaged or mixed body came through.
     for received in b.received:
-        assert received == asked[received.request]
+        assert received == requests[received.request]
 
 
-def test_large_asks_under_loss_arrive_with_few_bytes() -> None:
+def test_large_requests_under_loss_arrive_with_little_overhead() -> None:
     world = World(3, Faults(loss=0.2))
     settings = LinkSettings()
     a, b = world.host(A, settings), world.host(B, settings, answer)
@@ -122,11 +122,11 @@ def test_large_forward_under_loss_is_delivered_once(datagram_bytes_max: int) -> 
     assert b.received == [message]
     assert a.link.counters.abandoned == 0
     assert a.link.deadline is None
-    assert a.link.flight(B, world.now)[0] == 0
+    assert a.link.window_usage(B, world.now)[0] == 0
     assert b.link.reassembly_bytes == 0
 
 
-def test_large_forward_to_nobody_is_given_up() -> None:
+def test_large_forward_to_unreachable_peer_is_abandoned() -> None:
     world = World(6)
     settings = LinkSettings()
     a = world.host(A, settings)
@@ -134,12 +134,12 @@ def test_large_forward_to_nobody_is_given_up() -> None:
     world.run_for(settings.transfer_s_max + 1)
     assert a.link.counters.abandoned == 1
     assert a.link.deadline is None
-    assert a.link.flight(B, world.now)[0] == 0
+    assert a.link.window_usage(B, world.now)[0] == 0
     # Not one window more than the first was sent into the void.
     assert world.bytes_sent < settings.window_bytes_initial + 20_000
 
 
-def test_large_forward_sent_again_while_under_way_is_not_doubled() -> None:
+def test_large_forward_resent_while_in_flight_is_not_duplicated() -> None:
     world = World(7)
     a, b = world.host(A), world.host(B)
     message = Forward(a.link.new_request(), Epoch(2), Offset(3), ID, C, bytes(200_000))
@@ -167,17 +167,17 @@ def test_late_fragments_of_completed_transfer_deliver_nothing() -> None:
     assert b.link.reassembly_bytes == 0
 
 
-def test_large_ask_whose_reply_is_lost_is_repeated_whole() -> None:
+def test_large_request_whose_reply_is_lost_is_retransmitted_in_full() -> None:
     world = World(9)
     replies = 0
 
-    def deaf_once(host: Host, message: Message, sender: Address) -> None:
+    def ignore_first(host: Host, message: Message, sender: Address) -> None:
         nonlocal replies
         replies += 1
         if replies > 1:
             answer(host, message, sender)
 
-    a, _ = world.host(A), world.host(B, handler=deaf_once)
+    a, _ = world.host(A), world.host(B, handler=ignore_first)
     a.ask(B, write(a, bytes(200_000)))
     world.run(lambda: bool(a.answered))
     assert replies == 2
@@ -194,7 +194,7 @@ def test_large_reply_under_loss_arrives() -> None:
     assert reply.entries[0].entry == bytes(MIB)
 
 
-def test_transfer_whose_partial_was_evicted_begins_anew() -> None:
+def test_transfer_restarts_after_the_receiver_evicts_its_fragments() -> None:
     """The receiver forgets what it acknowledged: the sender must believe the newest answer."""
     world = World(11, Faults(loss=0.2))
     small = LinkSettings(reassembly_bytes_max=450_000, retransmit_s_initial=0.2)
@@ -230,7 +230,7 @@ def test_reassembly_of_endless_first_fragments_stays_bounded() -> None:
     assert b.link.deadline is None
 
 
-def test_ask_to_silent_peer_expires_and_backs_off() -> None:
+def test_request_to_silent_peer_backs_off_and_expires() -> None:
     world = World(13)
     a = world.host(A)
     message = ping(a)
@@ -240,7 +240,7 @@ def test_ask_to_silent_peer_expires_and_backs_off() -> None:
     assert 10.0 <= world.now < 10.1
     # 0.1, 0.2, ... 2 s with jitter: a repetition each, not one every 0.1 s.
     assert 5 <= a.link.counters.retransmits <= 9
-    assert a.link.asks == 0
+    assert a.link.pending_count == 0
 
 
 def test_retry_budget_with_silent_peer_stops_storm() -> None:
@@ -256,7 +256,7 @@ def test_retry_budget_with_silent_peer_stops_storm() -> None:
     assert a.link.counters.deferred > 0
 
 
-def test_window_with_many_large_asks_is_kept() -> None:
+def test_many_large_requests_stay_within_the_window() -> None:
     settings = LinkSettings(window_bytes_initial=128 << 10, window_bytes_max=256 << 10)
     world = World(15, Faults(loss=0.02))
     a, _ = world.host(A, settings), world.host(B, settings, answer)
@@ -267,14 +267,14 @@ def test_window_with_many_large_asks_is_kept() -> None:
 
     def all_answered() -> bool:
         nonlocal highest
-        in_flight, window = a.link.flight(B, world.now)
+        in_flight, window = a.link.window_usage(B, world.now)
         highest = max(highest, in_flight)
         assert settings.window_bytes_min <= window <= settings.window_bytes_max
         return len(a.answered) == count
 
     world.run(all_answered)
     assert highest <= settings.window_bytes_max
-    assert a.link.flight(B, world.now)[0] == 0
+    assert a.link.window_usage(B, world.now)[0] == 0
 
 
 def test_window_without_loss_grows_and_with_timeouts_halves() -> None:
@@ -284,21 +284,21 @@ def test_window_without_loss_grows_and_with_timeouts_halves() -> None:
     for n in range(200):
         a.ask(B, write(a, bytes(30_000), n))
     world.run(lambda: len(a.answered) == 200)
-    grown = a.link.flight(B, world.now)[1]
+    grown = a.link.window_usage(B, world.now)[1]
     assert grown > settings.window_bytes_initial
     del world.hosts[B]
     a.ask(B, write(a, bytes(30_000)), 5.0)
     world.run(lambda: bool(a.expired))
-    assert a.link.flight(B, world.now)[1] < grown / 2
+    assert a.link.window_usage(B, world.now)[1] < grown / 2
 
 
-def test_asks_beyond_table_are_refused() -> None:
+def test_requests_beyond_the_pending_limit_are_refused() -> None:
     world = World(17)
     a = world.host(A, LinkSettings(asks_max=3))
     assert [a.ask(B, ping(a)) for _ in range(4)] == [True, True, True, False]
 
 
-def two_asked(host: Host, second: Message) -> Ping:
+def send_two_requests(host: Host, second: Message) -> Ping:
     """Ask B for a Ping, which is returned, and 20 ms later for `second`."""
     first = ping(host)
     assert host.link.ask(B, first, 0.0, 5.0)
@@ -306,10 +306,10 @@ def two_asked(host: Host, second: Message) -> Ping:
     return first
 
 
-def test_ask_to_a_peer_that_answers_what_came_before_is_repeated_only_later() -> None:
+def test_retransmission_is_postponed_while_the_peer_answers_earlier_requests() -> None:
     """Under load answers take long: to send everything again would make them take longer."""
     host = World(1).host(A)
-    link, first = host.link, two_asked(host, ping(host))
+    link, first = host.link, send_two_requests(host, ping(host))
     assert link.complete(first.request, 0.09)
     link.outgoing()
     link.tick(0.15)
@@ -319,28 +319,28 @@ def test_ask_to_a_peer_that_answers_what_came_before_is_repeated_only_later() ->
     assert (len(link.outgoing()), link.counters.retransmits) == (1, 1)
 
 
-def test_ask_overtaken_by_an_answer_to_a_later_one_is_repeated_in_time() -> None:
+def test_reply_to_a_later_request_does_not_postpone_retransmission() -> None:
     host = World(1).host(A)
     link, second = host.link, ping(host)
-    two_asked(host, second)
+    send_two_requests(host, second)
     assert link.complete(second.request, 0.05)
     link.outgoing()
     link.tick(0.13)
     assert (len(link.outgoing()), link.counters.retransmits) == (1, 1)
 
 
-def test_ask_beside_answered_large_ones_is_repeated_in_time() -> None:
+def test_reply_to_a_large_request_does_not_postpone_retransmission() -> None:
     """A large body has no place in the row: its answer says nothing of what else was sent."""
     host = World(1).host(A)
     link, large = host.link, write(host, bytes(MIB))
-    two_asked(host, large)
+    send_two_requests(host, large)
     assert link.complete(large.request, 0.09)
     link.outgoing()
     link.tick(0.15)
     assert (len(link.outgoing()), link.counters.retransmits) == (1, 1)
 
 
-def test_cancelled_ask_is_not_repeated() -> None:
+def test_cancelled_request_is_not_retransmitted() -> None:
     world = World(18)
     a = world.host(A)
     message = ping(a)
@@ -351,7 +351,7 @@ def test_cancelled_ask_is_not_repeated() -> None:
     assert not a.expired
 
 
-def test_round_trip_is_sampled_from_unrepeated_requests_only() -> None:
+def test_retransmitted_requests_give_no_round_trip_sample() -> None:
     world = World(19, Faults(delay_s=(0.010, 0.010)))
     a, b = world.host(A), world.host(B, handler=answer)
     a.ask(B, ping(a))
@@ -373,10 +373,10 @@ def test_round_trip_is_sampled_from_unrepeated_requests_only() -> None:
     assert b.received
 
 
-def test_round_trip_of_answer_from_third_party_counts_for_asked_peer() -> None:
+def test_reply_from_a_third_party_gives_a_round_trip_sample_for_the_destination() -> None:
     world = World(20, Faults(delay_s=(0.010, 0.010)))
 
-    def pass_on(host: Host, message: Message, sender: Address) -> None:
+    def forward(host: Host, message: Message, sender: Address) -> None:
         assert isinstance(message, Write)
         host.send(C, Forward(message.request, message.epoch, message.offset, ID, sender, b"x"))
 
@@ -385,7 +385,7 @@ def test_round_trip_of_answer_from_third_party_counts_for_asked_peer() -> None:
         host.send(message.client, Written(message.request, message.epoch, message.offset, ID))
 
     a = world.host(A)
-    world.host(B, handler=pass_on)
+    world.host(B, handler=forward)
     world.host(C, handler=reply)
     a.ask(B, write(a, b"x"))
     world.run(lambda: bool(a.answered))
@@ -393,7 +393,7 @@ def test_round_trip_of_answer_from_third_party_counts_for_asked_peer() -> None:
     assert a.link.round_trip(C, world.now) is None
 
 
-def test_parked_read_is_not_repeated_while_it_may_be_held() -> None:
+def test_parked_read_is_not_retransmitted_during_its_wait_time() -> None:
     world = World(21)
     a, b = world.host(A), world.host(B)
     a.ask(B, Read(a.link.new_request(), Epoch(1), Offset(0), Offset(9), 100, 1000), 10)
@@ -425,14 +425,14 @@ def test_frame_of_other_cluster_drops_the_datagram() -> None:
     assert b.link.counters.drops["cluster"] == 1
 
 
-def test_link_that_learns_its_cluster_may_ask_for_the_layout_only() -> None:
+def test_link_without_a_cluster_id_may_request_only_the_layout() -> None:
     world = World(24)
 
-    def tell(host: Host, message: Message, sender: Address) -> None:
+    def reply_with_layout(host: Host, message: Message, sender: Address) -> None:
         zero = Offset(0)
         host.send(sender, LayoutIs(message.request, Epoch(1), None, None, zero, zero, ()))
 
-    a, b = world.host(A, cluster=None), world.host(B, handler=tell)
+    a, b = world.host(A, cluster=None), world.host(B, handler=reply_with_layout)
     a.ask(B, GetLayout(a.link.new_request(), Epoch(0)))
     world.run(lambda: bool(a.answered))
     a.send(B, GetTail(a.link.new_request(), linearizable=True))

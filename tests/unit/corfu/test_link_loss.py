@@ -14,13 +14,13 @@ from corfu.types import Address, Epoch, Offset
 from tests.unit.corfu.link_world import A, B, C, Faults, World
 from tests.unit.corfu.test_link import ID, answer, ping, write
 
-WAY_S = 0.01
-TRIP_S = 2 * WAY_S
+ONE_WAY_S = 0.01
+ROUND_TRIP_S = 2 * ONE_WAY_S
 
 
-def far(*, lost: Callable[[int], bool] = lambda _: False) -> World:
+def distant_world(*, lost: Callable[[int], bool] = lambda _: False) -> World:
     """Return two hosts, one trip apart; `lost` tells which of A's datagrams are, counted from 0."""
-    world = World(1, Faults(delay_s=(WAY_S, WAY_S)))
+    world = World(1, Faults(delay_s=(ONE_WAY_S, ONE_WAY_S)))
     world.host(A)
     world.host(B, handler=answer)
     transmit, sent = world.transmit, 0
@@ -36,7 +36,7 @@ def far(*, lost: Callable[[int], bool] = lambda _: False) -> World:
     return world
 
 
-def appended(world: World, size: int) -> float:
+def timed_write(world: World, size: int) -> float:
     """Ask for one Write; return how long it took."""
     a, began = world.hosts[A], world.now
     before = len(a.answered)
@@ -47,28 +47,28 @@ def appended(world: World, size: int) -> float:
 
 @pytest.mark.rule("missing-named")
 @pytest.mark.parametrize("lost", [{0}, {5}, {3, 4, 20}])
-def test_fragments_lost_of_a_burst_cost_one_more_trip_and_their_own_bytes(lost: set[int]) -> None:
-    world = far(lost=lost.__contains__)
-    assert appended(world, 32_000) == pytest.approx(2 * TRIP_S)
+def test_lost_burst_fragments_are_resent_selectively_within_one_round_trip(lost: set[int]) -> None:
+    world = distant_world(lost=lost.__contains__)
+    assert timed_write(world, 32_000) == pytest.approx(2 * ROUND_TRIP_S)
     assert world.hosts[A].link.counters.retransmits == len(lost)
     assert len(world.hosts[B].received) == 1
 
 
 @pytest.mark.rule("missing-named")
-def test_last_fragment_lost_of_a_burst_is_missed_when_the_next_message_comes() -> None:
-    world = far(lost={28}.__contains__)
+def test_loss_of_the_last_burst_fragment_is_detected_by_the_next_message() -> None:
+    world = distant_world(lost={28}.__contains__)
     a = world.hosts[A]
     request = write(a, bytes(32_000))
     a.ask(B, request)
     world.run_for(0.002)
     a.ask(B, ping(a))
     world.run(lambda: request.request in a.answered)
-    assert world.now == pytest.approx(0.002 + 2 * TRIP_S)
+    assert world.now == pytest.approx(0.002 + 2 * ROUND_TRIP_S)
     assert a.link.counters.retransmits == 1
 
 
-def test_burst_that_comes_out_of_order_is_not_sent_again() -> None:
-    world = World(2, Faults(delay_s=(WAY_S, WAY_S + 0.001)))
+def test_reordered_burst_is_not_retransmitted() -> None:
+    world = World(2, Faults(delay_s=(ONE_WAY_S, ONE_WAY_S + 0.001)))
     a, b = world.host(A), world.host(B)
     a.send(B, Forward(a.link.new_request(), Epoch(2), Offset(3), ID, C, bytes(60_000)))
     world.run_for(1)
@@ -76,7 +76,7 @@ def test_burst_that_comes_out_of_order_is_not_sent_again() -> None:
     assert a.link.counters.retransmits == 0
 
 
-def test_rest_of_a_burst_that_was_sent_twice_is_not_asked_for() -> None:
+def test_late_fragments_of_a_duplicated_burst_cause_no_gap_report() -> None:
     a, b = World(5).host(A).link, World(5).host(B).link
     a.send(B, Forward(a.new_request(), Epoch(2), Offset(3), ID, C, bytes(32_000)), 0.0)
     sent = [datagram for datagram, _ in a.outgoing()]
@@ -89,9 +89,9 @@ def test_rest_of_a_burst_that_was_sent_twice_is_not_asked_for() -> None:
 
 
 @pytest.mark.rule("missing-named")
-def test_what_is_lost_of_a_burst_is_sent_again_once_for_each_of_its_fragments() -> None:
+def test_gap_reports_resend_at_most_as_many_fragments_as_the_burst_has() -> None:
     """Who names somebody else as the sender of an ack gets him no flood."""
-    world = far()
+    world = distant_world()
     a, b = world.hosts[A], world.hosts[B]
     sent: list[bytes] = []
     world.tap = lambda datagram, *_: sent.append(datagram)
@@ -109,19 +109,19 @@ def test_what_is_lost_of_a_burst_is_sent_again_once_for_each_of_its_fragments() 
 
 @pytest.mark.rule("overtaken-is-lost")
 @pytest.mark.parametrize("lost", [{3}, {100, 101, 150}, {260}])
-def test_fragments_lost_of_a_transfer_cost_about_one_more_trip(lost: set[int]) -> None:
-    usual = appended(far(), 300_000)
-    world = far(lost=lost.__contains__)
-    assert appended(world, 300_000) <= usual + 1.3 * TRIP_S
+def test_lost_transfer_fragments_cost_about_one_round_trip(lost: set[int]) -> None:
+    usual = timed_write(distant_world(), 300_000)
+    world = distant_world(lost=lost.__contains__)
+    assert timed_write(world, 300_000) <= usual + 1.3 * ROUND_TRIP_S
     counters = world.hosts[A].link.counters
     assert (counters.probes, counters.retransmits) == (0, len(lost))
 
 
 @pytest.mark.parametrize("count", [1, 3])
-def test_transfers_are_given_up_on_a_path_that_carries_only_short_datagrams(count):
-    world = far()
+def test_transfers_expire_on_a_path_that_carries_only_short_datagrams(count):
+    world = distant_world()
     a, transmit = world.hosts[A], world.transmit
-    world.transmit = lambda datagram, *way: len(datagram) < 500 and transmit(datagram, *way)
+    world.transmit = lambda datagram, *route: len(datagram) < 500 and transmit(datagram, *route)
     for offset in range(count):
         a.ask(B, write(a, bytes(300_000), offset), 1.0)
     world.run_for(count * 3.0)
@@ -129,19 +129,19 @@ def test_transfers_are_given_up_on_a_path_that_carries_only_short_datagrams(coun
     assert a.link.deadline is None
 
 
-def test_transfer_goes_on_where_round_trips_have_become_longer_than_any_timeout() -> None:
-    world = far()
-    appended(world, 200_000)
+def test_transfer_continues_when_round_trips_exceed_the_maximum_timeout() -> None:
+    world = distant_world()
+    timed_write(world, 200_000)
     sent = world.bytes_sent
     world.faults.delay_s = (1.7, 1.7)
-    appended(world, 200_000)
+    timed_write(world, 200_000)
     assert world.bytes_sent - sent < 1.5 * 200_000
 
 
 @pytest.mark.rule("time-from-leaving")
-def test_request_that_waits_for_the_window_has_time_while_others_are_answered() -> None:
+def test_queued_request_does_not_expire_while_others_are_answered() -> None:
     settings = LinkSettings(window_bytes_initial=64 << 10, window_bytes_max=64 << 10)
-    world = World(3, Faults(delay_s=(WAY_S, WAY_S)))
+    world = World(3, Faults(delay_s=(ONE_WAY_S, ONE_WAY_S)))
     a, _ = world.host(A, settings), world.host(B, handler=answer)
     for number, size in enumerate([60_000, 90_000] * 15):
         a.ask(B, write(a, bytes(size), number), 0.15)
@@ -151,7 +151,7 @@ def test_request_that_waits_for_the_window_has_time_while_others_are_answered() 
 
 
 @pytest.mark.rule("time-from-leaving")
-def test_long_answers_over_a_slow_path_come_once_and_have_the_time_they_need() -> None:
+def test_large_replies_over_a_slow_path_are_sent_once_and_do_not_expire() -> None:
     world = World(1)
     a, b = world.host(A), world.host(B, handler=answer)
     transmit, free_at, sent = world.transmit, 0.0, 0
@@ -161,8 +161,8 @@ def test_long_answers_over_a_slow_path_come_once_and_have_the_time_they_need() -
         if sender == B:
             sent += len(datagram)
             free_at = max(free_at, world.now) + len(datagram) / 2e6
-        way_s = free_at - world.now if sender == B else WAY_S
-        world.faults.delay_s = (way_s, way_s)
+        one_way_s = free_at - world.now if sender == B else ONE_WAY_S
+        world.faults.delay_s = (one_way_s, one_way_s)
         transmit(datagram, sender, to)
 
     world.transmit = slow
@@ -180,7 +180,7 @@ def test_long_answers_over_a_slow_path_come_once_and_have_the_time_they_need() -
 
 
 @pytest.mark.rule("time-from-leaving")
-def test_request_that_waits_for_a_silent_peer_is_given_up() -> None:
+def test_queued_request_to_a_silent_peer_expires() -> None:
     world = World(4)
     a = world.host(A)
     for number in range(30):
@@ -198,70 +198,68 @@ def peer_with(window: int) -> Peer:
     return Peer(settings, random.Random(1), 0.0)
 
 
-def answered(peer: Peer, size: int, took_s: float, now: float) -> None:
-    peer.took_off(size)
+def round_trip(peer: Peer, size: int, took_s: float, now: float) -> None:
+    peer.on_send(size)
     peer.sample(took_s, now)
-    peer.landed(size, answered=True)
+    peer.release(size, answered=True)
 
 
 @pytest.mark.rule("window-yields")
-def test_window_that_is_used_doubles_until_it_was_halved_and_then_grows_by_steps() -> None:
+def test_window_doubles_until_first_halved_and_then_grows_additively() -> None:
     peer = peer_with(100_000)
-    answered(peer, 40_000, 0.01, 1.0)
+    round_trip(peer, 40_000, 0.01, 1.0)
     assert peer.window == 100_000
-    peer.took_off(40_000)
-    answered(peer, 30_000, 0.01, 1.0)
+    peer.on_send(40_000)
+    round_trip(peer, 30_000, 0.01, 1.0)
     assert peer.window == 130_000
-    peer.lost(SPARE_BYTES_MAX, 1.0)
+    peer.on_loss(SPARE_BYTES_MAX, 1.0)
     assert peer.window == 130_000
-    peer.lost(10, 1.0)
-    peer.lost(10, 1.005)
+    peer.on_loss(10, 1.0)
+    peer.on_loss(10, 1.005)
     assert peer.window == 65_000
-    answered(peer, 6_500, 0.01, 1.02)
+    round_trip(peer, 6_500, 0.01, 1.02)
     assert peer.window == 65_000 + WINDOW_STEP_BYTES // 10
 
 
 @pytest.mark.rule("window-yields")
-def test_window_does_not_grow_while_what_is_sent_waits_in_a_queue() -> None:
+def test_window_does_not_grow_while_round_trips_indicate_queueing() -> None:
     peer = peer_with(100_000)
-    answered(peer, 10, 0.03, 1.0)
-    peer.took_off(90_000)
+    round_trip(peer, 10, 0.03, 1.0)
+    peer.on_send(90_000)
     for _ in range(30):
-        answered(peer, 10, 0.14, 2.0)
+        round_trip(peer, 10, 0.14, 2.0)
     window = peer.window
-    answered(peer, 10_000, 0.14, 3.0)
+    round_trip(peer, 10_000, 0.14, 3.0)
     assert peer.window == window
     # The path has become a longer one.
-    answered(peer, 10_000, 0.14, 3.0 + SHORTEST_S)
+    round_trip(peer, 10_000, 0.14, 3.0 + SHORTEST_S)
     assert peer.window == window + 10_000
 
 
-def test_window_of_a_near_peer_grows_by_steps_whatever_waits() -> None:
+def test_window_of_a_near_peer_grows_additively_despite_queueing() -> None:
     peer = peer_with(100_000)
-    answered(peer, 10, 0.001, 1.0)
-    peer.took_off(90_000)
-    answered(peer, 10_000, 0.5, 2.0)
+    round_trip(peer, 10, 0.001, 1.0)
+    peer.on_send(90_000)
+    round_trip(peer, 10_000, 0.5, 2.0)
     assert peer.window == 100_000 + WINDOW_STEP_BYTES // 10
 
 
-def test_one_timeout_is_a_loss_and_the_next_one_tells_of_longer_round_trips() -> None:
+def test_backoff_for_a_far_peer_starts_with_the_second_timeout() -> None:
     peer = peer_with(100_000)
-    answered(peer, 10, 0.08, 1.0)
+    round_trip(peer, 10, 0.08, 1.0)
     usual = 0.24
     for number, expected in enumerate([usual, usual, 2 * usual, 4 * usual]):
         assert expected <= peer.interval(0) <= 1.25 * expected
         peer.timed_out(10, 2.0 + number)
-    peer.lacked(10, 6.0)
+    peer.on_nack(10, 6.0)
     assert peer.interval(0) <= 1.25 * usual
 
 
 @pytest.mark.parametrize(("usual_s", "least_s"), [(0.004, 0.03), (0.006, 0.01)])
-def test_only_a_peer_that_is_far_away_is_asked_again_at_once(
-    usual_s: float, least_s: float
-) -> None:
+def test_only_a_far_peer_gets_the_lower_minimum_timeout(usual_s: float, least_s: float) -> None:
     peer = peer_with(100_000)
     for number in range(50):
-        answered(peer, 10, usual_s, float(number))
+        round_trip(peer, 10, usual_s, float(number))
     assert least_s <= peer.interval(0) <= 1.25 * least_s
     # What is near was late, and gets more time.
     peer.timed_out(10, 100.0)
@@ -269,19 +267,19 @@ def test_only_a_peer_that_is_far_away_is_asked_again_at_once(
     assert least_s <= peer.interval(0) <= 1.25 * least_s
 
 
-def test_answer_to_a_request_that_lacked_something_takes_as_long_as_any_other() -> None:
-    world = far(lost={40}.__contains__)
+def test_resending_missing_fragments_does_not_inflate_the_round_trip_estimate() -> None:
+    world = distant_world(lost={40}.__contains__)
     a = world.hosts[A]
     for _ in range(2):
-        appended(world, 32_000)
+        timed_write(world, 32_000)
     assert a.link.counters.retransmits == 1
-    assert a.link.round_trip(B, world.now) == pytest.approx(TRIP_S)
+    assert a.link.round_trip(B, world.now) == pytest.approx(ROUND_TRIP_S)
 
 
-def test_first_timeout_says_nothing_of_the_window() -> None:
+def test_timeout_before_the_first_sample_does_not_shrink_the_window() -> None:
     peer = peer_with(100_000)
     peer.timed_out(60_000, 0.5)
     assert peer.window == 100_000
-    answered(peer, 10, 0.02, 1.0)
+    round_trip(peer, 10, 0.02, 1.0)
     peer.timed_out(60_000, 2.0)
     assert peer.window == 50_000

@@ -21,7 +21,7 @@ def queued_read(notices):
 
     def notify(*_):
         if len(unit.received) <= notices:
-            client.link.delayed(ReadDelayed(read.request, 1, 0, 1000), B, world.now)
+            client.link.on_read_delayed(ReadDelayed(read.request, 1, 0, 1000), B, world.now)
 
     unit.handler = notify
     client.ask(B, read, budget_s=0.5)

@@ -10,7 +10,14 @@ import pytest
 from corfu import codec
 from corfu.keys import ClusterKey, Role
 from corfu.link import cipher
-from corfu.link.control import FRAGMENT_ACK, FRAGMENT_PROBE, GREETING, PASS, QUESTION, REFUSAL
+from corfu.link.control import (
+    DIAGNOSTIC_PROBE,
+    FRAGMENT_ACK,
+    FRAGMENT_PROBE,
+    KEEPALIVE_PROBE,
+    REFUSAL,
+    VALIDATION_PROBE,
+)
 from corfu.link.handshake import ANSWER_BY_KIND, ROLE_BY_KIND
 from corfu.messages import KIND_OF, Forward, Read, Trim, Write, Written
 from corfu.types import Address
@@ -70,7 +77,8 @@ def any_frames(rng, own):
         frame(
             rng.choice([*KINDS, FRAGMENT_ACK, FRAGMENT_PROBE, REFUSAL, rng.randrange(256)]),
             rng.choice([own, own, rng.choice(KEYS).name, OLD.id + rng.randbytes(5)]),
-            bytes([rng.choice([*KINDS, GREETING, PASS, QUESTION])]) * rng.choice([1, 5, 200]),
+            bytes([rng.choice([*KINDS, KEEPALIVE_PROBE, VALIDATION_PROBE, DIAGNOSTIC_PROBE])])
+            * rng.choice([1, 5, 200]),
             rng.choice([CLUSTER, codec.NO_CLUSTER]),
         )
         for _ in range(rng.randint(1, 3))

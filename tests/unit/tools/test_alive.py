@@ -10,7 +10,7 @@ from corfu.codec import NO_CLUSTER, Frame, encode_frame
 from corfu.link.control import (
     FRAGMENT_ACK,
     FRAGMENT_PROBE,
-    GREETING,
+    KEEPALIVE_PROBE,
     REFUSAL,
     FragmentProbe,
     encode_probe,
@@ -26,7 +26,7 @@ def frame(kind, payload):
 
 
 def test_handshake_and_reply_constants_match_the_link():
-    probe = encode_probe(FragmentProbe(GREETING, 1))
+    probe = encode_probe(FragmentProbe(KEEPALIVE_PROBE, 1))
     assert frame(FRAGMENT_PROBE, probe) == alive.HANDSHAKE
     assert frame(FRAGMENT_ACK, b"").startswith(alive.ACK_PREFIX)
     assert frame(REFUSAL, b"").startswith(alive.REFUSAL)

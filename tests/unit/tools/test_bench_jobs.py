@@ -146,16 +146,16 @@ def _records(meter: Meter) -> int:
 def test_session_asks_again_for_each_grant() -> None:
     session, link, meter = _session(3)
     session.start(meter, 1.0)
-    assert link.asks == 3
+    assert link.pending_count == 3
     for sequence in (2, 1, 4):
         session.handle(_grant(sequence), LEADER, 1.1)
-        assert link.asks == 3
+        assert link.pending_count == 3
     session.handle(_grant(4), LEADER, 1.2)
-    assert link.asks == 3, "a second answer to one request makes no second request"
+    assert link.pending_count == 3, "a second answer to one request makes no second request"
     session.stop()
     for sequence in (3, 5, 6):
         session.handle(_grant(sequence), LEADER, 1.3)
-    assert (link.asks, session.waits) == (0, False)
+    assert (link.pending_count, session.waits) == (0, False)
     assert _records(meter) == 6
 
 
@@ -220,13 +220,13 @@ def test_refused_session_waits_for_new_leader_info() -> None:
     of = RequestId(Incarnation(bytes(16)), 1)
     session.handle(Rejected(of, Epoch(4), Rejection.WRONG_EPOCH, ""), LEADER, 1.1)
     assert session.is_stale
-    assert link.asks == 1, "not asked at once: the answer would be the same"
+    assert link.pending_count == 1, "not asked at once: the answer would be the same"
     of = RequestId(Incarnation(bytes(16)), 2)
     session.is_stale = False
     session.handle(NotLeader(of, Epoch(4), None), LEADER, 1.1)
     assert session.is_stale
     session.tick(1.2)
-    assert link.asks == 2
+    assert link.pending_count == 2
     assert _records(meter) == 0
     assert sum(meter.errors.values()) == 2
 
@@ -236,9 +236,9 @@ def test_busy_leader_is_asked_again_at_the_next_tick() -> None:
     session.start(meter, 1.0)
     of = RequestId(Incarnation(bytes(16)), 1)
     session.handle(Rejected(of, Epoch(3), Rejection.BUSY, ""), LEADER, 1.1)
-    assert (session.is_stale, link.asks) == (False, 0)
+    assert (session.is_stale, link.pending_count) == (False, 0)
     session.tick(1.2)
-    assert link.asks == 1
+    assert link.pending_count == 1
 
 
 def test_request_that_is_never_answered_fails_and_is_replaced(

@@ -7,7 +7,7 @@ use std::net::SocketAddr;
 
 use crate::link::frame::HEADER_BYTES;
 
-/// Maximum size of a reply to an unproven address. This is the limit of `corfu/link/address_validation.py` minus
+/// Maximum size of a reply to an unproven address. This is Python's `UNVALIDATED_BYTES_MAX` minus
 /// the size of a probe, because further replies may follow, and a probe with them.
 const ANSWER_BYTES_MAX: usize = 2 * HEADER_BYTES - 5;
 
