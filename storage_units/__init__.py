@@ -1,1 +1,1 @@
-"""One storage unit: a write-once store and its place in a chain."""
+"""The storage unit server: a write-once store that takes part in chain replication."""

@@ -35,18 +35,18 @@ from .copies import EntryCopier, WantedEntry
 from .state import ChainPosition
 
 _AT_ONCE = 16
-"""Offsets under way; far fewer than the copies that requests may wait for."""
+"""Most offsets being repaired at once; far below the limit on copies, which requests share."""
 
 _ANSWER_S = 1.0
-"""After that an offset that is still damaged is left to the next round."""
+"""An offset that is still damaged after this time is left to the next round."""
 
 _ROUND_S_MIN = 0.5
 _ROUND_S_MAX = 30.0
-"""Between two rounds over all damage; doubles while nothing gets better."""
+"""Bounds of the pause between rounds, which doubles while there is no progress."""
 
 
 class Mending:
-    """Goes over what is damaged, in rounds."""
+    """Requests damaged offsets from other units of their chains, in rounds with backoff."""
 
     def __init__(self, context: UnitContext, copies: EntryCopier, timers: Timers) -> None:
         self._context = context
@@ -58,10 +58,10 @@ class Mending:
         self._pause_s = _ROUND_S_MIN
         self._seen = (0, 0)
         self.timer = timers.add(self._tick, self._deadline, early=True)
-        """Moved by the unit, for any event may find damage or heal it."""
+        """Rescheduled by the unit, because any event may find or repair damage."""
 
     def _deadline(self) -> float:
-        """Return when to go on: never if nothing is damaged, or nothing served."""
+        """Return when to continue: never if nothing is damaged or the unit is not serving."""
         if not self._is_needed():
             return math.inf
         named = self._context.store.damage.offsets
@@ -71,20 +71,20 @@ class Mending:
         return min(expires) if expires else self._next_round()
 
     def answered(self, request: RequestId) -> None:
-        """Take any answer: a refusal, or word that there is nothing to copy, frees the place."""
+        """Handle any reply, even a refusal or NotWritten: its request is no longer in flight."""
         for offset, (asked, _) in self._asked.items():
             if asked == request:
                 del self._asked[offset]
                 return
 
     def installed(self) -> None:
-        """Begin anew: the chains may be others, and what was asked in the old epoch is void."""
+        """Start over in a new epoch: chains may have changed, and earlier requests are void."""
         self._queue.clear()
         self._asked.clear()
         self._pause_s, self._round_began = _ROUND_S_MIN, -math.inf
 
     def _tick(self, now: float) -> list[Effect]:
-        """Ask for what is damaged, as much as may be under way."""
+        """Request damaged offsets, up to the limit of requests in flight."""
         if not self._is_needed():
             self._queue.clear()
             self._asked.clear()
@@ -106,7 +106,7 @@ class Mending:
         return bool(context.store.damage.offsets) and unit_state.serving and not unit_state.frozen
 
     def _next_round(self) -> float:
-        # What was found or healed since may let more heal at once.
+        # Damage that was found or repaired since the last round may allow more repairs soon.
         changed = self._seen != self._progress()
         return self._round_began + (_ROUND_S_MIN if changed else self._pause_s)
 
@@ -134,7 +134,7 @@ class Mending:
         name = damage.offsets[offset]
         if name is None or offset in damage.doubtful or position.next is None:
             return []
-        # Another unit each round: the copy of one may be damaged, too.
+        # Ask a different unit each round, because one unit's copy may be damaged too.
         others = position.chain[1:]
         source = others[self._round % len(others)].address
         origin = self._copier.new_request()

@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 
 
 class UnitFastPath:
-    """Decides what the fast path may handle, again after each event that Python has handled."""
+    """Controller of the fast path: decides after each Python event what Rust may handle."""
 
     def __init__(
         self,
@@ -55,7 +55,7 @@ class UnitFastPath:
         )
         reads.fast_selector = filtered.fast_selector = FastSelector(context, self._unit)
         self.fast_handler = self._unit.handler
-        """What does the plain case; it may hold back answers until their commit."""
+        """The Rust message handler. It may hold back replies until their commit."""
         self._commits = False
         self._descriptor: Callable[[str], int] | None = None
         self._thread: DiskThread | None = None
@@ -64,21 +64,22 @@ class UnitFastPath:
         self._open = False
 
     def now(self) -> FastPathHandler | None:
-        """Return the role; None if nothing is plain now."""
+        """Return the Rust handler, or None if Python must handle all messages now."""
         if not self._looked:
             self._looked = True
             self._open = self._look()
-        # The last one is the reserve, and a spare comes and goes with no event of the unit's.
+        # The last spare journal file is the reserve. Spare files appear and disappear without an
+        # event at the unit, so they are checked on every call.
         return self.fast_handler if self._open and self._spares else None
 
     def commit_directly(
         self, descriptor: Callable[[str], int] | None, thread: DiskThread | None
     ) -> None:
-        """Let the role begin commits, too; see `StorageUnit.commit_directly`."""
+        """Allow the fast path to start commits; see `StorageUnit.commit_directly`."""
         self._commits, self._descriptor, self._thread = True, descriptor, thread
 
     def take_commit_operations(self) -> tuple[DiskOperation, ...]:
-        """Return what carries out a commit that the role has begun and left to others."""
+        """Return the disk operations, if any, left to the caller by a fast-path commit."""
         left = self._unit.take_batch()
         if left is None:
             return ()
@@ -88,7 +89,7 @@ class UnitFastPath:
 
     @property
     def has_fresh(self) -> bool:
-        """Something was stored, and not all who wait for that have their answer."""
+        """True if the fast path stored entries that some waiting Reads have not received."""
         return self._unit.has_fresh
 
     @property
@@ -97,7 +98,7 @@ class UnitFastPath:
         return self._unit.waking and self.now() is not None
 
     def catch_up(self) -> None:
-        """Note what was done without the handlers; to be called before each of them."""
+        """Apply the fast path's changes to the Python state. Call before each Python handler."""
         unit_state, store = self._context.unit_state, self._context.store
         self._looked = False
         window_end, fresh, blocks = self._unit.take_changes()
@@ -121,10 +122,11 @@ class UnitFastPath:
         ):
             self._unit.close()
             return False
-        # About what is newer no mark and no verdict says anything.
+        # From this offset on, neither the trim mark nor a LOST range applies.
         lost = unit_state.lost[-1].end if unit_state.lost else Offset(0)
         readable_from = max(position.start, unit_state.trim_mark, lost)
-        # A unit that takes no entries, or has more to record with the next one, still answers.
+        # A unit that is frozen, or must journal `closed_until` with its next entry, still serves
+        # reads on the fast path.
         stores = not (unit_state.frozen or store.closed_due)
         self._unit.open(
             unit_state,
@@ -138,7 +140,7 @@ class UnitFastPath:
         return True
 
     def _share_file(self) -> None:
-        """Let the role begin the next commit, where that is the next batch and no more."""
+        """Let the fast path start the next commit, if that only writes the next batch."""
         if not self._commits:
             return
         journal = self._context.store.journal

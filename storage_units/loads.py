@@ -77,7 +77,7 @@ class _Verification(Struct):
 
 
 class Loads:
-    """The loads in progress. The scheduler bounds their number for each kind of work."""
+    """Reads and verifies journal records for requests. The scheduler bounds concurrency."""
 
     def __init__(self, store: Store, scheduler: Scheduler) -> None:
         self._store = store

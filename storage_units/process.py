@@ -1,4 +1,4 @@
-"""One storage unit process, over ports: what a server and the simulator both run."""
+"""Lifecycle of a storage unit process. It uses only ports, so the simulator runs it too."""
 
 from __future__ import annotations
 
@@ -64,13 +64,14 @@ def format_unit(
     settings: UnitSettings,
     required: bool = False,
 ) -> None:
-    """Make a unit's data folder; durable on return. `required`: it lets nobody in without a key.
+    """Format a unit's data folder durably. With `required`, the unit requires keys.
 
-    The identity is written last: a format that was cut short leaves a folder nobody starts.
+    The identity file is written last, so an interrupted format leaves a folder that cannot be
+    started.
 
     Raises:
-        FolderError: The folder holds a unit, or part of one, already.
-        OSError: From the disk.
+        FolderError: The folder already holds a unit, or part of one.
+        OSError: A disk operation failed.
     """
     if IDENTITY_NAME in disk.names():
         raise FolderError("the folder holds a storage unit already")
@@ -85,10 +86,10 @@ def format_unit(
 
 
 _PLACE_S = 3.0
-"""So long a unit that is found nowhere says that it is at one place, before it tries another."""
+"""A unit that receives no probes advertises each candidate address for this long, in turn."""
 
 _ROOM_FILES = 32
-"""So many journal files no unit fills before it has looked at the free space again."""
+"""A unit cannot fill this many journal files between two checks of the free space."""
 
 
 class UnsyncedWorker:
@@ -98,17 +99,17 @@ class UnsyncedWorker:
         self._worker = worker
 
     def run(self, operations: Sequence[DiskOperation], done: Callable[[], None]) -> bool:
-        """See `DiskWorker`; syncs nothing."""
+        """Run the operations like `DiskWorker.run`, but skip all syncs."""
         kept = [each for each in operations if not isinstance(each, Sync | SyncFolder)]
         return self._worker.run(kept, done)
 
     def background(
         self, operations: Sequence[DiskOperation], done: Callable[[OSError | None], None]
     ) -> None:
-        """See `DiskWorker`; space is only reserved.
+        """Run the operations like `DiskWorker.background`, but allocate without writing zeros.
 
-        Zeros spare the syncs of small commits a note of what was written, and there are none. To
-        write them takes as much as the entries themselves.
+        Zeroed files save a metadata update in each sync, and this mode has no syncs. Writing the
+        zeros would cost as much as writing the entries.
         """
         kept = [_unwritten(each) for each in operations]
         self._worker.background(kept, done)
@@ -122,7 +123,7 @@ class UnsyncedWorker:
         *,
         fresh: bool = False,
     ) -> None:
-        """See `DiskWorker`."""
+        """Read a file range; see `DiskWorker.fetch`."""
         self._worker.fetch(name, position, length, done, fresh=fresh)
 
 
@@ -131,7 +132,10 @@ def _unwritten(operation: DiskOperation) -> DiskOperation:
 
 
 class UnitProcess:
-    """A storage unit on one data folder. `start`, then `drain` or `kill`; not started again."""
+    """A storage unit on one data folder, with its recovery, registration and housekeeping.
+
+    Call `start` once, then `drain` or `kill`. A stopped process cannot be started again.
+    """
 
     def __init__(
         self,
@@ -151,25 +155,25 @@ class UnitProcess:
         source_towards: Callable[[Address], str | None] | None = None,
         keys: tuple[ClusterKey, ...] = (),
     ) -> None:
-        """Make a process; nothing is done before `start`.
+        """Create a process. Nothing happens before `start`.
 
         Args:
-            disk: The data folder, used before serving begins and at a clean stop.
-            worker: Works on the same folder while the process serves; the caller closes it.
-            datagrams: Bound to the address that peers use.
-            loop: Where everything runs.
-            rng: For jitter.
-            entropy: Returns so many bytes that nobody else has.
-            settings: Bounds and intervals.
-            boot_id: Names the machine's current boot.
-            log: Takes a line for an operator.
-            on_fatal: Takes what ends the process by itself; None: it is raised in the loop.
-            on_reborn: Called when the unit was left out of the layout: it has stopped, and its
-                folder has a new incarnation, under which a new `UnitProcess` is to be started.
-            native: The compiled module, which does the plain case; None: all is Python's.
-            source_towards: Returns the host number from which this machine sends to an address;
-                None: it has one address only.
-            keys: Its cluster keys, oldest first.
+            disk: The data folder, used before serving begins and at a clean shutdown.
+            worker: Accesses the same folder while the process serves. The caller closes it.
+            datagrams: The socket, bound to the address that peers use.
+            loop: The event loop.
+            rng: Source of jitter.
+            entropy: Returns the given number of unpredictable bytes.
+            settings: Limits and intervals.
+            boot_id: Identifies the machine's current boot.
+            log: Logs one line for the operator.
+            on_fatal: Receives an error that stops the process. If None, it is raised in the loop.
+            on_reborn: Called when the unit was dropped from the layout. The process has stopped and
+                the folder has a new incarnation, for which the caller starts a new `UnitProcess`.
+            native: The Rust extension for the fast path, or None to use only Python.
+            source_towards: Returns the IP address from which this machine sends to an address. None
+                if the machine has only one address.
+            keys: The cluster keys, oldest first.
         """
         self._keys = keys
         self._keeper: KeyManager | None = None
@@ -200,41 +204,41 @@ class UnitProcess:
 
     @property
     def serves(self) -> bool:
-        """Whether the unit serves; else it only waits until the cluster has dropped it."""
+        """True if the unit serves; False if it only waits for the cluster to drop it."""
         return self._core is not None
 
     @property
     def core(self) -> StorageUnit:
-        """The unit's logic; there from `start` on, while it `serves`."""
+        """The unit's core. Available after `start`, if the unit `serves`."""
         assert self._core is not None
         return self._core
 
     @property
     def driver(self) -> Driver:
-        """What runs the core; there from `start` on."""
+        """The driver that runs the core. Available after `start`."""
         assert self._driver is not None
         return self._driver
 
     @property
     def identity(self) -> UnitIdentity:
-        """Whose folder it is; there from `start` on."""
+        """The identity stored in the data folder. Available after `start`."""
         assert self._identity is not None
         return self._identity
 
     @property
     def keeper(self) -> KeyManager:
-        """Its keys and their rules; there from `start` on."""
+        """The unit's cluster keys and key rules. Available after `start`."""
         assert self._keeper is not None
         return self._keeper
 
     def start(self) -> None:
-        """Recover what the folder holds, then serve; or, if it may not be served, wait.
+        """Recover from the data folder and serve, or wait to be dropped if data may be lost.
 
         Raises:
-            FolderError: The folder cannot be used as it is.
-            CorruptionError: What it holds cannot be used.
-            UsageError: It cannot run with the keys that it was given, or without any.
-            OSError: From the disk.
+            FolderError: The folder cannot be used in its current state.
+            CorruptionError: The folder's contents are damaged or belong to another cluster.
+            UsageError: The unit cannot run with the given keys, or needs one.
+            OSError: A disk operation failed.
         """
         identity = self._identity = read_identity(self._disk)
         self._version = identity_version(self._disk)
@@ -250,7 +254,7 @@ class UnitProcess:
             identity = self._identity = replace(identity, boot_id=self._boot_id, clean=False)
             write_identity(self._disk, identity, self._version)
         synced = identity.sync is SyncMode.ALWAYS
-        # To write to the page cache takes less than the notices that would have to follow.
+        # Writing to the page cache is cheaper than the notices that parallel persistence needs.
         parallel = self._settings.parallel_persist and synced
         settings = replace(self._settings, parallel_persist=parallel)
         store = recover_store(self._disk, identity, settings, self._native)
@@ -278,11 +282,11 @@ class UnitProcess:
         core.commit_directly(self._disk.descriptor, self._disk_thread)
 
     def _start_waiting(self) -> None:
-        """Serve nothing, and wait to be dropped: the machine may have lost acknowledged entries.
+        """Serve nothing and wait to be dropped: the machine may have lost acknowledged entries.
 
-        Rule `os-mode-starts-anew`: what it held last was in the page cache alone. To its peers it
-        is as dead, so no journal is read and no probe, seal or read answered; nothing is written
-        before it has left, so a restart finds the folder as this one did.
+        Rule `os-mode-starts-anew`: the newest entries were only in the page cache. The unit must
+        appear dead to its peers, so it reads no journal and answers no probe, seal or read. It
+        writes nothing until it has left the layout, so a restart finds the folder unchanged.
         """
         identity = self.identity
         if not self._settings.sequencers:
@@ -336,18 +340,18 @@ class UnitProcess:
         return task
 
     def kill(self) -> None:
-        """Stop at once; what is not committed is not."""
+        """Stop immediately. Uncommitted records are lost."""
         self._stop_helpers()
         if self._driver is not None:
             self._driver.stop()
 
     async def drain(self) -> None:
-        """Stop cleanly: commit what was appended, send what waited for it, say so on disk."""
+        """Shut down cleanly: commit pending records, send their replies, mark the folder clean."""
         self._stop_helpers()
         await self._drain()
         self._keep_old_versions_out()
         if self.serves and self.identity.sync is SyncMode.OS:
-            # Only a folder that is all on disk may be started under another boot.
+            # Only a fully synced folder may be started after a reboot.
             for name in self._disk.names():
                 self._disk.sync(name)
             self._disk.sync_folder()
@@ -415,12 +419,12 @@ class UnitProcess:
     # Registration.
 
     async def _register(self) -> None:
-        """Find out that the unit was left out, and come back as a new incarnation then."""
+        """Register until the unit has left the layout, then start a new incarnation."""
         core = self.core
         await self._return(await self._new_registrar().until_left(lambda: core.probed_at))
 
     async def _wait(self) -> None:
-        """Wait until the old incarnation has left, or never stood anywhere, and begin anew."""
+        """Wait until the old incarnation is in no layout, then start a new one."""
         await self._return(await self._new_registrar().until_dropped())
 
     def _new_registrar(self) -> Registrar:
@@ -433,20 +437,21 @@ class UnitProcess:
         return Unit(identity.unit, identity.incarnation, self._own_address())
 
     def _own_address(self) -> Address:
-        """Return where others find the unit, as far as it knows."""
+        """Return the address that the unit advertises."""
         if self._settings.advertise is not None:
             return self._settings.advertise
         bound, layout = self._datagrams.address, self._layout()
         if is_unspecified(bound) and layout is not None:
-            # That says nothing. But it was found before, by an address of the operator's.
+            # A wildcard address is useless to peers. Use the one that the operator gave the layout.
             listed = (unit.address for unit in layout.units if unit.id == self.identity.unit)
             return next((self._moved_to() or address for address in listed), bound)
         return bound
 
     def _moved_to(self) -> Address | None:
-        """Return where this machine is, if nobody finds the unit where it was before.
+        """Return the machine's current address, if no probe arrives at the layout's address.
 
-        By turns: where addresses are translated, only what an operator has said leads here.
+        The two addresses are tried alternately, because behind NAT only the address that the
+        operator configured reaches the unit.
         """
         if self.serves and self.core.probed_at is None:
             turn = int((self._loop.time() - self._began_at) / _PLACE_S)
@@ -454,7 +459,7 @@ class UnitProcess:
         return self._moved
 
     def _source(self) -> Address | None:
-        """Return the address from which replicas hear this unit."""
+        """Return the source address of this unit's datagrams to the replicas."""
         places = filter(None, map(self.driver.resolve, self._replicas()))
         if self._source_towards is None or (to := next(places, None)) is None:
             return None
@@ -462,7 +467,7 @@ class UnitProcess:
         return None if host is None else Address(host, self._datagrams.address.port)
 
     async def _return(self, bound: Offset | None) -> None:
-        """Become a new incarnation: the old one was left out, and may hold values that lost."""
+        """Start a new incarnation: the old one was dropped, and may hold superseded values."""
         identity = self.identity
         if bound is None:
             raise UnitRemovedError(
@@ -483,8 +488,8 @@ class UnitProcess:
         if self._housekeeping is not None:
             self._housekeeping.cancel()
         await self._drain()
-        # One file, so one step: from here on the bound holds, whatever happens.
-        # A folder that was used in this boot must not be taken for one of an earlier boot.
+        # Replacing the identity file is atomic, and from then on the bound survives any crash. A
+        # folder that was used in this boot must not be mistaken for one from an earlier boot.
         boot_id = identity.boot_id if identity.sync is SyncMode.ALWAYS else self._boot_id
         reborn = identity.with_new_incarnation(self._new_incarnation(), bound)
         self._identity = replace(reborn, boot_id=boot_id)

@@ -1,4 +1,7 @@
-"""Reads at the tail unit, filtered or not, which may wait; and Copy at any unit of a chain."""
+"""Handlers of Read and ReadFiltered at the tail unit, and of Copy at any unit of a chain.
+
+A Read that finds nothing may be parked until a value is stored or its wait expires.
+"""
 
 from __future__ import annotations
 
@@ -28,18 +31,18 @@ from .selection import LISTED_MAX, FastSelector, Selection, Selector
 from .state import ChainPosition
 
 _RECENT_REACH = 16
-"""Among recent entries a filtered Read looks at so many times `read_offsets_max`: that is cheap."""
+"""A filtered Read searches this many times `read_offsets_max` recent offsets, which is cheap."""
 
 
 _PYTHON_REACH_MAX = 8192
-"""Most recent offsets that a filtered Read passes over without the fast path: about 4 ms."""
+"""Most recent offsets that a filtered Read searches without the fast path: about 4 ms."""
 
 _SCAN_OFFSETS_MIN = 64
 """A Read is a scan if it starts more than this many offsets of the chain below the local tail."""
 
 
 def _follows(message: Read) -> bool:
-    """Tell whether a Read is answered part by part, as values come."""
+    """Return True if a Read follows the log: it receives one part for each new value."""
     return message.wait_ms > 0 and message.bytes_max > PART_BYTES_MAX
 
 
@@ -50,7 +53,7 @@ class Answering:
         self._context = context
         self._selector = Selector(context)
         self.fast_selector: FastSelector | None = None
-        """Set where the fast path is available."""
+        """Set if the fast path is available."""
         self.parked = parked
         """Reads that wait for a value."""
         # The fast path parks only Reads that expire no sooner than this timer is due.
@@ -72,9 +75,10 @@ class Answering:
         return message.end - message.offset > 1 and behind > _SCAN_OFFSETS_MIN * step
 
     def _admit(self, message: Read, sender: Address) -> ChainPosition | list[Effect]:
-        """Return the seat for a Read, or its refusal: only the tail unit shows values.
+        """Return the unit's chain position for a Read, or a refusal if it may not be served.
 
-        What the tail unit holds, the whole chain holds durably, so it can never be unread.
+        Only the tail unit serves Reads. Its values are durable on the whole chain, so a value that
+        was read is never lost or changed.
         """
         context = self._context
         refused = context.check_epoch(message, sender)
@@ -94,7 +98,7 @@ class Reads(Answering):
     """Handler of Read and Copy."""
 
     def read(self, message: Read, sender: Address, now: float) -> list[Effect]:
-        """Handle a Read when its turn comes."""
+        """Submit a Read to the scheduler, which serves it now or queues it."""
         kind = WorkKind.SCANS if self._is_scan(message) else WorkKind.SHORT_READS
         job = partial(self._read, message, sender, self.fast_selector)
         return self._context.scheduler.submit(kind, message, sender, job, now)
@@ -171,9 +175,10 @@ class Reads(Answering):
         return self._selector.answer(message, self._find(position, message), parked.sender)
 
     def _answer_and_hold(self, parked: ParkedRead, asked: Read, found: Selection) -> list[Effect]:
-        """Answer a Read, or a part of its range, with what was found there.
+        """Answer a Read, or a part of its range, with the selected offsets.
 
-        One that follows is held again for what comes next, as long as there is a next part.
+        A following Read is parked again for the next values, if its range and byte limit allow
+        another part.
         """
         message, until = parked.message, parked.until
         left = min(message.bytes_max, ENTRY_BYTES_MAX) - found.size
@@ -196,7 +201,7 @@ class Reads(Answering):
         return self._selector.answer(asked, found, parked.sender)
 
     def copy(self, message: Copy, sender: Address, now: float) -> list[Effect]:
-        """Handle a Copy when its turn comes: exactly these offsets, at any unit of their chain."""
+        """Submit a Copy to the scheduler. Any unit of the chain returns the listed offsets."""
         job = partial(self._copy, message, sender)
         return self._context.scheduler.submit(WorkKind.REPAIR, message, sender, job, now)
 
@@ -220,10 +225,10 @@ class Reads(Answering):
         return self._selector.answer(message, found, sender)
 
     def _for_its_head(self, offsets: tuple[Offset, ...], sender: Address) -> frozenset[Offset]:
-        """Return which tentative entries are asked for by the head of their chain.
+        """Return the tentative offsets among `offsets` whose chain head is the sender.
 
-        It alone may copy them: a head that cannot read what it held, and is told to take this
-        copy, decides by taking it. Nobody else may count on them.
+        Only the head may copy a tentative entry. A head that cannot read its own record, and is
+        told to adopt this copy, decides the offset by doing so. Nobody else may rely on the entry.
         """
         store, unit_state = self._context.store, self._context.unit_state
         found: set[Offset] = set()
@@ -240,9 +245,10 @@ class Reads(Answering):
         return self._selector.select(offsets, end, bytes_max, is_head=position.previous is None)
 
     def _offsets(self, position: ChainPosition, message: Read) -> tuple[range, Offset]:
-        """Return the offsets to examine for one reply, and where it ends if all of them fit.
+        """Return the offsets to examine for one reply, and the reply's end if all of them fit.
 
-        Readers act on the EMPTY of a tail unit that is also the head, so its doubt counts here.
+        Readers act on EMPTY from a tail unit that is also the head, so such a unit includes the
+        offsets that it has in doubt.
         """
         context = self._context
         horizon = context.store.horizon(is_head=position.previous is None)
@@ -261,7 +267,7 @@ class FilteredReads(Answering):
         self._streams = context.store.streams
 
     def read(self, message: ReadFiltered, sender: Address, now: float) -> list[Effect]:
-        """Handle a ReadFiltered when its turn comes."""
+        """Submit a ReadFiltered to the scheduler, which serves it now or queues it."""
         kind = WorkKind.FILTERED_SCANS if self._is_scan(message) else WorkKind.SHORT_READS
         job = partial(self._read, message, sender)
         return self._context.scheduler.submit(kind, message, sender, job, now)
@@ -276,7 +282,7 @@ class FilteredReads(Answering):
         return self._serve(ParkedRead(message, sender, until), only, self.fast_selector, now)
 
     def wake(self) -> None:
-        """Wake the parked Reads whose filter passes an entry just stored."""
+        """Wake the parked Reads whose filter matches an entry just stored."""
         for run in self._context.store.fresh:
             self._streams.wake(*run)
         self.parked.wake_requests(self._streams.take_woken())
@@ -310,13 +316,13 @@ class FilteredReads(Answering):
             has_end = message.end < OFFSET_MAX
             behind = None if has_end else self._wanted_behind(position, only, end)
             if behind is None and self._may_wait(parked, now):
-                # Below its start `RecentStreams` cannot tell whom an entry concerns.
+                # `RecentStreams` does not know the streams of entries below its start.
                 awaited = end if has_end or end < self._streams.start else None
                 self._streams.watch(message.request, only, awaited)
                 self.parked.put(parked)
                 self._timer.move()
                 return []
-        # What is left out may still wait for its fsync: a crash can make only junk of it.
+        # An omitted entry need not be synced yet: a crash can only turn it into junk.
         bytes_max = min(message.bytes_max, ENTRY_BYTES_MAX)
         found = self._selector.select(
             offsets, end, bytes_max, is_head=position.previous is None, only=only
@@ -348,7 +354,7 @@ class FilteredReads(Answering):
     def _recent(
         self, position: ChainPosition, message: Read, only: Filter, start: Offset, most: int
     ) -> tuple[list[Offset], Offset]:
-        """Return up to `most` recent offsets that pass a filter, and how far it searched."""
+        """Return up to `most` recent offsets that match a filter, and the end of the search."""
         context = self._context
         reach = context.settings.read_offsets_max * _RECENT_REACH
         if self.fast_selector is None:
@@ -364,9 +370,9 @@ class FilteredReads(Answering):
     def _look(
         self, position: ChainPosition, message: Read, only: Filter
     ) -> tuple[list[Offset], Offset]:
-        """Return the offsets that may have to be listed, and how far that is all of them.
+        """Return the offsets that the reply may have to list, and the end of the range covered.
 
-        Rule `filter-stops-at-empty`: the reader takes what is not listed for unwanted, for ever.
+        Rule `filter-stops-at-empty`: the reader permanently skips every offset that is not listed.
         """
         context = self._context
         unit_state = context.unit_state
@@ -388,7 +394,7 @@ class FilteredReads(Answering):
     def _look_at_each(
         self, position: ChainPosition, message: Read, start: Offset
     ) -> tuple[list[Offset], Offset]:
-        """Do that among older entries, each of which must be read to tell its streams."""
+        """Return candidates among older entries, whose streams are known only once read."""
         context = self._context
         offsets: list[Offset] = []
         room = min(message.bytes_max, ENTRY_BYTES_MAX)
@@ -404,7 +410,7 @@ class FilteredReads(Answering):
         return offsets, message.end
 
     def _wanted_behind(self, position: ChainPosition, only: Filter, empty: Offset) -> Offset | None:
-        """Return where a wanted entry is held behind an EMPTY offset, which is a hole then."""
+        """Return the first matching entry's offset after an EMPTY offset, which is then a hole."""
         store = self._context.store
         wanted = self._streams.matching(only, empty, OFFSET_MAX, LISTED_MAX)
         return next((o for o in wanted if position.holds(o) and store.state(o) is State.DATA), None)

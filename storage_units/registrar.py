@@ -22,25 +22,25 @@ from corfu.types import Address, Epoch, Offset
 from .settings import UnitSettings
 
 _UNREACHED_S = 15.0
-"""A unit that no replica has probed for so long after its start says so."""
+"""A unit logs a warning if no replica has probed it within this time after its start."""
 
 _TELL_ALL_S = 60.0
-"""So long a unit that has started tries to tell each replica where it is, one after the other."""
+"""For this long after its start, a unit keeps trying to register with every replica in turn."""
 
 
 def unclaimed(members: Mapping[Address, bool], replicas: int) -> bool:
-    """Tell whether a majority of the replicas say that the layout does not list a unit.
+    """Return True if a majority of replicas replied, and none has the unit in its layout.
 
     Args:
-        members: What each replica that answered said: whether the layout lists it.
-        replicas: How many replicas there are.
+        members: For each replica that replied, whether its layout lists the unit.
+        replicas: The number of replicas.
     """
-    # One that says "listed" may know a newer layout than all others.
+    # A single replica that lists the unit may know a newer layout than all the others.
     return not any(members.values()) and len(members) > replicas // 2
 
 
 class Registrar:
-    """Registers one incarnation of a unit. Decides nothing: tells what became of it."""
+    """Registers one incarnation of a unit with the replicas, and reports when it has left."""
 
     def __init__(
         self,
@@ -51,14 +51,14 @@ class Registrar:
         replicas: Callable[[], tuple[Address, ...]],
         log: Callable[[str], None],
     ) -> None:
-        """Make a registrar.
+        """Create a registrar.
 
         Args:
-            driver: Asks for it.
-            settings: Intervals.
-            own: Returns who and where the unit is.
-            replicas: Returns the replicas as they are known now.
-            log: Takes a line for an operator.
+            driver: Sends the requests.
+            settings: Registration intervals.
+            own: Returns the unit's id, incarnation and address.
+            replicas: Returns the addresses of the currently known replicas.
+            log: Logs one line for the operator.
         """
         self._driver = driver
         self._settings = settings
@@ -74,13 +74,13 @@ class Registrar:
         self._told_unreached = False
 
     async def until_left(self, probed_at: Callable[[], float | None]) -> Offset | None:
-        """Register a unit that serves, now and then, until a replica says that it left.
+        """Register a serving unit periodically, until a replica reports that it has left.
 
         Args:
-            probed_at: Returns when a replica last probed the unit; None: never.
+            probed_at: Returns the time of the last probe, or None if there was none.
 
         Returns:
-            The offset below which what it wrote counts; None: nothing does.
+            The offset below which the unit's records remain valid, or None if none are.
         """
         while True:
             answer = await self._ask()
@@ -97,10 +97,10 @@ class Registrar:
                 await self._driver.sleep(self._settings.register_s)
 
     async def until_dropped(self) -> Offset | None:
-        """Register a unit that answers nobody, until its incarnation can do no more harm.
+        """Register a unit that must not serve, until its incarnation is out of the layout.
 
         Returns:
-            The offset below which what it wrote counts; None: nothing does.
+            The offset below which the unit's records remain valid, or None if none are.
         """
         driver, settings = self._driver, self._settings
         since = driver.now()
@@ -115,9 +115,9 @@ class Registrar:
                 if reply.left:
                     return reply.bound
                 members[replica] = reply.member
-                # A spare leaves no layout, so nobody will ever say that it left. No entry depends
-                # on it; and a majority that lags behind the layout that took it in costs only
-                # what the folder holds: this incarnation is served by nobody, whatever they say.
+                # A spare is in no layout, so no replica will ever report that it left, and no entry
+                # depends on it. If the majority lags behind a layout that added the unit, only the
+                # folder's contents are lost: this incarnation never serves again in either case.
                 said = {at: listed for at, listed in members.items() if at in self._members}
                 if unclaimed(said, len(self._members)):
                     return Offset(0)
@@ -133,7 +133,7 @@ class Registrar:
             await driver.sleep(settings.register_s)
 
     async def _ask(self) -> tuple[Address, Registered | Rejected] | None:
-        """Ask the next replica; None, a moment later, if it gives no answer."""
+        """Send a Register to the next replica. Return None, after a pause, if there is no reply."""
         driver, settings = self._driver, self._settings
         replicas = self._candidates()
         if not replicas:
@@ -146,13 +146,13 @@ class Registrar:
             message = Register(driver.new_request(), own)
             reply = await driver.ask(to, message, settings.register_s)
         except UnansweredError:
-            # The next one may answer; nothing depends on it yet.
+            # Try the next replica soon. Nothing depends on this registration yet.
             await driver.sleep(settings.register_s / 4)
             return None
         if isinstance(reply, Registered) and reply.epoch >= self._members_as_of:
             self._members, self._members_as_of = reply.replicas, reply.epoch
         if isinstance(reply, Rejected) and is_unspecified(own.address):
-            # It is in no layout, and nobody could ever put it into one.
+            # The unit is in no layout, and cannot be added to one without a reachable address.
             raise UsageError(reply.detail)
         if isinstance(reply, Registered | Rejected):
             self._told_to.add(to)
@@ -161,20 +161,20 @@ class Registrar:
         return None
 
     def _candidates(self) -> tuple[Address, ...]:
-        """Return whom to ask: the members as last told, then those known otherwise.
+        """Return the replicas to ask: those in the latest reply first, then other known ones.
 
-        Each of those may have been replaced since this unit last stood in a layout; one that is
-        left tells of the others.
+        The latter may have been replaced since this unit was last in a layout. Any remaining
+        replica reports the addresses of the current ones.
         """
         return tuple(dict.fromkeys((*self._members, *self._replicas())))
 
     async def _believe(self, probed_at: Callable[[], float | None], *, member: bool) -> None:
-        """Wait until it is time to register again: at once when no replica knows this unit."""
+        """Wait until the next registration is due, which is soon if no replica knows the unit."""
         settings, driver = self._settings, self._driver
         since = driver.now()
         if (probed_at() is None and not member) or not self._told_all():
-            # A follower may have answered, and only the leader makes a new unit known. And any may
-            # come to lead, and look for the unit where it was before.
+            # The reply may have come from a follower, but only the leader records a new unit. Also,
+            # any replica may become leader, and would look for the unit at its old address.
             await driver.sleep(settings.register_s / 4)
             return
         while driver.now() - since < settings.register_again_s:
@@ -186,12 +186,12 @@ class Registrar:
                 return
 
     def _told_all(self) -> bool:
-        """Tell whether each replica knows where the unit is, but for those that are away."""
+        """Return True if every replica has replied, or the time to try them all has passed."""
         tried_s = self._driver.now() - self._began_at
         return tried_s >= _TELL_ALL_S or self._told_to.issuperset(self._members)
 
     def _tell_unreached(self, probed_at: float | None) -> None:
-        """Log, once, that replicas answer this unit but have never asked it anything."""
+        """Log once that replicas reply to this unit but have never probed it."""
         late = self._driver.now() - self._began_at >= _UNREACHED_S
         if probed_at is None and late and not self._told_unreached:
             self._told_unreached = True
@@ -201,7 +201,7 @@ class Registrar:
             )
 
     def _tell(self, reply: Registered | Rejected) -> None:
-        """Log what a registration brought up, once for each change."""
+        """Log the outcome of a registration, once for each change."""
         before, self._told = self._told, reply
         if isinstance(reply, Rejected):
             if not isinstance(before, Rejected) or before.detail != reply.detail:

@@ -1,9 +1,9 @@
-"""Scrub: all that is on disk is read again and checked, now and then, before somebody needs it.
+"""Scrub: periodically rereads and verifies the disk, to find damage before a reader does.
 
-A pass looks at the index files first, then at every record that the index in memory names, block
-by block. What it finds is treated as if a request had met it; nothing is repaired here but what
-this unit knows for certain by itself. The small records (seals, marks, layouts) need no pass: only
-the newest file's opening counts, and that is written anew with each file.
+A pass checks the index files first, then every record in the in-memory index, block by block.
+Damage is treated as if a request had found it. The scrub itself repairs only values that this unit
+knows for certain. Control records (seals, marks, layouts) need no pass: only the copy at the start
+of the newest journal file matters, and each new file rewrites it.
 """
 
 from __future__ import annotations
@@ -37,24 +37,24 @@ from .index import (
 )
 
 _FIRST_AFTER_S = 60.0
-"""A process that just started has other things to do; and one that crash-loops, too."""
+"""Delay of the first pass, so that it does not burden a starting or crash-looping process."""
 
 _STEP_BYTES = 256 << 10
 _STEP_RECORDS = 128
-"""Most that is read and checked at once: one or two milliseconds of a request's waiting."""
+"""Limits of one step, which delays requests by one or two milliseconds."""
 
 _RECORD_COST_BYTES = 4096
-"""What a record counts for beside its bytes: many small ones cost time, not bandwidth."""
+"""Charged per record in addition to its size: small records cost CPU time, not bandwidth."""
 
 _BUSY_S = 0.05
 """A step is postponed by this long while requests are waiting."""
 
 _LISTED_MAX = 1000
-"""Most damaged offsets listed in one answer."""
+"""Most damaged offsets listed in one reply."""
 
 
 class Scrubbing:
-    """The pass under way, and what the passes found."""
+    """Runs rate-limited scrub passes, in the background or on request, and reports progress."""
 
     def __init__(self, context: UnitContext, timers: Timers) -> None:
         self._context = context
@@ -71,15 +71,15 @@ class Scrubbing:
         self._opened: set[int] = set()
         self._waiting = False
         self._timer = timers.add(self._tick)
-        """When the next step is due: never while one is under way, or before the first epoch."""
+        """Timer of the next step. It is unset during a step and before the first epoch."""
 
     def installed(self, now: float) -> None:
-        """Note that an epoch begins: from the first one on, passes are made."""
+        """Schedule the first pass when the first layout is installed."""
         if self._timer.at == math.inf and not self._waiting:
             self._timer.set(now + min(_FIRST_AFTER_S, self._context.settings.scrub_rest_s))
 
     def _tick(self, now: float) -> list[Effect]:
-        """Begin a pass, or take its next step."""
+        """Start a pass, or run its next step."""
         if self._context.scheduler.is_congested:
             # Rule `scrub-gives-way`.
             self._timer.set(now + _BUSY_S)
@@ -95,10 +95,10 @@ class Scrubbing:
         return self._step(now)
 
     def scrub(self, message: Scrub, sender: Address, now: float) -> list[Effect]:
-        """Handle a Scrub: begin a pass now if that is asked for, and say how far it is."""
+        """Handle a Scrub: start a pass if requested, and reply with the progress."""
         effects: list[Effect] = []
         if message.start and message.request != self._asked_by:
-            # Anew, even if a pass is under way: what that one has looked at may be damaged since.
+            # Restart a running pass: records that it has checked may have been damaged since.
             self._asked_by = message.request
             self._begin(asked=True)
             if not self._waiting:
@@ -126,7 +126,7 @@ class Scrubbing:
         )
 
     def _bytes_total(self) -> int:
-        """Return what the pass will have checked: a guess from what it has, exact at its end."""
+        """Return the total bytes of the pass: an estimate while it runs, and exact at its end."""
         left = len(self._blocks)
         if not self._running or not left:
             return self._bytes_done
@@ -166,7 +166,7 @@ class Scrubbing:
         return self._end(now)
 
     def _pause(self, size: int, records: int, now: float) -> None:
-        """Let the time pass that a step may take; then the next one is due."""
+        """Schedule the next step after the time that the rate limit allots to this one."""
         settings = self._context.settings
         rate = settings.scrub_asked_bytes_s if self._asked else settings.scrub_bytes_s
         self._waiting = False
@@ -176,7 +176,7 @@ class Scrubbing:
     # Index files.
 
     def _read_index(self, serial: int) -> list[Effect]:
-        # An index takes less than the records that it names, whatever their size.
+        # An index file is smaller than the records that it lists, whatever their size.
         length = 2 * self._context.settings.journal_file_bytes
 
         def then(files: Sequence[bytes | None], now: float) -> list[Effect]:
@@ -193,7 +193,7 @@ class Scrubbing:
     def _take_index(self, serial: int, data: bytes | None) -> None:
         unit_state, files = self._context.unit_state, self._context.store.files
         if serial not in files.indexed:
-            # Its journal file was freed meanwhile.
+            # Its journal file was deleted meanwhile.
             return
         if data is None:
             self._context.log(f"{index_name(serial)} is missing: it is written again")
@@ -204,19 +204,19 @@ class Scrubbing:
             )
         else:
             return
-        # What belongs into it is found on the way through the index in memory.
+        # The new file's contents are collected while the pass walks the in-memory index.
         self._renewed[serial] = FileContents()
 
     # Records.
 
     def _next_offsets(self, number: int) -> list[Offset]:
-        """Return what to check next in a block, from where the last step ended."""
+        """Return the next offsets to check in an index block, continuing from the last step."""
         store = self._context.store
         offsets, cells = store.index.block(number) or (range(0), ())
         found: list[Offset] = []
         junk: set[int] = set()
         size = 0
-        # The block may have got more cells since the last step.
+        # The block may have gained cells since the last step.
         first = bisect_left(offsets, self._at)
         for offset, cell in zip(map(Offset, offsets[first:]), cells[first:], strict=True):
             if cell and self._is_on_disk(offset, cell) and cell not in junk:
@@ -225,17 +225,17 @@ class Scrubbing:
                     break
                 found.append(offset)
                 if cell & STATE_MASK == State.JUNK:
-                    # One record for many offsets.
+                    # One junk record covers many offsets, so it is checked only once.
                     junk.add(cell)
             self._at = offset + 1
         return found
 
     def _is_on_disk(self, offset: Offset, cell: int) -> bool:
-        """Tell whether an offset's record must be readable: it counts, and is committed."""
+        """Return True if an offset's record must be readable: it is live and committed."""
         store, state = self._context.store, cell & STATE_MASK
         if state not in (State.DATA, State.JUNK) or offset < store.unit_state.trim_mark:
             return False
-        # What it stands in no chain for, a unit gives nobody; a rebuild compares it first.
+        # A unit serves no offsets outside its chains, and a rebuild verifies them before reuse.
         if store.unit_state.is_lost(offset) or store.unit_state.chain_position_of(offset) is None:
             return False
         return store.others_durable if state == State.JUNK else not store.memory.pending(offset)
@@ -255,9 +255,9 @@ class Scrubbing:
         return self._context.loads.start(offsets, then, keep_names=False, fresh=self._is_new)
 
     def _is_new(self, serial: int) -> bool:
-        """Tell whether a pass comes to a finished file for the first time.
+        """Return True the first time that this pass reads a finished journal file.
 
-        Then what the system keeps of it in memory is dropped, or only that would be checked.
+        The file is then evicted from the page cache; otherwise only the cached copy is checked.
         """
         if serial in self._opened or not self._context.store.files.is_finished(serial):
             return False
@@ -265,7 +265,7 @@ class Scrubbing:
         return True
 
     def _take_damage(self, offset: Offset, cell: int) -> None:
-        """Heal what needs nobody else; what does was made DAMAGED when it was read."""
+        """Repair a damaged record locally if possible. Reading has marked an entry DAMAGED."""
         store = self._context.store
         if cell & STATE_MASK != State.JUNK:
             self._rescue(offset)
@@ -273,9 +273,10 @@ class Scrubbing:
             self._renew_junk(offset, cell)
 
     def _rescue(self, offset: Offset) -> None:
-        """Store a damaged entry again if it is still in memory, whole.
+        """Store a damaged entry again if an intact copy is still in memory.
 
-        Safe in any role and epoch: it is what this unit stored here, nothing is decided anew.
+        This is safe at any chain position and in any epoch: it is the value that this unit stored
+        here, so no new decision is made.
         """
         store = self._context.store
         held = store.memory.entry(offset)
@@ -288,10 +289,10 @@ class Scrubbing:
             store.put_data(offset, epoch, name.entry_id, name.digest, held.entry)
 
     def _renew_junk(self, offset: Offset, cell: int) -> None:
-        """Write the record of junk again, for the block's offsets that it stands for.
+        """Rewrite a damaged junk record, for the offsets of this block that it covers.
 
-        The index knows it from that record, or from a sound index file: it is decided, and to
-        say it once more decides nothing.
+        The index learned of the junk from that record or from an intact index file. The value is
+        already decided, so recording it again decides nothing.
         """
         store, place = self._context.store, cell_location(cell)
         block = store.index.block(offset // INDEX_BLOCK_OFFSETS)

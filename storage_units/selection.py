@@ -38,10 +38,10 @@ _FAST_ENTRIES_PER_US = 2
 
 
 class Selection(Struct, frozen=True):
-    """What one reply will list: offsets in order, how many bytes they take, and where it ends.
+    """The offsets that one reply will list, in order, with the reply's size and end offset.
 
-    `hot` are the entries in memory, kept from now on: the cache may drop them before the `cold`
-    ones are read.
+    `hot` keeps the entries that were in memory, because the cache may evict them while the `cold`
+    offsets are read from disk.
     """
 
     offsets: tuple[Offset, ...]
@@ -51,11 +51,11 @@ class Selection(Struct, frozen=True):
     cold: tuple[Offset, ...]
     durable: bool
     tentative: frozenset[Offset] = frozenset()
-    """Offsets whose tentative entries the asker may copy."""
+    """Offsets whose tentative entries the requester may copy."""
     only: Filter | None = None
-    """Leaves out some of the offsets, once their entries are read."""
+    """Filter to apply once the entries have been read."""
     behind: Offset | None = None
-    """A wanted entry beyond `end`; see `ReadFiltered`."""
+    """Offset of a matching entry beyond `end`; see `ReadFiltered`."""
 
 
 def _passes(entry: Entry, only: Filter) -> bool:
@@ -85,7 +85,7 @@ class FastSelector:
     def select(
         self, message: Read, offsets: Sequence[int], end: Offset, only: Filter | None = None
     ) -> _native.Selection | None:
-        """Select what fits in one reply; return None if anything is unusual or nothing is there."""
+        """Select what fits in one reply. Return None if it is empty or Python must build it."""
         unit_state, damage = self._context.unit_state, self._context.store.damage
         if not offsets or message.offset < unit_state.trim_mark:
             return None
@@ -152,7 +152,7 @@ class FastSelector:
 
 
 class Selector:
-    """Builds replies in Python: the fallback of `FastSelector`, and every unusual case."""
+    """Builds replies in Python: the fallback of `FastSelector`, which covers all cases."""
 
     def __init__(self, context: UnitContext) -> None:
         self._context = context
@@ -203,14 +203,14 @@ class Selector:
         return Selection(tuple(listed), total, end, hot, tuple(cold), durable, tentative, only)
 
     def answer(self, message: Read | Copy, found: Selection, sender: Address) -> list[Effect]:
-        """Send what was found, after reading from disk what is not in memory."""
+        """Send the selected entries, after reading from disk those that are not in memory."""
         context = self._context
         if not found.cold:
             return self._replies(message, found, found.hot, sender)
 
         def then(values: Mapping[Offset, StoredEntry], _: float) -> list[Effect]:
-            # In the epoch that admitted it, whatever was sealed meanwhile: values are final, and
-            # what was EMPTY then is only a hint.
+            # Reply in the epoch that admitted the request, even if it was sealed meanwhile: values
+            # are final, and EMPTY is only a hint.
             return self._replies(message, found, {**found.hot, **values}, sender)
 
         return context.loads.start(found.cold, then, keep_names=False)
@@ -222,11 +222,11 @@ class Selector:
         values: Mapping[Offset, StoredEntry],
         sender: Address,
     ) -> list[Effect]:
-        """Return the answer, in one message or in parts.
+        """Return the reply, as one message or in parts.
 
-        Parts follow each other without gap, and each leaves in one burst, for nothing but the
-        fragments of a larger body is acknowledged. The last one reaches the end that was asked
-        for; an answer that stops before says so by one more part, without length.
+        Parts cover consecutive ranges. Each is sent as one burst, because only the fragments of a
+        larger body are acknowledged. The last part reaches the requested end; a reply that stops
+        earlier indicates this with an extra, empty part.
         """
         cost_us = 2 * _ENTRY_US * len(found.offsets) + _KILOBYTE_US * found.size / 1024
         self._context.scheduler.charge(cost_us)
@@ -256,7 +256,7 @@ class Selector:
             parts.append((end, end, []))
         mark = self._context.unit_state.trim_mark
         request, epoch = message.request, message.epoch
-        # Nothing is read from a record that waits for its fsync: then the reply waits, too.
+        # If a listed record still awaits its fsync, the reply waits for it too.
         ordered = not found.durable
         burst = _asks_for_burst(message)
         return [
@@ -270,7 +270,7 @@ class Selector:
         values: Mapping[Offset, StoredEntry],
         tentative: frozenset[Offset],
     ) -> Entry | None:
-        """Return how the reply lists an offset now; None if it was trimmed meanwhile."""
+        """Return the reply's item for an offset's current state, or None if it was trimmed."""
         store = self._context.store
         state = store.state(offset)
         if offset in tentative and offset in store.tentative:
@@ -281,12 +281,13 @@ class Selector:
                 if held is not None:
                     name = held.name
                     return Entry(offset, state, name.entry_id, name.digest, held.entry)
-                # Repaired while the reply was being read: the reader comes again.
+                # Repaired while the other entries were being read. The reader will retry.
                 return Entry(offset, State.DAMAGED, JUNK_ID, Digest(0), b"")
             case State.JUNK | State.LOST:
                 return Entry(offset, state, JUNK_ID, Digest(0), b"")
             case State.DAMAGED | State.EMPTY:
-                # It was listed, so EMPTY means the doubt of a head that cannot name it.
+                # The offset was selected, so EMPTY means that a head has it in doubt, without an
+                # id.
                 name = store.damaged_name(offset) or JUNK_NAME
                 return Entry(offset, State.DAMAGED, name.entry_id, name.digest, b"")
             case State.TRIMMED:

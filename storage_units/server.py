@@ -1,4 +1,4 @@
-"""The `corfu-storage` command: formats a data folder, and runs a unit on it."""
+"""The `corfu-storage` command, which formats a data folder or runs a unit on it."""
 
 from __future__ import annotations
 
@@ -70,7 +70,7 @@ With keys, give both commands --key cluster.key, and leave out --cluster.
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
-    """Run the command; returns the exit status."""
+    """Run the command and return its exit status."""
     occupy_standard_streams()
     options = _parser().parse_args(arguments)
     if options.command == "format":
@@ -81,7 +81,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
 
 
 def _ending(options: argparse.Namespace, log: ServerLog | None, work: Callable[[], int]) -> int:
-    """Return the exit status of `work`, also where it raises what it is documented to."""
+    """Run `work` and return its exit status, or the status for the expected error it raises."""
     try:
         return work()
     except UnitRemovedError as error:
@@ -244,12 +244,12 @@ def _cluster_id(text: str) -> ClusterId:
 
 
 def _listen(text: str) -> Address:
-    """Read HOST:PORT, where to listen; port 0 takes any free one."""
+    """Parse the HOST:PORT to listen on. Port 0 selects any free port."""
     return _read(partial(parse_server_address, port_min=0), text)
 
 
 def _reachable(text: str) -> Address:
-    """Read HOST:PORT, where others are to find the unit."""
+    """Parse a HOST:PORT at which other processes can reach the unit."""
     return _read(parse_reachable, text)
 
 
@@ -297,7 +297,7 @@ def _format(options: argparse.Namespace) -> int:
 
 @contextlib.contextmanager
 def _locked(folder: Path) -> Iterator[None]:
-    """Keep every other process off the folder of a unit."""
+    """Lock a unit's data folder against other processes."""
     if not folder.is_dir():
         raise FolderError("no such folder; `corfu-storage format` makes one")
     with locked(folder, FolderError("in use by another process")):
@@ -311,18 +311,18 @@ def _start(options: argparse.Namespace, log: ServerLog) -> int:
     options.keys = find_cluster_keys(options.key, log.write_line)
     boot_id = _BOOT_ID.read_text().strip() if _BOOT_ID.exists() else ""
     with _locked(folder), asyncio.Runner(loop_factory=new_loop) as runner:
-        # A unit that the layout left out goes on in place, as a new incarnation.
+        # A unit that was dropped from the layout restarts in this process, as a new incarnation.
         while (status := runner.run(_serve(options, boot_id, log))) is None:
             pass
         return status
 
 
 class _Reborn(Exception):  # noqa: N818 - no failure
-    """The folder has a new incarnation; the unit is to be started again on it."""
+    """Signals that the folder has a new incarnation, and the unit must be started again."""
 
 
 async def _serve(options: argparse.Namespace, boot_id: str, log: ServerLog) -> int | None:
-    """Run the unit to its end; returns the exit status, None to run it again."""
+    """Run the unit until it stops. Return the exit status, or None to run it again."""
     loop = asyncio.get_running_loop()
     try:
         datagrams = await bind_udp(
@@ -362,11 +362,11 @@ async def _serve(options: argparse.Namespace, boot_id: str, log: ServerLog) -> i
         datagrams.close()
         worker.close()
         raise
-    # What recovery made stays; going through it again and again would only cost pauses.
+    # The recovered objects are long-lived, so scanning them repeatedly would only cause pauses.
     gc.freeze()
     identity = process.identity
     idle = "" if process.serves else ", serving nothing until the cluster has dropped it"
-    # Who waits for this line looks at its start and at the address at its end.
+    # Programs that wait for this line match its prefix and the address at its end.
     log.announce(
         f"ready: unit {identity.unit} of cluster {identity.cluster.hex()} "
         f"since {log.now()} at {datagrams.address}{idle}"
@@ -384,7 +384,7 @@ async def _serve(options: argparse.Namespace, boot_id: str, log: ServerLog) -> i
         disk.close()
         return None
     if isinstance(failure, OSError):
-        # Never tried again: after a failed sync the system may call the lost pages clean.
+        # Never retry: after a failed sync, the kernel may treat the lost pages as clean.
         return _complain(
             f"{options.folder}: it cannot be written: {failure}", STATUS_DISK_FAILED, log
         )

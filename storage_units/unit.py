@@ -1,8 +1,8 @@
-"""The storage unit: one synchronous core that takes messages and time, and returns effects.
+"""Core of a storage unit: a synchronous state machine from messages and time to effects.
 
-The order of `handle` calls is the queue: Writes, fills, reads and seals take their turn in it, and
-every check is made at that turn. What a handler notes in memory runs ahead of the disk; the replies
-that tell of it are ordered, so the driver sends them when the journal has committed it.
+Writes, fills, reads and seals are processed one at a time, and every check is made when the request
+is processed. A handler updates memory before the journal has committed the change. Replies that
+depend on the change are marked as ordered, so the driver sends them after the commit.
 """
 
 from __future__ import annotations
@@ -81,20 +81,21 @@ if TYPE_CHECKING:
     from corfu.fastpath._native import DiskThread, FastPathHandler
 
 _STEP_PAUSE_S = 0.02
-"""Between two steps of forgetting what was trimmed, or of a search: requests get their turn."""
+"""Pause between steps of reclaiming trimmed offsets or searching for gaps, for requests to run."""
 
 
 _FOLLOWER_US = 30
 """Estimated cost of serving one woken Read in Python, without its entries."""
 
 Take = Callable[[Any, Address, float], list[Effect]]
-"""Takes a message of one kind, its sender and the time."""
+"""Handler of one message type. Takes the message, its sender and the current time."""
 
 
 class StorageUnit:
-    """One unit's logic. Made from what recovery found; see `corfu.runtime.driver` for its use.
+    """State machine of one storage unit, which dispatches messages to its handlers.
 
-    `free_bytes` is to be set, from time to time, to what the file system would still take.
+    It is built from the recovered store, and run by `corfu.runtime.driver`. The caller must
+    periodically set `free_bytes` to the free space of the file system.
     """
 
     def __init__(
@@ -109,12 +110,13 @@ class StorageUnit:
         """Start serving from `store`.
 
         Args:
-            store: What recovery made.
-            settings: Bounds and intervals.
-            session: 16 bytes that no other process has. Part of this unit's own request ids, and
-                in its answers to probes, so that a seal can be for this process alone.
-            log: Takes alarms, a line each.
-            native: The compiled module, whose parts are then used, and do the plain case.
+            store: The recovered store.
+            settings: Limits and intervals.
+            session: 16 bytes that are unique to this process. They are part of the unit's own
+                request ids and of its replies to probes, so that a seal can be valid for this
+                process only.
+            log: Logs one line for the operator.
+            native: The Rust extension, which provides the fast path and its data structures.
         """
         scheduler = self._scheduler = Scheduler(
             WorkLimits(settings.turn_us, settings.queued_max, settings.loads_max)
@@ -129,7 +131,7 @@ class StorageUnit:
         self._step_at = 0.0
         self._step_timer = timers.add(self._step, self._step_deadline, early=True)
         self._damaged = bool(store.damage.offsets)
-        """Whether anything was known to be damaged after the last event."""
+        """True if any offset was known to be damaged after the last event."""
         parts = native or memory
         self._notices = NoticeHandler(
             context, self._copier, parts.Confirmations(), parts.EarlyNotices()
@@ -164,27 +166,27 @@ class StorageUnit:
         """True while a step that serves woken Reads is queued."""
         self._commits_at_rest = -1
         self.resting = False
-        """Whether nothing was stored between the last two calls of `maintain`."""
+        """True if nothing was stored between the last two calls of `maintain`."""
         self.probed_at: float | None = None
-        """When a replica last probed this unit: a layout, or the list of spares, has it."""
+        """Time of the last probe. Replicas probe the units of the layout and the spares."""
         self.disk_bytes = 0
-        """The size of the file system, as last set."""
+        """Size of the file system, as last set by the caller."""
         self.ignored = 0
-        """Messages that no unit takes: late replies, and what was sent to the wrong process."""
+        """Number of messages without a handler: late replies and misdirected messages."""
 
     @property
     def journal(self) -> Journal:
-        """What the driver commits."""
+        """The journal that the driver commits."""
         return self._store.journal
 
     @property
     def store(self) -> Store:
-        """What the unit holds."""
+        """The unit's entries and durable state."""
         return self._store
 
     @property
     def free_bytes(self) -> int:
-        """What the file system would still take, as last set."""
+        """Free space of the file system, as last set by the caller."""
         return self._context.free_bytes
 
     @free_bytes.setter
@@ -193,7 +195,7 @@ class StorageUnit:
 
     @property
     def deadline(self) -> float | None:
-        """When `tick` is due; None if nothing waits for time."""
+        """Time at which `tick` is due, or None if no timer is set."""
         return self.timers.deadline
 
     @property
@@ -208,7 +210,7 @@ class StorageUnit:
 
     @property
     def fast_handler(self) -> FastPathHandler | None:
-        """What takes plain messages by itself; None without the compiled module."""
+        """The fast path's message handler, or None without the Rust extension."""
         return None if self._fast_path is None else self._fast_path.fast_handler
 
     def counts(self, now: float) -> dict[str, int]:
@@ -225,43 +227,47 @@ class StorageUnit:
         }
 
     def active_handler(self) -> FastPathHandler | None:
-        """Return `fast_handler` if anything is plain just now."""
+        """Return `fast_handler` if the fast path may handle messages now, otherwise None."""
         return None if self._fast_path is None else self._fast_path.now()
 
     def commit_directly(
         self, descriptor: Callable[[str], int] | None, thread: DiskThread | None = None
     ) -> None:
-        """Let the compiled path begin commits by itself.
+        """Allow the fast path to start journal commits itself.
 
         Args:
-            descriptor: Opens a journal file for it; None: `begun` has what is to be carried out.
-            thread: Writes and syncs; None: what is written counts as durable.
+            descriptor: Returns the descriptor of a journal file. If None, the caller executes the
+                disk operations that `begun` returns.
+            thread: Writes and syncs the commits. If None, data counts as durable once written.
         """
         if self._fast_path is not None:
             self._fast_path.commit_directly(descriptor, thread)
 
     def wait_for_rules(self, *, waits: bool) -> None:
-        """Take only what a leader begins an epoch with, or all again: rule `rules-come-first`."""
+        """Restrict the unit to probes, seals, pings and key messages, or lift the restriction.
+
+        Rule `rules-come-first`: a leader needs only these to begin an epoch and send the key rules.
+        """
         first = (Probe, Seal, Ping, Pong, SetKeyRules, GetKeyUses)
         self._takers = {
             kind: take for kind, take in self._table().items() if not waits or kind in first
         }
 
     def take_commit_operations(self) -> tuple[DiskOperation, ...]:
-        """Return what carries out a commit that `active_handler` has begun; () if nobody is to."""
+        """Return the disk operations, if any, left to the caller by a fast-path commit."""
         return () if self._fast_path is None else self._fast_path.take_commit_operations()
 
     def after_fast_path(self, now: float) -> list[Effect]:
-        """Wake who waits for what `active_handler` has stored and could not tell by itself."""
+        """Wake the Reads that wait for entries which the fast path stored but did not send."""
         if self._fast_path is None or not self._fast_path.has_fresh:
             return []
         self._begin()
         return self._finish([], now)
 
     def handle(self, message: Message, sender: Address, now: float) -> list[Effect]:
-        """Take a message at its turn."""
+        """Handle one message and return its effects."""
         self._begin()
-        # A table: a unit takes twenty kinds, and to compare with each takes longer than the work.
+        # With twenty message types, comparing against each would take longer than handling it.
         take = self._takers.get(type(message))
         if take is None:
             self.ignored += 1
@@ -269,7 +275,7 @@ class StorageUnit:
         return self._finish(take(message, sender, now), now)
 
     def fetched(self, ticket: int, data: bytes | None, now: float) -> list[Effect]:
-        """Take what a `Fetch` has read; None if it cannot be read."""
+        """Handle the result of a `Fetch`; `data` is None if the read failed."""
         self._begin()
         return self._finish(self._loads.fetched(ticket, data, now), now)
 
@@ -279,50 +285,50 @@ class StorageUnit:
         return self._finish(self._scheduler.run(now), now)
 
     def tick(self, now: float) -> list[Effect]:
-        """Do what is due."""
+        """Run the timers that are due."""
         self._begin()
         return self._finish(self.timers.run_due(now), now)
 
     def durable(self, now: float) -> list[Effect]:
-        """Do what waits for a commit; to be called after each one."""
+        """Send the notices that waited for a commit. Must be called after each commit."""
         if self.resting and self._store.journal.commits_done != self._commits_at_rest:
             self._successor_monitor.set_idle(False)
         if self._fast_path is None and not self._notices.confirmations.waiting:
-            # Always so where units forward only what they hold.
+            # This is always the case without `parallel_persist`.
             return []
         self._begin()
         return self._finish(self._notices.due_messages(), now)
 
     def maintain(self, now: float) -> list[Effect]:
-        """Look after journal files that were finished; to be called some times a second."""
+        """Process finished journal files and detect idleness. Call a few times per second."""
         self._begin()
         self._store.files.drain_finished()
         self._store.release_dead()
         journal = self._store.journal
         self.resting = not journal.dirty and journal.commits_done == self._commits_at_rest
         if self.resting:
-            # Nothing is appended that confirmations could go with.
+            # No append will carry the pending confirmations, so journal them on their own.
             self._store.record_confirmed()
         self._successor_monitor.set_idle(self.resting)
         self._commits_at_rest = journal.commits_done
         return self._finish([], now)
 
     def next_index(self) -> tuple[int, Sequence[DiskOperation]] | None:
-        """Return (serial, operations) of background work on index files; None if there is none.
+        """Return the next background work on index files as (serial, operations), or None.
 
-        Call `index_done` when it is done, and only then this again.
+        Call `index_done` when the work has finished, before calling this again.
         """
         return self._store.next_index()
 
     def index_done(self, serial: int, error: OSError | None) -> None:
-        """Note how the work of `next_index` ended; a failure costs the next start some time."""
+        """Record the result of the work from `next_index`. A failure only slows the next start."""
         self._store.index_done(serial, error)
 
     def _step_deadline(self) -> float | None:
         return self._step_at if self._store.reclaiming or self._store.gaps.can_continue else None
 
     def _step(self, now: float) -> None:
-        """Go on forgetting what was trimmed, and searching for gaps."""
+        """Run one step of reclaiming trimmed offsets and of searching for gaps."""
         if self._step_deadline() is not None:
             if self._store.reclaiming:
                 self._store.reclaim()
@@ -330,13 +336,13 @@ class StorageUnit:
             self._step_at = now + _STEP_PAUSE_S
 
     def _begin(self) -> None:
-        """Note what has happened since the last event."""
+        """Apply the changes that the fast path and the journal made since the last event."""
         if self._fast_path is not None:
             self._fast_path.catch_up()
         self._store.release_committed()
 
     def _finish(self, effects: list[Effect], now: float) -> list[Effect]:
-        """Wake who waits for what was stored; say first that something was appended."""
+        """Finish an event: wake waiting Reads, and put a `Persist` first if it appended."""
         damage = self._store.damage
         for line in damage.log_lines:
             self._context.log(line)
@@ -351,7 +357,7 @@ class StorageUnit:
         if damage.offsets or self._damaged:
             self._damaged = bool(damage.offsets)
             self._mending.timer.move()
-            # A search for gaps pauses while too much is damaged.
+            # The search for gaps pauses while too many offsets are damaged.
             self._step_timer.move()
         if self._store.appended:
             self._store.appended = False
@@ -393,7 +399,7 @@ class StorageUnit:
         self._scrubbing.installed(now)
 
     def _table(self) -> dict[type[Message], Take]:
-        """Return what takes each kind of message."""
+        """Return the handler of each message type."""
         ordered = (Seal, Install, TrimTo, Probe, Resolve, Scrub)
         answers = (Filled, NotWritten, Refused, WrongEpoch)
         offers: dict[type[Message], Take] = {
@@ -419,7 +425,7 @@ class StorageUnit:
             Inspect: self._inspect,
             Rebuild: self._rebuild,
             **dict.fromkeys(ordered, self._order),
-            # What units say to each other, and what answers this unit's own requests.
+            # Pings between units, and replies to this unit's own requests.
             Entries: self._copier.on_entries,
             Ping: self._ping,
             Pong: self._pong,
@@ -464,8 +470,9 @@ class StorageUnit:
         misdirected = self._control.check_recipient(message, sender)
         if misdirected:
             return misdirected
-        # Whoever settles what is damaged asks, settles and asks again, until nothing is left: an
-        # answer in between must not look as if all of it were found.
+        # The leader queries and settles damage repeatedly until none is reported. Advance the
+        # search first, so that a reply between two steps does not suggest that all damage was
+        # found.
         self._store.gaps.step()
         effects: list[Effect] = []
         mark, own_mark = _trim_mark_in(message), self._store.unit_state.trim_mark
@@ -474,7 +481,7 @@ class StorageUnit:
         if mark > own_mark and self._filtered.expire_below(mark, now):
             effects += self._schedule_followers(now)
             if self._filtered.expire_below(mark, now):
-                # Too many for one turn. The order is retransmitted, and a probe must not wait.
+                # Too many for one turn. Other requests are retransmitted, but a probe cannot wait.
                 if not isinstance(message, Probe):
                     return effects
                 message = replace(message, trim_mark=own_mark)
@@ -486,7 +493,7 @@ class StorageUnit:
         match message:
             case Probe():
                 self.probed_at = now
-                # Pings leave where a probe has woken this unit anyway, and the next one, too.
+                # Send pings now: the probe has woken this unit anyway, and its successor too.
                 return [
                     *self._control.probe(message, sender, now),
                     *self._successor_monitor.ping_if_nearly_due(now),
@@ -506,7 +513,7 @@ class StorageUnit:
 
 
 def _trim_mark_in(order: ControlRequest) -> Offset:
-    """Return the trim mark that an order brings within an epoch; 0 if none."""
+    """Return the trim mark that a control request sets within an epoch, or 0 if it has none."""
     if isinstance(order, TrimTo):
         return order.mark
     return order.trim_mark if isinstance(order, Probe | Install | Rebuild) else Offset(0)

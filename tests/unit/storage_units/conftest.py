@@ -13,7 +13,7 @@ from tests.unit.storage_units.unit_bench import Bench
 
 @pytest.fixture(scope="session", params=["python", "compiled"])
 def implementation(request: pytest.FixtureRequest) -> ModuleType:
-    """What has the parts."""
+    """The module that provides the unit's data structures."""
     module = in_python if request.param == "python" else native()
     if module is None:
         pytest.skip("the fast path was not built, or is turned off")
@@ -22,6 +22,6 @@ def implementation(request: pytest.FixtureRequest) -> ModuleType:
 
 @pytest.fixture
 def parts(implementation: ModuleType, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Let each `Bench` make its unit of the one or the other."""
+    """Make each `Bench` build its unit from the selected implementation."""
     if implementation is not in_python:
         monkeypatch.setattr(Bench, "native", implementation)

@@ -1,4 +1,4 @@
-"""One unit's process over simulated ports, and a fake replica: for the tests of processes."""
+"""Test harness: one unit process on simulated ports, with a fake replica."""
 
 from __future__ import annotations
 
@@ -56,7 +56,7 @@ def formatted(sync: SyncMode = SyncMode.ALWAYS) -> SimDisk:
 
 @dataclass(slots=True)
 class Fake:
-    """A replica that acknowledges registrations, and whoever else a test needs."""
+    """A fake replica that acknowledges registrations."""
 
     registered: list[Unit] = field(default_factory=list)
     differs: bool = False
@@ -93,14 +93,14 @@ LOOPS: list[VirtualLoop] = []
 
 
 def close_loops() -> Iterator[None]:
-    """Close what the test's machines ran on; each test module makes a fixture of it."""
+    """Close the event loops of the test's machines. Each test module wraps this in a fixture."""
     yield
     while LOOPS:
         LOOPS.pop().close()
 
 
 class Everywhere:
-    """A socket at 0.0.0.0: it does not know where others find it."""
+    """A socket bound to 0.0.0.0, which does not know its reachable address."""
 
     def __init__(self, own: Datagrams) -> None:
         self.address = Address("0.0.0.0", own.address.port)
@@ -112,9 +112,9 @@ class Everywhere:
 
 
 class Machine:
-    """One unit's process, a fake replica, and a virtual loop.
+    """One unit process, a fake replica, and a virtual loop.
 
-    With `host` the unit listens at 0.0.0.0, and that is the number of its machine.
+    With `host`, the unit listens on 0.0.0.0 and `host` is the IP address of its machine.
     """
 
     def __init__(

@@ -1,4 +1,4 @@
-"""The compiled way in and out of a unit, as its driver has it."""
+"""Test harness: the fast-path endpoint of a unit, connected as the driver connects it."""
 
 from __future__ import annotations
 
@@ -18,10 +18,10 @@ if TYPE_CHECKING:
 
 
 class FastPathBench:
-    """Offers messages to the role of a unit."""
+    """Offers messages to a unit's fast path."""
 
     def __init__(self, native: ModuleType, cluster: ClusterId, hearing: Sequence[Address]) -> None:
-        """Make one that knows that these hear it."""
+        """Create an endpoint that treats the addresses in `hearing` as validated."""
         self._endpoint = native.Endpoint(
             cluster, datagram_bytes_max=65_000, reassembly_bytes_max=1 << 20, reassembly_s_max=1.0
         )
@@ -31,10 +31,10 @@ class FastPathBench:
         self._fast_handler: FastPathHandler | None = None
         self.offered = 0
         self.taken = 0
-        """Messages that the unit's handlers have not seen."""
+        """Number of messages that the fast path handled without Python."""
 
     def offer(self, unit: StorageUnit, message: Message, sender: Address, now: float) -> bool:
-        """Return whether the role has taken the message."""
+        """Offer a message, and return True if the fast path handled it."""
         datagram = codec.encode_whole(codec.encode(message), self._cluster)
         if len(datagram) > 60_000:
             return False
@@ -47,7 +47,7 @@ class FastPathBench:
     def arrive(
         self, unit: StorageUnit, datagram: bytes, sender: Address, now: float
     ) -> list[tuple[bytes | Entries, Address]]:
-        """Hand a datagram in; returns what the role leaves of it."""
+        """Deliver a datagram, and return what the fast path leaves to Python."""
         self._endpoint.receive(datagram, sender)
         self._endpoint.handler = unit.active_handler
         self._fast_handler = unit.fast_handler
@@ -61,18 +61,18 @@ class FastPathBench:
         return left
 
     def turn(self, unit, now):
-        """Run a turn in which nothing arrives; return what the role sends."""
+        """Run an event-loop turn without input, and return what the fast path sends."""
         self._endpoint.handler = unit.active_handler
         self._endpoint.process(now, lambda *_: True)
         return self.left(ordered=False)
 
     def release(self, now: float) -> None:
-        """Tell the role that a commit is done."""
+        """Notify the fast path that a commit has finished."""
         if self._fast_handler is not None:
             self._endpoint.release(self._fast_handler, now)
 
     def left(self, *, ordered: bool) -> list[Send]:
-        """Return what has left since the last call."""
+        """Return the messages sent since the last call."""
         sends = []
         for datagram, to in self._endpoint.outgoing():
             frames, fault = codec.decode_untrusted(datagram)
@@ -83,7 +83,7 @@ class FastPathBench:
                 message = codec.decode_body(
                     frame.kind, frame.request, frame.epoch, frame.offset, frame.payload
                 )
-                # Byte for byte what the handlers' messages would have been.
+                # The encoding must equal that of the Python handlers, byte for byte.
                 assert codec.encode(message).body == frame.payload
                 sends.append(Send(to, message, ordered=ordered))
         return sends

@@ -46,7 +46,7 @@ WHERE = pytest.mark.parametrize("where", ["memory", "disk", "restarted"])
 
 
 def holding(*entries, where="memory", **settings):
-    """Return a unit with these entries from offset 0 on; None is a hole, b"" junk."""
+    """Return a unit with these entries from offset 0 on; None is a hole, and b"" is junk."""
     cache = SETTINGS.cache_bytes_max if where == "memory" else 0
     bench = Bench.fresh(1, replace(SETTINGS, cache_bytes_max=cache, **settings))
     bench.epoch(layout(1, [1]))
@@ -66,7 +66,7 @@ def asked(start=0, end=OFFSET_MAX, **changes):
 
 
 def said(sends):
-    """Return what an answer lists and where it ends; None if there is none."""
+    """Return the offsets that a reply lists and its end, or None if there is no reply."""
     parts = [send.message for send in sends if isinstance(send.message, Entries)]
     if not parts:
         return None

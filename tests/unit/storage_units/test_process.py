@@ -118,7 +118,7 @@ def test_process_at_another_address_than_the_layout_says_tells_the_operator() ->
 
 
 def test_process_that_nobody_finds_where_it_was_says_where_its_machine_is() -> None:
-    """It listens at 0.0.0.0, so all that it knows by itself is where the layout had it."""
+    """The unit listens on 0.0.0.0, so the only address that it knows is the layout's."""
     disk = formatted()
     machine = Machine(disk)
 
@@ -155,7 +155,7 @@ def test_process_left_out_while_it_was_stopped_becomes_a_new_incarnation() -> No
             token = (machine.new_request(), Epoch(1), Offset(number))
             written = await machine.ask(Write(*token, entry_id(1 + number), Offset(9), b"hello"))
             assert isinstance(written, Written)
-        # No replica probes it any more: that makes it ask.
+        # The unit is no longer probed, which makes it register again.
         machine.fake.left, machine.fake.bound = True, Offset(2)
         await machine.replica.sleep(5.0)
 
@@ -178,7 +178,7 @@ def test_process_left_out_while_it_was_stopped_becomes_a_new_incarnation() -> No
 
 
 def test_process_registers_with_the_members_that_a_replica_tells_it_of() -> None:
-    """All that it was started with but one may have been replaced."""
+    """All but one of the replicas that the unit was started with may have been replaced."""
     machine = Machine(formatted())
     asked: list[Address] = []
     other = Address("10.0.0.99", 9700)

@@ -110,7 +110,7 @@ def test_answer_in_parts_that_ends_before_the_range_says_so() -> None:
     parts = entries_sent(bench.effects(message))
     assert [(part.offset, part.end) for part in parts] == [(0, 1), (1, 2), (2, 2)]
     assert parts[-1].entries == ()
-    # One that fits a burst is one message, whole or not.
+    # A reply that fits in a burst is one message, whether or not it covers the range.
     (part,) = entries_sent(bench.effects(replace(read(0, 9), bytes_max=60_000)))
     assert (part.offset, part.end) == (0, 1)
 
@@ -160,7 +160,7 @@ def test_cold_value_that_fails_its_digest_is_damaged_never_empty() -> None:
     assert isinstance(send.message, Entries)
     damaged = value(message)._replace(state=State.DAMAGED, entry=b"")
     assert send.message.entries == (damaged,)
-    # The only unit is the head, too: a new epoch should settle it.
+    # The only unit is also the head, so a new epoch should settle the offset.
     probed = bench.reply(bench.probe_message(), LEADER)
     assert getattr(probed, "doubt", None) is True
 
@@ -228,12 +228,12 @@ def test_parked_read_is_answered_by_the_next_value_in_the_same_turn(bench: Bench
         parked.request, Epoch(1), Offset(5), Offset(1000), Offset(0), (value(message),)
     )
     assert effects[0] == Persist()
-    # Ordered: not before the value's own fsync.
+    # The reply is ordered: it is not sent before the value's fsync.
     assert effects[-1] == Send(CLIENT, answer, ordered=True)
 
 
 def parts_of(sends: Sequence[Send]) -> list[tuple[int, int, list[int]]]:
-    """Return where each part of an answer begins and ends, and which offsets it has."""
+    """Return the start, end and offsets of each part of a reply."""
     parts = [send.message for send in sends if isinstance(send.message, Entries)]
     return [(part.offset, part.end, [each.offset for each in part.entries]) for part in parts]
 
@@ -251,7 +251,7 @@ def test_read_that_takes_parts_gets_what_is_there_and_then_what_comes(bench: Ben
     message = read(5, 8, wait_ms=1000)
     assert parts_of(bench.give(message)) == [(5, 6, [5])]
     assert parts_of(bench.give(write(6, 1))) == [(6, 7, [6])]
-    # The question again, from further on, takes the place of the first.
+    # The same request with a later start replaces the first one.
     bench.give(replace(message, offset=Offset(7)))
     assert parts_of(bench.give(write(7, 1))) == [(7, 8, [7])], "the last of its range"
     assert parts_of(bench.unit.tick(1.0)) == []

@@ -1,4 +1,4 @@
-"""A unit takes over what a chain holds; and returns with what still counts of its old folder."""
+"""Rebuilding a unit from its chain, and reusing the valid records of a dropped unit."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ ROOMY = UnitSettings(journal_file_bytes=64 << 10)
 
 
 def segments() -> tuple[Segment, ...]:
-    """[0, 100) is of unit 1 alone; unit 2 stands behind it from 100 on."""
+    """Return segments: unit 1 alone stores [0, 100), and unit 2 follows it from 100 on."""
     return (
         Segment(Offset(0), Offset(100), ((UnitId(1),),)),
         Segment(Offset(100), None, ((UnitId(1), UnitId(2)),)),
@@ -161,7 +161,7 @@ def test_unit_that_is_being_rebuilt_never_answers_empty_for_old_offsets() -> Non
     assert reply.reason is Reason.REBUILDING
 
 
-# The return of a unit that was left out.
+# A dropped unit returns as a new incarnation.
 
 
 def test_reborn_folder_keeps_what_lay_below_the_bound_and_nothing_else() -> None:
@@ -169,13 +169,13 @@ def test_reborn_folder_keeps_what_lay_below_the_bound_and_nothing_else() -> None
     bench.epoch(layout(1, [1]))
     for offset in (0, 1, 9, 12):
         bench.give(write(offset, offset + 1))
-    # One record makes the offsets 2 to 8, 10 and 11 junk: it reaches over the bound.
+    # The junk at offsets 2 to 8, 10 and 11 includes a record that crosses the bound.
     bench.give(fill(2, 9))
     bench.give(fill(10, 12))
     bench.mark()
     reborn = bench.identity.with_new_incarnation(Incarnation(b"unit-1-again-000"), Offset(11))
     write_identity(bench.disk, reborn)
-    for _ in range(2):  # the second start reads what the first one wrote again
+    for _ in range(2):  # the second start reads what the first one rewrote
         bench.start()
         held = {o: state_at(bench, o) for o in range(14)}
         assert {o for o, state in held.items() if state is State.DATA} == {0, 1, 9}

@@ -1,4 +1,4 @@
-"""The scrub of one unit: what it reads, how fast, and what it does with what it finds."""
+"""Scrub and damage repair at one unit: what is read, how fast, and how damage is handled."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ def told(bench: Bench, *, start: bool = False) -> ScrubIs:
 
 
 def tick(bench: Bench) -> list[Effect]:
-    """Let the time come that the unit waits for; returns what it wants done."""
+    """Advance the time to the unit's deadline, and return the effects of its tick."""
     deadline = bench.unit.deadline
     assert deadline is not None
     bench.now = max(bench.now, deadline)
@@ -49,7 +49,7 @@ def tick(bench: Bench) -> list[Effect]:
 
 
 def passed(bench: Bench) -> list[Fetch]:
-    """Let a pass that is asked for go to its end; returns all that was read for it."""
+    """Request a pass, run it to its end, and return all its disk reads."""
     fetches: list[Fetch] = []
     effects = bench.effects(scrub(bench), LEADER)
     while True:
@@ -61,7 +61,7 @@ def passed(bench: Bench) -> list[Fetch]:
 
 
 def one(count: int = COUNT, size: int = 900) -> Bench:
-    """A unit that is a chain of its own, with some finished and indexed files."""
+    """Return a one-unit chain with some finished and indexed journal files."""
     bench = Bench.fresh(1, SMALL)
     bench.epoch(layout(1, [1]))
     for offset in range(count):
@@ -81,7 +81,7 @@ def chain(size: int = 900) -> Chain:
 
 
 def flip(bench: Bench, offset: int, at: int = 100) -> str:
-    """Flip bits in the record of an offset, of which nothing stays in memory."""
+    """Corrupt an offset's record and evict it from memory; return the expected log text."""
     store = bench.unit.store
     place = cell_location(store.index.get(offset))
     bench.disk.flip(journal_name(place.serial), place.position + at, 1)
@@ -89,7 +89,7 @@ def flip(bench: Bench, offset: int, at: int = 100) -> str:
     return f"{journal_name(place.serial)} is damaged at byte {place.position}"
 
 
-# What a pass does.
+# Passes.
 
 
 @pytest.mark.rule("scrub-reads-all")
@@ -177,7 +177,7 @@ def test_background_passes_keep_to_their_rate_and_rest_between() -> None:
     while not told(bench).passes:
         bench.run(tick(bench))
     report = told(bench)
-    # Each record counts for more than its bytes, and so does each index file.
+    # Each record and each index file is charged more than its size.
     cost = report.bytes_done + (COUNT + len(bench.unit.store.files.indexed)) * 4096
     assert bench.now - begin == pytest.approx(cost / SMALL.scrub_bytes_s)
     assert bench.unit.deadline == pytest.approx(bench.now + SMALL.scrub_rest_s)
@@ -198,7 +198,7 @@ def test_step_waits_while_requests_wait_for_the_disk() -> None:
     assert any(isinstance(effect, Fetch) for effect in tick(bench))
 
 
-# What it finds.
+# Finding damage.
 
 
 def test_damaged_record_is_told_with_file_and_byte_and_is_damaged_as_if_read() -> None:
@@ -300,7 +300,7 @@ def test_what_a_unit_stands_in_no_chain_for_is_not_looked_at() -> None:
     assert told(bench).offsets == (6,), "the others are of another chain now"
 
 
-# What is damaged stays so until it is settled, and not longer.
+# Damage is reported until it is settled, and no longer.
 
 
 @pytest.mark.rule("healed-not-reported")
@@ -352,11 +352,11 @@ def test_torn_end_is_told_with_file_and_byte() -> None:
     assert any(f"{name} is torn at byte {position}" in alarm for alarm in bench.alarms)
 
 
-# Who is asked for what is damaged.
+# Repair from other units.
 
 
 def asked(bench: Bench) -> list[Send]:
-    """Return what the unit asks others for, now that it may."""
+    """Run the next tick, and return the repair requests that the unit sends."""
     sends = [effect for effect in tick(bench) if isinstance(effect, Send)]
     return [send for send in sends if isinstance(send.message, Fill | Copy)]
 
@@ -398,7 +398,7 @@ def test_head_copies_exactly_what_it_lost_from_the_units_after_it_in_turn() -> N
     assert isinstance(message, Copy)
     assert message.offsets == (7,)
     first = send.to
-    # That one's copy is bad, too: after a while the other one is asked.
+    # That unit's copy is damaged too, so the head later asks the other one.
     bad = 2 if first == units[2].address else 3
     flip(units[bad], 7)
     units.give(bad, message, head.address)

@@ -1,4 +1,4 @@
-"""The command line: what is refused, with which status, in one line."""
+"""The command line: refusals, their exit statuses and their one-line messages."""
 
 from __future__ import annotations
 

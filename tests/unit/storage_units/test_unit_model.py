@@ -1,7 +1,7 @@
-"""A unit against a small model: what was answered stays true, through seals, trims and power cuts.
+"""Model-based test of a unit: replies stay true through seals, trims and power failures.
 
-The model is a dict of what each offset holds, and a few numbers. The unit is the real core on a
-fake disk; a reply leaves only once what it tells is on the platter, so what was told survives.
+The model is a dict of each offset's value, and a few numbers. The unit is the real core on a fake
+disk. A reply is sent only once its records are durable, so every reported value must survive.
 """
 
 from __future__ import annotations
@@ -63,11 +63,11 @@ class UnitModel(RuleBasedStateMachine):
         """What each offset holds; None is junk."""
         self.advance(0)
 
-    # What the leader does.
+    # Leader actions.
 
     @rule(first=st.integers(0, 20))
     def advance(self, first: int) -> None:
-        """Seal and install the next epoch. T never falls."""
+        """Seal and install the next epoch. T never decreases."""
         self.epoch += 1
         self.first = max(self.first, first)
         sealed = self.bench.seal(self.epoch, self.trim, self.closed)
@@ -79,7 +79,7 @@ class UnitModel(RuleBasedStateMachine):
 
     @rule()
     def seal_only(self) -> None:
-        """Seal: from here on nothing is served before the next install."""
+        """Seal without installing, so that nothing is served until the next install."""
         self.epoch += 1
         assert isinstance(self.bench.seal(self.epoch), Sealed)
         self.served = False
@@ -94,7 +94,7 @@ class UnitModel(RuleBasedStateMachine):
 
     @rule(mark=OFFSETS)
     def trim_to(self, mark: int) -> None:
-        """Close what is decided without a gap, and trim up to there at most."""
+        """Close the contiguous decided offsets, and trim at most up to their end."""
         whole = self.closed
         while whole in self.values:
             whole += 1
@@ -104,11 +104,11 @@ class UnitModel(RuleBasedStateMachine):
         assert isinstance(send.message, Trimmed)
         assert send.message.mark == self.trim
 
-    # What clients do.
+    # Client actions.
 
     @rule(offset=OFFSETS, number=IDS, late=st.integers(0, 1))
     def write(self, offset: int, number: int, late: int) -> None:
-        """Write, sometimes in the epoch before."""
+        """Write, sometimes in the previous epoch."""
         reply = self._ask(write(offset, number, self.epoch - late))
         if self._fenced(reply, late):
             return
@@ -129,7 +129,7 @@ class UnitModel(RuleBasedStateMachine):
 
     @rule(start=OFFSETS, count=st.integers(1, 6), late=st.integers(0, 1))
     def fill(self, start: int, count: int, late: int) -> None:
-        """Fill a range: what is held stays, all else becomes junk."""
+        """Fill a range: existing values stay, and all other offsets become junk."""
         reply = self._ask(fill(start, start + count, self.epoch - late))
         if self._fenced(reply, late):
             return
@@ -146,7 +146,7 @@ class UnitModel(RuleBasedStateMachine):
 
     @rule(offset=OFFSETS)
     def fill_if_written(self, offset: int) -> None:
-        """Ask for what is held, if anything is."""
+        """Fill with only-if-written, which returns an existing value but creates none."""
         reply = self._ask(fill(offset, None, self.epoch, only=True))
         if self._fenced(reply, 0):
             return
@@ -155,7 +155,7 @@ class UnitModel(RuleBasedStateMachine):
 
     @rule(start=OFFSETS, count=st.integers(1, 12), late=st.integers(0, 1))
     def read(self, start: int, count: int, late: int) -> None:
-        """Read a range: exactly what the model has."""
+        """Read a range, which must match the model exactly."""
         reply = self._ask(read(start, start + count, self.epoch - late))
         if self._fenced(reply, late):
             return
@@ -171,21 +171,21 @@ class UnitModel(RuleBasedStateMachine):
             assert state is (State.JUNK if value is None else State.DATA)
             assert value is None or id_ == value
 
-    # What machines do.
+    # Machine events.
 
     @rule(seed=st.integers(0, 2**16), power=st.booleans())
     def restart(self, seed: int, power: bool) -> None:
-        """Stop at once, perhaps with the power; all that was answered must be there again."""
+        """Crash, possibly with a power failure. Everything acknowledged must survive."""
         if power:
             self.bench.disk.power_cut(random.Random(seed))
         self.bench.start()
         self.served = False
-        # The epoch that it was sealed for before is not served again, even if installed anew.
+        # The previously sealed epoch is not served again, even if it is reinstalled.
         assert self.bench.unit.store.unit_state.restarted
 
     @rule()
     def maintain(self) -> None:
-        """Write index files, free what is trimmed."""
+        """Write index files and delete trimmed journal files."""
         self.bench.maintain()
 
     @rule()
@@ -195,7 +195,7 @@ class UnitModel(RuleBasedStateMachine):
 
     @invariant()
     def nothing_is_forgotten(self) -> None:
-        """The unit holds what the model says, seals and marks as well."""
+        """The unit's values, sealed epoch and trim mark match the model."""
         store = self.bench.unit.store
         assert store.unit_state.sealed == self.epoch
         assert store.unit_state.trim_mark == self.trim

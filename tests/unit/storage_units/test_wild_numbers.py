@@ -1,4 +1,4 @@
-"""Orders with numbers far beyond all that exists: bounded work, nothing above the window."""
+"""Control requests with extreme offsets: bounded work, and nothing stored above the window."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ def tick_when_due(bench: Bench) -> None:
 
 
 def count_looks(monkeypatch: pytest.MonkeyPatch) -> list[int]:
-    """Return a list whose only item grows by one with each gap that the search looks at."""
+    """Return a one-item list that counts the gaps that the search examines."""
     looks = [0]
     search = OffsetIndex.without_cell
 
@@ -69,14 +69,15 @@ def count_looks(monkeypatch: pytest.MonkeyPatch) -> list[int]:
 def test_install_whose_closed_until_is_far_above_all_names_a_bounded_number_of_gaps(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """The search went over every offset up to it: the unit never answered anything again."""
+    """An unbounded search of all offsets below it would make the unit unresponsive."""
     looks = count_looks(monkeypatch)
     bench = serving(1)
     bench.seal(2)
     reply = bench.install(layout(2, [1]), closed_until=FAR)
     assert isinstance(reply, Installed)
     store = bench.unit.store
-    # An order costs a step, no more; and so does each tick, until as many are named as may be.
+    # A control request costs at most one step. So does each tick, until the limit of listed gaps is
+    # reached.
     assert looks[0] <= STEP + 1
     assert len(store.damage.offsets) <= STEP
     for _ in range(10):
@@ -85,9 +86,9 @@ def test_install_whose_closed_until_is_far_above_all_names_a_bounded_number_of_g
         assert looks[0] - before <= STEP + 1
     assert len(store.damage.offsets) == file_book._DAMAGED_MAX
     assert not store.gaps.can_continue
-    # What has no name is answered DAMAGED all the same.
+    # An unlisted gap is still reported as DAMAGED.
     assert store.state(Offset(5000)) is State.DAMAGED
-    # Further epochs and orders change nothing of that.
+    # Further epochs and control requests do not change that.
     for epoch in (3, 4, 5):
         bench.seal(epoch)
         bench.install(layout(epoch, [1]))
@@ -127,7 +128,7 @@ def test_gaps_of_a_lost_range_without_an_end_are_passed_at_once(
 
 
 def test_gaps_in_a_long_sound_log_are_searched_in_steps(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A restart beside a million entries must not keep the unit's other work waiting."""
+    """A restart with a million entries must not delay the unit's other work."""
     monkeypatch.setattr(file_book, "_SPAN_STEP", 10)
     bench = serving(1)
     for offset in range(1, 40):
@@ -146,7 +147,7 @@ def test_gaps_in_a_long_sound_log_are_searched_in_steps(monkeypatch: pytest.Monk
 
 
 def test_order_that_asks_what_is_damaged_takes_a_step_of_the_search_first() -> None:
-    """Else a settler that comes between two steps would believe that nothing is left."""
+    """Otherwise a leader that asks between two steps would conclude that no damage is left."""
     bench = serving(1)
     bench.seal(2)
     bench.install(layout(2, [1]), closed_until=3 * STEP)

@@ -1,4 +1,4 @@
-"""Storage units on fake disks, wired by hand: each effect is carried out when a test says so."""
+"""Test harness: storage units on fake disks, whose effects the test executes explicitly."""
 
 from __future__ import annotations
 
@@ -124,7 +124,7 @@ def decoded(send):
 
 @dataclass(slots=True)
 class Bench:
-    """One unit: its folder, its process, and what it wants sent."""
+    """One unit with its fake disk, its core and its outgoing messages."""
 
     id: int
     disk: FakeDisk = field(default_factory=FakeDisk)
@@ -135,9 +135,9 @@ class Bench:
     starts: int = 0
     held: list[Send] = field(default_factory=list)
     native: ClassVar[ModuleType | None] = None
-    """What the units are made of; see `conftest`."""
+    """The Rust extension that units use, or None for Python; see `conftest`."""
     fast_path: FastPathBench | None = None
-    """Takes what is plain, if `native` is there."""
+    """The fast-path endpoint, if `native` is set."""
     _unit: StorageUnit | None = None
 
     @classmethod
@@ -166,7 +166,7 @@ class Bench:
 
     @property
     def session(self) -> Incarnation:
-        """Of the process that runs."""
+        """The session of the running process."""
         return Incarnation(b"session-%04d-%03d" % (self.id, self.starts))
 
     @property
@@ -191,11 +191,11 @@ class Bench:
             self.fast_path = FastPathBench(self.native, CLUSTER, (CLIENT, LEADER))
 
     def effects(self, message: Message, sender: Address = CLIENT) -> list[Effect]:
-        """Hand a message to the handlers; returns the effects, none of them carried out."""
+        """Pass a message to the Python handlers, and return the effects without executing them."""
         return list(map(decoded, self.unit.handle(message, sender, self.now)))
 
     def give(self, message: Message, sender: Address = CLIENT) -> list[Send]:
-        """Hand a message in, carry out fetches and commits; returns all that is then sent."""
+        """Deliver a message, execute fetches and commits, and return everything that is sent."""
         fast_path = self.fast_path
         if fast_path is not None and fast_path.offer(self.unit, message, sender, self.now):
             return fast_path.left(ordered=False) + self.run(self.unit.after_fast_path(self.now))
@@ -231,7 +231,7 @@ class Bench:
         return [] if self.fast_path is None else self.fast_path.turn(self.unit, self.now)
 
     def reply(self, message: Message, sender: Address = CLIENT) -> Message:
-        """Hand a message in; returns the one message that is sent, but for pings beside it."""
+        """Deliver a message, and return the only message that is sent, ignoring pings."""
         (send,) = [each for each in self.give(message, sender) if type(each.message) is not Ping]
         return send.message
 
@@ -251,7 +251,7 @@ class Bench:
             self.unit.journal.committed()
 
     def maintain(self) -> None:
-        """Look after finished files and their index files, until nothing is left to do."""
+        """Process finished journal files and write their index files, until no work is left."""
         self.run(self.unit.maintain(self.now))
         while (work := self.unit.next_index()) is not None:
             serial, operations = work
@@ -259,7 +259,7 @@ class Bench:
             self.unit.index_done(serial, None)
 
     def epoch(self, new: Layout, **marks: int) -> None:
-        """Seal and install."""
+        """Seal the unit and install a layout."""
         self.seal(new.epoch, **marks)
         self.install(new, **marks)
 
@@ -317,11 +317,11 @@ class Bench:
 
 @dataclass(slots=True)
 class Chain:
-    """Units that hand each other's messages on at once; what goes elsewhere is collected."""
+    """Units that deliver messages to each other immediately, and collect all other messages."""
 
     benches: dict[int, Bench]
     dropped: set[tuple[int, int]] = field(default_factory=set)
-    """(from, to) pairs between which nothing passes."""
+    """(from, to) pairs between which messages are dropped."""
 
     @classmethod
     def fresh(cls, new: Layout) -> Chain:
@@ -337,7 +337,7 @@ class Chain:
             self.benches[unit.id].epoch(new, **marks)
 
     def give(self, id_: int, message: Message, sender: Address = CLIENT) -> list[Message]:
-        """Hand a message to one unit; returns what clients and the leader get in the end."""
+        """Deliver a message to one unit, and return what clients and the leader receive."""
         out: list[Message] = []
         by_address = {bench.address: bench for bench in self.benches.values()}
         queue = [(id_, send) for send in self.benches[id_].give(message, sender)]
