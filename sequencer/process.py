@@ -212,7 +212,7 @@ class ReplicaProcess:
         return self._core
 
     @property
-    def keeper(self) -> KeyManager:
+    def key_manager(self) -> KeyManager:
         """The replica's cluster keys and key rules. Available after `start`."""
         assert self._key_manager is not None
         return self._key_manager

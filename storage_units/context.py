@@ -27,7 +27,7 @@ from corfu.messages import (
 from corfu.scheduler import Scheduler
 from corfu.types import Address, EntryId, Offset, State
 
-from .loads import Loads
+from .loads import RecordLoader
 from .records import frozen_record
 from .settings import UnitSettings
 from .state import UnitState
@@ -45,7 +45,7 @@ class UnitContext(Struct):
     unit_state: UnitState
     store: Store
     scheduler: Scheduler
-    loads: Loads
+    loads: RecordLoader
     settings: UnitSettings
     log: Callable[[str], None]
     free_bytes: int = 0

@@ -34,10 +34,10 @@ from .context import UnitContext
 from .copies import EntryCopier, WantedEntry
 from .state import ChainPosition
 
-_AT_ONCE = 16
+_IN_FLIGHT_MAX = 16
 """Most offsets being repaired at once; far below the limit on copies, which requests share."""
 
-_ANSWER_S = 1.0
+_REPLY_TIMEOUT_S = 1.0
 """An offset that is still damaged after this time is left to the next round."""
 
 _ROUND_S_MIN = 0.5
@@ -45,18 +45,18 @@ _ROUND_S_MAX = 30.0
 """Bounds of the pause between rounds, which doubles while there is no progress."""
 
 
-class Mending:
+class DamageRepairer:
     """Requests damaged offsets from other units of their chains, in rounds with backoff."""
 
-    def __init__(self, context: UnitContext, copies: EntryCopier, timers: Timers) -> None:
+    def __init__(self, context: UnitContext, copier: EntryCopier, timers: Timers) -> None:
         self._context = context
-        self._copier = copies
+        self._copier = copier
         self._queue: deque[Offset] = deque()
-        self._asked: dict[Offset, tuple[RequestId, float]] = {}
+        self._in_flight: dict[Offset, tuple[RequestId, float]] = {}
         self._round = 0
-        self._round_began = -math.inf
+        self._round_started_at = -math.inf
         self._pause_s = _ROUND_S_MIN
-        self._seen = (0, 0)
+        self._last_progress = (0, 0)
         self.timer = timers.add(self._tick, self._deadline, early=True)
         """Rescheduled by the unit, because any event may find or repair damage."""
 
@@ -64,40 +64,40 @@ class Mending:
         """Return when to continue: never if nothing is damaged or the unit is not serving."""
         if not self._is_needed():
             return math.inf
-        named = self._context.store.damage.offsets
-        expires = [until for offset, (_, until) in self._asked.items() if offset in named]
+        damaged = self._context.store.damage.offsets
+        expires = [until for offset, (_, until) in self._in_flight.items() if offset in damaged]
         if self._queue:
-            return min(expires) if len(expires) == _AT_ONCE else -math.inf
+            return min(expires) if len(expires) == _IN_FLIGHT_MAX else -math.inf
         return min(expires) if expires else self._next_round()
 
-    def answered(self, request: RequestId) -> None:
+    def on_reply(self, request: RequestId) -> None:
         """Handle any reply, even a refusal or NotWritten: its request is no longer in flight."""
-        for offset, (asked, _) in self._asked.items():
-            if asked == request:
-                del self._asked[offset]
+        for offset, (pending, _) in self._in_flight.items():
+            if pending == request:
+                del self._in_flight[offset]
                 return
 
-    def installed(self) -> None:
+    def on_install(self) -> None:
         """Start over in a new epoch: chains may have changed, and earlier requests are void."""
         self._queue.clear()
-        self._asked.clear()
-        self._pause_s, self._round_began = _ROUND_S_MIN, -math.inf
+        self._in_flight.clear()
+        self._pause_s, self._round_started_at = _ROUND_S_MIN, -math.inf
 
     def _tick(self, now: float) -> list[Effect]:
         """Request damaged offsets, up to the limit of requests in flight."""
         if not self._is_needed():
             self._queue.clear()
-            self._asked.clear()
+            self._in_flight.clear()
             return []
-        named = self._context.store.damage.offsets
-        for offset, (_, until) in list(self._asked.items()):
-            if offset not in named or until <= now:
-                del self._asked[offset]
-        if not self._queue and not self._asked and now >= self._next_round():
+        damaged = self._context.store.damage.offsets
+        for offset, (_, until) in list(self._in_flight.items()):
+            if offset not in damaged or until <= now:
+                del self._in_flight[offset]
+        if not self._queue and not self._in_flight and now >= self._next_round():
             self._begin_round(now)
         effects: list[Effect] = []
-        while self._queue and len(self._asked) < _AT_ONCE:
-            effects += self._mend(self._queue.popleft(), now)
+        while self._queue and len(self._in_flight) < _IN_FLIGHT_MAX:
+            effects += self._repair(self._queue.popleft(), now)
         return effects
 
     def _is_needed(self) -> bool:
@@ -107,23 +107,23 @@ class Mending:
 
     def _next_round(self) -> float:
         # Damage that was found or repaired since the last round may allow more repairs soon.
-        changed = self._seen != self._progress()
-        return self._round_began + (_ROUND_S_MIN if changed else self._pause_s)
+        changed = self._last_progress != self._progress()
+        return self._round_started_at + (_ROUND_S_MIN if changed else self._pause_s)
 
     def _progress(self) -> tuple[int, int]:
         damage = self._context.store.damage
         return damage.found, damage.repaired
 
     def _begin_round(self, now: float) -> None:
-        seen = self._progress()
-        changed = seen != self._seen
+        progress = self._progress()
+        changed = progress != self._last_progress
         self._pause_s = _ROUND_S_MIN if changed else min(2 * self._pause_s, _ROUND_S_MAX)
-        self._seen = seen
+        self._last_progress = progress
         self._round += 1
-        self._round_began = now
+        self._round_started_at = now
         self._queue.extend(sorted(self._context.store.damage.offsets))
 
-    def _mend(self, offset: Offset, now: float) -> list[Effect]:
+    def _repair(self, offset: Offset, now: float) -> list[Effect]:
         context = self._context
         damage = context.store.damage
         position = context.unit_state.chain_position_of(offset)
@@ -138,7 +138,7 @@ class Mending:
         others = position.chain[1:]
         source = others[self._round % len(others)].address
         origin = self._copier.new_request()
-        self._asked[offset] = (origin, now + _ANSWER_S)
+        self._in_flight[offset] = (origin, now + _REPLY_TIMEOUT_S)
         wanted = [WantedEntry(offset, name.entry_id, name.digest)]
         epoch = context.unit_state.sealed
         return self._copier.start(
@@ -147,7 +147,7 @@ class Mending:
 
     def _ask_head(self, offset: Offset, position: ChainPosition, now: float) -> list[Effect]:
         request = self._copier.new_request()
-        self._asked[offset] = (request, now + _ANSWER_S)
+        self._in_flight[offset] = (request, now + _REPLY_TIMEOUT_S)
         epoch, end = self._context.unit_state.sealed, Offset(offset + 1)
         fill = Fill(request, epoch, offset, end, only_if_written=True)
         return [Send(position.chain[0].address, fill, ordered=False)]

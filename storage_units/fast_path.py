@@ -16,7 +16,7 @@ from corfu.ports import DiskOperation, Sync, WriteAt
 from corfu.types import OFFSET_MAX, Incarnation, Offset, Range
 
 from .context import UnitContext
-from .reads import FilteredReads, Reads
+from .reads import FilteredReadHandler, ReadHandler
 from .selection import FastSelector
 from .writes import NoticeHandler
 
@@ -32,8 +32,8 @@ class UnitFastPath:
         native: ModuleType,
         context: UnitContext,
         notices: NoticeHandler,
-        reads: Reads,
-        filtered: FilteredReads,
+        reads: ReadHandler,
+        filtered: FilteredReadHandler,
         *,
         session: Incarnation,
     ) -> None:
@@ -56,18 +56,18 @@ class UnitFastPath:
         reads.fast_selector = filtered.fast_selector = FastSelector(context, self._unit)
         self.fast_handler = self._unit.handler
         """The Rust message handler. It may hold back replies until their commit."""
-        self._commits = False
+        self._may_commit = False
         self._descriptor: Callable[[str], int] | None = None
         self._thread: DiskThread | None = None
         self._file: int | None = None
-        self._looked = False
+        self._configured = False
         self._open = False
 
     def now(self) -> FastPathHandler | None:
         """Return the Rust handler, or None if Python must handle all messages now."""
-        if not self._looked:
-            self._looked = True
-            self._open = self._look()
+        if not self._configured:
+            self._configured = True
+            self._open = self._configure()
         # The last spare journal file is the reserve. Spare files appear and disappear without an
         # event at the unit, so they are checked on every call.
         return self.fast_handler if self._open and self._spares else None
@@ -76,14 +76,14 @@ class UnitFastPath:
         self, descriptor: Callable[[str], int] | None, thread: DiskThread | None
     ) -> None:
         """Allow the fast path to start commits; see `StorageUnit.commit_directly`."""
-        self._commits, self._descriptor, self._thread = True, descriptor, thread
+        self._may_commit, self._descriptor, self._thread = True, descriptor, thread
 
     def take_commit_operations(self) -> tuple[DiskOperation, ...]:
         """Return the disk operations, if any, left to the caller by a fast-path commit."""
-        left = self._unit.take_batch()
-        if left is None:
+        batch = self._unit.take_batch()
+        if batch is None:
             return ()
-        serial, position, data = left
+        serial, position, data = batch
         name = journal_name(serial)
         return WriteAt(name, position, data), Sync(name)
 
@@ -100,7 +100,7 @@ class UnitFastPath:
     def catch_up(self) -> None:
         """Apply the fast path's changes to the Python state. Call before each Python handler."""
         unit_state, store = self._context.unit_state, self._context.store
-        self._looked = False
+        self._configured = False
         window_end, fresh, blocks = self._unit.take_changes()
         unit_state.window_end = max(unit_state.window_end, Offset(window_end))
         if fresh is not None:
@@ -109,7 +109,7 @@ class UnitFastPath:
         for serial, block in blocks:
             store.files.put_block(serial, block)
 
-    def _look(self) -> bool:
+    def _configure(self) -> bool:
         context = self._context
         unit_state, store, damage = context.unit_state, context.store, context.store.damage
         position = unit_state.chain_positions[-1] if unit_state.chain_positions else None
@@ -127,27 +127,27 @@ class UnitFastPath:
         readable_from = max(position.start, unit_state.trim_mark, lost)
         # A unit that is frozen, or must journal `closed_until` with its next entry, still serves
         # reads on the fast path.
-        stores = not (unit_state.frozen or store.closed_due)
+        may_store = not (unit_state.frozen or store.closed_due)
         self._unit.open(
             unit_state,
             position,
-            start=max(readable_from, unit_state.closed_until) if stores else OFFSET_MAX,
+            start=max(readable_from, unit_state.closed_until) if may_store else OFFSET_MAX,
             readable_from=readable_from,
             other_commit=store.other_commit,
         )
         self._unit.scans_queued = context.scheduler.has_scans
-        self._share_file()
+        self._set_commit_file()
         return True
 
-    def _share_file(self) -> None:
+    def _set_commit_file(self) -> None:
         """Let the fast path start the next commit, if that only writes the next batch."""
-        if not self._commits:
+        if not self._may_commit:
             return
         journal = self._context.store.journal
         serial = journal.serial if journal.allows_fast_commit else None
         if serial != self._file:
-            own = None
+            descriptor = None
             if serial is not None and self._descriptor is not None:
-                own = self._descriptor(journal_name(serial))
-            self._unit.commit_to(serial, own, self._thread)
+                descriptor = self._descriptor(journal_name(serial))
+            self._unit.commit_to(serial, descriptor, self._thread)
             self._file = serial

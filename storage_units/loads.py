@@ -76,7 +76,7 @@ class _Verification(Struct):
     entries: dict[Offset, StoredEntry] = field(default_factory=dict)
 
 
-class Loads:
+class RecordLoader:
     """Reads and verifies journal records for requests. The scheduler bounds concurrency."""
 
     def __init__(self, store: Store, scheduler: Scheduler) -> None:
@@ -195,8 +195,8 @@ class Loads:
         for offset in offsets:
             cell = self._store.index.get(offset)
             assert cell
-            place = cell_location(cell)
-            located.append((cell >> SERIAL_AT, place.position, place.length, cell, offset))
+            location = cell_location(cell)
+            located.append((cell >> SERIAL_AT, location.position, location.length, cell, offset))
         located.sort()
         extents: list[_Extent] = []
         for serial, position, length, cell, offset in located:

@@ -85,10 +85,10 @@ def format_unit(
     write_identity(disk, identity, WITH_KEYS_VERSION if required else FORMAT_VERSION)
 
 
-_PLACE_S = 3.0
+_ADDRESS_TRIAL_S = 3.0
 """A unit that receives no probes advertises each candidate address for this long, in turn."""
 
-_ROOM_FILES = 32
+_HEADROOM_FILES = 32
 """A unit cannot fill this many journal files between two checks of the free space."""
 
 
@@ -111,7 +111,7 @@ class UnsyncedWorker:
         Zeroed files save a metadata update in each sync, and this mode has no syncs. Writing the
         zeros would cost as much as writing the entries.
         """
-        kept = [_unwritten(each) for each in operations]
+        kept = [_without_zeroing(each) for each in operations]
         self._worker.background(kept, done)
 
     def fetch(
@@ -127,7 +127,7 @@ class UnsyncedWorker:
         self._worker.fetch(name, position, length, done, fresh=fresh)
 
 
-def _unwritten(operation: DiskOperation) -> DiskOperation:
+def _without_zeroing(operation: DiskOperation) -> DiskOperation:
     return replace(operation, written=False) if isinstance(operation, Allocate) else operation
 
 
@@ -150,7 +150,7 @@ class UnitProcess:
         boot_id: str,
         log: Callable[[str], None],
         on_fatal: Callable[[Exception], None] | None = None,
-        on_reborn: Callable[[], None] | None = None,
+        on_new_incarnation: Callable[[], None] | None = None,
         native: ModuleType | None = None,
         source_towards: Callable[[Address], str | None] | None = None,
         keys: tuple[ClusterKey, ...] = (),
@@ -168,7 +168,7 @@ class UnitProcess:
             boot_id: Identifies the machine's current boot.
             log: Logs one line for the operator.
             on_fatal: Receives an error that stops the process. If None, it is raised in the loop.
-            on_reborn: Called when the unit was dropped from the layout. The process has stopped and
+            on_new_incarnation: Called when the unit was dropped from the layout. The process has stopped and
                 the folder has a new incarnation, for which the caller starts a new `UnitProcess`.
             native: The Rust extension for the fast path, or None to use only Python.
             source_towards: Returns the IP address from which this machine sends to an address. None
@@ -176,7 +176,7 @@ class UnitProcess:
             keys: The cluster keys, oldest first.
         """
         self._keys = keys
-        self._keeper: KeyManager | None = None
+        self._key_manager: KeyManager | None = None
         self._version = FORMAT_VERSION
         self._source_towards = source_towards
         self._disk = disk
@@ -190,9 +190,9 @@ class UnitProcess:
         self._log = log
         self._on_fatal = on_fatal
         self._native = native
-        self._on_reborn = on_reborn
+        self._on_new_incarnation = on_new_incarnation
         self._stopped = False
-        self._began_at = loop.time()
+        self._started_at = loop.time()
         self._moved: Address | None = None
         self._indexing = False
         self._registrar: asyncio.Task[None] | None = None
@@ -226,10 +226,10 @@ class UnitProcess:
         return self._identity
 
     @property
-    def keeper(self) -> KeyManager:
+    def key_manager(self) -> KeyManager:
         """The unit's cluster keys and key rules. Available after `start`."""
-        assert self._keeper is not None
-        return self._keeper
+        assert self._key_manager is not None
+        return self._key_manager
 
     def start(self) -> None:
         """Recover from the data folder and serve, or wait to be dropped if data may be lost.
@@ -242,11 +242,11 @@ class UnitProcess:
         """
         identity = self._identity = read_identity(self._disk)
         self._version = identity_version(self._disk)
-        self._keeper = KeyManager(
+        self._key_manager = KeyManager(
             self._keys, identity.cluster, identity.incarnation, disk=self._disk,
             worker=self._worker, log=self._log, had_rules=self._version == WITH_KEYS_VERSION,
         )  # fmt: skip
-        self._keep_old_versions_out()
+        self._upgrade_identity_version()
         if identity.may_have_lost_data(self._boot_id):
             self._start_waiting()
             return
@@ -266,14 +266,14 @@ class UnitProcess:
             native=self._native,
         )
         core.free_bytes = self._disk.free_bytes()
-        core.wait_for_rules(waits=not self.keeper.is_current)
+        core.wait_for_rules(waits=not self.key_manager.is_current)
         if self._native is not None:
-            self._share_commits(core, self._native, synced=synced)
+            self._enable_fast_commits(core, self._native, synced=synced)
         self._start_driver(core, self._worker if synced else UnsyncedWorker(self._worker))
-        self._housekeeping = self._spawn(self._housekeep(), "housekeeping")
+        self._housekeeping = self._spawn(self._run_housekeeping(), "housekeeping")
         self._registrar = self._spawn(self._register(), "register")
 
-    def _share_commits(self, core: StorageUnit, native: ModuleType, *, synced: bool) -> None:
+    def _enable_fast_commits(self, core: StorageUnit, native: ModuleType, *, synced: bool) -> None:
         if not isinstance(self._disk, DirectDisk):
             core.commit_directly(None)
             return
@@ -300,7 +300,7 @@ class UnitProcess:
             "a spare then"
         )
         self._start_driver(None, None)
-        self._registrar = self._spawn(self._wait(), "register")
+        self._registrar = self._spawn(self._wait_until_dropped(), "register")
 
     def _start_driver(self, core: StorageUnit | None, worker: DiskWorker | None) -> None:
         self._driver = open_endpoint(
@@ -312,44 +312,44 @@ class UnitProcess:
             loop=self._loop,
             core=None if core is None else lambda _: core,
             worker=worker,
-            on_fatal=self._fatal if self._on_fatal is not None else None,
+            on_fatal=self._handle_fatal if self._on_fatal is not None else None,
             native=self._native,
             disk_thread=self._disk_thread,
             log=self._log,
-            on_event=self._told,
-            key=self.keeper.policy,
+            on_event=self._handle_key_message,
+            key=self.key_manager.policy,
         )
-        self.keeper.attach(self._driver)
+        self.key_manager.attach(self._driver)
         if self._driver.handshaker is not None:
             self._driver.handshaker.set_address(self._settings.advertise or self._datagrams.address)
 
-    def _told(self, asked: tuple[SetKeyRules | GetKeyUses, Address]) -> None:
-        waited = not self.keeper.is_current
-        self.keeper.handle(*asked)
-        if waited and self.keeper.is_current:
+    def _handle_key_message(self, event: tuple[SetKeyRules | GetKeyUses, Address]) -> None:
+        waited = not self.key_manager.is_current
+        self.key_manager.handle(*event)
+        if waited and self.key_manager.is_current:
             self.core.wait_for_rules(waits=False)
 
-    def _keep_old_versions_out(self) -> None:
-        if self.keeper.rules != OPEN and self._version < WITH_KEYS_VERSION:
+    def _upgrade_identity_version(self) -> None:
+        if self.key_manager.rules != OPEN and self._version < WITH_KEYS_VERSION:
             self._version = WITH_KEYS_VERSION
             write_identity(self._disk, self.identity, self._version)
 
     def _spawn(self, work: Coroutine[object, object, None], name: str) -> asyncio.Task[None]:
         task = self._loop.create_task(work, name=name)
-        task.add_done_callback(self._ended)
+        task.add_done_callback(self._on_task_done)
         return task
 
     def kill(self) -> None:
         """Stop immediately. Uncommitted records are lost."""
-        self._stop_helpers()
+        self._stop_tasks()
         if self._driver is not None:
             self._driver.stop()
 
     async def drain(self) -> None:
         """Shut down cleanly: commit pending records, send their replies, mark the folder clean."""
-        self._stop_helpers()
+        self._stop_tasks()
         await self._drain()
-        self._keep_old_versions_out()
+        self._upgrade_identity_version()
         if self.serves and self.identity.sync is SyncMode.OS:
             # Only a fully synced folder may be started after a reboot.
             for name in self._disk.names():
@@ -365,23 +365,23 @@ class UnitProcess:
     def _new_incarnation(self) -> Incarnation:
         return Incarnation(self._entropy(16))
 
-    def _stop_helpers(self) -> None:
+    def _stop_tasks(self) -> None:
         self._stopped = True
-        if self._keeper is not None:
-            self._keeper.close()
+        if self._key_manager is not None:
+            self._key_manager.close()
         if self._registrar is not None:
             self._registrar.cancel()
         if self._housekeeping is not None:
             self._housekeeping.cancel()
 
-    def _fatal(self, error: Exception) -> None:
-        self._stop_helpers()
+    def _handle_fatal(self, error: Exception) -> None:
+        self._stop_tasks()
         assert self._on_fatal is not None
         self._on_fatal(error)
 
     # Housekeeping.
 
-    async def _housekeep(self) -> None:
+    async def _run_housekeeping(self) -> None:
         core, settings = self.core, self._settings
         while True:
             free_bytes = self._disk.free_bytes()
@@ -393,15 +393,15 @@ class UnitProcess:
             if work is not None:
                 serial, operations = work
                 self._indexing = True
-                self._worker.background(operations, partial(self._indexed, serial))
+                self._worker.background(operations, partial(self._on_index_written, serial))
             if effects or self._indexing:
                 await self.driver.sleep(settings.housekeeping_s)
-            elif core.resting and core.free_bytes >= _ROOM_FILES * settings.journal_file_bytes:
+            elif core.idle and core.free_bytes >= _HEADROOM_FILES * settings.journal_file_bytes:
                 await self.driver.sleep_coalesced(settings.housekeeping_rest_s)
             else:
                 await self.driver.sleep_coalesced(settings.housekeeping_idle_s)
 
-    def _indexed(self, serial: int, error: OSError | None) -> None:
+    def _on_index_written(self, serial: int, error: OSError | None) -> None:
         if self._stopped:
             return
         self._indexing = False
@@ -409,7 +409,7 @@ class UnitProcess:
             self._log(f"index file of journal file {serial}: {error}")
         self.core.index_done(serial, error)
 
-    def _ended(self, task: asyncio.Task[None]) -> None:
+    def _on_task_done(self, task: asyncio.Task[None]) -> None:
         if not task.cancelled() and (error := task.exception()) is not None:
             if not isinstance(error, Exception) or self._on_fatal is None:
                 raise error
@@ -421,22 +421,24 @@ class UnitProcess:
     async def _register(self) -> None:
         """Register until the unit has left the layout, then start a new incarnation."""
         core = self.core
-        await self._return(await self._new_registrar().until_left(lambda: core.probed_at))
+        await self._start_new_incarnation(
+            await self._new_registrar().until_left(lambda: core.probed_at)
+        )
 
-    async def _wait(self) -> None:
+    async def _wait_until_dropped(self) -> None:
         """Wait until the old incarnation is in no layout, then start a new one."""
-        await self._return(await self._new_registrar().until_dropped())
+        await self._start_new_incarnation(await self._new_registrar().until_dropped())
 
     def _new_registrar(self) -> Registrar:
         return Registrar(
-            self.driver, self._settings, self._own, replicas=self._replicas, log=self._log
+            self.driver, self._settings, self._describe_unit, replicas=self._replicas, log=self._log
         )
 
-    def _own(self) -> Unit:
+    def _describe_unit(self) -> Unit:
         identity = self.identity
-        return Unit(identity.unit, identity.incarnation, self._own_address())
+        return Unit(identity.unit, identity.incarnation, self._advertised_address())
 
-    def _own_address(self) -> Address:
+    def _advertised_address(self) -> Address:
         """Return the address that the unit advertises."""
         if self._settings.advertise is not None:
             return self._settings.advertise
@@ -454,19 +456,19 @@ class UnitProcess:
         operator configured reaches the unit.
         """
         if self.serves and self.core.probed_at is None:
-            turn = int((self._loop.time() - self._began_at) / _PLACE_S)
-            self._moved = self._source() if turn % 2 else None
+            turn = int((self._loop.time() - self._started_at) / _ADDRESS_TRIAL_S)
+            self._moved = self._source_address() if turn % 2 else None
         return self._moved
 
-    def _source(self) -> Address | None:
+    def _source_address(self) -> Address | None:
         """Return the source address of this unit's datagrams to the replicas."""
-        places = filter(None, map(self.driver.resolve, self._replicas()))
-        if self._source_towards is None or (to := next(places, None)) is None:
+        addresses = filter(None, map(self.driver.resolve, self._replicas()))
+        if self._source_towards is None or (to := next(addresses, None)) is None:
             return None
         host = self._source_towards(to)
         return None if host is None else Address(host, self._datagrams.address.port)
 
-    async def _return(self, bound: Offset | None) -> None:
+    async def _start_new_incarnation(self, bound: Offset | None) -> None:
         """Start a new incarnation: the old one was dropped, and may hold superseded values."""
         identity = self.identity
         if bound is None:
@@ -474,25 +476,25 @@ class UnitProcess:
                 f"unit {identity.unit} left the cluster, and nothing that it holds counts any "
                 "more: format it anew (corfu-storage format --force)"
             )
-        counts = (
+        validity = (
             f"what it holds below {bound} need not be copied again"
             if bound
             else ("nothing that it holds counts")
         )
         self._log(
             "the layout goes on without this unit: it becomes a spare, as a new incarnation; "
-            f"{counts}"
+            f"{validity}"
         )
         self._stopped = True
-        self.keeper.close()
+        self.key_manager.close()
         if self._housekeeping is not None:
             self._housekeeping.cancel()
         await self._drain()
         # Replacing the identity file is atomic, and from then on the bound survives any crash. A
         # folder that was used in this boot must not be mistaken for one from an earlier boot.
         boot_id = identity.boot_id if identity.sync is SyncMode.ALWAYS else self._boot_id
-        reborn = identity.with_new_incarnation(self._new_incarnation(), bound)
-        self._identity = replace(reborn, boot_id=boot_id)
+        renewed = identity.with_new_incarnation(self._new_incarnation(), bound)
+        self._identity = replace(renewed, boot_id=boot_id)
         written: asyncio.Future[OSError | None] = self._loop.create_future()
         self._worker.background(
             identity_operations(self._identity, self._version), written.set_result
@@ -500,8 +502,8 @@ class UnitProcess:
         error = await written
         if error is not None:
             raise error
-        if self._on_reborn is not None:
-            self._on_reborn()
+        if self._on_new_incarnation is not None:
+            self._on_new_incarnation()
 
     def _layout(self) -> Layout | None:
         return None if self._core is None else self._core.store.unit_state.layout

@@ -30,11 +30,11 @@ from .memory import ParkedRead, ParkedReads
 from .selection import LISTED_MAX, FastSelector, Selection, Selector
 from .state import ChainPosition
 
-_RECENT_REACH = 16
+_RECENT_SEARCH_FACTOR = 16
 """A filtered Read searches this many times `read_offsets_max` recent offsets, which is cheap."""
 
 
-_PYTHON_REACH_MAX = 8192
+_PYTHON_SEARCH_MAX = 8192
 """Most recent offsets that a filtered Read searches without the fast path: about 4 ms."""
 
 _SCAN_OFFSETS_MIN = 64
@@ -46,7 +46,7 @@ def _follows(message: Read) -> bool:
     return message.wait_ms > 0 and message.bytes_max > PART_BYTES_MAX
 
 
-class Answering:
+class BaseReadHandler:
     """Base of both read handlers: admission, scheduling and the parked Reads."""
 
     def __init__(self, context: UnitContext, parked: ParkedReads, timers: Timers) -> None:
@@ -70,9 +70,9 @@ class Answering:
 
     def _is_scan(self, message: Read) -> bool:
         """Return True if a Read belongs to a reader that is catching up."""
-        behind = self._context.store.index.end - message.offset
+        match_after_hole = self._context.store.index.end - message.offset
         step = self._context.unit_state.step
-        return message.end - message.offset > 1 and behind > _SCAN_OFFSETS_MIN * step
+        return message.end - message.offset > 1 and match_after_hole > _SCAN_OFFSETS_MIN * step
 
     def _admit(self, message: Read, sender: Address) -> ChainPosition | list[Effect]:
         """Return the unit's chain position for a Read, or a refusal if it may not be served.
@@ -94,7 +94,7 @@ class Answering:
         return position
 
 
-class Reads(Answering):
+class ReadHandler(BaseReadHandler):
     """Handler of Read and Copy."""
 
     def read(self, message: Read, sender: Address, now: float) -> list[Effect]:
@@ -123,7 +123,7 @@ class Reads(Answering):
             self.parked.put(parked)
             self._timer.move()
             return []
-        return self._answer_and_hold(parked, message, found)
+        return self._answer_and_park(parked, message, found)
 
     def _may_park(self, message: Read, found: Selection) -> bool:
         context = self._context
@@ -150,7 +150,7 @@ class Reads(Answering):
         if woken is None:
             return []
         parked, low, high = woken
-        message = asked = parked.message
+        message = part = parked.message
         position = self._admit(message, parked.sender)
         if isinstance(position, list):
             # Sealed. The reader must find out where the log continues: this unit may have left.
@@ -158,13 +158,11 @@ class Reads(Answering):
             return position
         if low < high:
             if _follows(message):
-                asked = replace(
-                    message, offset=max(message.offset, low), end=min(message.end, high)
-                )
-            found = self._find(position, asked)
+                part = replace(message, offset=max(message.offset, low), end=min(message.end, high))
+            found = self._find(position, part)
             if found.offsets:
                 self.parked.drop(message.request)
-                return self._answer_and_hold(parked, asked, found)
+                return self._answer_and_park(parked, part, found)
         if now < parked.until:
             self.parked.sleep()
             return []
@@ -174,31 +172,31 @@ class Reads(Answering):
             message = replace(message, offset=message.end)
         return self._selector.answer(message, self._find(position, message), parked.sender)
 
-    def _answer_and_hold(self, parked: ParkedRead, asked: Read, found: Selection) -> list[Effect]:
+    def _answer_and_park(self, parked: ParkedRead, part: Read, found: Selection) -> list[Effect]:
         """Answer a Read, or a part of its range, with the selected offsets.
 
         A following Read is parked again for the next values, if its range and byte limit allow
         another part.
         """
         message, until = parked.message, parked.until
-        left = min(message.bytes_max, ENTRY_BYTES_MAX) - found.size
+        bytes_left = min(message.bytes_max, ENTRY_BYTES_MAX) - found.size
         up_to = Offset(found.offsets[-1] + 1) if found.offsets else message.end
-        goes_on = (
+        continues = (
             _follows(message)
-            and found.end == asked.end
-            and not found.cold
+            and found.end == part.end
+            and not found.uncached
             and up_to < message.end
-            and left > PART_BYTES_MAX
+            and bytes_left > PART_BYTES_MAX
             and len(self.parked) < self._context.settings.parked_max
         )
-        if goes_on:
-            rest = replace(message, bytes_max=left)
+        if continues:
+            rest = replace(message, bytes_max=bytes_left)
             self.parked.put(ParkedRead(rest, parked.sender, until, answered=True))
             self._timer.move()
-            asked, found = replace(asked, end=up_to), replace(found, end=up_to)
+            part, found = replace(part, end=up_to), replace(found, end=up_to)
         else:
-            asked = replace(asked, end=message.end)
-        return self._selector.answer(asked, found, parked.sender)
+            part = replace(part, end=message.end)
+        return self._selector.answer(part, found, parked.sender)
 
     def copy(self, message: Copy, sender: Address, now: float) -> list[Effect]:
         """Submit a Copy to the scheduler. Any unit of the chain returns the listed offsets."""
@@ -220,11 +218,13 @@ class Reads(Answering):
             Offset(offsets[-1] + 1),
             ENTRY_BYTES_MAX,
             is_head=False,
-            tentative=self._for_its_head(offsets, sender),
+            tentative=self._tentative_for_head(offsets, sender),
         )
         return self._selector.answer(message, found, sender)
 
-    def _for_its_head(self, offsets: tuple[Offset, ...], sender: Address) -> frozenset[Offset]:
+    def _tentative_for_head(
+        self, offsets: tuple[Offset, ...], sender: Address
+    ) -> frozenset[Offset]:
         """Return the tentative offsets among `offsets` whose chain head is the sender.
 
         Only the head may copy a tentative entry. A head that cannot read its own record, and is
@@ -259,7 +259,7 @@ class Reads(Answering):
         return examined, end
 
 
-class FilteredReads(Answering):
+class FilteredReadHandler(BaseReadHandler):
     """Handler of ReadFiltered. A parked one sleeps until `RecentStreams` wakes it."""
 
     def __init__(self, context: UnitContext, parked: ParkedReads, timers: Timers) -> None:
@@ -306,16 +306,16 @@ class FilteredReads(Answering):
         if isinstance(position, list):
             return position
         if fast and (
-            selection := fast.select(message, *self._decided(position, message, only), only)
+            selection := fast.select(message, *self._fast_candidates(position, message, only), only)
         ):
             fallback = partial(self._serve, parked, only, None)
             return fast.answer(message, selection, sender, now, fallback)
-        offsets, end = self._look(position, message, only)
-        behind = None
+        offsets, end = self._candidates(position, message, only)
+        match_after_hole = None
         if not offsets and end < message.end and self._state(position, end) is State.EMPTY:
             has_end = message.end < OFFSET_MAX
-            behind = None if has_end else self._wanted_behind(position, only, end)
-            if behind is None and self._may_wait(parked, now):
+            match_after_hole = None if has_end else self._match_after_hole(position, only, end)
+            if match_after_hole is None and self._may_wait(parked, now):
                 # `RecentStreams` does not know the streams of entries below its start.
                 awaited = end if has_end or end < self._streams.start else None
                 self._streams.watch(message.request, only, awaited)
@@ -327,7 +327,9 @@ class FilteredReads(Answering):
         found = self._selector.select(
             offsets, end, bytes_max, is_head=position.previous is None, only=only
         )
-        return self._selector.answer(message, replace(found, behind=behind), sender)
+        return self._selector.answer(
+            message, replace(found, match_after_hole=match_after_hole), sender
+        )
 
     def _may_wait(self, parked: ParkedRead, now: float) -> bool:
         context = self._context
@@ -337,12 +339,12 @@ class FilteredReads(Answering):
             and len(self.parked) < context.settings.parked_max
         )
 
-    def _decided(
+    def _fast_candidates(
         self, position: ChainPosition, message: Read, only: Filter
     ) -> tuple[Sequence[int], Offset]:
         """Return candidates for the fast path, and the end of the decided offsets that they cover.
 
-        Rule `filter-stops-at-empty`, as in `_look`.
+        Rule `filter-stops-at-empty`, as in `_candidates`.
         """
         start = position.first(message.offset)
         if start >= self._streams.start:
@@ -356,10 +358,10 @@ class FilteredReads(Answering):
     ) -> tuple[list[Offset], Offset]:
         """Return up to `most` recent offsets that match a filter, and the end of the search."""
         context = self._context
-        reach = context.settings.read_offsets_max * _RECENT_REACH
+        search_max = context.settings.read_offsets_max * _RECENT_SEARCH_FACTOR
         if self.fast_selector is None:
-            reach = min(reach, _PYTHON_REACH_MAX)
-        stop = min(message.end, start + position.step * reach)
+            search_max = min(search_max, _PYTHON_SEARCH_MAX)
+        stop = min(message.end, start + position.step * search_max)
         end = context.store.index.stored_until(start, stop, position.step)
         context.scheduler.charge((end - start) / position.step / (64 if self.fast_selector else 2))
         offsets = self._streams.matching(only, start, end, most)
@@ -367,7 +369,7 @@ class FilteredReads(Answering):
             end = Offset(offsets[-1] + 1)
         return list(filter(position.holds, offsets)), end
 
-    def _look(
+    def _candidates(
         self, position: ChainPosition, message: Read, only: Filter
     ) -> tuple[list[Offset], Offset]:
         """Return the offsets that the reply may have to list, and the end of the range covered.
@@ -380,7 +382,7 @@ class FilteredReads(Answering):
         if start >= message.end:
             return [], message.end
         if start < self._streams.start or (unit_state.lost and start < unit_state.lost[-1].end):
-            return self._look_at_each(position, message, start)
+            return self._older_candidates(position, message, start)
         offsets, end = self._recent(position, message, only, start, LISTED_MAX)
         if (
             position.holds(end)
@@ -391,7 +393,7 @@ class FilteredReads(Answering):
             end = Offset(end + 1)
         return offsets, end
 
-    def _look_at_each(
+    def _older_candidates(
         self, position: ChainPosition, message: Read, start: Offset
     ) -> tuple[list[Offset], Offset]:
         """Return candidates among older entries, whose streams are known only once read."""
@@ -409,7 +411,9 @@ class FilteredReads(Answering):
                 offsets.append(offset)
         return offsets, message.end
 
-    def _wanted_behind(self, position: ChainPosition, only: Filter, empty: Offset) -> Offset | None:
+    def _match_after_hole(
+        self, position: ChainPosition, only: Filter, empty: Offset
+    ) -> Offset | None:
         """Return the first matching entry's offset after an EMPTY offset, which is then a hole."""
         store = self._context.store
         wanted = self._streams.matching(only, empty, OFFSET_MAX, LISTED_MAX)

@@ -21,14 +21,14 @@ from corfu.types import Address, Epoch, Offset
 
 from .settings import UnitSettings
 
-_UNREACHED_S = 15.0
+_UNPROBED_WARNING_S = 15.0
 """A unit logs a warning if no replica has probed it within this time after its start."""
 
-_TELL_ALL_S = 60.0
+_REGISTER_ALL_S = 60.0
 """For this long after its start, a unit keeps trying to register with every replica in turn."""
 
 
-def unclaimed(members: Mapping[Address, bool], replicas: int) -> bool:
+def is_unlisted(members: Mapping[Address, bool], replicas: int) -> bool:
     """Return True if a majority of replicas replied, and none has the unit in its layout.
 
     Args:
@@ -62,16 +62,16 @@ class Registrar:
         """
         self._driver = driver
         self._settings = settings
-        self._own = own
+        self._describe_unit = own
         self._replicas = replicas
         self._log = log
         self._turn = 0
         self._members: tuple[Address, ...] = ()
-        self._members_as_of = Epoch(0)
-        self._began_at = driver.now()
-        self._told_to: set[Address] = set()
-        self._told: Registered | Rejected | None = None
-        self._told_unreached = False
+        self._members_epoch = Epoch(0)
+        self._started_at = driver.now()
+        self._registered_with: set[Address] = set()
+        self._last_reply: Registered | Rejected | None = None
+        self._warned_unprobed = False
 
     async def until_left(self, probed_at: Callable[[], float | None]) -> Offset | None:
         """Register a serving unit periodically, until a replica reports that it has left.
@@ -83,16 +83,16 @@ class Registrar:
             The offset below which the unit's records remain valid, or None if none are.
         """
         while True:
-            answer = await self._ask()
+            answer = await self._register_once()
             if answer is None:
                 continue
             _, reply = answer
             if isinstance(reply, Registered) and reply.left:
                 return reply.bound
-            self._tell(reply)
+            self._log_reply(reply)
             if isinstance(reply, Registered):
-                self._tell_unreached(probed_at())
-                await self._believe(probed_at, member=reply.member)
+                self._warn_if_unprobed(probed_at())
+                await self._wait_until_due(probed_at, member=reply.member)
             else:
                 await self._driver.sleep(self._settings.register_s)
 
@@ -105,9 +105,9 @@ class Registrar:
         driver, settings = self._driver, self._settings
         since = driver.now()
         members: dict[Address, bool] = {}
-        told = False
+        alarmed = False
         while True:
-            answer = await self._ask()
+            answer = await self._register_once()
             if answer is None:
                 continue
             replica, reply = answer
@@ -118,21 +118,21 @@ class Registrar:
                 # A spare is in no layout, so no replica will ever report that it left, and no entry
                 # depends on it. If the majority lags behind a layout that added the unit, only the
                 # folder's contents are lost: this incarnation never serves again in either case.
-                said = {at: listed for at, listed in members.items() if at in self._members}
-                if unclaimed(said, len(self._members)):
+                listed_by = {at: listed for at, listed in members.items() if at in self._members}
+                if is_unlisted(listed_by, len(self._members)):
                     return Offset(0)
-                if reply.member and not told and driver.now() - since >= settings.undropped_s:
-                    told = True
+                if reply.member and not alarmed and driver.now() - since >= settings.undropped_s:
+                    alarmed = True
                     self._log(
-                        f"ALARM: the cluster does not drop unit {self._own().id}: a chain of it "
+                        f"ALARM: the cluster does not drop unit {self._describe_unit().id}: a chain of it "
                         "has no other unit that serves. Start the others; if all of them may have "
                         "lost entries, the chain must be abandoned (corfu chain abandon)"
                     )
             else:
-                self._tell(reply)
+                self._log_reply(reply)
             await driver.sleep(settings.register_s)
 
-    async def _ask(self) -> tuple[Address, Registered | Rejected] | None:
+    async def _register_once(self) -> tuple[Address, Registered | Rejected] | None:
         """Send a Register to the next replica. Return None, after a pause, if there is no reply."""
         driver, settings = self._driver, self._settings
         replicas = self._candidates()
@@ -141,7 +141,7 @@ class Registrar:
             return None
         to = replicas[self._turn % len(replicas)]
         self._turn += 1
-        own = self._own()
+        own = self._describe_unit()
         try:
             message = Register(driver.new_request(), own)
             reply = await driver.ask(to, message, settings.register_s)
@@ -149,13 +149,13 @@ class Registrar:
             # Try the next replica soon. Nothing depends on this registration yet.
             await driver.sleep(settings.register_s / 4)
             return None
-        if isinstance(reply, Registered) and reply.epoch >= self._members_as_of:
-            self._members, self._members_as_of = reply.replicas, reply.epoch
+        if isinstance(reply, Registered) and reply.epoch >= self._members_epoch:
+            self._members, self._members_epoch = reply.replicas, reply.epoch
         if isinstance(reply, Rejected) and is_unspecified(own.address):
             # The unit is in no layout, and cannot be added to one without a reachable address.
             raise UsageError(reply.detail)
         if isinstance(reply, Registered | Rejected):
-            self._told_to.add(to)
+            self._registered_with.add(to)
             return to, reply
         await driver.sleep(settings.register_s)
         return None
@@ -168,11 +168,11 @@ class Registrar:
         """
         return tuple(dict.fromkeys((*self._members, *self._replicas())))
 
-    async def _believe(self, probed_at: Callable[[], float | None], *, member: bool) -> None:
+    async def _wait_until_due(self, probed_at: Callable[[], float | None], *, member: bool) -> None:
         """Wait until the next registration is due, which is soon if no replica knows the unit."""
         settings, driver = self._settings, self._driver
         since = driver.now()
-        if (probed_at() is None and not member) or not self._told_all():
+        if (probed_at() is None and not member) or not self._registered_with_all():
             # The reply may have come from a follower, but only the leader records a new unit. Also,
             # any replica may become leader, and would look for the unit at its old address.
             await driver.sleep(settings.register_s / 4)
@@ -185,24 +185,24 @@ class Registrar:
             ):
                 return
 
-    def _told_all(self) -> bool:
+    def _registered_with_all(self) -> bool:
         """Return True if every replica has replied, or the time to try them all has passed."""
-        tried_s = self._driver.now() - self._began_at
-        return tried_s >= _TELL_ALL_S or self._told_to.issuperset(self._members)
+        tried_s = self._driver.now() - self._started_at
+        return tried_s >= _REGISTER_ALL_S or self._registered_with.issuperset(self._members)
 
-    def _tell_unreached(self, probed_at: float | None) -> None:
+    def _warn_if_unprobed(self, probed_at: float | None) -> None:
         """Log once that replicas reply to this unit but have never probed it."""
-        late = self._driver.now() - self._began_at >= _UNREACHED_S
-        if probed_at is None and late and not self._told_unreached:
-            self._told_unreached = True
+        late = self._driver.now() - self._started_at >= _UNPROBED_WARNING_S
+        if probed_at is None and late and not self._warned_unprobed:
+            self._warned_unprobed = True
             self._log(
-                f"no replica has reached this unit at {self._own().address}: if others find it at "
+                f"no replica has reached this unit at {self._describe_unit().address}: if others find it at "
                 "another address, name that one with --advertise"
             )
 
-    def _tell(self, reply: Registered | Rejected) -> None:
+    def _log_reply(self, reply: Registered | Rejected) -> None:
         """Log the outcome of a registration, once for each change."""
-        before, self._told = self._told, reply
+        before, self._last_reply = self._last_reply, reply
         if isinstance(reply, Rejected):
             if not isinstance(before, Rejected) or before.detail != reply.detail:
                 self._log(f"the sequencer rejects this unit: {reply.detail}")
@@ -212,7 +212,7 @@ class Registrar:
             return
         if reply.address_differs:
             self._log(
-                f"this unit takes {self._own().address} for its address, but answers the cluster "
+                f"this unit takes {self._describe_unit().address} for its address, but answers the cluster "
                 "at another one: name that one with --advertise; or, if the folder was copied, "
                 "stop the copy"
             )

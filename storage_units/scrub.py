@@ -36,7 +36,7 @@ from .index import (
     is_valid_index,
 )
 
-_FIRST_AFTER_S = 60.0
+_FIRST_PASS_DELAY_S = 60.0
 """Delay of the first pass, so that it does not burden a starting or crash-looping process."""
 
 _STEP_BYTES = 256 << 10
@@ -53,30 +53,30 @@ _LISTED_MAX = 1000
 """Most damaged offsets listed in one reply."""
 
 
-class Scrubbing:
+class Scrubber:
     """Runs rate-limited scrub passes, in the background or on request, and reports progress."""
 
     def __init__(self, context: UnitContext, timers: Timers) -> None:
         self._context = context
         self._running = False
-        self._asked = False
-        self._asked_by: RequestId | None = None
+        self._requested = False
+        self._last_request: RequestId | None = None
         self._passes = 0
         self._bytes_done = 0
         self._blocks_done = 0
         self._blocks: deque[int] = deque()
-        self._at = 0
+        self._next_offset = 0
         self._indexes: deque[int] = deque()
-        self._renewed: dict[int, FileContents] = {}
+        self._index_rewrites: dict[int, FileContents] = {}
         self._opened: set[int] = set()
-        self._waiting = False
+        self._step_in_progress = False
         self._timer = timers.add(self._tick)
         """Timer of the next step. It is unset during a step and before the first epoch."""
 
-    def installed(self, now: float) -> None:
+    def on_install(self, now: float) -> None:
         """Schedule the first pass when the first layout is installed."""
-        if self._timer.at == math.inf and not self._waiting:
-            self._timer.set(now + min(_FIRST_AFTER_S, self._context.settings.scrub_rest_s))
+        if self._timer.at == math.inf and not self._step_in_progress:
+            self._timer.set(now + min(_FIRST_PASS_DELAY_S, self._context.settings.scrub_rest_s))
 
     def _tick(self, now: float) -> list[Effect]:
         """Start a pass, or run its next step."""
@@ -85,29 +85,29 @@ class Scrubbing:
             self._timer.set(now + _BUSY_S)
             return []
         self._timer.set(None)
-        self._waiting = True
+        self._step_in_progress = True
         return self._context.scheduler.step(WorkKind.SCRUB, self._run_step, now)
 
     def _run_step(self, now: float) -> list[Effect]:
-        self._waiting = False
+        self._step_in_progress = False
         if not self._running:
-            self._begin(asked=False)
+            self._begin(requested=False)
         return self._step(now)
 
     def scrub(self, message: Scrub, sender: Address, now: float) -> list[Effect]:
         """Handle a Scrub: start a pass if requested, and reply with the progress."""
         effects: list[Effect] = []
-        if message.start and message.request != self._asked_by:
+        if message.start and message.request != self._last_request:
             # Restart a running pass: records that it has checked may have been damaged since.
-            self._asked_by = message.request
-            self._begin(asked=True)
-            if not self._waiting:
+            self._last_request = message.request
+            self._begin(requested=True)
+            if not self._step_in_progress:
                 effects = self._tick(now)
         return [*effects, Send(sender, self._report(message), ordered=False)]
 
     def _report(self, message: Scrub) -> ScrubIs:
         unit_state, damage = self._context.unit_state, self._context.store.damage
-        left = sorted(
+        remaining = sorted(
             offset for offset in damage.offsets if unit_state.chain_position_of(offset) is not None
         )
         return ScrubIs(
@@ -120,35 +120,35 @@ class Scrubbing:
             self._bytes_total(),
             damage.found,
             damage.repaired,
-            len(left),
-            tuple(left[:_LISTED_MAX]),
+            len(remaining),
+            tuple(remaining[:_LISTED_MAX]),
             damage.unknown,
         )
 
     def _bytes_total(self) -> int:
         """Return the total bytes of the pass: an estimate while it runs, and exact at its end."""
-        left = len(self._blocks)
-        if not self._running or not left:
+        remaining = len(self._blocks)
+        if not self._running or not remaining:
             return self._bytes_done
         if self._blocks_done:
-            return self._bytes_done * (self._blocks_done + left) // self._blocks_done
+            return self._bytes_done * (self._blocks_done + remaining) // self._blocks_done
         files = 1 + len(self._context.store.journal.live)
         return max(self._bytes_done, files * self._context.settings.journal_file_bytes)
 
-    def _begin(self, *, asked: bool) -> None:
+    def _begin(self, *, requested: bool) -> None:
         files = self._context.store.files
-        self._running, self._asked = True, asked
-        self._bytes_done = self._blocks_done = self._at = 0
+        self._running, self._requested = True, requested
+        self._bytes_done = self._blocks_done = self._next_offset = 0
         self._blocks = deque(self._context.store.index.numbers())
         self._indexes = deque(sorted(files.indexed))
-        self._renewed = {serial: FileContents() for serial in files.without_index()}
+        self._index_rewrites = {serial: FileContents() for serial in files.without_index()}
         self._opened.clear()
 
     def _end(self, now: float) -> list[Effect]:
-        for serial, log in self._renewed.items():
-            self._context.store.files.renew_index(serial, log)
-        self._renewed = {}
-        self._running = self._asked = False
+        for serial, contents in self._index_rewrites.items():
+            self._context.store.files.renew_index(serial, contents)
+        self._index_rewrites = {}
+        self._running = self._requested = False
         self._passes += 1
         self._timer.set(now + self._context.settings.scrub_rest_s)
         return []
@@ -162,14 +162,14 @@ class Scrubbing:
             offsets = self._next_offsets(self._blocks[0])
             if offsets:
                 return self._read_records(offsets)
-            self._leave_block()
+            self._finish_block()
         return self._end(now)
 
-    def _pause(self, size: int, records: int, now: float) -> None:
+    def _schedule_next_step(self, size: int, records: int, now: float) -> None:
         """Schedule the next step after the time that the rate limit allots to this one."""
         settings = self._context.settings
-        rate = settings.scrub_asked_bytes_s if self._asked else settings.scrub_bytes_s
-        self._waiting = False
+        rate = settings.scrub_asked_bytes_s if self._requested else settings.scrub_bytes_s
+        self._step_in_progress = False
         self._bytes_done += size
         self._timer.set(now + (size + records * _RECORD_COST_BYTES) / rate)
 
@@ -181,16 +181,16 @@ class Scrubbing:
 
         def then(files: Sequence[bytes | None], now: float) -> list[Effect]:
             (data,) = files
-            self._pause(len(data or b""), 1, now)
-            self._take_index(serial, data)
+            self._schedule_next_step(len(data or b""), 1, now)
+            self._check_index(serial, data)
             return []
 
-        self._waiting = True
+        self._step_in_progress = True
         self._timer.set(None)
         whole = (index_name(serial), 0, length, True)
         return self._context.loads.read_ranges([whole], then)
 
-    def _take_index(self, serial: int, data: bytes | None) -> None:
+    def _check_index(self, serial: int, data: bytes | None) -> None:
         unit_state, files = self._context.unit_state, self._context.store.files
         if serial not in files.indexed:
             # Its journal file was deleted meanwhile.
@@ -205,7 +205,7 @@ class Scrubbing:
         else:
             return
         # The new file's contents are collected while the pass walks the in-memory index.
-        self._renewed[serial] = FileContents()
+        self._index_rewrites[serial] = FileContents()
 
     # Records.
 
@@ -217,7 +217,7 @@ class Scrubbing:
         junk: set[int] = set()
         size = 0
         # The block may have gained cells since the last step.
-        first = bisect_left(offsets, self._at)
+        first = bisect_left(offsets, self._next_offset)
         for offset, cell in zip(map(Offset, offsets[first:]), cells[first:], strict=True):
             if cell and self._is_on_disk(offset, cell) and cell not in junk:
                 size += cell_length(cell)
@@ -227,7 +227,7 @@ class Scrubbing:
                 if cell & STATE_MASK == State.JUNK:
                     # One junk record covers many offsets, so it is checked only once.
                     junk.add(cell)
-            self._at = offset + 1
+            self._next_offset = offset + 1
         return found
 
     def _is_on_disk(self, offset: Offset, cell: int) -> bool:
@@ -245,16 +245,16 @@ class Scrubbing:
         cells = {offset: index.get(offset) for offset in offsets}
 
         def then(values: Mapping[Offset, StoredEntry], now: float) -> list[Effect]:
-            self._pause(sum(map(cell_length, cells.values())), len(cells), now)
+            self._schedule_next_step(sum(map(cell_length, cells.values())), len(cells), now)
             for offset in sorted(cells.keys() - values.keys()):
-                self._take_damage(offset, cells[offset])
+                self._repair_locally(offset, cells[offset])
             return []
 
-        self._waiting = True
+        self._step_in_progress = True
         self._timer.set(None)
-        return self._context.loads.start(offsets, then, keep_names=False, fresh=self._is_new)
+        return self._context.loads.start(offsets, then, keep_names=False, fresh=self._is_first_read)
 
-    def _is_new(self, serial: int) -> bool:
+    def _is_first_read(self, serial: int) -> bool:
         """Return True the first time that this pass reads a finished journal file.
 
         The file is then evicted from the page cache; otherwise only the cached copy is checked.
@@ -264,42 +264,42 @@ class Scrubbing:
         self._opened.add(serial)
         return True
 
-    def _take_damage(self, offset: Offset, cell: int) -> None:
+    def _repair_locally(self, offset: Offset, cell: int) -> None:
         """Repair a damaged record locally if possible. Reading has marked an entry DAMAGED."""
         store = self._context.store
         if cell & STATE_MASK != State.JUNK:
-            self._rescue(offset)
+            self._rewrite_from_memory(offset)
         elif store.index.get(offset) == cell:
-            self._renew_junk(offset, cell)
+            self._rewrite_junk(offset, cell)
 
-    def _rescue(self, offset: Offset) -> None:
+    def _rewrite_from_memory(self, offset: Offset) -> None:
         """Store a damaged entry again if an intact copy is still in memory.
 
         This is safe at any chain position and in any epoch: it is the value that this unit stored
         here, so no new decision is made.
         """
         store = self._context.store
-        held = store.memory.entry(offset)
-        if held is None or store.state(offset) is not State.DAMAGED or store.unit_state.frozen:
+        cached = store.memory.entry(offset)
+        if cached is None or store.state(offset) is not State.DAMAGED or store.unit_state.frozen:
             return
-        name = held.name
-        whole = entry_digest(held.entry) == name.digest
+        name = cached.name
+        whole = entry_digest(cached.entry) == name.digest
         if whole and store.has_room(name.length, reserve=False):
             epoch = store.unit_state.sealed
-            store.put_data(offset, epoch, name.entry_id, name.digest, held.entry)
+            store.put_data(offset, epoch, name.entry_id, name.digest, cached.entry)
 
-    def _renew_junk(self, offset: Offset, cell: int) -> None:
+    def _rewrite_junk(self, offset: Offset, cell: int) -> None:
         """Rewrite a damaged junk record, for the offsets of this block that it covers.
 
         The index learned of the junk from that record or from an intact index file. The value is
         already decided, so recording it again decides nothing.
         """
-        store, place = self._context.store, cell_location(cell)
+        store, location = self._context.store, cell_location(cell)
         block = store.index.block(offset // INDEX_BLOCK_OFFSETS)
         assert block is not None
         offsets = [Offset(at) for at, each in zip(*block, strict=True) if each == cell]
         self._context.log(
-            f"{journal_name(place.serial)} is damaged at byte {place.position}: "
+            f"{journal_name(location.serial)} is damaged at byte {location.position}: "
             f"the record of junk from offset {offsets[0]} on; it is written again"
         )
         step = offsets[1] - offsets[0] if len(offsets) > 1 else 1
@@ -311,18 +311,18 @@ class Scrubbing:
             for run in ranges:
                 store.put_junk(run, step, store.unit_state.sealed)
 
-    def _leave_block(self) -> None:
+    def _finish_block(self) -> None:
         number = self._blocks.popleft()
-        self._at = 0
+        self._next_offset = 0
         self._blocks_done += 1
         block = self._context.store.index.block(number)
-        if not self._renewed or block is None:
+        if not self._index_rewrites or block is None:
             return
         for offset, cell in zip(*block, strict=True):
-            log = self._renewed.get(cell >> SERIAL_AT)
-            if log is None:
+            contents = self._index_rewrites.get(cell >> SERIAL_AT)
+            if contents is None:
                 continue
             if cell & STATE_MASK == State.JUNK:
-                log.runs.append(JunkRun(offset, offset + 1, 1, cell))
+                contents.runs.append(JunkRun(offset, offset + 1, 1, cell))
             else:
-                log.blocks.add(number)
+                contents.blocks.add(number)

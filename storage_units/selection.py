@@ -40,31 +40,31 @@ _FAST_ENTRIES_PER_US = 2
 class Selection(Struct, frozen=True):
     """The offsets that one reply will list, in order, with the reply's size and end offset.
 
-    `hot` keeps the entries that were in memory, because the cache may evict them while the `cold`
+    `cached` keeps the entries that were in memory, because the cache may evict them while the `uncached`
     offsets are read from disk.
     """
 
     offsets: tuple[Offset, ...]
     size: int
     end: Offset
-    hot: dict[Offset, StoredEntry]
-    cold: tuple[Offset, ...]
+    cached: dict[Offset, StoredEntry]
+    uncached: tuple[Offset, ...]
     durable: bool
     tentative: frozenset[Offset] = frozenset()
     """Offsets whose tentative entries the requester may copy."""
     only: Filter | None = None
     """Filter to apply once the entries have been read."""
-    behind: Offset | None = None
+    match_after_hole: Offset | None = None
     """Offset of a matching entry beyond `end`; see `ReadFiltered`."""
 
 
-def _passes(entry: Entry, only: Filter) -> bool:
+def _matches(entry: Entry, only: Filter) -> bool:
     if entry.state is State.DATA:
         return only.overlaps(streams_in(entry.entry))
     return entry.state is not State.JUNK
 
 
-def _as_needed(entry: Entry, only: Filter) -> Entry:
+def _strip_if_unneeded(entry: Entry, only: Filter) -> Entry:
     needed = only.strip_if_unneeded(entry.entry)
     if needed is entry.entry:
         return entry
@@ -171,8 +171,8 @@ class Selector:
         store = self._context.store
         state_of = store.state_at_head if is_head else store.state
         listed: list[Offset] = []
-        hot: dict[Offset, StoredEntry] = {}
-        cold: list[Offset] = []
+        cached: dict[Offset, StoredEntry] = {}
+        uncached: list[Offset] = []
         durable = store.others_durable
         total = 0
         for number in offsets:
@@ -181,9 +181,9 @@ class Selector:
             if state in (State.EMPTY, State.TRIMMED):
                 continue
             size = _ENTRY_OVERHEAD_BYTES
-            held = store.memory.entry(offset) if state is State.DATA else None
-            if held is not None and only is not None:
-                size += len(only.strip_if_unneeded(held.entry))
+            stored = store.memory.entry(offset) if state is State.DATA else None
+            if stored is not None and only is not None:
+                size += len(only.strip_if_unneeded(stored.entry))
             elif state is State.DATA:
                 size += store.length_bound(offset)
             if listed and (total + size > bytes_max or len(listed) == LISTED_MAX):
@@ -193,27 +193,29 @@ class Selector:
             listed.append(offset)
             if state is State.DATA:
                 durable = durable and store.durable(offset)
-                if held is None:
-                    cold.append(offset)
+                if stored is None:
+                    uncached.append(offset)
                 else:
-                    hot[offset] = held
+                    cached[offset] = stored
         self._context.scheduler.charge(
             _ENTRY_US * len(listed) + min(len(offsets), 4 * HELD_MAX) / 2
         )
-        return Selection(tuple(listed), total, end, hot, tuple(cold), durable, tentative, only)
+        return Selection(
+            tuple(listed), total, end, cached, tuple(uncached), durable, tentative, only
+        )
 
     def answer(self, message: Read | Copy, found: Selection, sender: Address) -> list[Effect]:
         """Send the selected entries, after reading from disk those that are not in memory."""
         context = self._context
-        if not found.cold:
-            return self._replies(message, found, found.hot, sender)
+        if not found.uncached:
+            return self._replies(message, found, found.cached, sender)
 
         def then(values: Mapping[Offset, StoredEntry], _: float) -> list[Effect]:
             # Reply in the epoch that admitted the request, even if it was sealed meanwhile: values
             # are final, and EMPTY is only a hint.
-            return self._replies(message, found, {**found.hot, **values}, sender)
+            return self._replies(message, found, {**found.cached, **values}, sender)
 
-        return context.loads.start(found.cold, then, keep_names=False)
+        return context.loads.start(found.uncached, then, keep_names=False)
 
     def _replies(
         self,
@@ -236,9 +238,13 @@ class Selector:
             if (entry := self._entry(offset, values, found.tentative)) is not None
         ]
         if found.only is not None:
-            listed = [_as_needed(each, found.only) for each in listed if _passes(each, found.only)]
-        if found.behind is not None:
-            listed.append(Entry(found.behind, State.EMPTY, JUNK_ID, Digest(0), b""))
+            listed = [
+                _strip_if_unneeded(each, found.only)
+                for each in listed
+                if _matches(each, found.only)
+            ]
+        if found.match_after_hole is not None:
+            listed.append(Entry(found.match_after_hole, State.EMPTY, JUNK_ID, Digest(0), b""))
         in_parts = isinstance(message, Read) and message.bytes_max > PART_BYTES_MAX
         start, end = message.offset, found.end
         parts: list[tuple[Offset, Offset, list[Entry]]] = []
@@ -277,10 +283,10 @@ class Selector:
             state = State.DATA
         match state:
             case State.DATA:
-                held = values.get(offset)
-                if held is not None:
-                    name = held.name
-                    return Entry(offset, state, name.entry_id, name.digest, held.entry)
+                stored = values.get(offset)
+                if stored is not None:
+                    name = stored.name
+                    return Entry(offset, state, name.entry_id, name.digest, stored.entry)
                 # Repaired while the other entries were being read. The reader will retry.
                 return Entry(offset, State.DAMAGED, JUNK_ID, Digest(0), b"")
             case State.JUNK | State.LOST:

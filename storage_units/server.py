@@ -74,13 +74,15 @@ def main(arguments: Sequence[str] | None = None) -> int:
     occupy_standard_streams()
     options = _parser().parse_args(arguments)
     if options.command == "format":
-        return _ending(options, None, lambda: _format(options))
+        return _exit_status(options, None, lambda: _format(options))
     return run_logged(
-        lambda log: _ending(options, log, lambda: _start(options, log)), STATUS_REFUSED
+        lambda log: _exit_status(options, log, lambda: _start(options, log)), STATUS_REFUSED
     )
 
 
-def _ending(options: argparse.Namespace, log: ServerLog | None, work: Callable[[], int]) -> int:
+def _exit_status(
+    options: argparse.Namespace, log: ServerLog | None, work: Callable[[], int]
+) -> int:
     """Run `work` and return its exit status, or the status for the expected error it raises."""
     try:
         return work()
@@ -194,13 +196,13 @@ def _add_start(command: argparse.ArgumentParser) -> None:
     )
 
 
-def _add_journal_argument(parser: argparse.ArgumentParser, means: str) -> None:
+def _add_journal_argument(parser: argparse.ArgumentParser, description: str) -> None:
     parser.add_argument(
         "--journal-mb",
         type=int,
         choices=JOURNAL_MB,
         default=JOURNAL_MB_DEFAULT,
-        help=f"{means} (default %(default)s)",
+        help=f"{description} (default %(default)s)",
     )
 
 
@@ -245,19 +247,21 @@ def _cluster_id(text: str) -> ClusterId:
 
 def _listen(text: str) -> Address:
     """Parse the HOST:PORT to listen on. Port 0 selects any free port."""
-    return _read(partial(parse_server_address, port_min=0), text)
+    return _parse_address(partial(parse_server_address, port_min=0), text)
 
 
 def _reachable(text: str) -> Address:
     """Parse a HOST:PORT at which other processes can reach the unit."""
-    return _read(parse_reachable, text)
+    return _parse_address(parse_reachable, text)
 
 
 def _addresses(text: str) -> tuple[Address, ...]:
-    return tuple(_read(parse_server_address, part) for part in text.split(",") if part.strip())
+    return tuple(
+        _parse_address(parse_server_address, part) for part in text.split(",") if part.strip()
+    )
 
 
-def _read(parse: Callable[[str], Address], text: str) -> Address:
+def _parse_address(parse: Callable[[str], Address], text: str) -> Address:
     try:
         return parse(text)
     except UsageError as error:
@@ -317,7 +321,7 @@ def _start(options: argparse.Namespace, log: ServerLog) -> int:
         return status
 
 
-class _Reborn(Exception):  # noqa: N818 - no failure
+class _NewIncarnation(Exception):  # noqa: N818 - no failure
     """Signals that the folder has a new incarnation, and the unit must be started again."""
 
 
@@ -349,7 +353,7 @@ async def _serve(options: argparse.Namespace, boot_id: str, log: ServerLog) -> i
         boot_id=boot_id,
         log=log.write_line,
         on_fatal=end,
-        on_reborn=lambda: end(_Reborn()),
+        on_new_incarnation=lambda: end(_NewIncarnation()),
         native=native(),
         source_towards=source_towards,
         keys=options.keys,
@@ -379,7 +383,7 @@ async def _serve(options: argparse.Namespace, boot_id: str, log: ServerLog) -> i
         disk.close()
         return STATUS_CLEAN
     process.kill()
-    if isinstance(failure, _Reborn):
+    if isinstance(failure, _NewIncarnation):
         worker.close()
         disk.close()
         return None

@@ -63,16 +63,16 @@ from . import memory
 from .context import UnitContext
 from .control import ControlHandler, ControlRequest
 from .copies import EntryCopier
-from .damage_repair import Mending
+from .damage_repair import DamageRepairer
 from .fast_path import UnitFastPath
 from .fills import FillHandler
 from .index import min_entry_bytes
-from .loads import Loads
+from .loads import RecordLoader
 from .pings import SuccessorMonitor
-from .reads import FilteredReads, Reads
+from .reads import FilteredReadHandler, ReadHandler
 from .rebuild import RebuildHandler
 from .resolve import ResolveHandler
-from .scrub import Scrubbing
+from .scrub import Scrubber
 from .settings import UnitSettings
 from .store import Store
 from .writes import NoticeHandler, WriteHandler
@@ -87,7 +87,7 @@ _STEP_PAUSE_S = 0.02
 _FOLLOWER_US = 30
 """Estimated cost of serving one woken Read in Python, without its entries."""
 
-Take = Callable[[Any, Address, float], list[Effect]]
+Handler = Callable[[Any, Address, float], list[Effect]]
 """Handler of one message type. Takes the message, its sender and the current time."""
 
 
@@ -121,7 +121,7 @@ class StorageUnit:
         scheduler = self._scheduler = Scheduler(
             WorkLimits(settings.turn_us, settings.queued_max, settings.loads_max)
         )
-        loads = Loads(store, scheduler)
+        loads = RecordLoader(store, scheduler)
         context = UnitContext(store.unit_state, store, scheduler, loads, settings, log)
         self._context = context
         self._store = store
@@ -130,7 +130,7 @@ class StorageUnit:
         self._copier = EntryCopier(store, settings, session, timers)
         self._step_at = 0.0
         self._step_timer = timers.add(self._step, self._step_deadline, early=True)
-        self._damaged = bool(store.damage.offsets)
+        self._had_damage = bool(store.damage.offsets)
         """True if any offset was known to be damaged after the last event."""
         parts = native or memory
         self._notices = NoticeHandler(
@@ -138,8 +138,8 @@ class StorageUnit:
         )
         self._writes = WriteHandler(context, self._notices)
         self._fills = FillHandler(context, self._copier, self._notices)
-        self._reads = Reads(context, parts.ParkedReads(), timers)
-        self._filtered = FilteredReads(context, parts.ParkedReads(), timers)
+        self._reads = ReadHandler(context, parts.ParkedReads(), timers)
+        self._filtered = FilteredReadHandler(context, parts.ParkedReads(), timers)
         self._fast_path = (
             None
             if native is None
@@ -153,19 +153,19 @@ class StorageUnit:
         self._control = ControlHandler(
             context,
             session=session,
-            on_seal=self._end_epoch,
-            on_install=self._installed,
+            on_seal=self._on_seal,
+            on_install=self._on_install,
             silent=self._successor_monitor.silent,
         )
-        self._repair = ResolveHandler(context, self._control, self._copier)
+        self._resolves = ResolveHandler(context, self._control, self._copier)
         self._rebuilds = RebuildHandler(context, self._copier)
-        self._mending = Mending(context, self._copier, timers)
-        self._scrubbing = Scrubbing(context, timers)
-        self._takers = self._table()
+        self._repairer = DamageRepairer(context, self._copier, timers)
+        self._scrubber = Scrubber(context, timers)
+        self._handlers = self._table()
         self._serving_followers = False
         """True while a step that serves woken Reads is queued."""
-        self._commits_at_rest = -1
-        self.resting = False
+        self._commits_at_maintenance = -1
+        self.idle = False
         """True if nothing was stored between the last two calls of `maintain`."""
         self.probed_at: float | None = None
         """Time of the last probe. Replicas probe the units of the layout and the spares."""
@@ -246,11 +246,11 @@ class StorageUnit:
     def wait_for_rules(self, *, waits: bool) -> None:
         """Restrict the unit to probes, seals, pings and key messages, or lift the restriction.
 
-        Rule `rules-come-first`: a leader needs only these to begin an epoch and send the key rules.
+        Rule `rules-come-allowed`: a leader needs only these to begin an epoch and send the key rules.
         """
-        first = (Probe, Seal, Ping, Pong, SetKeyRules, GetKeyUses)
-        self._takers = {
-            kind: take for kind, take in self._table().items() if not waits or kind in first
+        allowed = (Probe, Seal, Ping, Pong, SetKeyRules, GetKeyUses)
+        self._handlers = {
+            kind: handler for kind, handler in self._table().items() if not waits or kind in allowed
         }
 
     def take_commit_operations(self) -> tuple[DiskOperation, ...]:
@@ -261,57 +261,57 @@ class StorageUnit:
         """Wake the Reads that wait for entries which the fast path stored but did not send."""
         if self._fast_path is None or not self._fast_path.has_fresh:
             return []
-        self._begin()
-        return self._finish([], now)
+        self._begin_event()
+        return self._finish_event([], now)
 
     def handle(self, message: Message, sender: Address, now: float) -> list[Effect]:
         """Handle one message and return its effects."""
-        self._begin()
+        self._begin_event()
         # With twenty message types, comparing against each would take longer than handling it.
-        take = self._takers.get(type(message))
-        if take is None:
+        handler = self._handlers.get(type(message))
+        if handler is None:
             self.ignored += 1
-            return self._finish([], now)
-        return self._finish(take(message, sender, now), now)
+            return self._finish_event([], now)
+        return self._finish_event(handler(message, sender, now), now)
 
     def fetched(self, ticket: int, data: bytes | None, now: float) -> list[Effect]:
         """Handle the result of a `Fetch`; `data` is None if the read failed."""
-        self._begin()
-        return self._finish(self._loads.fetched(ticket, data, now), now)
+        self._begin_event()
+        return self._finish_event(self._loads.fetched(ticket, data, now), now)
 
     def work(self, now: float) -> list[Effect]:
         """Do as much queued bulk work as the budget of one turn allows."""
-        self._begin()
-        return self._finish(self._scheduler.run(now), now)
+        self._begin_event()
+        return self._finish_event(self._scheduler.run(now), now)
 
     def tick(self, now: float) -> list[Effect]:
         """Run the timers that are due."""
-        self._begin()
-        return self._finish(self.timers.run_due(now), now)
+        self._begin_event()
+        return self._finish_event(self.timers.run_due(now), now)
 
     def durable(self, now: float) -> list[Effect]:
         """Send the notices that waited for a commit. Must be called after each commit."""
-        if self.resting and self._store.journal.commits_done != self._commits_at_rest:
+        if self.idle and self._store.journal.commits_done != self._commits_at_maintenance:
             self._successor_monitor.set_idle(False)
         if self._fast_path is None and not self._notices.confirmations.waiting:
             # This is always the case without `parallel_persist`.
             return []
-        self._begin()
-        return self._finish(self._notices.due_messages(), now)
+        self._begin_event()
+        return self._finish_event(self._notices.due_messages(), now)
 
     def maintain(self, now: float) -> list[Effect]:
         """Process finished journal files and detect idleness. Call a few times per second."""
-        self._begin()
+        self._begin_event()
         self._store.files.drain_finished()
         self._store.release_dead()
         journal = self._store.journal
-        self.resting = not journal.dirty and journal.commits_done == self._commits_at_rest
-        if self.resting:
+        self.idle = not journal.dirty and journal.commits_done == self._commits_at_maintenance
+        if self.idle:
             # No append will carry the pending confirmations, so journal them on their own.
             self._store.record_confirmed()
-        self._successor_monitor.set_idle(self.resting)
-        self._commits_at_rest = journal.commits_done
-        return self._finish([], now)
+        self._successor_monitor.set_idle(self.idle)
+        self._commits_at_maintenance = journal.commits_done
+        return self._finish_event([], now)
 
     def next_index(self) -> tuple[int, Sequence[DiskOperation]] | None:
         """Return the next background work on index files as (serial, operations), or None.
@@ -335,13 +335,13 @@ class StorageUnit:
             self._store.gaps.step()
             self._step_at = now + _STEP_PAUSE_S
 
-    def _begin(self) -> None:
+    def _begin_event(self) -> None:
         """Apply the changes that the fast path and the journal made since the last event."""
         if self._fast_path is not None:
             self._fast_path.catch_up()
         self._store.release_committed()
 
-    def _finish(self, effects: list[Effect], now: float) -> list[Effect]:
+    def _finish_event(self, effects: list[Effect], now: float) -> list[Effect]:
         """Finish an event: wake waiting Reads, and put a `Persist` first if it appended."""
         damage = self._store.damage
         for line in damage.log_lines:
@@ -354,9 +354,9 @@ class StorageUnit:
             self._store.fresh.clear()
         if self._reads.parked.has_woken or self._filtered.parked.has_woken:
             effects += self._schedule_followers(now)
-        if damage.offsets or self._damaged:
-            self._damaged = bool(damage.offsets)
-            self._mending.timer.move()
+        if damage.offsets or self._had_damage:
+            self._had_damage = bool(damage.offsets)
+            self._repairer.timer.move()
             # The search for gaps pauses while too many offsets are damaged.
             self._step_timer.move()
         if self._store.appended:
@@ -386,27 +386,27 @@ class StorageUnit:
                 break
         return effects
 
-    def _end_epoch(self, now: float) -> None:
+    def _on_seal(self, now: float) -> None:
         self._copier.cancel_all()
         self._notices.on_seal()
         self._reads.expire_below(OFFSET_MAX, now)
         self._filtered.expire_below(OFFSET_MAX, now)
 
-    def _installed(self, now: float) -> None:
+    def _on_install(self, now: float) -> None:
         self._notices.on_install()
         self._successor_monitor.on_install(now)
-        self._mending.installed()
-        self._scrubbing.installed(now)
+        self._repairer.on_install()
+        self._scrubber.on_install(now)
 
-    def _table(self) -> dict[type[Message], Take]:
+    def _table(self) -> dict[type[Message], Handler]:
         """Return the handler of each message type."""
-        ordered = (Seal, Install, TrimTo, Probe, Resolve, Scrub)
-        answers = (Filled, NotWritten, Refused, WrongEpoch)
-        offers: dict[type[Message], Take] = {
+        control = (Seal, Install, TrimTo, Probe, Resolve, Scrub)
+        replies = (Filled, NotWritten, Refused, WrongEpoch)
+        offers: dict[type[Message], Handler] = {
             FanOutWrite: self._writes.write,
             Offer: self._writes.offer,
             Deliver: lambda message, _sender, now: self._writes.deliver(message, now),
-            GetFeatures: self._tell_ways,
+            GetFeatures: self._get_features,
         }
         return {
             **(offers if self._context.settings.offers else {}),
@@ -424,36 +424,36 @@ class StorageUnit:
             Copy: self._reads.copy,
             Inspect: self._inspect,
             Rebuild: self._rebuild,
-            **dict.fromkeys(ordered, self._order),
+            **dict.fromkeys(control, self._handle_control),
             # Pings between units, and replies to this unit's own requests.
             Entries: self._copier.on_entries,
             Ping: self._ping,
             Pong: self._pong,
-            **dict.fromkeys(answers, self._answered),
+            **dict.fromkeys(replies, self._on_repair_reply),
         }
 
     def _inspect(self, message: Inspect, sender: Address, now: float) -> list[Effect]:
         def job(_: float) -> list[Effect]:
-            return self._repair.inspect(message, sender)
+            return self._resolves.inspect(message, sender)
 
         return self._scheduler.submit(WorkKind.INSPECTION, message, sender, job, now)
 
     def _rebuild(self, message: Rebuild, sender: Address, now: float) -> list[Effect]:
-        job = partial(self._order, message, sender)
+        job = partial(self._handle_control, message, sender)
         return self._scheduler.submit(WorkKind.REPAIR, message, sender, job, now)
 
     def _measure(self, message: Measure, sender: Address, _now: float) -> list[Effect]:
         if message.chain >= message.chains:
             return []
-        first = message.start + (message.chain - message.start) % message.chains
-        offsets = range(min(first, message.end), message.end, message.chains)
+        allowed = message.start + (message.chain - message.start) % message.chains
+        offsets = range(min(allowed, message.end), message.end, message.chains)
         return [
             Send(sender, Measured(message.request, min_entry_bytes(self._store.index, offsets)))
         ]
 
-    def _tell_ways(self, message: GetFeatures, sender: Address, _now: float) -> list[Effect]:
-        ways = FEATURE_FAN_OUT | FEATURE_FILTERS | FEATURE_HEADS
-        return [Send(sender, FeaturesAre(message.request, ways), ordered=False)]
+    def _get_features(self, message: GetFeatures, sender: Address, _now: float) -> list[Effect]:
+        features = FEATURE_FAN_OUT | FEATURE_FILTERS | FEATURE_HEADS
+        return [Send(sender, FeaturesAre(message.request, features), ordered=False)]
 
     def _ping(self, message: Ping, sender: Address, _now: float) -> list[Effect]:
         return [Send(sender, Pong(message.request, self._store.unit_state.unit), ordered=False)]
@@ -462,11 +462,11 @@ class StorageUnit:
         self._successor_monitor.on_pong(message, sender, now)
         return []
 
-    def _answered(self, message: Message, _sender: Address, _now: float) -> list[Effect]:
-        self._mending.answered(message.request)
+    def _on_repair_reply(self, message: Message, _sender: Address, _now: float) -> list[Effect]:
+        self._repairer.on_reply(message.request)
         return []
 
-    def _order(self, message: ControlRequest, sender: Address, now: float) -> list[Effect]:
+    def _handle_control(self, message: ControlRequest, sender: Address, now: float) -> list[Effect]:
         misdirected = self._control.check_recipient(message, sender)
         if misdirected:
             return misdirected
@@ -485,11 +485,13 @@ class StorageUnit:
                 if not isinstance(message, Probe):
                     return effects
                 message = replace(message, trim_mark=own_mark)
-        effects += self._obey(message, sender, now)
+        effects += self._dispatch_control(message, sender, now)
         self._step_timer.move()
         return effects
 
-    def _obey(self, message: ControlRequest, sender: Address, now: float) -> list[Effect]:
+    def _dispatch_control(
+        self, message: ControlRequest, sender: Address, now: float
+    ) -> list[Effect]:
         match message:
             case Probe():
                 self.probed_at = now
@@ -505,15 +507,15 @@ class StorageUnit:
             case TrimTo():
                 return self._control.trim(message, sender)
             case Resolve():
-                return self._repair.resolve(message, sender, now)
+                return self._resolves.resolve(message, sender, now)
             case Rebuild():
                 return self._rebuilds.rebuild(message, sender, now)
             case Scrub():
-                return self._scrubbing.scrub(message, sender, now)
+                return self._scrubber.scrub(message, sender, now)
 
 
-def _trim_mark_in(order: ControlRequest) -> Offset:
+def _trim_mark_in(message: ControlRequest) -> Offset:
     """Return the trim mark that a control request sets within an epoch, or 0 if it has none."""
-    if isinstance(order, TrimTo):
-        return order.mark
-    return order.trim_mark if isinstance(order, Probe | Install | Rebuild) else Offset(0)
+    if isinstance(message, TrimTo):
+        return message.mark
+    return message.trim_mark if isinstance(message, Probe | Install | Rebuild) else Offset(0)

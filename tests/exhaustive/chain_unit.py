@@ -18,7 +18,7 @@ from corfu.layout import Layout
 from corfu.messages import Entries, Filled, Install, Message, Seal, Stored, Written
 from corfu.storage_units.context import UnitContext
 from corfu.storage_units.control import ControlHandler
-from corfu.storage_units.damage_repair import Mending
+from corfu.storage_units.damage_repair import DamageRepairer
 from corfu.storage_units.identity import UnitIdentity, read_identity
 from corfu.storage_units.index import STATE_MASK, OffsetIndex
 from corfu.storage_units.pings import SuccessorMonitor
@@ -26,7 +26,7 @@ from corfu.storage_units.process import format_unit
 from corfu.storage_units.rebuild import RebuildHandler
 from corfu.storage_units.recovery import recover_store
 from corfu.storage_units.resolve import ResolveHandler
-from corfu.storage_units.scrub import Scrubbing
+from corfu.storage_units.scrub import Scrubber
 from corfu.storage_units.settings import UnitSettings
 from corfu.storage_units.store import Store
 from corfu.storage_units.unit import StorageUnit
@@ -346,13 +346,13 @@ _CANONICAL = Canonical(
                 *(
                     ControlHandler,
                     Journal,
-                    Mending,
+                    DamageRepairer,
                     SuccessorMonitor,
                     OffsetIndex,
                     RebuildHandler,
                     ResolveHandler,
                 ),
-                *(Scrubbing, Timer, Timers, UnitSettings),
+                *(Scrubber, Timer, Timers, UnitSettings),
             )
         },
     },

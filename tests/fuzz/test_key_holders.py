@@ -76,7 +76,7 @@ def test_whatever_an_admin_orders_about_keys_the_servers_restart_and_serve(seed)
         log = await scenario.log()
         await log.tail()
         await send_wild(scenario, Role.ADMIN, [CreateKey, ListKeys, RequireKeys, RevokeKey], 100)
-        assert scenario.leader.process.keeper.rules.revision > 2
+        assert scenario.leader.process.key_manager.rules.revision > 2
         for host in scenario.hosts:
             host.cut_power()
             host.start()

@@ -6,7 +6,7 @@ from corfu.client import write
 from corfu.client.chain_reader import ChainReader
 from corfu.storage_units import fills, writes
 from corfu.storage_units.fills import FillHandler
-from corfu.storage_units.reads import Answering
+from corfu.storage_units.reads import BaseReadHandler
 from corfu.storage_units.selection import Selector
 from corfu.storage_units.writes import WriteHandler
 from corfu.tools.lab.sim.disk_worker import DiskLatency
@@ -224,7 +224,7 @@ BUGS = (
             ),
             edit(ChainReader, "_read_parts", ("unit = span.tail_unit", "unit = span.head")),
             edit(
-                Answering,
+                BaseReadHandler,
                 "_admit",
                 (
                     "if position.next is not None:",

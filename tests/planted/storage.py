@@ -7,7 +7,7 @@ from corfu.journal.recovery import _Recovery
 from corfu.scheduler import Scheduler
 from corfu.storage_units.process import UnitProcess
 from corfu.storage_units.recovery import Replayer
-from corfu.storage_units.scrub import Scrubbing
+from corfu.storage_units.scrub import Scrubber
 from corfu.storage_units.store import Store
 from corfu.tools.lab.sim.draw import with_storms
 
@@ -128,7 +128,7 @@ BUGS = (
         name="scrub-reads-nothing",
         broken="A scrub ends at once, and rot stays until somebody happens to read it.",
         edits=(
-            edit(Scrubbing, "_step", ("while self._blocks:", "while self._blocks and planted(0):")),
+            edit(Scrubber, "_step", ("while self._blocks:", "while self._blocks and planted(0):")),
         ),
         options=_ROT,
     ),

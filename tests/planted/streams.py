@@ -7,7 +7,7 @@ from corfu.client.filtered import _SegmentScan
 from corfu.sequencer.handlers.group_coordinator import GroupCoordinator
 from corfu.sequencer.handlers.groups import ConsumerGroupHandler
 from corfu.sequencer.state.groups import RangeUpdate
-from corfu.storage_units.reads import FilteredReads
+from corfu.storage_units.reads import FilteredReadHandler
 from corfu.tools.lab.workload.members import MemberOptions
 
 from .bug import LOSSY, NEVER_S, Bug, run_of
@@ -28,7 +28,7 @@ BUGS = (
         broken="A tail unit looks past an EMPTY offset, and leaves out the entry that comes late.",
         edits=(
             edit(
-                FilteredReads,
+                FilteredReadHandler,
                 "_recent",
                 (
                     "offsets = self._streams.matching(",

@@ -158,7 +158,7 @@ def test_running_cluster_gets_keys_and_requires_them_without_a_pause():
 async def test_first_order_names_who_is_away_or_old_and_later_ones_need_a_majority(world):
     away, old = world.follower, world.units[0]
     away.kill()
-    del old.process.core._takers[GetKeyUses]
+    del old.process.core._handlers[GetKeyUses]
     await world.refused(rf"replace replica {away.name[-1]} .*; upgrade unit 1$", "require")
     await world.restart(away, world.first)
     await world.restart(old, world.first)
@@ -262,7 +262,7 @@ async def test_order_that_comes_again_at_the_next_leader_does_nothing_twice(worl
 @pytest.mark.rule("key-rules-are-signed")
 @scenario_test("open", replicas=1)
 async def test_rules_that_are_unsigned_changed_or_old_are_not_taken(world):
-    shop, manager = await world.create("shop"), world.leader.process.keeper
+    shop, manager = await world.create("shop"), world.leader.process.key_manager
     old = manager.rules
     await world.order("revoke", "shop")
     later = structs.replace(old, revision=99)
@@ -381,9 +381,9 @@ async def test_unit_formatted_with_a_key_is_opened_by_a_cluster_that_uses_none_y
     spare.kill()
     world.wipe(spare)
     spare.start()
-    assert spare.process.keeper.rules.required
+    assert spare.process.key_manager.rules.required
     await asyncio.sleep(4)
-    assert {host.process.keeper.rules for host in world.hosts} == {OPEN}
+    assert {host.process.key_manager.rules for host in world.hosts} == {OPEN}
 
 
 @pytest.mark.rule("all-have-the-key")

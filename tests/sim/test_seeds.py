@@ -18,7 +18,7 @@ import pytest
 from msgspec import structs
 
 from corfu.sequencer.leader import failure_detector
-from corfu.storage_units.scrub import Scrubbing
+from corfu.storage_units.scrub import Scrubber
 from corfu.timers import Timer
 from corfu.tools.lab.sim.disk_worker import DiskLatency
 from corfu.tools.lab.sim.draw import draw, draw_base, draw_without_streams
@@ -209,7 +209,7 @@ def test_simulate_calls_of_one_instant_keep_their_order_while_full_entries_leave
 
 @pytest.mark.more
 def test_shrunk_seed_is_short_and_fails_alike(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(Scrubbing, "_step", Scrubbing._end)
+    monkeypatch.setattr(Scrubber, "_step", Scrubber._end)
     options = Options(
         chains=1,
         spares=0,
@@ -255,7 +255,7 @@ def test_simulate_scrub_that_reads_nothing_is_found_out(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """Test of the simulator itself: without scrubbing, every run with bit rot must fail."""
-    monkeypatch.setattr(Scrubbing, "_step", Scrubbing._end)
+    monkeypatch.setattr(Scrubber, "_step", Scrubber._end)
     options = Options(kinds=("rot",), spares=0, fault_gap_s=0.3, settle_s=20.0)
     report = simulate(2, options)
     assert report.problem is not None

@@ -18,7 +18,7 @@ from corfu.tools.lab.sim.world import Host, World
 from corfu.types import Address, Incarnation, ReplicaId, UnitId
 from tests.unit.sequencer.leader.test_term import client, core, granting, in_world, leader, until
 from tests.unit.sequencer.state.test_machine import bad, fresh, good
-from tests.unit.storage_units.process_bench import Everywhere
+from tests.unit.storage_units.process_bench import WildcardSocket
 
 OLD, NEW = Address("10.0.0.1", 9710), Address("10.0.0.99", 9710)
 UNIT = Unit(UnitId(1), Incarnation(b"i" * 16), OLD)
@@ -116,7 +116,7 @@ def test_replicas_that_listen_everywhere_are_found_where_they_have_moved(
         world: World, host: Host, datagrams: SimDatagrams, worker: SimDiskWorker
     ) -> ReplicaProcess:
         process = build(world, host, datagrams, worker)
-        process._datagrams = Everywhere(datagrams)
+        process._datagrams = WildcardSocket(datagrams)
         process._source_towards = lambda _: host.address.host
         process._sequencers = tuple(each.address for each in world.replicas)
         return process

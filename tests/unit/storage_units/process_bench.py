@@ -55,7 +55,7 @@ def formatted(sync: SyncMode = SyncMode.ALWAYS) -> SimDisk:
 
 
 @dataclass(slots=True)
-class Fake:
+class FakeReplica:
     """A fake replica that acknowledges registrations."""
 
     registered: list[Unit] = field(default_factory=list)
@@ -99,7 +99,7 @@ def close_loops() -> Iterator[None]:
         LOOPS.pop().close()
 
 
-class Everywhere:
+class WildcardSocket:
     """A socket bound to 0.0.0.0, which does not know its reachable address."""
 
     def __init__(self, own: Datagrams) -> None:
@@ -131,10 +131,10 @@ class Machine:
         self.disk = disk
         self.lines: list[str] = []
         self.failures: list[Exception] = []
-        self.reborn: list[UnitIdentity] = []
+        self.new_identities: list[UnitIdentity] = []
         datagrams: Datagrams = self.network.endpoint(OWN.address)
         if host is not None:
-            datagrams = Everywhere(datagrams)
+            datagrams = WildcardSocket(datagrams)
         self.worker = SimDiskWorker(disk, self.loop, self.rng, DiskLatency(), self._fatal)
         self.process = UnitProcess(
             disk=disk,
@@ -147,10 +147,10 @@ class Machine:
             boot_id=boot_id,
             log=self.lines.append,
             on_fatal=self.failures.append,
-            on_reborn=lambda: self.reborn.append(read_identity(disk)),
+            on_new_incarnation=lambda: self.new_identities.append(read_identity(disk)),
             source_towards=lambda _: host,
         )
-        self.fake = Fake()
+        self.fake = FakeReplica()
         link = Link(
             cluster=CLUSTER,
             session=Incarnation(b"replica-session0"),

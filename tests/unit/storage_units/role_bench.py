@@ -20,12 +20,14 @@ if TYPE_CHECKING:
 class FastPathBench:
     """Offers messages to a unit's fast path."""
 
-    def __init__(self, native: ModuleType, cluster: ClusterId, hearing: Sequence[Address]) -> None:
-        """Create an endpoint that treats the addresses in `hearing` as validated."""
+    def __init__(
+        self, native: ModuleType, cluster: ClusterId, validated: Sequence[Address]
+    ) -> None:
+        """Create an endpoint that treats the addresses in `validated` as validated."""
         self._endpoint = native.Endpoint(
             cluster, datagram_bytes_max=65_000, reassembly_bytes_max=1 << 20, reassembly_s_max=1.0
         )
-        for address in hearing:
+        for address in validated:
             self._endpoint.proven(address, math.inf, 0.0)
         self._cluster = cluster
         self._fast_handler: FastPathHandler | None = None

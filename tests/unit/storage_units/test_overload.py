@@ -68,7 +68,7 @@ class Turns:
             sent += self._run(self.unit.fetched(fetch.ticket, data, bench.now))
         return sent
 
-    def rest(self, step_s=0.0):
+    def run_until_idle(self, step_s=0.0):
         """Run turns until no work is left, and return what was sent in each."""
         turns = []
         while self.unit.has_work or self._pending:
@@ -77,7 +77,7 @@ class Turns:
         return turns
 
     def replies(self, step_s=0.0):
-        return [each for turn in self.rest(step_s) for each in turn]
+        return [each for turn in self.run_until_idle(step_s) for each in turn]
 
     def _run(self, effects):
         self.bench.commit()
@@ -128,7 +128,7 @@ def test_bulk_requests_take_many_turns_and_delay_no_probe_or_write(bulk, cached)
     first = turns.send(*map(bulk, range(30)))
     assert kinds(turns.send(turns.bench.probe_message(), sender=LEADER)) == [Probed]
     assert kinds(turns.send(write(ENTRIES, 999))) == [Written]
-    sent = [first, *turns.rest()]
+    sent = [first, *turns.run_until_idle()]
     assert max(map(len, sent)) <= 3
     replies = [each for turn in sent for each in turn]
     assert Counter(each.request for each in replies) == Counter(map(id_of, range(30)))
@@ -210,7 +210,7 @@ def test_followers_are_woken_over_several_turns_after_the_write_is_acknowledged(
     assert turns.send(*map(follow, range(100))) + turns.replies() == []
     first = turns.send(write(ENTRIES, 999, entry=entry_of(1)))
     assert type(first[0]) is Written
-    sent = [first[1:], *turns.rest()]
+    sent = [first[1:], *turns.run_until_idle()]
     assert max(map(len, sent)) < 40
     replies = [each for turn in sent for each in turn]
     assert sorted(each.request for each in replies) == list(map(id_of, range(100)))
@@ -220,7 +220,7 @@ def test_followers_are_woken_over_several_turns_after_the_write_is_acknowledged(
 def test_seal_is_answered_before_its_followers_and_queued_scans():
     turns = Turns(cached=True)
     turns.send(*map(follower, range(50)), *map(stream_follower, range(50, 100)))
-    turns.rest()
+    turns.run_until_idle()
     served = turns.send(*map(scan, range(100, 110)))
     first = turns.send(turns.bench.seal_message(2), sender=LEADER)
     assert kinds(first) == [Sealed]

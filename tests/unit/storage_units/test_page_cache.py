@@ -19,7 +19,7 @@ from corfu.storage_units.identity import (
     read_identity,
     write_identity,
 )
-from corfu.storage_units.registrar import unclaimed
+from corfu.storage_units.registrar import is_unlisted
 from corfu.tools.lab.sim.disk import SimDisk
 from corfu.types import Address, Epoch, Offset, State, SyncMode
 from tests.unit.storage_units.process_bench import (
@@ -102,7 +102,7 @@ def test_os_mode_after_unclean_stop_under_another_boot_serves_nothing_and_keeps_
         machine.worker.stop()
         # Nothing, not even a clean stop, makes it the incarnation that it was.
         assert disk.copy() == before
-        assert (machine.failures, machine.reborn) == ([], [])
+        assert (machine.failures, machine.new_identities) == ([], [])
 
 
 @pytest.mark.rule("os-mode-starts-anew")
@@ -113,14 +113,14 @@ def test_os_mode_waiting_unit_comes_back_as_a_new_incarnation_once_dropped() -> 
     run_waiting(machine, 0.0)
     machine.worker.stop()
     assert machine.failures == []
-    (reborn,) = machine.reborn
-    assert [(e.incarnation, e.bound) for e in reborn.earlier] == [(OWN.incarnation, 1)]
+    (new_identities,) = machine.new_identities
+    assert [(e.incarnation, e.bound) for e in new_identities.earlier] == [(OWN.incarnation, 1)]
     again = Machine(disk, "boot-2")
 
     async def look() -> None:
         again.process.start()
         assert again.process.core.store.state(Offset(0)) is State.DATA
-        assert again.process.core.store.unit_state.incarnation == reborn.incarnation
+        assert again.process.core.store.unit_state.incarnation == new_identities.incarnation
         again.process.kill()
 
     again.loop.run(look())
@@ -132,8 +132,8 @@ def test_os_mode_waiting_spare_comes_back_with_nothing_once_a_majority_does_not_
     machine = Machine(disk, "boot-2")
     machine.fake.member = False
     run_waiting(machine, 0.0)
-    (reborn,) = machine.reborn
-    assert [(e.incarnation, e.bound) for e in reborn.earlier] == [(OWN.incarnation, 0)]
+    (new_identities,) = machine.new_identities
+    assert [(e.incarnation, e.bound) for e in new_identities.earlier] == [(OWN.incarnation, 0)]
 
 
 def test_os_mode_waiting_unit_that_left_without_a_bound_ends() -> None:
@@ -142,7 +142,7 @@ def test_os_mode_waiting_unit_that_left_without_a_bound_ends() -> None:
     run_waiting(machine, 0.0)
     (error,) = machine.failures
     assert isinstance(error, UnitRemovedError)
-    assert machine.reborn == []
+    assert machine.new_identities == []
 
 
 def test_os_mode_waiting_unit_that_is_never_dropped_alarms_once() -> None:
@@ -150,7 +150,7 @@ def test_os_mode_waiting_unit_that_is_never_dropped_alarms_once() -> None:
     run_waiting(machine, 300.0)
     assert [line for line in machine.lines if "ALARM" in line] == [machine.lines[-1]]
     assert "corfu chain abandon" in machine.lines[-1]
-    assert machine.reborn == []
+    assert machine.new_identities == []
 
 
 def test_os_mode_without_sequencers_to_ask_is_refused() -> None:
@@ -161,11 +161,11 @@ def test_os_mode_without_sequencers_to_ask_is_refused() -> None:
 
 def test_unclaimed_takes_a_majority_and_nobody_who_lists_the_unit() -> None:
     one, two, three = (Address("10.0.0.1", port) for port in (1, 2, 3))
-    assert not unclaimed({}, 3)
-    assert not unclaimed({one: False}, 3)
-    assert unclaimed({one: False, two: False}, 3)
-    assert not unclaimed({one: False, two: False, three: True}, 3)
-    assert unclaimed({one: False}, 1)
+    assert not is_unlisted({}, 3)
+    assert not is_unlisted({one: False}, 3)
+    assert is_unlisted({one: False, two: False}, 3)
+    assert not is_unlisted({one: False, two: False, three: True}, 3)
+    assert is_unlisted({one: False}, 1)
 
 
 def test_os_mode_after_clean_stop_starts_under_another_boot_with_everything() -> None:

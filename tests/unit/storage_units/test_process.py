@@ -60,7 +60,7 @@ def test_process_serves_registers_and_keeps_what_it_acknowledged() -> None:
     disk.power_cut(random.Random(3))
     again = Machine(disk)
 
-    async def look() -> None:
+    async def check() -> None:
         again.process.start()
         probe = Probe(again.new_request(), OWN.id, OWN.incarnation, Offset(0), Offset(0), Offset(0))
         probed = await again.ask(probe)
@@ -68,35 +68,35 @@ def test_process_serves_registers_and_keeps_what_it_acknowledged() -> None:
         assert (probed.local_tail, probed.restarted) == (1, True)
         await again.process.drain()
 
-    again.loop.run(look())
+    again.loop.run(check())
 
 
 def test_process_keeps_house_seldom_while_nothing_is_stored(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     machine = Machine(formatted())
-    looks: list[float] = []
+    checks: list[float] = []
     free_bytes = machine.disk.free_bytes
 
-    def look() -> int:
-        looks.append(machine.loop.now)
+    def check() -> int:
+        checks.append(machine.loop.now)
         return free_bytes()
 
-    monkeypatch.setattr(machine.disk, "free_bytes", look)
+    monkeypatch.setattr(machine.disk, "free_bytes", check)
 
     async def serve() -> None:
         machine.process.start()
         await machine.epoch()
         await machine.replica.sleep(3.0)
-        looks.clear()
+        checks.clear()
         await machine.replica.sleep(5.0)
-        assert 4 <= len(looks) <= 6
-        looks.clear()
+        assert 4 <= len(checks) <= 6
+        checks.clear()
         for offset in range(50):
             entry = machine.new_request(), Epoch(1), Offset(offset), entry_id(offset), Offset(99)
             await machine.ask(Write(*entry, b"hello"))
             await machine.replica.sleep(0.1)
-        assert len(looks) >= 15
+        assert len(checks) >= 15
         machine.process.kill()
         machine.worker.stop()
 
@@ -134,10 +134,10 @@ def test_process_that_nobody_finds_where_it_was_says_where_its_machine_is() -> N
     async def serve() -> None:
         moved.process.start()
         await moved.replica.sleep(20.0)
-        told = {unit.address for unit in moved.fake.registered}
-        assert told == {OWN.address, Address("10.7.7.7", OWN.address.port)}
-        (said,) = [line for line in moved.lines if "no replica has reached this unit" in line]
-        assert "--advertise" in said
+        advertised = {unit.address for unit in moved.fake.registered}
+        assert advertised == {OWN.address, Address("10.7.7.7", OWN.address.port)}
+        (warning,) = [line for line in moved.lines if "no replica has reached this unit" in line]
+        assert "--advertise" in warning
         moved.process.kill()
         moved.worker.stop()
 
@@ -162,19 +162,19 @@ def test_process_left_out_while_it_was_stopped_becomes_a_new_incarnation() -> No
     machine.loop.run(serve())
     machine.worker.stop()
     assert machine.failures == []
-    (reborn,) = machine.reborn
-    assert reborn.incarnation != OWN.incarnation
-    assert [(e.incarnation, e.bound) for e in reborn.earlier] == [(OWN.incarnation, 2)]
+    (new_identities,) = machine.new_identities
+    assert new_identities.incarnation != OWN.incarnation
+    assert [(e.incarnation, e.bound) for e in new_identities.earlier] == [(OWN.incarnation, 2)]
     again = Machine(disk)
 
-    async def look() -> None:
+    async def check() -> None:
         again.process.start()
         store = again.process.core.store
         held = [store.state(Offset(number)) for number in range(3)]
         assert held == [State.DATA, State.DATA, State.EMPTY]
         await again.process.drain()
 
-    again.loop.run(look())
+    again.loop.run(check())
 
 
 def test_process_registers_with_the_members_that_a_replica_tells_it_of() -> None:
@@ -207,7 +207,7 @@ def test_process_that_left_without_a_bound_ends_and_says_what_to_do() -> None:
     (error,) = machine.failures
     assert isinstance(error, UnitRemovedError)
     assert "format it anew" in str(error)
-    assert machine.reborn == []
+    assert machine.new_identities == []
 
 
 def test_identity_round_trip_and_errors() -> None:

@@ -28,7 +28,7 @@ from tests.unit.storage_units.unit_bench import (
 pytestmark = pytest.mark.usefixtures("parts")
 
 ONE = layout(1, [1])
-COLD = UnitSettings(journal_file_bytes=65536, cache_bytes_max=0)
+UNCACHED = UnitSettings(journal_file_bytes=65536, cache_bytes_max=0)
 
 
 def value(message: Write) -> Entry:
@@ -41,7 +41,7 @@ def value(message: Write) -> Entry:
     )
 
 
-def plain(offset: int, state: State) -> Entry:
+def placeholder(offset: int, state: State) -> Entry:
     return Entry(Offset(offset), state, JUNK_ID, Digest(0), b"")
 
 
@@ -70,7 +70,7 @@ def test_read_lists_values_and_junk_and_leaves_empty_out(bench: Bench) -> None:
         Offset(0),
         Offset(10),
         Offset(0),
-        (value(first), plain(2, State.JUNK), value(second)),
+        (value(first), placeholder(2, State.JUNK), value(second)),
     )
     assert bench.effects(message) == [Send(CLIENT, answer, ordered=False)]
 
@@ -82,7 +82,7 @@ def entries_sent(effects: Sequence[Effect]) -> list[Entries]:
 
 
 @pytest.mark.rule("parts-joined")
-@pytest.mark.parametrize("settings", [UnitSettings(), COLD], ids=["memory", "file"])
+@pytest.mark.parametrize("settings", [UnitSettings(), UNCACHED], ids=["memory", "file"])
 def test_read_of_more_than_a_burst_is_answered_in_parts_that_join(settings: UnitSettings) -> None:
     settings = replace(settings, journal_file_bytes=4 << 20)
     bench = Bench.fresh(1, settings)
@@ -136,7 +136,7 @@ def test_read_at_another_than_the_tail_unit_is_wrong_unit() -> None:
 
 
 def test_read_of_cold_values_fetches_neighbours_together() -> None:
-    bench = Bench.fresh(1, COLD)
+    bench = Bench.fresh(1, UNCACHED)
     bench.epoch(ONE)
     stored = [write(offset, offset + 1, entry=bytes(300 + offset)) for offset in range(10)]
     for message in stored:
@@ -149,7 +149,7 @@ def test_read_of_cold_values_fetches_neighbours_together() -> None:
 
 
 def test_cold_value_that_fails_its_digest_is_damaged_never_empty() -> None:
-    bench = Bench.fresh(1, COLD)
+    bench = Bench.fresh(1, UNCACHED)
     bench.epoch(ONE)
     message = write(3, 1, entry=bytes(range(200)))
     bench.give(message)
@@ -166,7 +166,7 @@ def test_cold_value_that_fails_its_digest_is_damaged_never_empty() -> None:
 
 
 def test_unreadable_cold_value_is_damaged() -> None:
-    bench = Bench.fresh(1, COLD)
+    bench = Bench.fresh(1, UNCACHED)
     bench.epoch(ONE)
     bench.give(write(3, 1))
     (fetch,) = bench.effects(read(3))
@@ -216,7 +216,7 @@ def test_lost_offset_is_lost_whatever_is_held(bench: Bench) -> None:
     seal = replace(bench.seal_message(2), lost=(Range(Offset(1), Offset(2)),))
     bench.give(seal, LEADER)
     bench.install(layout(2, [1], first_offset=100))
-    assert entries_of(bench, 0, 10, epoch=2) == (plain(1, State.LOST),)
+    assert entries_of(bench, 0, 10, epoch=2) == (placeholder(1, State.LOST),)
 
 
 def test_parked_read_is_answered_by_the_next_value_in_the_same_turn(bench: Bench) -> None:
@@ -274,7 +274,7 @@ def test_parked_read_wakes_for_junk(bench: Bench) -> None:
     bench.effects(parked)
     sends = [send.message for send in bench.give(fill(5, 7))]
     (entries,) = [message for message in sends if isinstance(message, Entries)]
-    assert entries.entries == (plain(5, State.JUNK), plain(6, State.JUNK))
+    assert entries.entries == (placeholder(5, State.JUNK), placeholder(6, State.JUNK))
 
 
 def test_parked_read_ends_without_a_value_after_its_wait(bench: Bench) -> None:
@@ -302,7 +302,7 @@ def test_parked_reads_are_bounded() -> None:
 
 
 def test_read_admitted_before_seal_is_answered_in_its_own_epoch() -> None:
-    bench = Bench.fresh(1, COLD)
+    bench = Bench.fresh(1, UNCACHED)
     bench.epoch(ONE)
     bench.give(write(1, 1))
     message = read(1)
@@ -314,7 +314,7 @@ def test_read_admitted_before_seal_is_answered_in_its_own_epoch() -> None:
 
 
 def test_cold_read_waits_while_too_many_others_read_from_disk():
-    bench = Bench.fresh(1, replace(COLD, loads_max=1))
+    bench = Bench.fresh(1, replace(UNCACHED, loads_max=1))
     bench.epoch(ONE)
     bench.give(write(1, 1))
     first, second = read(1), read(1)

@@ -68,7 +68,7 @@ def data(offset: int, number: int) -> RebuildItem:
     return RebuildItem(Offset(offset), State.DATA, entry_id(number), digest, UnitId(1))
 
 
-def plain(offset: int, state: State) -> RebuildItem:
+def placeholder(offset: int, state: State) -> RebuildItem:
     return RebuildItem(Offset(offset), state, JUNK_ID, Digest(0), None)
 
 
@@ -79,7 +79,7 @@ def rebuild(*items: RebuildItem, epoch: int = 5, trim_mark: int = 0) -> Rebuild:
     )
 
 
-def answered(bench: Bench, copy: Message, numbers: dict[int, int]) -> list[Send]:
+def answer_copy(bench: Bench, copy: Message, numbers: dict[int, int]) -> list[Send]:
     """Answer a Copy with entries, by offset."""
     assert isinstance(copy, Copy)
     entries = tuple(
@@ -98,10 +98,10 @@ def state_at(bench: Bench, offset: int) -> State:
 
 def test_rebuild_copies_what_lacks_and_is_durable_when_it_says_so() -> None:
     bench = joined()
-    items = (data(0, 10), plain(1, State.JUNK), plain(2, State.LOST), data(3, 13))
+    items = (data(0, 10), placeholder(1, State.JUNK), placeholder(2, State.LOST), data(3, 13))
     (copy,) = bench.give(rebuild(*items), LEADER)
     assert copy.to == SOURCE
-    (done,) = answered(bench, copy.message, {0: 10, 3: 13})
+    (done,) = answer_copy(bench, copy.message, {0: 10, 3: 13})
     assert isinstance(done.message, RebuildDone)
     assert done.message.copied_bytes > 0
     bench.start()
@@ -112,7 +112,7 @@ def test_rebuild_copies_what_lacks_and_is_durable_when_it_says_so() -> None:
 def test_rebuild_of_what_is_held_copies_nothing() -> None:
     bench = joined()
     (copy,) = bench.give(rebuild(data(0, 10)), LEADER)
-    answered(bench, copy.message, {0: 10})
+    answer_copy(bench, copy.message, {0: 10})
     reply = bench.reply(rebuild(data(0, 10)), LEADER)
     assert isinstance(reply, RebuildDone)
     assert reply.copied_bytes == 0
@@ -121,9 +121,9 @@ def test_rebuild_of_what_is_held_copies_nothing() -> None:
 def test_rebuild_replaces_a_value_that_lost() -> None:
     bench = joined()
     (copy,) = bench.give(rebuild(data(0, 66), data(1, 67)), LEADER)
-    answered(bench, copy.message, {0: 66, 1: 67})
-    (copy,) = bench.give(rebuild(data(0, 10), plain(1, State.JUNK)), LEADER)
-    answered(bench, copy.message, {0: 10})
+    answer_copy(bench, copy.message, {0: 66, 1: 67})
+    (copy,) = bench.give(rebuild(data(0, 10), placeholder(1, State.JUNK)), LEADER)
+    answer_copy(bench, copy.message, {0: 10})
     bench.start()
     name = bench.unit.store.entry_name(Offset(0))
     assert name is None or name.entry_id == entry_id(10)
@@ -133,7 +133,7 @@ def test_rebuild_replaces_a_value_that_lost() -> None:
 def test_rebuild_takes_no_other_entry_than_the_one_named() -> None:
     bench = joined()
     (copy,) = bench.give(rebuild(data(0, 10)), LEADER)
-    assert answered(bench, copy.message, {0: 11}) == []
+    assert answer_copy(bench, copy.message, {0: 11}) == []
     assert state_at(bench, 0) is State.DAMAGED
 
 
@@ -173,8 +173,8 @@ def test_reborn_folder_keeps_what_lay_below_the_bound_and_nothing_else() -> None
     bench.give(fill(2, 9))
     bench.give(fill(10, 12))
     bench.mark()
-    reborn = bench.identity.with_new_incarnation(Incarnation(b"unit-1-again-000"), Offset(11))
-    write_identity(bench.disk, reborn)
+    renewed = bench.identity.with_new_incarnation(Incarnation(b"unit-1-again-000"), Offset(11))
+    write_identity(bench.disk, renewed)
     for _ in range(2):  # the second start reads what the first one rewrote
         bench.start()
         held = {o: state_at(bench, o) for o in range(14)}

@@ -34,7 +34,7 @@ def scrub(bench: Bench, *, start: bool = True, id_: RequestId | None = None) -> 
     return Scrub(id_ or request(), own.id, own.incarnation, start)
 
 
-def told(bench: Bench, *, start: bool = False) -> ScrubIs:
+def scrub_status(bench: Bench, *, start: bool = False) -> ScrubIs:
     answer = bench.reply(scrub(bench, start=start), LEADER)
     assert isinstance(answer, ScrubIs)
     return answer
@@ -48,19 +48,19 @@ def tick(bench: Bench) -> list[Effect]:
     return bench.unit.tick(bench.now)
 
 
-def passed(bench: Bench) -> list[Fetch]:
+def run_pass(bench: Bench) -> list[Fetch]:
     """Request a pass, run it to its end, and return all its disk reads."""
     fetches: list[Fetch] = []
     effects = bench.effects(scrub(bench), LEADER)
     while True:
         fetches += [effect for effect in effects if isinstance(effect, Fetch)]
         bench.run(effects)
-        if not told(bench).running:
+        if not scrub_status(bench).running:
             return fetches
         effects = tick(bench)
 
 
-def one(count: int = COUNT, size: int = 900) -> Bench:
+def single_unit(count: int = COUNT, size: int = 900) -> Bench:
     """Return a one-unit chain with some finished and indexed journal files."""
     bench = Bench.fresh(1, SMALL)
     bench.epoch(layout(1, [1]))
@@ -94,34 +94,34 @@ def flip(bench: Bench, offset: int, at: int = 100) -> str:
 
 @pytest.mark.rule("scrub-reads-all")
 def test_pass_reads_every_index_file_and_every_record_once() -> None:
-    bench = one()
+    bench = single_unit()
     store = bench.unit.store
     indexed = sorted(store.files.indexed)
     assert len(indexed) > 2
-    fetches = passed(bench)
+    fetches = run_pass(bench)
     names = [fetch.name for fetch in fetches]
     assert [name for name in names if name.startswith("index-")] == list(map(index_name, indexed))
     read_bytes = {(f.name, at) for f in fetches for at in range(f.position, f.position + f.length)}
     for offset in range(COUNT):
         place = cell_location(store.index.get(offset))
         assert (journal_name(place.serial), place.position) in read_bytes
-    report = told(bench)
+    report = scrub_status(bench)
     assert (report.passes, report.damaged, report.left, report.doubt) == (1, 0, 0, False)
     assert report.bytes_done == report.bytes_total >= COUNT * 900
 
 
 @pytest.mark.rule("scrub-reads-all")
 def test_finished_files_are_read_past_the_cache_once_and_the_newest_from_it() -> None:
-    bench = one()
+    bench = single_unit()
     finished = {journal_name(serial) for serial in bench.unit.store.journal.live}
-    fetches = [f for f in passed(bench) if f.name.startswith("journal-")]
+    fetches = [f for f in run_pass(bench) if f.name.startswith("journal-")]
     fresh = [f.name for f in fetches if f.fresh]
     assert sorted(fresh) == sorted(finished)
     assert {f.name for f in fetches} > finished
 
 
 def test_record_that_is_not_committed_yet_is_not_looked_for() -> None:
-    bench = one(3)
+    bench = single_unit(3)
     bench.effects(write(3, 4, entry=b"late"))
     effects = [*bench.unit.handle(scrub(bench), LEADER, 0.0)]
     for _ in range(9):
@@ -137,15 +137,15 @@ def test_record_that_is_not_committed_yet_is_not_looked_for() -> None:
 
 
 def test_names_read_by_a_pass_push_no_others_out() -> None:
-    bench = one()
+    bench = single_unit()
     bench.give(bench.probe_message(closed_until=COUNT), LEADER)
     bench.unit.store.memory._cache.clear()
-    passed(bench)
+    run_pass(bench)
     assert all(bench.unit.store.entry_name(Offset(offset)) is None for offset in range(COUNT))
 
 
 def test_same_request_again_begins_no_new_pass_and_another_one_does() -> None:
-    bench = one()
+    bench = single_unit()
     id_ = request()
     first = bench.effects(scrub(bench, id_=id_), LEADER)
     assert any(isinstance(effect, Fetch) for effect in first)
@@ -153,16 +153,16 @@ def test_same_request_again_begins_no_new_pass_and_another_one_does() -> None:
     bench.run(first)
     for _ in range(3):
         bench.run(tick(bench))
-    half = told(bench)
+    half = scrub_status(bench)
     assert 0 < half.bytes_done < half.bytes_total
-    assert told(bench, start=True).bytes_done < half.bytes_done
-    while told(bench).running:
+    assert scrub_status(bench, start=True).bytes_done < half.bytes_done
+    while scrub_status(bench).running:
         bench.run(tick(bench))
-    assert told(bench).passes == 1
+    assert scrub_status(bench).passes == 1
 
 
 def test_scrub_for_another_incarnation_is_refused() -> None:
-    bench = one(1)
+    bench = single_unit(1)
     other = replace(scrub(bench), incarnation=Incarnation(b"another-incarnat"))
     answer = bench.reply(other, LEADER)
     assert isinstance(answer, Refused)
@@ -171,18 +171,18 @@ def test_scrub_for_another_incarnation_is_refused() -> None:
 
 @pytest.mark.rule("scrub-gives-way")
 def test_background_passes_keep_to_their_rate_and_rest_between() -> None:
-    bench = one()
+    bench = single_unit()
     begin = bench.unit.deadline
     assert begin == 60.0, "a process that has just started has other things to do"
-    while not told(bench).passes:
+    while not scrub_status(bench).passes:
         bench.run(tick(bench))
-    report = told(bench)
+    report = scrub_status(bench)
     # Each record and each index file is charged more than its size.
     cost = report.bytes_done + (COUNT + len(bench.unit.store.files.indexed)) * 4096
     assert bench.now - begin == pytest.approx(cost / SMALL.scrub_bytes_s)
     assert bench.unit.deadline == pytest.approx(bench.now + SMALL.scrub_rest_s)
     bench.run(tick(bench))
-    assert told(bench).running
+    assert scrub_status(bench).running
 
 
 @pytest.mark.rule("scrub-gives-way")
@@ -204,22 +204,22 @@ def test_step_waits_while_requests_wait_for_the_disk() -> None:
 def test_damaged_record_is_told_with_file_and_byte_and_is_damaged_as_if_read() -> None:
     bench = chain()[3]
     line = flip(bench, 5)
-    passed(bench)
+    run_pass(bench)
     assert any(line in alarm and "offset 5" in alarm for alarm in bench.alarms)
     assert bench.unit.store.state(Offset(5)) is State.DAMAGED
-    report = told(bench)
+    report = scrub_status(bench)
     assert (report.damaged, report.repaired, report.left, report.offsets) == (1, 0, 1, (5,))
 
 
 @pytest.mark.rule("rewritten-by-itself")
 def test_damaged_record_that_is_still_in_memory_is_written_again_at_once() -> None:
-    bench = one()
+    bench = single_unit()
     held = bench.unit.store.memory.entry(Offset(5))
     assert held is not None
     flip(bench, 5)
     bench.unit.store.memory._cache[Offset(5)] = held
-    passed(bench)
-    assert (told(bench).damaged, told(bench).repaired) == (1, 1)
+    run_pass(bench)
+    assert (scrub_status(bench).damaged, scrub_status(bench).repaired) == (1, 1)
     bench.unit.store.memory._cache.clear()
     answer = bench.reply(read(5))
     assert isinstance(answer, Entries)
@@ -229,7 +229,7 @@ def test_damaged_record_that_is_still_in_memory_is_written_again_at_once() -> No
 @pytest.mark.rule("index-is-a-shortcut")
 @pytest.mark.parametrize("harm", ["flip", "remove", "cut"])
 def test_bad_or_missing_index_file_is_told_and_written_again_as_it_was(harm: str) -> None:
-    bench = one()
+    bench = single_unit()
     bench.give(fill(COUNT, COUNT + 5))
     for offset in range(COUNT + 5, COUNT + 30):
         bench.give(write(offset, offset + 1, entry=bytes([offset]) * 900))
@@ -245,11 +245,11 @@ def test_bad_or_missing_index_file_is_told_and_written_again_as_it_was(harm: str
             bench.disk.remove(index_name(serial))
             if harm == "cut":
                 bench.disk.write(index_name(serial), 0, before[serial][:100])
-    passed(bench)
+    run_pass(bench)
     bench.maintain()
-    word = "missing" if harm == "remove" else "damaged"
+    problem = "missing" if harm == "remove" else "damaged"
     for serial in before:
-        assert any(index_name(serial) in alarm and word in alarm for alarm in bench.alarms)
+        assert any(index_name(serial) in alarm and problem in alarm for alarm in bench.alarms)
     held = {o: bench.unit.store.index.get(o) for o in range(COUNT + 30)}
     bench.mark()
     bench.start()
@@ -260,17 +260,17 @@ def test_bad_or_missing_index_file_is_told_and_written_again_as_it_was(harm: str
 
 @pytest.mark.rule("rewritten-by-itself")
 def test_damaged_record_of_junk_is_written_again_for_all_its_offsets() -> None:
-    bench = one(20)
+    bench = single_unit(20)
     bench.give(fill(20, 50))
     bench.give(write(50, 51))
     before = bench.unit.store.index.get(25)
     line = flip(bench, 25, at=20)
-    passed(bench)
+    run_pass(bench)
     assert any(line in alarm and "junk" in alarm for alarm in bench.alarms)
     cells = {bench.unit.store.index.get(offset) for offset in range(20, 50)}
     assert len(cells) == 1
     assert before not in cells
-    assert told(bench).left == 0
+    assert scrub_status(bench).left == 0
     bench.mark()
     bench.start()
     assert {bench.unit.store.state(Offset(o)) for o in range(20, 50)} == {State.JUNK}
@@ -278,7 +278,7 @@ def test_damaged_record_of_junk_is_written_again_for_all_its_offsets() -> None:
 
 @pytest.mark.rule("healed-not-reported")
 def test_what_is_trimmed_or_lost_is_not_looked_at() -> None:
-    bench = one()
+    bench = single_unit()
     bench.give(bench.trim_message(10, 10), LEADER)
     lost = (Range(Offset(20), Offset(21)),)
     bench.give(replace(bench.seal_message(2), lost=lost), LEADER)
@@ -287,17 +287,17 @@ def test_what_is_trimmed_or_lost_is_not_looked_at() -> None:
     if index.get(9):
         flip(bench, 9)
     flip(bench, 20)
-    passed(bench)
-    assert told(bench).damaged == 0
+    run_pass(bench)
+    assert scrub_status(bench).damaged == 0
 
 
 def test_what_a_unit_stands_in_no_chain_for_is_not_looked_at() -> None:
-    bench = one(20)
+    bench = single_unit(20)
     bench.epoch(layout(2, [1], [2], first_offset=20))
     flip(bench, 6)
     flip(bench, 7)
-    passed(bench)
-    assert told(bench).offsets == (6,), "the others are of another chain now"
+    run_pass(bench)
+    assert scrub_status(bench).offsets == (6,), "the others are of another chain now"
 
 
 # Damage is reported until it is settled, and no longer.
@@ -323,7 +323,7 @@ def test_damage_at_an_offset_that_is_lost_is_not_reported_again_after_a_restart(
 
 
 def test_name_of_an_entry_that_was_replaced_does_not_come_back() -> None:
-    bench = one(9)
+    bench = single_unit(9)
     store = bench.unit.store
     bench.give(bench.probe_message(closed_until=9), LEADER)
     store.memory._cache.clear()
@@ -355,7 +355,7 @@ def test_torn_end_is_told_with_file_and_byte() -> None:
 # Repair from other units.
 
 
-def asked(bench: Bench) -> list[Send]:
+def repair_requests(bench: Bench) -> list[Send]:
     """Run the next tick, and return the repair requests that the unit sends."""
     sends = [effect for effect in tick(bench) if isinstance(effect, Send)]
     return [send for send in sends if isinstance(send.message, Fill | Copy)]
@@ -378,7 +378,7 @@ def test_later_unit_asks_its_head_for_what_it_lost(id_: int, named: bool) -> Non
     units = chain()
     bench = units[id_]
     damage(bench, 7, named=named)
-    (send,) = asked(bench)
+    (send,) = repair_requests(bench)
     message = send.message
     assert send.to == units[1].address
     assert isinstance(message, Fill)
@@ -393,7 +393,7 @@ def test_head_copies_exactly_what_it_lost_from_the_units_after_it_in_turn() -> N
     units = chain()
     head = units[1]
     damage(head, 7)
-    (send,) = asked(head)
+    (send,) = repair_requests(head)
     message = send.message
     assert isinstance(message, Copy)
     assert message.offsets == (7,)
@@ -405,7 +405,7 @@ def test_head_copies_exactly_what_it_lost_from_the_units_after_it_in_turn() -> N
     assert head.unit.store.state(Offset(7)) is State.DAMAGED
     sends: list[Send] = []
     while not sends:
-        sends = asked(head)
+        sends = repair_requests(head)
     assert sends[0].to != first
     units.give(5 - bad, sends[0].message, head.address)
     assert head.unit.store.state(Offset(7)) is State.DATA
@@ -415,8 +415,8 @@ def test_head_copies_exactly_what_it_lost_from_the_units_after_it_in_turn() -> N
 def test_head_that_cannot_name_what_it_lost_asks_nobody_and_says_so() -> None:
     units = chain()
     damage(units[1], 7, named=False)
-    assert asked(units[1]) == []
-    assert told(units[1]).left == 1
+    assert repair_requests(units[1]) == []
+    assert scrub_status(units[1]).left == 1
 
 
 def test_frozen_unit_asks_nobody() -> None:
@@ -436,7 +436,7 @@ def test_restarted_unit_asks_nobody_before_it_serves_again() -> None:
     assert set(bench.unit.store.damage.offsets) == {COUNT - 1}
     assert bench.unit.deadline is None
     units.epoch(layout(2, [1, 2, 3], first_offset=COUNT))
-    (send,) = asked(bench)
+    (send,) = repair_requests(bench)
     units.give(1, send.message, bench.address)
     assert bench.unit.store.state(Offset(COUNT - 1)) is State.DATA
 
@@ -447,7 +447,7 @@ def test_few_are_under_way_at_a_time_and_rounds_over_hopeless_damage_become_rare
     rounds: list[float] = []
     seen: list[int] = []
     for _ in range(40):
-        sends = asked(bench)
+        sends = repair_requests(bench)
         if sends and isinstance(sends[0].message, Fill) and sends[0].message.offset == 0:
             rounds.append(bench.now)
         seen.append(len(sends))
@@ -469,6 +469,6 @@ def test_lost_file_below_closed_until_comes_back_to_a_later_unit_without_a_reade
     bench.start()
     units.epoch(layout(2, [1, 2, 3], first_offset=COUNT), closed_until=COUNT)
     while bench.unit.store.damage.offsets:
-        for send in asked(bench):
+        for send in repair_requests(bench):
             units.give(1, send.message, bench.address)
     assert {bench.unit.store.state(Offset(o)) for o in range(COUNT)} == {State.DATA}

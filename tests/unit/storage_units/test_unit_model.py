@@ -86,7 +86,7 @@ class UnitModel(RuleBasedStateMachine):
 
     @precondition(lambda self: self.epoch > 1)
     @rule(back=st.integers(1, 3))
-    def seal_of_the_past(self, back: int) -> None:
+    def seal_old_epoch(self, back: int) -> None:
         """Seal with an older epoch: refused, nothing changes."""
         reply = self.bench.seal(max(0, self.epoch - back))
         assert isinstance(reply, Refused)
@@ -161,13 +161,13 @@ class UnitModel(RuleBasedStateMachine):
             return
         assert isinstance(reply, Entries)
         assert reply.trim_mark == self.trim
-        told = {e.offset: (e.state, e.entry_id) for e in reply.entries}
+        listed = {e.offset: (e.state, e.entry_id) for e in reply.entries}
         for offset in range(max(start, self.trim), min(start + count, reply.end)):
             if offset not in self.values:
-                assert Offset(offset) not in told
+                assert Offset(offset) not in listed
                 continue
             value = self.values[offset]
-            state, id_ = told[Offset(offset)]
+            state, id_ = listed[Offset(offset)]
             assert state is (State.JUNK if value is None else State.DATA)
             assert value is None or id_ == value
 
@@ -237,7 +237,7 @@ def seal_is_forgotten(monkeypatch: pytest.MonkeyPatch) -> None:
     )
 
 
-def fence_is_open(monkeypatch: pytest.MonkeyPatch) -> None:
+def epoch_is_not_checked(monkeypatch: pytest.MonkeyPatch) -> None:
     """Requests of every epoch are served."""
     monkeypatch.setattr(UnitContext, "check_epoch", lambda self, message, to: None)
 
@@ -285,7 +285,7 @@ def restart_forgets_the_last_record(monkeypatch: pytest.MonkeyPatch) -> None:
     "plant",
     [
         seal_is_forgotten,
-        fence_is_open,
+        epoch_is_not_checked,
         pytest.param(second_writer_wins, marks=pytest.mark.long),
         trim_passes_closed,
         restart_forgets_the_last_record,

@@ -50,19 +50,19 @@ def tick_when_due(bench: Bench) -> None:
     bench.run(bench.unit.tick(bench.now))
 
 
-def count_looks(monkeypatch: pytest.MonkeyPatch) -> list[int]:
+def count_examined(monkeypatch: pytest.MonkeyPatch) -> list[int]:
     """Return a one-item list that counts the gaps that the search examines."""
-    looks = [0]
+    examined = [0]
     search = OffsetIndex.without_cell
 
     def counted(index: OffsetIndex, offsets: range) -> Iterator[Offset]:
         for offset in search(index, offsets):
-            looks[0] += 1
-            assert looks[0] < 50_000, "the search never ends"
+            examined[0] += 1
+            assert examined[0] < 50_000, "the search never ends"
             yield offset
 
     monkeypatch.setattr(OffsetIndex, "without_cell", counted)
-    return looks
+    return examined
 
 
 @pytest.mark.rule("closed-until-too-high")
@@ -70,7 +70,7 @@ def test_install_whose_closed_until_is_far_above_all_names_a_bounded_number_of_g
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """An unbounded search of all offsets below it would make the unit unresponsive."""
-    looks = count_looks(monkeypatch)
+    examined = count_examined(monkeypatch)
     bench = serving(1)
     bench.seal(2)
     reply = bench.install(layout(2, [1]), closed_until=FAR)
@@ -78,12 +78,12 @@ def test_install_whose_closed_until_is_far_above_all_names_a_bounded_number_of_g
     store = bench.unit.store
     # A control request costs at most one step. So does each tick, until the limit of listed gaps is
     # reached.
-    assert looks[0] <= STEP + 1
+    assert examined[0] <= STEP + 1
     assert len(store.damage.offsets) <= STEP
     for _ in range(10):
-        before = looks[0]
+        before = examined[0]
         tick_when_due(bench)
-        assert looks[0] - before <= STEP + 1
+        assert examined[0] - before <= STEP + 1
     assert len(store.damage.offsets) == file_book._DAMAGED_MAX
     assert not store.gaps.can_continue
     # An unlisted gap is still reported as DAMAGED.
@@ -116,13 +116,13 @@ def test_gaps_beyond_the_bound_are_named_when_others_are_settled() -> None:
 def test_gaps_of_a_lost_range_without_an_end_are_passed_at_once(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    looks = count_looks(monkeypatch)
+    examined = count_examined(monkeypatch)
     bench = serving(1)
     bench.seal(2)
     bench.unit.store.put_lost([Range(Offset(3), Offset(FAR - 5))])
     bench.install(layout(2, [1]), closed_until=FAR)
     tick_when_due(bench)
-    assert looks[0] < 20
+    assert examined[0] < 20
     assert not bench.unit.store.gaps.can_continue
     assert set(bench.unit.store.damage.offsets) == {1, 2, *range(FAR - 5, FAR)}
 

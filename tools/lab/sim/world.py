@@ -319,7 +319,7 @@ class World:
             log=host.on_log,
             on_fatal=host.on_fatal,
             native=module,
-            on_reborn=host.on_reborn,
+            on_new_incarnation=host.on_new_incarnation,
             keys=host.keys,
         )
 
@@ -639,7 +639,7 @@ class Host:
         # Kill it later, from outside the process's own context.
         self.world.loop.call_soon(self.kill, context=self.world.network.context)
 
-    def on_reborn(self) -> None:
+    def on_new_incarnation(self) -> None:
         """Restart the process after the unit has taken a new incarnation."""
         self.world.note(self.name, "is reborn")
         self.world.loop.call_soon(self._start_again, context=self.world.network.context)
