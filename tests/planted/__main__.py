@@ -1,4 +1,4 @@
-"""`python -m tests.planted`: see `cli`."""
+"""Entry point of `python -m tests.planted`; the command is in `cli`."""
 
 from .cli import main
 

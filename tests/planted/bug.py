@@ -1,4 +1,4 @@
-"""What a planted bug is, and the runs it is looked for in."""
+"""Definition of a planted bug, and the base simulator options for finding one."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from .group_run import GroupRun
 from .planting import Edit
 
 NEVER_S = 1e6
-"""As the mean gap between faults: there is none."""
+"""Mean time between faults that effectively disables them."""
 
 LOSSY = NetworkSettings(loss=0.1, duplicate=0.05, delay_s_max=2e-3)
 
@@ -25,7 +25,7 @@ _BASE = Options(
     spares=0,
     clients=2,
     appenders=2,
-    # The bugs are planted in Python: nothing may go past it.
+    # The bugs are planted in Python code, so the Rust fast path must not bypass it.
     native_share=0.0,
     seconds=2.0,
     settle_s=60.0,
@@ -61,19 +61,19 @@ _BASE = Options(
 
 
 def run_of(**changes: Any) -> Options:
-    """Return the options of a short run. Built from nothing that a seed draws."""
+    """Return the options of a short simulation, with `changes`. None depends on the seed."""
     return replace(_BASE, **changes)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Bug:
-    """A rule of the protocol, broken on purpose.
+    """A deliberate violation of a protocol rule, which the simulator should detect.
 
     Attributes:
-        name: What it is called.
-        broken: What the code does then, in one sentence.
-        edits: What is replaced in the production code.
-        options: Runs in which it matters: of whole clusters, or of replicas alone.
+        name: Identifier used on the command line and in `found.json`.
+        broken: One sentence that describes the faulty behaviour.
+        edits: Source replacements that introduce the bug into the production code.
+        options: Simulation that exposes the bug: a whole cluster, or replicas only.
     """
 
     name: str
@@ -83,5 +83,5 @@ class Bug:
 
     @property
     def finder(self) -> str:
-        """What the runs are of."""
+        """The kind of simulation that searches for this bug: "replicas" or "cluster"."""
         return "replicas" if isinstance(self.options, GroupRun) else "cluster"

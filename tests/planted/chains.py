@@ -1,4 +1,4 @@
-"""Planted bugs in chains: who decides, what a fill means, what is shown when."""
+"""Planted bugs in chain replication: the head's role, fills, and when values become visible."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from .bug import LOSSY, NEVER_S, Bug, run_of
 from .planting import edit
 
 _QUIET = run_of(fault_gap_s=NEVER_S, network=LOSSY, seconds=1.5)
-"""Nothing fails but the network."""
+"""Network faults only."""
 
 _POWER_ALONE = run_of(
     units_per_chain=1, fault_gap_s=0.15, kinds=("power_cut", "power_cut_all"), append_gap_s=0.005

@@ -1,4 +1,4 @@
-"""`python -m tests.planted`: plants each bug, and says what found it, after how many seeds."""
+"""`python -m tests.planted`: plants each bug, and reports which check found it at which seed."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ SECONDS = 60.0
 
 
 def hunt(name: str, *, seeds: int, seconds: float) -> Finding | str:
-    """Look for one bug; returns what is wrong with the plant, if anything is."""
+    """Search for one bug; return the finding, or an error text if the bug is invalid or stale."""
     try:
         return search(EVERY[name], seeds, seconds)
     except (PlantError, StaleBugError) as error:
@@ -38,7 +38,7 @@ def hunt(name: str, *, seeds: int, seconds: float) -> Finding | str:
 def findings(
     names: Sequence[str], *, seeds: int, seconds: float, jobs: int
 ) -> Iterator[tuple[str, Finding | str]]:
-    """Yield how each search ended, as they end."""
+    """Yield each bug's name and search result, in order of completion."""
     work = partial(hunt, seeds=seeds, seconds=seconds)
     if jobs == 1:
         for name in names:
@@ -53,7 +53,7 @@ def findings(
 
 
 def row(bug: Bug, found: Finding) -> str:
-    """Return a line of the table of `--markdown`."""
+    """Return one row of the `--markdown` table."""
     told = (bug.name, bug.broken, found.violation or "none", str(found.seeds),
             f"{found.seconds:.1f}")  # fmt: skip
     return f"| {' | '.join(told)} |"
@@ -100,7 +100,7 @@ def main(
     markdown: bool,
     output: str,
 ) -> None:
-    """Break rules of the protocol one at a time: the simulator has to find every one."""
+    """Break protocol rules one at a time, and check that the simulator detects each."""
     wanted = names or tuple(BUGS)
     if listed:
         for name in wanted:
@@ -126,7 +126,7 @@ def main(
             else:
                 ended.append(end)
                 if save:
-                    # At once: what was found by an interrupted search is kept.
+                    # Save immediately, so that an interrupted search keeps its findings.
                     kept.save(end)
             if output == "text":
                 console.print(_line(name, end), markup=False, highlight=False, soft_wrap=True)

@@ -1,4 +1,4 @@
-"""Planted bugs in clients: what settles an offset, when a token may be used, what EMPTY means."""
+"""Planted bugs in clients: settling offsets, using tokens and interpreting EMPTY."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ _SLOW = run_of(
     ordered_share=1.0,
     append_gap_s=0.005,
 )
-"""Messages overtake each other, and what begins is long under way."""
+"""A slow network, which reorders messages and keeps operations in flight for a long time."""
 
 BUGS = (
     Bug(

@@ -1,4 +1,4 @@
-"""Planted bugs in epochs: windows, T, seals, activation, and who is fenced."""
+"""Planted bugs in epoch changes: token windows, T, seals, activation and fencing."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ _DEPOSED = run_of(
     kinds=("pause", "partition", "partition", "isolate"),
     network=NetworkSettings(delay_s_max=5e-3),
 )
-"""Leaders that are cut off, and do not know yet that they are deposed."""
+"""Partitioned leaders that do not yet know that they are deposed."""
 
 _STALE_CLIENTS = run_of(
     units_per_chain=1,
@@ -44,7 +44,7 @@ _STALE_CLIENTS = run_of(
     kinds=("stale_side",),
     network=NetworkSettings(delay_s_max=5e-3),
 )
-"""Clients that hear late of a new epoch, as they seldom append, and still reach the old leader."""
+"""Clients that rarely append, so they learn of a new epoch late and still reach the old leader."""
 
 STALE_WRITERS = run_of(
     chains=2,
@@ -59,7 +59,7 @@ STALE_WRITERS = run_of(
     kinds=("stale_side",),
     network=NetworkSettings(loss=0.3),
 )
-"""The same, and they write; what seals and closes is lost now and then."""
+"""Stale clients that append often, with packet loss that delays sealing and closing."""
 
 _RESTARTS = run_of(
     fault_gap_s=0.1,
@@ -320,7 +320,7 @@ BUGS = (
             appenders=3,
             entry_bytes_target=1,
             network=NetworkSettings(delay_s_max=20e-3, loss=0.1),
-            # Many offsets are left of the old window, and it takes long to close them.
+            # Many offsets of the old window remain, and closing them takes a long time.
             sequencer=SequencerSettings(window_s=1.0),
             unit=UnitSettings(fill_offsets_max=3),
         ),

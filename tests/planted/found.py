@@ -1,4 +1,4 @@
-"""The seeds that found each bug last: `found.json`, written by `python -m tests.planted --save`."""
+"""Access to `found.json`: the seed that last found each bug, as written by `--save`."""
 
 from __future__ import annotations
 
@@ -12,12 +12,12 @@ PATH = Path(__file__).with_name("found.json")
 
 
 def load() -> dict[str, Finding]:
-    """Return the kept findings, by bug."""
+    """Return the saved findings, by bug name."""
     return {name: Finding(**found) for name, found in json.loads(PATH.read_text()).items()}
 
 
 def save(found: Finding) -> None:
-    """Keep a finding, if it is one, beside those of other bugs."""
+    """Add a finding to the file, unless its search found no violation."""
     kept = load() if PATH.exists() else {}
     if found.violation is not None:
         kept[found.bug] = found

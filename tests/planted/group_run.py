@@ -1,7 +1,7 @@
-"""Replicas alone, without units and clients, under many more faults than a whole cluster bears.
+"""Simulation of Paxos replicas only, at a much higher fault rate than a whole cluster tolerates.
 
-A run is short, so that schedules are met which need three faults in the right order. Every answer
-that leaves a replica is looked at.
+Without units and clients a run is short, so a search reaches schedules that need three faults in a
+particular order. Every message that a replica sends is checked.
 """
 
 from __future__ import annotations
@@ -20,16 +20,19 @@ RULES = {
     "ballot": "one value is proposed at a slot under one ballot",
     "grants": "an offset is granted once",
 }
-"""What is looked for besides equal states and the replicas' own alarms and assertions."""
+"""Invariants checked in addition to state equality and the replicas' own alarms and assertions."""
 
 
 class RuleBroken(Exception):  # noqa: N818 - a finding
-    """A rule of Paxos was broken; the text begins with its name."""
+    """Violation of a Paxos invariant. The message begins with the invariant's name."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class GroupRun:
-    """One run. Times are virtual seconds; `fault_gap_s` is the mean of exponential gaps."""
+    """Options of a replica-only simulation.
+
+    Times are virtual seconds. `fault_gap_s` is the mean of exponentially distributed intervals.
+    """
 
     replicas: int = 3
     seconds: float = 8.0
@@ -40,7 +43,7 @@ class GroupRun:
 
 
 class Witness:
-    """Looks at what replicas send. `members`: how many they are."""
+    """Checker of the invariants in `RULES` over the messages sent by `members` replicas."""
 
     def __init__(self, members: int) -> None:
         self._members = members
@@ -51,10 +54,10 @@ class Witness:
         self._granted: dict[int, Grant] = {}
 
     def saw(self, message: Message) -> None:
-        """Take a message that left its sender.
+        """Check a message that a replica has sent.
 
         Raises:
-            RuleBroken: It must never have left.
+            RuleBroken: Sending it violates an invariant.
         """
         match message:
             case Promise(doubt=False) | HeartbeatAck():
@@ -170,7 +173,7 @@ class _Run:
 
 
 def run_group(seed: int, options: GroupRun) -> str | None:
-    """Run one seed; returns the rule that was broken, None if all held."""
+    """Run one seed; return a description of the violation, or None if there was none."""
     try:
         _Run(seed, options).run()
     except Exception as error:  # noqa: BLE001 - the boundary: whatever escapes is the finding

@@ -1,12 +1,12 @@
-"""What looks like a bug and is none, as another rule makes it harmless.
+"""Changes that look like bugs, but that another protocol rule makes harmless.
 
-No run may fail with one of these planted. If one does, it belongs among the bugs.
+No run may fail with one of these planted. If one does, move it to the bugs.
 
-- *intent-shown-to-clients*: a unit serves exactly the sealed epoch whose layout is installed, and
-  only activated layouts are installed. A client with an intent's layout gets WrongEpoch until it is
-  active; the number of one that was replaced never comes again.
-- *granted-twice-for-one-request*: the second grant has offsets of its own. It is a hole that the
-  leader closes, never an offset with two owners, and the client takes the first answer only.
+- *intent-shown-to-clients*: a unit serves only the sealed epoch whose layout is installed, and only
+  activated layouts are installed. A client with an intent's layout gets WrongEpoch until that
+  layout is active, and the epoch number of a replaced intent is never reused.
+- *granted-twice-for-one-request*: the second grant has different offsets, and the client uses only
+  the first reply. The result is a hole that the leader closes, never an offset with two owners.
 """
 
 from __future__ import annotations

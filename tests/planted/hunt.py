@@ -1,4 +1,4 @@
-"""Runs the simulator with a bug planted, and says what the suite found."""
+"""Runs the simulator with a planted bug, and classifies the violation that it detects."""
 
 from __future__ import annotations
 
@@ -28,32 +28,32 @@ _OWN_CHECKS = (
 
 
 class PlantError(Exception):
-    """The plant itself is wrong: it crashed, it never did anything, or the run fails without it."""
+    """An invalid planted bug: it crashed, was never triggered, or the run also fails without it."""
 
 
 @dataclass(frozen=True, slots=True)
 class Finding:
-    """How the search for one bug ended; `violation` is None if nothing was found."""
+    """Result of the search for one bug. `violation` is None if the bug was not found."""
 
     bug: str
     violation: str | None
     seed: int
     seeds: int
     seconds: float
-    """Processor time of the whole search, runs with the bug alone."""
+    """CPU time of the whole search, counting only the runs with the bug planted."""
 
     replay_s: float
-    """Processor time of the run that found it."""
+    """CPU time of the run that found the bug."""
 
     activations: int
     problem: str
 
 
 def violation_of(problem: str) -> str:
-    """Return the kind of a run's problem.
+    """Return the kind of violation that a run's problem text describes.
 
     Raises:
-        PlantError: Something crashed, which says nothing about the suite.
+        PlantError: The problem is a crash, which does not show that any check works.
     """
     text = problem.removeprefix("RuleBroken: ")
     match = _RAISED.match(text)
@@ -62,7 +62,7 @@ def violation_of(problem: str) -> str:
     if rule in (*RULES, *GROUP_RULES, *KEY_RULES, *KAFKA_RULES, "liveness", "alarm"):
         return rule
     if word == "UnavailableError":
-        # The healed cluster did not answer.
+        # The cluster did not answer after the faults had ended.
         return "liveness"
     if "differ at slot" in text:
         return "replicas differ"
@@ -83,11 +83,11 @@ def _run(bug: Bug, seed: int) -> tuple[str | None, tuple[str, ...]]:
 
 
 def run_planted(bug: Bug, seed: int) -> Finding:
-    """Run one seed with the bug.
+    """Run one seed with the bug planted.
 
     Raises:
-        PlantError: Something crashed.
-        StaleBugError: The code that it breaks is another one.
+        PlantError: The run crashed.
+        StaleBugError: The code that the bug edits has changed.
     """
     began = time.process_time()
     with plant(bug.edits) as planted:
@@ -95,16 +95,16 @@ def run_planted(bug: Bug, seed: int) -> Finding:
     took = time.process_time() - began
     violation = None if problem is None else violation_of(problem)
     if violation == "liveness" and any("ALARM" in event for event in events):
-        # Somebody saw it, and stopped rather than go on: that is what an operator is told.
+        # A server detected the violation, raised an alarm for the operator and stopped.
         violation = "own alarm, stopped"
     return Finding(bug.name, violation, seed, 1, took, took, planted.count, problem or "none")
 
 
 def run_sound(bug: Bug, seed: int) -> None:
-    """Run one seed without the bug.
+    """Run one seed without the bug, as a control.
 
     Raises:
-        PlantError: It fails as well.
+        PlantError: The run fails even without the bug.
     """
     problem = _run(bug, seed)[0]
     if problem is not None:
@@ -112,11 +112,11 @@ def run_sound(bug: Bug, seed: int) -> None:
 
 
 def search(bug: Bug, seeds: int, seconds: float, *, first: int = 0) -> Finding:
-    """Run so many seeds from `first` on, until one finds the bug.
+    """Run seeds from `first` until one finds the bug, for at most `seeds` or `seconds`.
 
     Raises:
-        PlantError: The plant is wrong.
-        StaleBugError: The code that it breaks is another one.
+        PlantError: The planted bug is invalid.
+        StaleBugError: The code that the bug edits has changed.
     """
     spent, activations = 0.0, 0
     problem = ""

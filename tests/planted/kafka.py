@@ -18,7 +18,7 @@ from .planting import edit
 
 
 def gateways_with(*kinds, **changes):
-    """Return the options of a run in which nothing but this happens to two gateways."""
+    """Return the options of a run with two gateways, and only these kinds of gateway fault."""
     own = {
         "gateways": 2,
         "replicas": 1,

@@ -1,4 +1,4 @@
-"""Planted bugs in the seal, and in what servers remember of keys."""
+"""Planted bugs in datagram encryption, handshakes and the servers' persisted key state."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from .planting import edit
 
 
 def keys_with(*kinds, **changes):
-    """Return the options of a short run with keys in which only these faults happen."""
+    """Return the options of a short run with access keys, and only these kinds of fault."""
     small = {"replicas": 1, "clients": 1, "soon": True, "seconds": 0.6, "fault_gap_s": 0.1}
     return run_of(**{**small, "keys": "on", "key_kinds": kinds, "key_fault_share": 1.0, **changes})
 

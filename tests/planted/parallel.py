@@ -1,4 +1,4 @@
-"""Planted bugs in parallel persistence: what is tentative, and who may say that it is no more."""
+"""Planted bugs in parallel persistence: tentative entries and the notices that confirm them."""
 
 from __future__ import annotations
 

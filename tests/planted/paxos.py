@@ -1,4 +1,4 @@
-"""Planted bugs in Paxos: votes, promises, recovery of open slots, application in order."""
+"""Planted bugs in Paxos: votes, promises, recovery of open slots and in-order application."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ _REPLICAS = run_of(
     kinds=("leader_blink", "partition", "isolate", "pause"),
     network=NetworkSettings(loss=0.02, delay_s_max=5e-3),
 )
-"""Replicas come and go, and many slots are open when they do."""
+"""Replicas fail and return frequently, while many slots are undecided."""
 
 _GROUP = GroupRun()
 _GROUP_BLINKS = GroupRun(kinds=("kill", "kill", "cut", "isolate"), fault_gap_s=0.08)

@@ -1,7 +1,7 @@
-"""Breaks production code for a while: a few words of one function are replaced by others.
+"""Temporary patching of production code by text replacement in a function's source.
 
-An edit names the words it takes away. When the function is gone, or the words are not there exactly
-once, it refuses: a change of the production code can move a bug, but never turn it off unseen.
+An edit quotes the text that it replaces, and fails if the function is missing or the text does not
+occur exactly once. A change to the production code therefore cannot silently disable a planted bug.
 """
 
 from __future__ import annotations
@@ -19,19 +19,19 @@ _ANNOTATIONS = annotations.compiler_flag
 
 
 class StaleBugError(Exception):
-    """The production code has no longer the shape that a planted bug breaks."""
+    """The production code no longer matches the source text that a planted bug replaces."""
 
 
 @dataclass(frozen=True, slots=True)
 class Edit:
-    """What is replaced in the function that is called `name` in a class or module."""
+    """Text replacements in the function `name` of the class or module `holder`."""
 
     holder: type | ModuleType
     name: str
     changes: tuple[tuple[str, str], ...]
 
     def places(self) -> list[type | ModuleType]:
-        """Return what names the function: with it, every module that has imported it."""
+        """Return the namespaces to patch: the class, or each module that has the function."""
         if not isinstance(self.holder, ModuleType):
             return [self.holder]
         found = vars(self.holder).get(self.name)
@@ -43,39 +43,39 @@ class Edit:
 
 
 def edit(holder: type | ModuleType, name: str, *changes: tuple[str, str]) -> Edit:
-    """Replace words in the function that is called `name` in a class or module."""
+    """Return an edit that applies `(old, new)` replacements to `holder`'s function `name`."""
     return Edit(holder, name, changes)
 
 
 class Planted:
-    """What the broken code calls where it does wrong: `planted(value)`, or `planted.when(wrong)`.
+    """Counter of how often a planted bug takes effect.
 
-    `count` tells how often that was.
+    The patched code calls it as `planted(value)` or `planted.when(condition)`.
     """
 
     def __init__(self) -> None:
         self.count = 0
 
     def __call__(self, value: Any = True) -> Any:
-        """Count, and return `value`."""
+        """Count one activation, and return `value`."""
         self.count += 1
         return value
 
     def when(self, wrong: bool) -> bool:
-        """Count if `wrong`, and return it."""
+        """Count one activation if `wrong` is true, and return `wrong`."""
         self.count += wrong
         return wrong
 
 
 @contextmanager
 def plant(edits: Sequence[Edit]) -> Iterator[Planted]:
-    """Break the code, and mend it at the end.
+    """Apply the edits for the duration of the context, then restore the original code.
 
     Raises:
-        StaleBugError: An edit does not fit the code any more.
+        StaleBugError: An edit no longer matches the code.
     """
     planted = Planted()
-    # All are made before the first is put in place: half a bug is none.
+    # Compile all edits before installing any, so that a stale one leaves nothing patched.
     broken = [(each, _broken(each, planted)) for each in edits]
     kept: list[tuple[type | ModuleType, str, object]] = []
     try:
@@ -102,7 +102,7 @@ def _broken(each: Edit, planted: Planted) -> object:
     made = f"def make(planted):\n{textwrap.indent(source, '    ')}\n    return {each.name}\n"
     code = compile(made, f"<planted in {where}>", "exec", _ANNOTATIONS, dont_inherit=True)
     namespace: dict[str, Any] = {}
-    # The function keeps the names of its module, so that it differs in nothing else.
+    # Use the original module's globals, so that the function differs only by the edit.
     exec(code, function.__globals__, namespace)
     return namespace["make"](planted)
 

@@ -22,7 +22,7 @@ from .unfound import UNFOUND
 _PARTS = (paxos, epochs, chains, parallel, spreads, trims, storage, clients, streams, keys, kafka)
 
 BUGS: dict[str, Bug] = {bug.name: bug for part in _PARTS for bug in part.BUGS}
-"""Those that the suite has to find."""
+"""The bugs that the simulator must find."""
 
 EVERY = BUGS | {bug.name: bug for bug in (*HARMLESS, *UNFOUND)}
-"""With what is harmless, and what nothing has found."""
+"""All planted changes, including the harmless ones and the bugs that have not been found."""

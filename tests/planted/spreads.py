@@ -1,4 +1,4 @@
-"""Planted bugs in spread writes: what units make of offers, and clients of the answers."""
+"""Planted bugs in fan-out writes and relayed appends: offered entries and acknowledgements."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ _FILLED = run_of(
     network=LOSSY,
     append_gap_s=0.005,
     read_gap_s=0.003,
-    # Readers fill what a lost Spread leaves empty before it is sent again.
+    # Readers fill the hole of a lost FanOutWrite before it is retransmitted.
     client=ClientSettings(hole_timeout_s=0.01, gap_grace_s=0.0),
 )
 
@@ -33,7 +33,7 @@ CARRIED = run_of(
     fault_gap_s=NEVER_S,
     append_gap_s=0.005,
     read_gap_s=1.0,
-    # Each client that asks makes the desk forget another.
+    # Each client's request evicts another client from the token handler's table.
     sequencer=SequencerSettings(clients_max=1),
 )
 
@@ -91,7 +91,7 @@ BUGS = (
             network=NetworkSettings(loss=0.15),
             seconds=4.0,
             appenders=1,
-            # A head that stays away takes with it what nobody has asked it for.
+            # If the head is removed, entries that only it stores and nobody has read are lost.
             kinds=("long_absence",),
             append_gap_s=0.005,
             read_gap_s=5.0,

@@ -1,4 +1,4 @@
-"""Planted bugs in what a unit keeps on disk, and in what it says of damage."""
+"""Planted bugs in a unit's durability, damage handling and read scheduling."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Planted bugs in filtered reading and in groups."""
+"""Planted bugs in filtered reads and consumer groups."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ _READERS = run_of(streams=True, fault_gap_s=NEVER_S, seconds=1.0, network=LOSSY)
 
 
 def members_with(*kinds, **changes):
-    """Return the options of a run in which nothing but this happens to a group."""
+    """Return the options of a run with a consumer group, and only these kinds of group fault."""
     own = {"members": 2, "member_dead_s": 0.5, "clients": 1, "read_gap_s": 1.0, **changes}
     return run_of(streams=True, group_kinds=kinds, group_fault_share=1.0, **own)
 
@@ -106,7 +106,7 @@ BUGS = (
                 "applies_to",
                 ("slots.fence <= reported.fence", "(slots.fence <= reported.fence or planted())"),
             ),
-            # Or the fence that falls would give it away before any harm is done.
+            # Keep the fence from decreasing, which would reveal the bug before it does harm.
             edit(
                 RangeUpdate,
                 "apply_to",

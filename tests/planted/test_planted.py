@@ -1,6 +1,6 @@
-"""The other checks, checked: each planted bug is found, and by nothing but a rule that it breaks.
+"""Tests of the checkers: each planted bug must be found, through a rule that it violates.
 
-The seeds are those of `found.json`; `python -m tests.planted --save` looks for new ones.
+The seeds come from `found.json`; `python -m tests.planted --save` searches for new ones.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ FOUND = kept.load()
 FAST_S = sized(0.2, 0.5, 2.0)
 SEEDS_NEAR = 300
 SECONDS_LONG = 300.0
-"""Of processor time: a busy machine needs thrice that of a quiet one."""
+"""CPU time limit of a search. A busy machine needs three times as much as an idle one."""
 
 
 def replays(*, fast: bool) -> list[str]:
@@ -35,10 +35,10 @@ def replays(*, fast: bool) -> list[str]:
 
 
 def replay(name: str) -> None:
-    """Find a bug at the seed that found it last, or later.
+    """Find a bug, starting at the seed that found it last.
 
-    Whatever changes when something is sent changes all that happens at a seed. One seed in thirty
-    finds the rarest bugs, so it takes many to be sure that none does.
+    Any change to message timing changes the whole run of a seed. Only one seed in thirty finds the
+    rarest bugs, so many seeds are needed before concluding that a bug is no longer found.
     """
     found = search(BUGS[name], SEEDS_NEAR, SECONDS_LONG, first=FOUND[name].seed)
     assert found.violation is not None, (
@@ -165,7 +165,7 @@ def test_command_prints_a_table_of_every_bug_and_what_found_it() -> None:
 
 
 def test_command_when_a_bug_is_not_found_in_time_exits_with_1() -> None:
-    # Its first seed that finds it is a later one.
+    # Seed 0 does not find this bug.
     result = CliRunner().invoke(main, ["lowest-vote-wins", "--seeds", "1", "--jobs", "1"])
     assert result.exit_code == 1
     assert "0 of 1 found" in result.output

@@ -1,16 +1,18 @@
-"""Planted bugs that nothing has found yet within 500 seeds or 60 s: gaps of the suite.
+"""Planted bugs that the simulator does not find within 500 seeds or 60 s: gaps in its coverage.
 
-One that is found belongs with the others: `python -m tests.planted NAME` runs these, too, if they
-are named. What is known of each:
+`python -m tests.planted NAME` runs one of them. Once it is found, move it to the other bugs. The
+known reasons are:
 
-- *accepted-and-not-promised*: the Prepare and the heartbeats of a ballot promise it as well; an
-  acceptor must hear the Accept first, and then an older leader. The exhaustive search finds it.
-- *active-before-it-is-sealed*, with the state machine's own check taken away: the installs seal the
-  units a moment later. With that check it is *only-one-unit-sealed*, which is found.
-- *lost-leader-has-carried-nothing*: the leader has to die with its answer and those of all units
-  lost. The exhaustive search finds it (*carried-silence-settles*).
-- *rebuilt-above-closed-until*: what was missed lies below closed_until later, is answered DAMAGED
-  there, and is copied from the other units.
+- *accepted-and-not-promised*: a ballot's Prepare and heartbeats also raise the promise, so an
+  acceptor must receive the Accept first, and then a message from an older leader. The exhaustive
+  search finds it.
+- *active-before-it-is-sealed*, which also removes the state machine's own check: installing the
+  layout seals the units shortly afterwards. With that check, it is equivalent to
+  *only-one-unit-sealed*, which is found.
+- *lost-leader-has-carried-nothing*: the leader must crash, and its reply and those of all units
+  must be lost. The exhaustive search finds it (*carried-silence-settles*).
+- *rebuilt-above-closed-until*: the missed offsets later fall below `closed_until`, where the unit
+  reports them as DAMAGED and copies them from the other units.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The rules of reading, filling and trimming, one test each."""
+"""Single-offset reads, fills and trims of the client, against a fake cluster."""
 
 from __future__ import annotations
 
@@ -79,7 +79,7 @@ def test_read_empty_at_tail_is_unwritten_by_a_tail_round_begun_after() -> None:
         tails = len(cluster.requests(GetTail))
         with pytest.raises(UnwrittenError):
             await log.read(0)
-        # The tail known before proves nothing: each read has its own round.
+        # A cached tail cannot prove that an offset is unwritten, so each read asks again.
         assert len(cluster.requests(GetTail)) == tails + 1
         assert not cluster.requests(Fill)
 

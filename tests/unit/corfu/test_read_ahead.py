@@ -1,4 +1,4 @@
-"""How far ahead a scan reads."""
+"""Window sizes and read-ahead limits of a scan."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ SETTINGS = ClientSettings(read_bytes=256 << 10, window_bytes=1 << 20, ahead_byte
 
 
 def fast_pace(settings):
-    """Return a pace whose windows have all arrived quickly, so that only bytes limit it."""
+    """Return a controller that has seen only fast windows, so that only bytes limit it."""
     read_ahead = ReadAhead(settings)
     for _ in range(300):
         read_ahead.record_latency(0.001)
@@ -24,7 +24,7 @@ def arrived(read_ahead: ReadAhead, offsets: int, size: int) -> None:
 
 
 def launched(read_ahead: ReadAhead, chains: int = 2) -> list[int]:
-    """Ask for windows until there is no room."""
+    """Request windows until there is no room; return their sizes."""
     windows = []
     while read_ahead.has_room:
         windows.append(read_ahead.window_offsets(chains))
@@ -44,7 +44,7 @@ def test_window_is_one_read_of_every_chain_by_the_mean_size_seen() -> None:
     for _ in launched(read_ahead):
         arrived(read_ahead, 2, 1000)
     assert launched(read_ahead)[-1] == 2 * ((256 << 10) // (1000 + 64))
-    # Tiny entries: no more than one answer may list.
+    # With tiny entries, the limit is the number of offsets that one reply may list.
     for _ in range(60):
         arrived(read_ahead, 2, 1)
     assert launched(read_ahead)[-1] == 2 * 1024
@@ -57,7 +57,7 @@ def test_budget_bounds_what_is_ahead_and_is_refilled_in_one_go() -> None:
     under_way = launched(read_ahead)
     ahead = sum(under_way) * 32_064
     assert 2 << 20 <= ahead < (2 << 20) + 2 * (256 << 10)
-    # One window that comes makes no room; when a quarter of all has come, there is for several.
+    # One completed window makes no room. Once a quarter of the budget is free, several fit.
     arrived(read_ahead, under_way.pop(), 32_000)
     assert launched(read_ahead) == []
     arrived(read_ahead, under_way.pop(), 32_000)

@@ -1,4 +1,4 @@
-"""The rules of following, one test each."""
+"""Following the log and the hole timeout, against a fake cluster."""
 
 from __future__ import annotations
 
@@ -109,7 +109,7 @@ def test_follow_yields_old_and_new_in_order_soon() -> None:
 
 
 def test_follow_of_units_that_park_no_more_reads_asks_them_less_and_less() -> None:
-    """With its table full a unit answers at once: asked again at once it would never recover."""
+    """A unit that cannot park a Read answers immediately, and would never recover if polled."""
 
     async def test(cluster: FakeCluster, log: LogClient) -> None:
         async def not_parked(to: Address, message: Message) -> Message | Drop | None:
@@ -168,7 +168,7 @@ def test_follow_hole_at_the_end_is_found_by_the_tail_round() -> None:
     async def test(cluster: FakeCluster, log: LogClient) -> None:
         task = asyncio.create_task(follow_some(log, 1, 0))
         await asyncio.sleep(0.1)
-        # A writer died with its token; nothing is ever written behind it.
+        # A writer crashed while holding tokens, and nothing is written after them.
         cluster.tail = 3
         await asyncio.sleep(3)
         assert sorted(cluster.held) == [0, 1, 2]
@@ -183,7 +183,7 @@ def test_follow_parked_read_without_value_asks_for_a_tail_before_parking_again()
         task = asyncio.create_task(follow_some(log, 1, 0))
         await asyncio.sleep(3.5)
         kinds = [type(m) for _, m in cluster.asked if isinstance(m, Read | GetTail)]
-        # Two chains' reads, then one shared round, and again.
+        # Each cycle is one Read per chain, then one shared tail request.
         assert kinds[:6] == [Read, Read, GetTail, Read, Read, GetTail]
         cluster.put(entry(0, b"x"))
         assert await task == [b"x"]
@@ -195,7 +195,7 @@ def test_follow_moves_to_the_new_layout_when_a_left_unit_still_answers() -> None
     async def test(cluster: FakeCluster, log: LogClient) -> None:
         task = asyncio.create_task(follow_some(log, 1, 0))
         await asyncio.sleep(0.1)
-        # The tail units are dropped, unsealed, and go on saying EMPTY in epoch 1.
+        # The tail units are removed without being sealed, and keep answering EMPTY in epoch 1.
         old = cluster.layout
 
         async def left(to: Address, message: Message) -> Message | Drop | None:
@@ -235,7 +235,7 @@ def test_follow_survives_wrong_epoch_and_silence() -> None:
 
 
 def test_follow_buffers_no_more_than_its_budget() -> None:
-    """One chain's entry lacks for long; the other chain must not be read without bound."""
+    """While one chain's entry is missing, the other chain must not be buffered without bound."""
 
     async def test(cluster: FakeCluster, log: LogClient) -> None:
         del cluster.held[Offset(0)]
@@ -281,7 +281,7 @@ def test_follow_from_above_the_tail_says_where_the_tail_is() -> None:
         cluster.put(entry(0, b"a"))
         with pytest.raises(UnwrittenError, match="at 1000: the tail is 1"):
             await follow_some(log, 1, 1000)
-        # From the tail itself: what comes next.
+        # Following from the tail itself yields the next entry.
         following = asyncio.create_task(follow_some(log, 1, 1))
         await asyncio.sleep(1)
         cluster.put(entry(1, b"b"))

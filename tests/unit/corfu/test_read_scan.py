@@ -1,4 +1,4 @@
-"""The rules of scanning, and of opening a log, one test each."""
+"""Scans, argument checks and opening a log, against a fake cluster."""
 
 from __future__ import annotations
 
@@ -82,7 +82,7 @@ def test_scan_range_waits_once_for_its_holes() -> None:
         assert len(await collect(log, 0)) == 35
         assert cluster.now() < 0.35
 
-    # Small reads: the holes come up one after the other.
+    # With small reads, the holes are discovered one at a time.
     run(test, filled_cluster(40), read_bytes=100)
 
 
@@ -142,7 +142,7 @@ def test_window_takes_parts_and_asks_again_only_for_what_was_lost() -> None:
         cluster.lose = lose
         assert await read_window(cluster, log, 20) == records
         asked = [(message.offset, message.end) for message in cluster.requests(Read)]
-        # Parts have two entries. Of the second chain, the last part but one was lost.
+        # Each part has two entries. The second chain lost its second-to-last part.
         assert sorted(asked) == [(0, 20), (1, 20), (8, 12), (13, 17)]
 
     records = [bytes([number]) * 20_000 for number in range(20)]
@@ -239,7 +239,7 @@ def test_scan_from_above_the_tail_says_where_the_tail_is() -> None:
         for end in (None, corfu.LATEST):
             with pytest.raises(UnwrittenError, match="at 4: the tail is 3"):
                 await anext(log.scan(4, end))
-        # From the tail itself there is nothing yet; a range may lie anywhere, as that of a slice.
+        # A scan from the tail is empty. An explicit range may lie anywhere, like a slice.
         for start, end in ((3, None), (4, 8), (4, corfu.EARLIEST)):
             assert [r async for r in log.scan(start, end)] == []
 
@@ -289,7 +289,7 @@ def test_open_without_cluster_names_the_addresses_tried() -> None:
 
 
 def test_scan_counts_only_its_own_waiting() -> None:
-    """Who works on a record for long is not waiting for the cluster."""
+    """Time that the caller spends processing records does not count towards the timeout."""
 
     async def test(cluster: FakeCluster, log: LogClient) -> None:
         away = True
@@ -328,7 +328,7 @@ def test_scan_gives_what_stands_before_a_gap_then_says_where_it_is() -> None:
         gone = True
 
         async def script(to: Address, message: Message) -> Message | Drop | None:
-            # Of the second chain nobody answers about what lies at 7 or above.
+            # The second chain does not answer for offsets from 7 onwards.
             if not gone or not isinstance(message, Read) or to != address_of(4):
                 return None
             end = Offset(min(message.end, 7))
@@ -342,7 +342,7 @@ def test_scan_gives_what_stands_before_a_gap_then_says_where_it_is() -> None:
         with pytest.raises(UnavailableError, match=r"offset 7: the unit at .*:9804 did not answer"):
             await anext(scan)
         assert 3.0 < cluster.now() - began < 4.0
-        # One that comes back in time is waited for, and nothing comes twice.
+        # If the unit recovers in time, the scan continues without duplicates.
         gone, found = True, []
         async for record in log.scan(0, timeout=3.0):
             found.append(record.data)
