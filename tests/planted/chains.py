@@ -32,7 +32,7 @@ _ABSENT = run_of(kinds=("long_absence", "cut_between_units"), fault_gap_s=0.3, n
 BUGS = (
     Bug(
         name="fill-starts-mid-chain",
-        broken="Clients fill at the tail unit, which decides for itself.",
+        broken="Clients send fills to the tail unit, which decides without the head.",
         edits=(
             edit(
                 write,
@@ -55,7 +55,7 @@ BUGS = (
     ),
     Bug(
         name="range-fill-decided-at-each-unit",
-        broken="A unit after the head makes junk of what it lacks, whatever the head holds.",
+        broken="A downstream unit fills the offsets that it lacks, even if the head has data.",
         edits=(
             edit(
                 fills,
@@ -73,7 +73,7 @@ BUGS = (
     ),
     Bug(
         name="junk-over-data",
-        broken="A fill makes junk of an entry that the head holds.",
+        broken="A fill overwrites an entry at the head with junk.",
         edits=(
             edit(
                 fills,
@@ -91,7 +91,7 @@ BUGS = (
     ),
     Bug(
         name="junk-over-what-waits-for-fsync",
-        broken="For a fill a record that waits for its fsync counts as unwritten.",
+        broken="A fill treats an entry that is waiting for its fsync as unwritten.",
         edits=(
             edit(
                 fills,
@@ -116,7 +116,7 @@ BUGS = (
     ),
     Bug(
         name="data-over-junk",
-        broken="A head stores an entry where it holds junk.",
+        broken="A head overwrites junk with an entry.",
         edits=(
             edit(
                 WriteHandler,
@@ -143,7 +143,7 @@ BUGS = (
     ),
     Bug(
         name="already-written-without-identity",
-        broken="A writer takes its own entry, sent again, for another one's.",
+        broken="A writer mistakes its own retransmitted entry for another writer's.",
         edits=(
             edit(
                 WriteHandler,
@@ -166,7 +166,7 @@ BUGS = (
     ),
     Bug(
         name="read-before-fsync",
-        broken="A read shows a record that waits for its fsync.",
+        broken="A read returns an entry that is still waiting for its fsync.",
         edits=(
             edit(
                 Selector,
@@ -181,7 +181,7 @@ BUGS = (
     ),
     Bug(
         name="written-before-fsync",
-        broken="The tail unit says Written before its own fsync.",
+        broken="The tail unit sends Written before its own fsync.",
         edits=(
             edit(
                 writes,
@@ -197,7 +197,7 @@ BUGS = (
     ),
     Bug(
         name="forward-before-fsync",
-        broken="A unit passes an entry on before it holds it durably.",
+        broken="A unit forwards an entry before it has stored it durably.",
         edits=(
             edit(
                 writes,
@@ -212,7 +212,7 @@ BUGS = (
     ),
     Bug(
         name="value-read-at-the-head",
-        broken="Readers ask the head, and it answers with what only it may hold.",
+        broken="Readers read from the head, which may return an entry that is not replicated.",
         edits=(
             edit(
                 ChainReader,
@@ -236,7 +236,7 @@ BUGS = (
     ),
     Bug(
         name="fill-answered-before-copying",
-        broken="A later unit answers a fill though it lacks the values that the list names.",
+        broken="A downstream unit acknowledges a fill before it has copied the listed values.",
         edits=(
             edit(
                 FillHandler,

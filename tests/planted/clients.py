@@ -24,7 +24,7 @@ _SLOW = run_of(
 BUGS = (
     Bug(
         name="blind-retry",
-        broken="After silence an entry is appended again, with the first offset unsettled.",
+        broken="After a timeout, a client appends again without settling the first offset.",
         edits=(
             edit(
                 Writer,
@@ -39,7 +39,7 @@ BUGS = (
     ),
     Bug(
         name="wrong-epoch-taken-for-an-answer",
-        broken="WrongEpoch counts as: the entry is not there, and never will be.",
+        broken="A client treats WrongEpoch as proof that its entry will never be at the offset.",
         edits=(
             edit(
                 write,
@@ -56,7 +56,7 @@ BUGS = (
     ),
     Bug(
         name="no-space-taken-for-an-answer",
-        broken="NoSpace and Busy count as: the entry is not there, and never will be.",
+        broken="A client treats NoSpace and Busy as proof that its entry was not written.",
         edits=(
             edit(
                 write,
@@ -83,7 +83,7 @@ BUGS = (
     ),
     Bug(
         name="packed-into-a-counted-entry",
-        broken="Records join an entry after its token was asked for.",
+        broken="Records are added to an entry after its token was requested.",
         edits=(
             edit(
                 Appender,
@@ -115,7 +115,7 @@ BUGS = (
     ),
     Bug(
         name="tokens-kept-for-later",
-        broken="A client asks for more tokens than it has entries, and keeps them.",
+        broken="A client requests more tokens than it has entries, and uses them later.",
         edits=(
             edit(
                 TokenFetcher,
@@ -144,7 +144,7 @@ BUGS = (
     ),
     Bug(
         name="not-appended-though-unsettled",
-        broken="A call whose time is over is told that its records are certainly not in the log.",
+        broken="An append that times out unsettled is reported as definitely not appended.",
         edits=(
             edit(
                 Appender,
@@ -156,7 +156,7 @@ BUGS = (
     ),
     Bug(
         name="cached-tail-taken-for-the-tail",
-        broken="A read above the last tail that the client saw is called unwritten.",
+        broken="A read at or above the client's cached tail is reported as unwritten.",
         edits=(
             edit(
                 Reader,
@@ -172,7 +172,7 @@ BUGS = (
     ),
     Bug(
         name="read-above-the-tail-fills",
-        broken="A read at or above the tail makes a hole of the future.",
+        broken="A read at or above the tail fills an offset that has not been granted.",
         edits=(
             edit(
                 Reader,
@@ -187,7 +187,7 @@ BUGS = (
     ),
     Bug(
         name="order-not-kept",
-        broken="An ordered client has several entries without verdict at a time.",
+        broken="An ordered client has several unsettled entries in flight at once.",
         edits=(
             edit(
                 Appender,

@@ -76,7 +76,7 @@ BELOW_T_NOW = (
 BUGS = (
     Bug(
         name="reserved-while-an-intent-is-pending",
-        broken="Offsets are reserved, and granted, after T of the coming epoch was taken.",
+        broken="Offsets are reserved and granted after T of the next epoch has been fixed.",
         edits=(
             edit(
                 machine,
@@ -101,7 +101,7 @@ BUGS = (
     ),
     Bug(
         name="t-below-what-was-granted",
-        broken="A new epoch begins at closed_until, not at the end of what was reserved.",
+        broken="A new epoch begins at closed_until instead of reserved_until.",
         edits=(
             edit(
                 machine,
@@ -116,7 +116,7 @@ BUGS = (
     ),
     Bug(
         name="window-used-before-it-is-chosen",
-        broken="The leader grants from a window that it has only proposed.",
+        broken="The leader grants tokens from a window that is proposed but not yet chosen.",
         edits=(
             edit(
                 TokenHandler,
@@ -140,7 +140,7 @@ BUGS = (
     ),
     Bug(
         name="tail-from-memory",
-        broken="tail() is answered with no round that confirms the leader.",
+        broken="The leader answers tail() without confirming its leadership with a majority.",
         edits=(
             edit(
                 ReplicaCore,
@@ -152,7 +152,7 @@ BUGS = (
     ),
     Bug(
         name="installed-before-it-is-active",
-        broken="Units get the layout of an intent, and may serve it, before it is active.",
+        broken="Units receive an intent's layout, and may serve it, before it is activated.",
         edits=(
             edit(
                 Reconfigurator,
@@ -169,7 +169,7 @@ BUGS = (
     ),
     Bug(
         name="only-one-unit-sealed",
-        broken="The leader seals one unit of the new layout, and activates.",
+        broken="The leader activates a layout after sealing only one of its units.",
         edits=(
             edit(
                 Reconfigurator,
@@ -184,7 +184,7 @@ BUGS = (
     ),
     Bug(
         name="seal-forgotten-on-restart",
-        broken="A restarted unit does not know what it was sealed for last.",
+        broken="A restarted unit forgets the epoch in which it was last sealed.",
         edits=(
             edit(
                 Replayer,
@@ -199,7 +199,7 @@ BUGS = (
     ),
     Bug(
         name="sealed-before-fsync",
-        broken="Sealed leaves before the seal, and what was admitted before it, is durable.",
+        broken="A unit sends Sealed before the seal and the writes before it are durable.",
         edits=(
             edit(
                 ControlHandler,
@@ -219,7 +219,7 @@ BUGS = (
     ),
     Bug(
         name="late-forward-obeyed",
-        broken="A Forward of an older epoch is stored and goes on by the newer layout.",
+        broken="A unit stores a Forward of an older epoch, and forwards it in the new layout.",
         edits=(
             edit(
                 WriteHandler,
@@ -247,7 +247,7 @@ BUGS = (
     ),
     Bug(
         name="served-at-restart",
-        broken="A restarted unit goes on in the epoch that it was sealed for before.",
+        broken="A restarted unit resumes serving its old epoch without a new seal.",
         edits=(
             edit(
                 UnitState,
@@ -268,7 +268,7 @@ BUGS = (
     ),
     Bug(
         name="seal-for-any-process",
-        broken="A unit obeys a Seal that was sent to the process before, and nobody sees that.",
+        broken="A unit accepts a Seal meant for its previous process, unnoticed by the leader.",
         edits=(
             edit(
                 ControlHandler,
@@ -300,7 +300,7 @@ BUGS = (
     ),
     Bug(
         name="old-epoch-served",
-        broken="Units take Writes of older epochs: a deposed leader's tokens are good.",
+        broken="Units accept Writes of older epochs, so a deposed leader's tokens stay valid.",
         edits=(
             edit(
                 UnitContext,

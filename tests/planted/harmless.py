@@ -42,7 +42,7 @@ _SLOW_EPOCHS = run_of(
 HARMLESS = (
     Bug(
         name="intent-shown-to-clients",
-        broken="Layout requests are answered with a layout that is not active yet.",
+        broken="Layout requests are answered with a layout that is not yet active.",
         edits=(
             edit(
                 status,
@@ -59,7 +59,7 @@ HARMLESS = (
     ),
     Bug(
         name="granted-twice-for-one-request",
-        broken="A token request that comes again gets a second grant.",
+        broken="A retransmitted token request gets a second grant.",
         edits=(
             edit(
                 TokenHandler,

@@ -39,7 +39,7 @@ _TRANSACTIONS = gateways_with(transactions=True, seconds=3.0)
 BUGS = (
     Bug(
         name="answer-before-read-back",
-        broken="A gateway tells the offset that it expects, without meeting its entry in the log.",
+        broken="A gateway returns the offset that it expects, before replaying its own entry.",
         edits=(
             edit(
                 Broker,
@@ -59,7 +59,7 @@ BUGS = (
     ),
     Bug(
         name="batch-behind-a-claim",
-        broken="A batch of a former leader counts.",
+        broken="A batch from a fenced partition leader is accepted.",
         edits=(
             edit(GatewayState, "validate", ("return Code.NOT_LEADER_OR_FOLLOWER", "planted()")),
         ),
@@ -67,7 +67,7 @@ BUGS = (
     ),
     Bug(
         name="note-behind-a-claim",
-        broken="A note of a former coordinator counts.",
+        broken="A command from a fenced coordinator is applied.",
         edits=(
             edit(
                 commands,
@@ -82,7 +82,7 @@ BUGS = (
     ),
     Bug(
         name="claim-of-an-old-fence",
-        broken="A gateway that wakes claims its slots again under their old fence, and gets them.",
+        broken="A gateway that resumes after a pause reclaims its slots with their old fence.",
         edits=(
             edit(
                 ClaimSlots, "apply", (">= state.fences[slot]", ">= state.fences[slot] or planted()")
@@ -93,7 +93,7 @@ BUGS = (
     ),
     Bug(
         name="retry-twice-after-failover",
-        broken="A new leader knows no producer's last batches, and takes one of them again.",
+        broken="A new leader forgets the producers' last batches, and accepts a duplicate.",
         edits=(
             edit(
                 ClaimSlots,
@@ -112,7 +112,7 @@ BUGS = (
     ),
     Bug(
         name="fetch-skips-its-batch",
-        broken="A fetch from the middle of a batch begins with the next one.",
+        broken="A fetch from the middle of a batch starts at the next batch.",
         edits=(
             edit(
                 ReadCache,
@@ -127,7 +127,7 @@ BUGS = (
     ),
     Bug(
         name="zero-for-an-unknown-offset",
-        broken="A gateway that cannot tell a partition's end says 0.",
+        broken="A gateway that cannot determine a partition's end offset returns 0.",
         edits=(
             edit(
                 OffsetHandler,
@@ -139,7 +139,7 @@ BUGS = (
     ),
     Bug(
         name="commit-of-a-deleted-topic",
-        broken="A commit counts that stands behind the deletion of its topic.",
+        broken="An offset commit is applied after its topic was deleted.",
         edits=(
             edit(
                 KafkaGroups,
@@ -151,13 +151,13 @@ BUGS = (
     ),
     Bug(
         name="native-key-hashed-otherwise",
-        broken="Native writers do not hash keys as the topic says.",
+        broken="Native writers ignore the topic's hash function for record keys.",
         edits=(edit(labels, "slot_of", ("shape.hash == KeyHash.NATIVE", "planted()")),),
         options=_CALM,
     ),
     Bug(
         name="abort-marked-as-commit",
-        broken="The markers of an aborted transaction say that it is committed.",
+        broken="An aborted transaction gets commit markers.",
         edits=(
             edit(
                 Transactions,
@@ -169,13 +169,13 @@ BUGS = (
     ),
     Bug(
         name="transaction-without-offsets",
-        broken="A transaction commits its records, but not the group's offsets.",
+        broken="A transaction commits its records, but not the consumer group's offsets.",
         edits=(edit(Transactions, "_commit", ("commits.values()", "planted(())")),),
         options=_TRANSACTIONS,
     ),
     Bug(
         name="transaction-half-copied",
-        broken="Native readers do not get a transaction's records in partition 0.",
+        broken="Native readers do not receive a transaction's records in partition 0.",
         edits=(
             edit(
                 Transactions, "_commit", ("in batches:", "in batches if number else planted(()):")
@@ -185,7 +185,7 @@ BUGS = (
     ),
     Bug(
         name="checkpoint-without-groups",
-        broken="A checkpoint lacks a part of the ledger.",
+        broken="A checkpoint omits the consumer groups from the gateway state.",
         edits=(
             edit(
                 RecoveringReplayer,
@@ -203,7 +203,7 @@ BUGS = (
     ),
     Bug(
         name="recount-without-a-jump",
-        broken="After entries that nobody could count, offsets that were told are used again.",
+        broken="A state rebuild after unreadable entries reuses offsets already acknowledged.",
         edits=(
             edit(
                 GatewayState,

@@ -30,7 +30,7 @@ def _in_seal(name, broken, function, old, new, options):
 BUGS = (
     _in_seal(
         "nonce-twice-in-a-burst",
-        "Answers do not move the counter, so those that leave together share a nonce.",
+        "Replies do not advance the counter, so replies sent together share a nonce.",
         "_encrypt",
         "outbound.counter += 1",
         "outbound.counter += not planted.when(outbound.direction == TO_CLIENT)",
@@ -38,7 +38,7 @@ BUGS = (
     ),
     _in_seal(
         "nonce-twice-in-a-clone",
-        "The salt is not drawn anew, so a clone repeats the nonces of its original.",
+        "The salt is constant, so a cloned client repeats the nonces of its original.",
         "encrypt",
         "self._entropy(6)",
         "planted(bytes(6))",
@@ -46,7 +46,7 @@ BUGS = (
     ),
     _in_seal(
         "nonce-twice-when-set-back",
-        "The salt is a part of the session, so a client that is set back repeats its nonces.",
+        "The salt derives from the session id, so a rolled-back client repeats its nonces.",
         "_encrypt",
         " salt,\n",
         " planted(outbound.session_id[-6:]),\n",
@@ -54,7 +54,7 @@ BUGS = (
     ),
     _in_seal(
         "trim-for-any-role",
-        "Nobody asks for the role of one message.",
+        "The sender's role is not checked for Trim messages.",
         "_filter_frames",
         "needed = self._roles[kind]",
         f"needed = planted(1) if kind == {KIND_OF[Trim]} else self._roles[kind]",
@@ -62,7 +62,7 @@ BUGS = (
     ),
     _in_seal(
         "answer-from-a-program",
-        "A server believes an answer that comes under a program's key.",
+        "A server accepts a reply that is encrypted with a client's access key.",
         "_filter_frames",
         "needed = self._roles[kind]",
         "needed = planted(1) if self._answers[kind] else self._roles[kind]",
@@ -70,7 +70,7 @@ BUGS = (
     ),
     _in_seal(
         "plain-after-require",
-        "A server that requires keys still takes plain datagrams.",
+        "A server that requires keys still accepts plaintext datagrams.",
         "_handle_plaintext",
         "if self._required or for_handshaker:",
         "if self._name or for_handshaker or not planted():",
@@ -78,7 +78,7 @@ BUGS = (
     ),
     _in_seal(
         "session-before-the-tag",
-        "A session takes memory before the tag of its first datagram is checked.",
+        "A session is stored before the authentication tag of its first datagram is checked.",
         "_decrypt_request",
         "session = _ReceiveSession(cipher, sender, cookie)",
         "session = self._sessions[session_id] = planted(_ReceiveSession(cipher, sender, cookie))",
@@ -86,7 +86,7 @@ BUGS = (
     ),
     _in_seal(
         "pass-outlives-its-process",
-        "The secret of the passes follows from the cluster key, so the next process has it too.",
+        "The cookie secret derives from the cluster key, so cookies survive a restart.",
         "_rotate_secret",
         "self._entropy(32)",
         "planted(b''.join(key.secret for key in self._cluster_keys.values()))",
@@ -94,7 +94,7 @@ BUGS = (
     ),
     _in_seal(
         "pass-for-any-address",
-        "A pass does not depend on the address that it was given to.",
+        "A cookie is not bound to the address that it was issued to.",
         "_cookie",
         'f"{peer.host} {peer.port}".encode()',
         "planted(b'')",
@@ -102,7 +102,7 @@ BUGS = (
     ),
     _in_seal(
         "pass-never-ends",
-        "The secrets of the passes are never drawn anew, though sessions are forgotten.",
+        "The cookie secrets are never rotated, although sessions are forgotten.",
         "_rotate_secret",
         "self._entropy(32)",
         "planted(self._secrets[self._newest]) or self._entropy(32)",
@@ -110,7 +110,7 @@ BUGS = (
     ),
     _in_seal(
         "late-datagram-counts-twice",
-        "A datagram that was overtaken stays missing in the window.",
+        "A reordered datagram is not marked as received in the replay window.",
         "_decrypt_request",
         "session.missing ^= 1 << -ahead",
         "planted()",
@@ -118,7 +118,7 @@ BUGS = (
     ),
     Bug(
         name="revoked-until-restart",
-        broken="A server that starts remembers that keys are required, but not which are revoked.",
+        broken="A restarted server still requires keys, but forgets which ones are revoked.",
         edits=(
             edit(
                 KeyManager,
@@ -132,7 +132,7 @@ BUGS = (
     ),
     Bug(
         name="required-until-restart",
-        broken="A server that starts has forgotten that keys are required.",
+        broken="A restarted server forgets that keys are required.",
         edits=(edit(KeyManager, "__init__", ("self._saved or REQUIRED", "planted(OPEN)")),),
         options=keys_with(
             "copied_after_restart",
@@ -144,7 +144,7 @@ BUGS = (
     ),
     Bug(
         name="diverted-greeting-believed",
-        broken="A server takes a pass that a third server gave to the address of the second.",
+        broken="A server accepts a cookie from a handshake that was diverted to a third server.",
         edits=(
             edit(Handshaker, "_was_diverted", ("subject[8:16], subject[16]", "b'', planted(0)")),
         ),
@@ -152,7 +152,7 @@ BUGS = (
     ),
     Bug(
         name="greeting-and-question-at-once",
-        broken="An open server answers a copied greeting with a pass, a greeting and a question.",
+        broken="An open server answers a replayed hello with a cookie, a hello and a request.",
         edits=(edit(Handshaker, "_send_hello", ("= self._allows_plaintext", "= planted(False)")),),
         options=keys_with(
             "from_nowhere",
@@ -165,7 +165,7 @@ BUGS = (
     ),
     Bug(
         name="long-answer-to-anybody",
-        broken="A long answer leaves to an address that has proven nothing.",
+        broken="A large reply is sent to an address that has not been verified.",
         edits=(
             edit(
                 AddressValidator, "admit", ("self._validation_age(to, now) < VALID_S", "planted()")

@@ -31,7 +31,7 @@ _POWER_OF_THREE = run_of(
 BUGS = (
     Bug(
         name="tentative-entry-read",
-        broken="A read shows an entry that is not known to be durable above.",
+        broken="A read returns a tentative entry, not yet known to be durable upstream.",
         edits=(
             edit(
                 Selector,
@@ -54,7 +54,7 @@ BUGS = (
     ),
     Bug(
         name="notice-before-own-fsync",
-        broken="A unit passes a notice on, or answers, before its own fsync has finished.",
+        broken="A unit forwards a notice, or acknowledges a write, before its own fsync.",
         edits=(
             edit(
                 NoticeHandler,
@@ -69,7 +69,7 @@ BUGS = (
     ),
     Bug(
         name="flag-of-the-sender-alone",
-        broken="A unit calls an entry durable above that is durable at itself.",
+        broken="A unit confirms an entry once it is durable locally, ignoring upstream units.",
         edits=(
             edit(
                 WriteHandler,
@@ -86,7 +86,7 @@ BUGS = (
     ),
     Bug(
         name="tentative-taken-for-held-at-restart",
-        broken="A restart takes an entry for held that was tentative.",
+        broken="A restarted unit treats tentative entries as confirmed.",
         edits=(
             edit(
                 Replayer,
@@ -101,7 +101,7 @@ BUGS = (
     ),
     Bug(
         name="tentative-not-told-to-the-leader",
-        broken="A restarted unit tells the leader nothing of entries that it had confirmed.",
+        broken="A restarted unit does not report its tentative entries to the leader.",
         edits=(
             edit(
                 Store,

@@ -43,7 +43,7 @@ _POWER = run_of(
 BUGS = (
     Bug(
         name="promise-not-journalled",
-        broken="A promise is kept in memory alone, and answered.",
+        broken="An acceptor sends a promise without writing it to the journal.",
         edits=(
             edit(
                 PaxosContext,
@@ -55,7 +55,7 @@ BUGS = (
     ),
     Bug(
         name="vote-not-journalled",
-        broken="An accepted value is kept in memory alone, and the vote is answered.",
+        broken="An acceptor acknowledges an accepted value without writing it to the journal.",
         edits=(
             edit(
                 VoteHandler,
@@ -67,7 +67,7 @@ BUGS = (
     ),
     Bug(
         name="reply-before-fsync",
-        broken="No reply of a replica or unit waits for the fsync that covers it.",
+        broken="Replicas and units reply without waiting for the corresponding fsync.",
         edits=(
             edit(
                 Committer,
@@ -82,7 +82,7 @@ BUGS = (
     ),
     Bug(
         name="promised-ballot-for-accepted",
-        broken="A promise tells the promised ballot of each open slot, not the accepted one.",
+        broken="A promise reports each open slot with the promised, not the accepted, ballot.",
         edits=(
             edit(
                 Acceptor,
@@ -97,7 +97,7 @@ BUGS = (
     ),
     Bug(
         name="lowest-vote-wins",
-        broken="A new leader proposes the vote with the lowest ballot again.",
+        broken="A new leader proposes the value accepted at the lowest ballot, not the highest.",
         edits=(
             edit(
                 ElectionAttempt,
@@ -112,7 +112,7 @@ BUGS = (
     ),
     Bug(
         name="open-slots-forgotten",
-        broken="A new leader puts no-ops where others may have had a value chosen.",
+        broken="A new leader proposes no-ops for slots where a value may already be chosen.",
         edits=(
             edit(
                 PaxosTerm,
@@ -124,7 +124,7 @@ BUGS = (
     ),
     Bug(
         name="lower-ballot-accepted",
-        broken="An acceptor accepts below the ballot that it has promised.",
+        broken="An acceptor accepts a ballot below the one that it has promised.",
         edits=(
             edit(
                 VoteHandler,
@@ -140,7 +140,7 @@ BUGS = (
     ),
     Bug(
         name="vote-counted-twice",
-        broken="Each copy of an Accepted counts, also of the same replica.",
+        broken="Duplicate Accepted messages from one replica each count towards the quorum.",
         edits=(
             edit(
                 Proposals,
@@ -164,7 +164,7 @@ BUGS = (
     ),
     Bug(
         name="half-is-a-majority",
-        broken="Half of the members, rounded down, count as a majority.",
+        broken="Half of the replicas, rounded down, count as a majority.",
         edits=(
             edit(
                 proposer, "majority", ("return replicas // 2 + 1", "return planted(replicas // 2)")
@@ -174,7 +174,7 @@ BUGS = (
     ),
     Bug(
         name="applied-past-a-gap",
-        broken="A chosen value is applied though a lower slot is not known yet.",
+        broken="A chosen value is applied although a lower slot has not been learned yet.",
         edits=(
             edit(
                 Learner,
@@ -199,7 +199,7 @@ BUGS = (
     ),
     Bug(
         name="notice-of-another-ballot",
-        broken="A commit notice applies to whatever was accepted at the slot, under any ballot.",
+        broken="A follower learns its accepted value as chosen, even under a different ballot.",
         edits=(
             edit(
                 CatchupHandler,
@@ -214,7 +214,7 @@ BUGS = (
     ),
     Bug(
         name="ballot-shared",
-        broken="Two proposers can use the same ballot: the replica's id is not in it.",
+        broken="Ballots omit the proposer's id, so two proposers can use the same ballot.",
         edits=(
             edit(
                 Election,
@@ -230,7 +230,7 @@ BUGS = (
     ),
     Bug(
         name="votes-freed-before-the-snapshot",
-        broken="Votes are forgotten, and their files freed, before the snapshot is durable.",
+        broken="Accepted values and their files are discarded before the snapshot is durable.",
         edits=(
             edit(
                 ReplicaProcess,

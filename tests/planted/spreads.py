@@ -40,7 +40,7 @@ CARRIED = run_of(
 BUGS = (
     Bug(
         name="carried-again-by-a-leader-that-forgets",
-        broken="A leader keeps no answer of its own to those whose entries it has sent on.",
+        broken="A leader does not remember its last relayed reply, and relays a retry again.",
         edits=(
             edit(RelayHandler, "handle", ("relay_state.last(request.client)", "planted(None)")),
         ),
@@ -48,7 +48,7 @@ BUGS = (
     ),
     Bug(
         name="offered-entry-read",
-        broken="A read shows an entry that only its client has sent.",
+        broken="A read returns an entry that the client offered and the head has not confirmed.",
         edits=(
             edit(
                 Selector,
@@ -71,13 +71,13 @@ BUGS = (
     ),
     Bug(
         name="offer-taken-for-the-heads-word",
-        broken="What a client has offered stays where the head has decided for junk.",
+        broken="A unit keeps an offered entry although the head has filled the offset.",
         edits=(edit(WriteHandler, "_store_offer", ("offered=True", "offered=planted(False)")),),
         options=_FILLED,
     ),
     Bug(
         name="stored-by-the-head-alone",
-        broken="An append counts as done when the head has stored it.",
+        broken="A fan-out write is acknowledged once the head alone has stored it.",
         edits=(
             edit(
                 write,
@@ -100,7 +100,7 @@ BUGS = (
     ),
     Bug(
         name="stored-before-own-fsync",
-        broken="A unit says that it has stored an entry before its fsync has finished.",
+        broken="A unit sends Stored before its fsync has finished.",
         edits=(
             edit(
                 writes,

@@ -19,7 +19,7 @@ _ROT = run_of(kinds=("rot",), fault_gap_s=0.3, settle_s=30.0, unit_cache_bytes=0
 BUGS = (
     Bug(
         name="reads-without-a-budget",
-        broken="A unit serves every Read when it arrives, however many there are.",
+        broken="A unit serves every Read on arrival, ignoring the scheduler's time budget.",
         edits=(
             edit(
                 Scheduler,
@@ -31,7 +31,7 @@ BUGS = (
     ),
     Bug(
         name="acknowledged-from-the-page-cache",
-        broken="Units write and reply, and never sync.",
+        broken="Units acknowledge writes without ever syncing them.",
         edits=(
             edit(
                 UnitProcess,
@@ -43,7 +43,7 @@ BUGS = (
     ),
     Bug(
         name="restart-trusts-the-page-cache",
-        broken="What a restart reads stays in the old file, which is not synced again.",
+        broken="Recovery leaves the records that it read in the old file, without a new sync.",
         edits=(
             edit(
                 _Recovery,
@@ -63,7 +63,7 @@ BUGS = (
     ),
     Bug(
         name="damage-called-unwritten",
-        broken="A damaged record is answered as EMPTY, so that a reader fills it with junk.",
+        broken="A damaged record is reported as EMPTY, so a reader fills it with junk.",
         edits=(
             edit(
                 Store,
@@ -96,7 +96,7 @@ BUGS = (
     ),
     Bug(
         name="damage-dropped-at-restart",
-        broken="A restart forgets a damaged record: the offset is unwritten then.",
+        broken="Recovery drops a damaged record, so its offset appears unwritten.",
         edits=(
             edit(
                 Replayer,
@@ -108,7 +108,7 @@ BUGS = (
     ),
     Bug(
         name="digest-not-checked",
-        broken="An entry that was read from disk is served though its digest fails.",
+        broken="An entry read from disk is served although its digest does not match.",
         edits=(
             edit(
                 journal_format,
@@ -126,7 +126,7 @@ BUGS = (
     ),
     Bug(
         name="scrub-reads-nothing",
-        broken="A scrub ends at once, and rot stays until somebody happens to read it.",
+        broken="A scrub reads nothing, so corruption remains until a client reads the entry.",
         edits=(
             edit(Scrubber, "_step", ("while self._blocks:", "while self._blocks and planted(0):")),
         ),

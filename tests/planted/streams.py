@@ -25,7 +25,7 @@ def members_with(*kinds, **changes):
 BUGS = (
     Bug(
         name="filter-passes-empty",
-        broken="A tail unit looks past an EMPTY offset, and leaves out the entry that comes late.",
+        broken="A filtered read skips an EMPTY offset, and misses the entry written there later.",
         edits=(
             edit(
                 FilteredReadHandler,
@@ -43,7 +43,7 @@ BUGS = (
     ),
     Bug(
         name="left-out-in-the-cache",
-        broken="An offset that a filter left out enters the client's cache, without its records.",
+        broken="An offset that a filter omitted is cached by the client without its records.",
         edits=(
             edit(
                 _SegmentScan,
@@ -60,13 +60,13 @@ BUGS = (
     ),
     Bug(
         name="lease-from-the-answer",
-        broken="A member counts its lease from when the answer came, not from when its word left.",
+        broken="A member starts its lease when the reply arrives, not when it sent the heartbeat.",
         edits=(edit(Assignment, "handle_reply", ("sent + reply", "planted(self.now()) + reply")),),
         options=members_with("member_frozen", "member_sleeps", "member_cut_off"),
     ),
     Bug(
         name="lease-without-majority",
-        broken="A leader answers a member's word without asking whether it still leads.",
+        broken="A leader answers a member's heartbeat without confirming its own leadership.",
         edits=(
             edit(
                 GroupCoordinator,
@@ -78,7 +78,7 @@ BUGS = (
     ),
     Bug(
         name="taken-up-after-let-go",
-        broken="A member takes up slots again under the fence under which it has let go of them.",
+        broken="A member reacquires slots under the same fence under which it released them.",
         edits=(
             edit(
                 Assignment,
@@ -99,7 +99,7 @@ BUGS = (
     ),
     Bug(
         name="cursor-without-fence",
-        broken="A cursor is stored whatever fence it was stated under, and so undoes a reset.",
+        broken="A cursor is stored without checking its fence, and so can undo a reset.",
         edits=(
             edit(
                 RangeUpdate,
@@ -120,13 +120,13 @@ BUGS = (
     ),
     Bug(
         name="other-streams-admitted",
-        broken="A member is admitted though it names other streams than its group has.",
+        broken="A member is admitted although its streams differ from those of its group.",
         edits=(edit(ConsumerGroupHandler, "_open", ("!= names:", "!= names and planted(False):")),),
         options=members_with("other_streams", seconds=0.5),
     ),
     Bug(
         name="cursor-passes-record-in-hand",
-        broken="A member states a slot's cursor behind the record that it still has in hand.",
+        broken="A member reports a cursor past the record that it is still processing.",
         edits=(
             edit(
                 Assignment,

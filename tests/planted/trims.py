@@ -35,7 +35,7 @@ _NO_MARK = (
 BUGS = (
     Bug(
         name="closed-before-decided",
-        broken="closed_until moves on though nobody has settled the offsets below.",
+        broken="closed_until advances although the offsets below it have not been settled.",
         edits=(
             edit(
                 OffsetCloser,
@@ -50,7 +50,7 @@ BUGS = (
     ),
     Bug(
         name="trim-mark-lost-on-rebuild",
-        broken="Only TrimTo raises a unit's mark: one that comes later never hears of it.",
+        broken="Only TrimTo raises a unit's trim mark, so a unit that joins later misses it.",
         edits=(
             edit(ControlHandler, "seal", _NO_MARK),
             edit(ControlHandler, "install", _NO_MARK),
@@ -61,7 +61,7 @@ BUGS = (
     ),
     Bug(
         name="trim-answered-early",
-        broken="trim() returns before any unit has the mark.",
+        broken="trim() returns before any unit has the new trim mark.",
         edits=(
             edit(
                 TrimOperation,
@@ -87,7 +87,7 @@ BUGS = (
     ),
     Bug(
         name="rebuilt-without-copying",
-        broken="A rebuild is recorded as done, and nothing was copied.",
+        broken="A rebuild is recorded as complete although nothing was copied.",
         edits=(
             edit(
                 Rebuilder,
@@ -99,7 +99,7 @@ BUGS = (
     ),
     Bug(
         name="returned-with-what-lost",
-        broken="All that a unit held before it left counts, and is compared with nobody.",
+        broken="A returning unit keeps all its old entries without verifying them.",
         edits=(
             edit(
                 UnitIdentity,

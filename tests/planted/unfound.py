@@ -34,7 +34,7 @@ from .trims import REBUILDS
 UNFOUND = (
     Bug(
         name="lost-leader-has-carried-nothing",
-        broken="A client whose leader dies takes a new token, and does not look for its entry.",
+        broken="After a leader crash, a client takes a new token without seeking its entry.",
         edits=(
             edit(
                 RelayWriter,
@@ -46,13 +46,13 @@ UNFOUND = (
     ),
     Bug(
         name="accepted-and-not-promised",
-        broken="Accepting at a ballot does not promise it.",
+        broken="Accepting a value does not raise the acceptor's promised ballot.",
         edits=(edit(Acceptor, "accept", ("self.promised = ballot", "planted()")),),
         options=GroupRun(replicas=5, loss=0.4, kinds=("isolate", "cut", "cut"), fault_gap_s=0.1),
     ),
     Bug(
         name="active-before-it-is-sealed",
-        broken="An epoch is activated, and offsets are granted, with no unit sealed.",
+        broken="An epoch is activated, and offsets are granted, before any unit is sealed.",
         edits=(
             edit(
                 Reconfigurator,
@@ -77,7 +77,7 @@ UNFOUND = (
     ),
     Bug(
         name="rebuilt-above-closed-until",
-        broken="Offsets are copied, and their rebuild is recorded, while they can still change.",
+        broken="Offsets are copied and recorded as rebuilt while they can still change.",
         edits=(
             edit(
                 Rebuilder,
