@@ -205,7 +205,7 @@ class Driver:
                 durable=None if self._commit_aware_core is None else self._on_durable,
                 flush=self._flush,
                 guarded=self._guarded,
-                begun=None
+                begin_fast_path=None
                 if fast_path is None or self._committing_core is None
                 else self._begin_fast_path_commit,
             )
