@@ -1,10 +1,10 @@
-"""All that a core may ask of its driver.
+"""Effects: the actions that a core can request from its driver.
 
-A core returns a list of effects in order, and order is the contract: a record handed to `Persist`
-is durable before any `Send` that follows it, in this list or in a later one, leaves (external
-synchrony: Nightingale et al., OSDI 2006). So a core's memory may run ahead of its disk, and
-nobody outside ever sees it. Only a `Send` with `ordered=False` may leave at once: one that says
-nothing which a crash could take back.
+A core returns a list of effects, and their order is the contract: a record announced by `Persist`
+is durable before any later `Send`, in the same list or a later one, is transmitted (external
+synchrony: Nightingale et al., OSDI 2006). A core's memory may therefore be ahead of its disk
+without any other process observing it. Only a `Send` with `ordered=False` may be transmitted
+immediately, so it must reveal nothing that a crash could undo.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ class Send(Struct, frozen=True):
     message: Message
     ordered: bool = True
     burst: bool = False
-    """It is an answer that may leave in one burst, however long: its receiver asked for that."""
+    """The message is a reply whose receiver asked for it in one burst, whatever its size."""
 
 
 class SendEncoded(Struct, frozen=True):
@@ -36,20 +36,19 @@ class SendEncoded(Struct, frozen=True):
 
 
 class Persist(Struct, frozen=True):
-    """The core appended to its journal: every later ordered `Send` waits until that is durable.
+    """Marks a journal append: every later ordered `Send` waits until the append is durable.
 
-    Which bytes and files, the core's journal knows; the driver asks it (`cut`) when the worker
-    is free, so that one sync serves all that waits. It also asks the journal what each `Send` has
-    to wait for, so a forgotten `Persist` lets nothing out too early.
+    The journal tracks the bytes and files. The driver collects them with `cut` when the disk worker
+    is idle, so that one sync covers all pending appends. The driver also asks the journal which
+    commit each `Send` must wait for, so a missing `Persist` cannot release a message early.
     """
 
 
 class Fetch(Struct, frozen=True):
     """Read from a journal or index file, then call the core's `fetched(ticket, data, now)`.
 
-    `data` is None if the bytes could not be read. `fresh`: from the disk itself, by the file's
-    name, and not from what the system keeps in memory of it; only for files that are written no
-    more.
+    `data` is None if the read fails. If `fresh` is true, the file is reopened by name and read from
+    the device instead of the page cache; use that only for files that are no longer written.
     """
 
     ticket: int
@@ -60,7 +59,7 @@ class Fetch(Struct, frozen=True):
 
 
 class Notify(Struct, frozen=True):
-    """Hand `what` to the process that the core belongs to: the driver knows nothing of it."""
+    """Pass `event` to the process that owns the core. The driver does not interpret it."""
 
     event: object
 

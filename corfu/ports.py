@@ -1,7 +1,7 @@
-"""Ports: what the surrounding process must provide so that the logic can run.
+"""Ports: the interfaces to the disk, network and clock that the logic depends on.
 
-Only Protocols and the values that cross them live here; no implementation. Production's
-implementations stand in `corfu.runtime`, the simulator's in `tools.lab.sim`.
+This module holds only Protocols and the values passed through them. The production implementations
+are in `corfu.runtime`, and the simulator's in `tools.lab.sim`.
 """
 
 from __future__ import annotations
@@ -17,11 +17,11 @@ from corfu.types import Address, ClusterId, RequestId
 
 
 class Disk(Protocol):
-    """One data folder of flat file names. Every call blocks until the system call returned.
+    """A data folder without subfolders. Every call blocks until its system call returns.
 
-    What `write`, `allocate`, `rename` and `remove` did is in the page cache only: it survives
-    a killed process, not a power cut. `sync` makes a file's content durable, `sync_folder`
-    makes creations, renames and removals durable.
+    The changes made by `write`, `allocate`, `rename` and `remove` are only in the page cache: they
+    survive a killed process, but not a power cut. `sync` makes a file's content durable, and
+    `sync_folder` makes creations, renames and removals durable.
     """
 
     def names(self) -> list[str]:
@@ -39,25 +39,25 @@ class Disk(Protocol):
     def drop_cache(self, name: str) -> None:
         """Drop the file from the page cache and reopen it; raises FileNotFoundError.
 
-        The next read then comes from the disk itself. Best effort, and only for a file that is
-        written no more.
+        The next read then comes from the device. This is best effort, and only for files that are
+        no longer written.
         """
         ...
 
     def write(self, name: str, position: int, data: bytes) -> None:
-        """Write all of `data` at `position`, creating the file if it is not there."""
+        """Write all of `data` at `position`, creating the file if it does not exist."""
         ...
 
     def allocate(self, name: str, length: int, *, written: bool = True) -> None:
         """Create (or overwrite) a file of `length` zero bytes; may raise ENOSPC.
 
-        `written`: byte by byte, so that a later sync has nothing to note but data; else its space
-        is only reserved.
+        If `written` is true, the zeros are written out, so that later syncs have no metadata to
+        commit. Otherwise the space is only reserved.
         """
         ...
 
     def sync(self, name: str) -> None:
-        """Make the file's content durable. After an OSError nothing about the file is known."""
+        """Make the file's content durable. After an OSError the file's state is unknown."""
         ...
 
     def sync_folder(self) -> None:
@@ -73,20 +73,20 @@ class Disk(Protocol):
         ...
 
     def total_bytes(self) -> int:
-        """Return how many bytes the file system holds, and would still take."""
+        """Return the usable size of the file system in bytes: used plus available."""
         ...
 
     def free_bytes(self) -> int:
-        """Return how many bytes the file system would still take."""
+        """Return the number of bytes available on the file system."""
         ...
 
 
 @runtime_checkable
 class DirectDisk(Disk, Protocol):
-    """A disk of which files may be written by their descriptors."""
+    """A disk that exposes file descriptors, so that the fast path can write directly."""
 
     def descriptor(self, name: str) -> int:
-        """Return a descriptor of a file that is the caller's, to write with and to close."""
+        """Return a new descriptor for writing to the file. The caller must close it."""
         ...
 
 
@@ -137,7 +137,7 @@ class Datagrams(Protocol):
 
     @property
     def address(self) -> Address:
-        """The own address, as peers reach it."""
+        """The local address, as peers reach it."""
         ...
 
     def send(self, datagrams: Sequence[tuple[bytes, Address]]) -> None:
@@ -145,7 +145,7 @@ class Datagrams(Protocol):
         ...
 
     def listen(self, receive: Callable[[bytes, Address], None]) -> None:
-        """Hand every received datagram to `receive`, from now on."""
+        """Start passing every received datagram to `receive`."""
         ...
 
     async def is_port_closed(self, to: Address) -> bool:
@@ -156,7 +156,7 @@ class Datagrams(Protocol):
         ...
 
     def has_input(self) -> bool:
-        """Return True if a datagram has arrived that was not handed to `receive` yet."""
+        """Return True if a datagram has arrived that has not been passed to `receive` yet."""
         ...
 
     def close(self) -> None:
@@ -165,20 +165,20 @@ class Datagrams(Protocol):
 
 
 class DiskWorker(Protocol):
-    """Runs disk work away from the event loop, in the order of the calls."""
+    """Executor that runs disk operations off the event loop, in submission order."""
 
     def run(self, operations: Sequence[DiskOperation], done: Callable[[], None]) -> bool:
-        """Carry out `operations` in order, then call `done` on the event loop.
+        """Execute `operations` in order, then call `done` on the event loop.
 
-        Returns True if they are carried out already; then `done` is not called. A failed `Sync`
-        or `WriteAt` stops the process: False, and `done` is never called.
+        Returns True if they completed synchronously, in which case `done` is not called. A failed
+        `Sync` or `WriteAt` stops the process: the result is False, and `done` is never called.
         """
         ...
 
     def background(
         self, operations: Sequence[DiskOperation], done: Callable[[OSError | None], None]
     ) -> None:
-        """Like `run`, in another thread and in no order with it; errors are passed to `done`."""
+        """Like `run`, but in another thread and unordered with it. Errors go to `done`."""
         ...
 
     def fetch(
@@ -190,61 +190,61 @@ class DiskWorker(Protocol):
         *,
         fresh: bool = False,
     ) -> None:
-        """Read from a file, then call `done` with the bytes (None if they cannot be read).
+        """Read from a file, then call `done` with the bytes, or with None if the read fails.
 
-        `fresh`: after `Disk.drop_cache`.
+        If `fresh` is true, `Disk.drop_cache` is called first.
         """
         ...
 
 
 class Clock(Protocol):
-    """Monotonic time; decides how soon something happens, never what."""
+    """Monotonic clock. Time affects when something happens, but never the outcome."""
 
     def now(self) -> float:
         """Return seconds since an arbitrary start."""
         ...
 
     async def sleep(self, seconds: float) -> None:
-        """Wait."""
+        """Sleep for `seconds`."""
         ...
 
 
 class Network(Protocol):
-    """Requests over lossy datagrams, as the procedures of clients and leaders use it."""
+    """Request-reply interface over lossy datagrams, used by clients and the leader."""
 
     def new_request(self) -> RequestId:
         """Return a request id never used before, by this process or any other."""
         ...
 
     async def ask(self, to: Address, message: Message, budget_s: float) -> Message:
-        """Send a request, repeat it with backoff, return the first reply with its request id.
+        """Send a request, retransmit it with backoff, and return the first reply to it.
 
-        Cancelling ends the repeating; the request may still be executed.
+        Cancellation stops the retransmissions, but the request may still be executed.
 
         Raises:
-            UnansweredError: no reply within `budget_s` seconds. It may have been executed.
+            UnansweredError: No reply within `budget_s` seconds. The request may have been executed.
         """
         ...
 
     async def ask_parts(
         self, to: Address, message: Message, budget_s: float, gap_s: float, on_reply: ReplyHandler
     ) -> bool:
-        """Send a request as `ask` does, and hand each reply to `on_reply` until it returns True.
+        """Send a request like `ask`, and pass each reply to `on_reply` until it returns True.
 
-        Parts of an answer may be lost, come twice or out of order, or stop coming.
+        The parts of a reply may be lost, duplicated or reordered, and may stop arriving.
 
         Args:
-            to: Who is asked.
+            to: The destination.
             message: The request.
-            budget_s: How long it is repeated before there is a first reply.
-            gap_s: How long the next part may take after another one.
-            on_reply: Takes a reply, at once, when it comes; returns whether it was the last one.
+            budget_s: How long to retransmit the request while no reply has arrived.
+            gap_s: The longest wait between two parts.
+            on_reply: Called with each reply as it arrives; returns True for the last one.
 
         Returns:
-            Whether `on_reply` has seen the last part; False if parts stopped coming before.
+            True if `on_reply` received the last part, False if parts stopped arriving before that.
 
         Raises:
-            UnansweredError: no reply at all within `budget_s` seconds. It may have been executed.
+            UnansweredError: No reply within `budget_s` seconds. The request may have been executed.
         """
         ...
 
@@ -257,11 +257,11 @@ ReplyHandler = Callable[[Message], bool]
 
 
 class UnansweredError(Exception):
-    """Internal: an ask ended without a reply. The request may have been executed."""
+    """Internal: a request received no reply. It may have been executed."""
 
 
 class OtherClusterError(PortableError, UnansweredError):
-    """Internal: a process of another cluster is at the address. It has executed nothing."""
+    """Internal: the address belongs to another cluster. The request was not executed."""
 
     def __init__(self, address: Address, cluster: ClusterId) -> None:
         super().__init__(f"{address} belongs to another cluster, {cluster.hex()}")
@@ -269,9 +269,10 @@ class OtherClusterError(PortableError, UnansweredError):
 
 
 class DeniedError(AccessError, UnansweredError):
-    """A server refuses this process. It may have executed the request before it began to.
+    """A server denied access. It may have executed the request before it started denying.
 
-    Not `certain` is what a process with a key was told plainly: anybody on the way can say that.
+    `certain` is False if a process with a key received the denial unencrypted, because anyone on
+    the network path could have forged it.
     """
 
     def __init__(self, text: str, certain: bool) -> None:

@@ -1,6 +1,6 @@
-"""Group commit: what a core appended becomes durable, and sends wait for it.
+"""Group commit: makes a core's appends durable, and defers its messages until they are.
 
-One cut is on its way to the disk at a time; what is appended meanwhile goes with the next one.
+One commit is in flight at a time. Records appended in the meantime go into the next commit.
 """
 
 from __future__ import annotations
@@ -15,88 +15,91 @@ from corfu.effects import Send, SendEncoded
 from corfu.ports import DiskOperation, DiskWorker
 
 MARK_IDLE_S = 0.05
-"""A mark is written when nothing was committed for so long."""
+"""A mark is written after this long without a commit."""
 
 SPARE_RETRY_S = 1.0
-"""After a spare journal file could not be made, wait so long before the next try."""
+"""Delay before retrying a failed allocation of a spare journal file."""
 
 DEFERRED_SENDS_MAX = 65536
-"""Most sends that wait for their commit; more are dropped, as the network might have done."""
+"""Maximum number of messages waiting for a commit. More are dropped, like lost datagrams."""
 
 
 COMMIT_BOUNDS_US = (
     *(100, 200, 500, 1_000, 2_000, 5_000, 10_000, 20_000, 50_000, 100_000, 200_000, 500_000),
     1_000_000,
 )
-"""Commits are counted by how many microseconds they took: up to the first, the second, ..., longer.
-Must equal `BOUNDS_US` in `corfu/fastpath/src/unit/disk_thread.rs`."""
+"""Upper bounds of the commit latency histogram, in microseconds. A last bucket counts the rest.
+
+Must equal `BOUNDS_US` in `corfu/fastpath/src/unit/disk_thread.rs`.
+"""
 
 
 class CommitLog(Protocol):
-    """What the driver needs of a core's journal; `corfu.journal` provides it."""
+    """The interface that the driver requires of a journal; implemented in `corfu.journal`."""
 
     @property
     def dirty(self) -> bool:
-        """Something was appended that no cut has taken yet."""
+        """True if there are appends that `cut` has not yet included in a commit."""
         ...
 
     @property
     def committing(self) -> bool:
-        """A cut or mark is on its way to the disk."""
+        """True if a commit or mark is in flight."""
         ...
 
     @property
     def commits_needed(self) -> int:
-        """How many cuts and marks must be durable for all that was appended to be."""
+        """The value that `commits_done` must reach for all appends so far to be durable."""
         ...
 
     @property
     def commits_done(self) -> int:
-        """How many of them are."""
+        """The number of commits and marks that are durable."""
         ...
 
     def cut(self) -> tuple[DiskOperation, ...]:
-        """Return what makes all that was appended durable.
+        """Start a commit, and return the operations that make all appends durable.
 
-        () if there is nothing to do, or another cut or mark is on its way.
+        The result is empty if there is nothing to do, or if a commit or mark is in flight.
         """
         ...
 
     def committed(self) -> None:
-        """Note that the last cut or mark is durable."""
+        """Record that the commit or mark in flight is durable."""
         ...
 
     @property
     def mark_wanted(self) -> bool:
-        """Nothing is going on, and a mark would spare the next restart work."""
+        """True if the journal is idle and a mark would shorten recovery or free files."""
         ...
 
     def mark(self, *, clean: bool = False) -> tuple[DiskOperation, ...]:
-        """Return what writes a mark alone; () if there is nothing to do."""
+        """Return the operations that write only a mark, or () if there is nothing to do."""
         ...
 
     def spare_wanted(self) -> tuple[DiskOperation, ...] | None:
-        """Return what allocates a spare file; None if none is wanted."""
+        """Return the operations that allocate a spare file, or None if none is needed."""
         ...
 
     def spare_ready(self) -> None:
-        """Note that the spare last wanted is there."""
+        """Record that the requested spare file was allocated."""
         ...
 
     def spare_failed(self, error: OSError) -> None:
-        """Note that the spare last wanted could not be made, and why."""
+        """Record that the requested spare file could not be allocated."""
         ...
 
     @property
     def spare_refused(self) -> OSError | None:
-        """Why the spare last wanted could not be made; None if it was."""
+        """The error of the last allocation of a spare file, or None if it succeeded."""
         ...
 
 
 class Committer:
-    """Keeps rule `durable-first`: an ordered send leaves after all that was appended before it.
+    """Runs group commits, and defers ordered sends until earlier appends are durable.
 
-    All callbacks of the worker and the loop go through `guarded`, which drops them after a stop.
+    This enforces rule `durable-first`. All worker and timer callbacks run through `guarded`, which
+    discards them after a stop.
     """
 
     def __init__(
@@ -111,18 +114,18 @@ class Committer:
         durable: Callable[[], None] | None = None,
         begin_fast_path: Callable[[], tuple[DiskOperation, ...]] | None = None,
     ) -> None:
-        """Make a committer.
+        """Create an idle committer.
 
         Args:
-            journal: What is committed.
-            worker: Who carries it out.
-            loop: For timers.
-            release: Takes each held send when what it waits for is durable, in order.
-            flush: Called when something was released; it calls `work` again.
-            guarded: Runs a callback, unless all has stopped, and reports what it raises.
-            durable: Called after each commit, when what waited for it was released.
-            begin_fast_path: Lets the compiled path begin a commit, if it may; returns what carries out one
-                that it has begun and left to the worker.
+            journal: The journal to commit.
+            worker: Executes the disk operations.
+            loop: Provides timers.
+            release: Called in order with each deferred send once its commit is durable.
+            flush: Called after sends were released; must call `work` again.
+            guarded: Runs a callback unless the owner has stopped, and reports its exceptions.
+            durable: Called after each commit, once the sends that waited for it were released.
+            begin_fast_path: Lets the fast path start a commit, and returns the operations that the
+                fast path leaves to the worker.
         """
         self._journal = journal
         self._worker = worker
@@ -132,7 +135,7 @@ class Committer:
         self._guarded = guarded
         self._on_durable = durable
         self._begin_fast_path = begin_fast_path
-        # Each waits until the journal has done so many commits.
+        # Each send waits until the journal's `commits_done` reaches the number stored with it.
         self._deferred: deque[tuple[int, Send | SendEncoded]] = deque()
         self._busy = False
         self._started_at = 0.0
@@ -142,20 +145,20 @@ class Committer:
         self._spare_timer: asyncio.TimerHandle | None = None
         self._spare_wait = False
         self.finished = False
-        """After `finish`: all is durable and marked clean."""
+        """True once, after `finish`, all appends and the clean mark are durable."""
         self.sends_dropped = 0
-        """Sends dropped because too many were held."""
+        """Number of messages dropped because too many were deferred."""
         self.took_s = 0.0
-        """How long a commit took lately, on the average; 0 before the first."""
+        """Moving average of the commit latency; 0 before the first commit."""
         self.total_us = 0
-        """How many microseconds all commits took."""
+        """Total duration of all commits, in microseconds."""
         self.counts = [0] * (len(COMMIT_BOUNDS_US) + 1)
-        """How many took up to each bound, and longer than the last."""
+        """Number of commits in each bucket of `COMMIT_BOUNDS_US`, and above the last bound."""
 
     def send_when_durable(self, send: Send | SendEncoded) -> None:
-        """Release `send` when all that is appended by now is durable; at once if it is."""
-        # The journal says what is appended, not the core's Persist effects: one that was forgotten
-        # must not let a send out, and others than the core's handlers may append.
+        """Release `send` once all appends so far are durable, or immediately if they are."""
+        # Ask the journal instead of counting Persist effects: a missing effect must not release a
+        # send early, and code other than the core's handlers may append.
         needed = self._journal.commits_needed
         if needed <= self._journal.commits_done:
             self._release(send)
@@ -165,12 +168,13 @@ class Committer:
             self.sends_dropped += 1
 
     def work(self) -> None:
-        """Give the worker what is to be done, if it is free."""
+        """Submit the next commit, mark or spare file allocation, if the worker is idle."""
         if self._busy:
             return
         journal = self._journal
-        # Again only if the worker was done at once, and what that released has appended more.
-        # Nothing is cut while the compiled path's own thread commits: `on_fast_path_commit` follows.
+        # The loop repeats only if a commit completed synchronously and its callbacks appended more.
+        # `cut` returns nothing while the fast path's thread is committing; `on_fast_path_commit` is
+        # called when that ends.
         while not self._busy:
             operations = () if self._begin_fast_path is None else self._begin_fast_path()
             operations = operations or journal.cut()
@@ -178,7 +182,7 @@ class Committer:
                 break
             self._run(operations)
         if self._deferred:
-            # The compiled path may have committed what they wait for.
+            # The fast path may have completed the commit that they wait for.
             self._release_durable()
         if self._busy:
             pass
@@ -192,18 +196,18 @@ class Committer:
                 self._allocate_spare(spare)
 
     def on_fast_path_commit(self) -> None:
-        """Go on after a commit that the compiled path has carried out."""
+        """Resume after a commit that the fast path's thread has executed."""
         journal = self._journal
         due = journal.dirty and not journal.committing
         if self._deferred or due or self._finishing or self._mark_timer is None:
             self._flush()
 
     def finish(self) -> None:
-        """Let `work` end with a clean mark; then `finished` is set. Nothing is appended after."""
+        """Make `work` write a clean mark and then set `finished`. No appends may follow."""
         self._finishing = True
 
     def stop(self) -> None:
-        """Begin nothing any more."""
+        """Discard the deferred sends and cancel the timers."""
         self._deferred.clear()
         for timer in (self._mark_timer, self._spare_timer):
             if timer is not None:
@@ -220,7 +224,7 @@ class Committer:
 
     def _done(self) -> None:
         self._committed()
-        # At once, not at the end of the turn: the disk is idle and the replies are late.
+        # Flush now instead of at the end of the turn: the disk is idle and replies are waiting.
         self._flush()
 
     def _committed(self) -> None:
@@ -250,7 +254,7 @@ class Committer:
         if done == self._journal.commits_done and not self._journal.committing:
             self._guarded(self._mark)
         else:
-            # The compiled path has committed meanwhile.
+            # The fast path has committed in the meantime.
             self._schedule_mark()
 
     def _mark(self) -> None:
@@ -280,7 +284,7 @@ class Committer:
             self._journal.spare_ready()
             self._end_spare_wait()
         else:
-            # The core says so, and why, once it has no room left.
+            # The core reports this error once it runs out of journal space.
             self._journal.spare_failed(error)
             self._spare_timer = self._loop.call_later(
                 SPARE_RETRY_S, lambda: self._guarded(self._end_spare_wait)

@@ -1,4 +1,4 @@
-"""What a driver needs of a core, and what more a core may offer it."""
+"""The interface that the driver requires of a core, and its optional extensions."""
 
 from __future__ import annotations
 
@@ -16,42 +16,42 @@ if TYPE_CHECKING:
 
 
 class Core(Protocol):
-    """A synchronous state machine: events and the time in, effects out, in order."""
+    """A synchronous state machine that turns messages and time into an ordered list of effects."""
 
     @property
     def journal(self) -> CommitLog | None:
-        """Where it appends what must be durable; None for a core without a disk."""
+        """The core's journal, or None if it has no disk."""
         ...
 
     @property
     def deadline(self) -> float | None:
-        """When `tick` has something to do; None: never."""
+        """The time at which `tick` must be called next, or None if no timer is pending."""
         ...
 
     def handle(self, message: Message, sender: Address, now: float) -> list[Effect]:
-        """Take a message."""
+        """Handle a message."""
         ...
 
     def tick(self, now: float) -> list[Effect]:
-        """Do what is due; afterwards `deadline` is above `now`, or None."""
+        """Run the timers that are due. Afterwards `deadline` is later than `now`, or None."""
         ...
 
 
 @runtime_checkable
 class FetchingCore(Core, Protocol):
-    """A core that asks for `Fetch`."""
+    """A core that reads files with `Fetch` effects."""
 
     def fetched(self, ticket: int, data: bytes | None, now: float) -> list[Effect]:
-        """Take what a `Fetch` read; None if it could not be read."""
+        """Handle the result of a `Fetch`. `data` is None if the read failed."""
         ...
 
 
 @runtime_checkable
 class CommitAwareCore(Core, Protocol):
-    """A core that has something to do when its journal has committed."""
+    """A core that is notified after each commit of its journal."""
 
     def durable(self, now: float) -> list[Effect]:
-        """Do what waited for a commit."""
+        """Run the work that was waiting for a commit."""
         ...
 
 
@@ -76,35 +76,35 @@ class SchedulingCore(Core, Protocol):
 
 @runtime_checkable
 class CountingCore(Core, Protocol):
-    """A core that has something to add to what `GetCounts` asks for."""
+    """A core that adds its own counters to the reply to `GetCounts`."""
 
     def counts(self, now: float) -> Mapping[str, int]:
-        """Return it, by names that stay."""
+        """Return the core's counters. Their names must remain stable."""
         ...
 
 
 @runtime_checkable
 class FastPathCore(Core, Protocol):
-    """A core of which the compiled path does the plain case."""
+    """A core whose common messages are handled by the fast path."""
 
     def active_handler(self) -> FastPathHandler | None:
-        """Return what may be done without it just now; None: nothing."""
+        """Return the fast-path handler, or None if Python must currently handle everything."""
         ...
 
 
 @runtime_checkable
 class CommittingFastPathCore(FastPathCore, Protocol):
-    """A core whose role appends to its journal and changes what its handlers look at."""
+    """A core whose fast path appends to its journal and changes state that Python handlers read."""
 
     @property
     def fast_handler(self) -> FastPathHandler | None:
-        """What may hold back answers until their commit, also when nothing is plain any more."""
+        """The fast-path handler, even while inactive: it may still hold replies for a commit."""
         ...
 
     def after_fast_path(self, now: float) -> list[Effect]:
-        """Do what follows from what the role has done."""
+        """Run the follow-up work for the messages that the fast path has handled."""
         ...
 
     def take_commit_operations(self) -> tuple[DiskOperation, ...]:
-        """Return what carries out a commit that the role has begun and left to others."""
+        """Return the operations of a commit that the fast path started but does not execute."""
         ...

@@ -1,7 +1,7 @@
-"""The UDP socket where the compiled path is: system calls for many datagrams, on either loop.
+"""The fast path's UDP socket, which batches system calls in Rust, on either event loop.
 
-A transport and `add_reader` on one socket exclude each other, so all that leaves and arrives
-passes here. An endpoint takes what has arrived without a Python object for each datagram.
+A socket cannot have both a transport and an `add_reader` callback, so all traffic passes through
+this class. The Rust endpoint receives datagrams without creating a Python object for each.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ if TYPE_CHECKING:
 
 
 class DirectDatagrams:
-    """A bound UDP socket. Made by `bind_udp`; used on the event loop it was made on."""
+    """`Datagrams` over the Rust socket. Use it only on the event loop that called `bind_udp`."""
 
     def __init__(
         self,
@@ -38,7 +38,6 @@ class DirectDatagrams:
         loop: asyncio.AbstractEventLoop,
         native: ModuleType,
     ) -> None:
-        """Use `bind_udp`."""
         self.sock = sock
         self._address = address
         self._loop = loop
@@ -56,25 +55,25 @@ class DirectDatagrams:
 
     @property
     def segments(self) -> bool:
-        """Whether many datagrams leave in one system call."""
+        """True if segmentation offload can send several datagrams in one system call."""
         return bool(self._socket.segments)
 
     @property
     def recv_buffer_bytes(self) -> int:
-        """What the kernel gave as receive buffer; Linux says twice what was asked for."""
+        """The size of the receive buffer. Linux reports twice the size that it granted."""
         return recv_buffer_bytes(self.sock)
 
     @property
     def counters(self) -> UdpCounters:
-        """What happened to datagrams so far."""
+        """The socket's counters since it was bound."""
         return UdpCounters(*self._socket.counts())
 
     def drops(self) -> int:
-        """Return how many datagrams the kernel has dropped so far: no room, or filtered."""
+        """Return the number of datagrams that the kernel dropped: buffer full, or filtered."""
         return drops(self.sock)
 
     def send(self, datagrams: Sequence[tuple[bytes, Address]]) -> None:
-        """Send what the endpoint has to send, then these; errors are counted, never raised."""
+        """Send the endpoint's queued datagrams, then these. Errors are counted, never raised."""
         self._socket.send(self._endpoint, list(datagrams))
 
     async def is_port_closed(self, to: Address) -> bool:
@@ -86,7 +85,7 @@ class DirectDatagrams:
         return is_readable(self.sock)
 
     def flush_callback(self) -> Callable[[], None]:
-        """Return what sends all that the endpoint fed has to send, in one step without Python."""
+        """Return a callable that sends the endpoint's queued datagrams without running Python."""
         return partial(self._socket.send, self._endpoint, [])
 
     def attach_endpoint(
@@ -96,13 +95,13 @@ class DirectDatagrams:
         on_processed: Callable[[], None],
         failed: Callable[[Exception], None],
     ) -> None:
-        """Hand what arrives to an endpoint, from now on.
+        """Start passing received datagrams to a fast-path endpoint.
 
         Args:
-            endpoint: Does what is plain.
-            fallback: Takes the rest and returns whether to go on; see `Endpoint.process`.
-            on_processed: Called if there is more to do than to let answers leave.
-            failed: Called with what any of these raised.
+            endpoint: Handles the common messages.
+            fallback: Handles the others, and returns whether to continue; see `Endpoint.process`.
+            on_processed: Called if Python has more to do than send the replies.
+            failed: Called with any exception that these raise.
         """
         self._endpoint = endpoint
         endpoint.clock = self._loop.time
@@ -118,13 +117,13 @@ class DirectDatagrams:
         on_processed: Callable[[], None],
         failed: Callable[[Exception], None],
     ) -> None:
-        """Let the answers of a role leave when their commits are durable; after `attach_endpoint`.
+        """Send a handler's replies once their commits are durable. Call after `attach_endpoint`.
 
         Args:
-            handler: Gives its commits to the thread.
-            thread: Carries them out.
-            on_processed: Called after each.
-            failed: Called with what went wrong.
+            handler: The fast-path handler, which submits its commits to `thread`.
+            thread: Executes the commits.
+            on_processed: Called after each commit.
+            failed: Called with any exception.
         """
         self._disk_thread = thread
         durable = self._native.CommitCallback(
@@ -133,10 +132,10 @@ class DirectDatagrams:
         self._loop.add_reader(thread.fileno(), durable)
 
     def listen(self, receive: Callable[[bytes, Address], None]) -> None:
-        """Hand every received buffer to `receive`, from now on."""
+        """Start passing every received buffer to `receive`."""
 
         def fallback(datagram: bytes | Entries, sender: Address, _now: float) -> bool:
-            # An endpoint that knows no cluster decodes nothing.
+            # An endpoint without a cluster id decodes nothing.
             assert isinstance(datagram, bytes)
             receive(datagram, sender)
             return self.sock.fileno() >= 0
@@ -153,7 +152,7 @@ class DirectDatagrams:
                 self._loop.remove_reader(self._disk_thread.fileno())
 
     async def wait_closed(self) -> None:
-        """Wait until the socket is closed, after `close`: it is at once."""
+        """Return immediately, because `close` is synchronous."""
 
     def _failed(self, error: Exception) -> None:
         self.close()

@@ -1,4 +1,4 @@
-"""The real disk: a folder of files, and the threads that work on it."""
+"""The production `Disk`: a folder on the file system, with a cache of open descriptors."""
 
 from __future__ import annotations
 
@@ -14,10 +14,10 @@ _ZEROS = bytes(1024 * 1024)
 
 
 _OPEN_FILES_MAX = 256
-"""Descriptors kept open; well below the usual limit of 1,024 a process."""
+"""Maximum number of cached descriptors; well below the usual limit of 1,024 per process."""
 
 _OPEN_FILES_DIVISOR = 4
-"""Of a lower limit, one part in so many; sockets, threads and the event loop need theirs, too."""
+"""The cache uses at most 1/N of the descriptor limit: sockets, threads and the loop need some."""
 
 _OUT_OF_DESCRIPTORS = (errno.EMFILE, errno.ENFILE)
 
@@ -25,10 +25,10 @@ T = TypeVar("T")
 
 
 class FileDisk:
-    """A folder on the file system as a `Disk`. Safe to use from several threads.
+    """Thread-safe `Disk` backed by a folder on the file system.
 
-    Threads may work on different files at the same time; what they do to one file at the same
-    time is in no order.
+    Threads may work on different files concurrently. Concurrent operations on one file are
+    unordered.
     """
 
     def __init__(self, path: Path) -> None:
@@ -38,7 +38,7 @@ class FileDisk:
         limit, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
         allowed = _OPEN_FILES_MAX if limit < 0 else limit // _OPEN_FILES_DIVISOR
         self._open_max = max(1, min(_OPEN_FILES_MAX, allowed))
-        # Entered again where a descriptor is lacking while one is taken.
+        # Reentrant, because opening a file under the lock may have to evict a cached descriptor.
         self._lock = threading.RLock()
         self._open: dict[str, _OpenFile] = {}
 
@@ -82,33 +82,33 @@ class FileDisk:
         _write_all(file.descriptor, position, data)
 
     def allocate(self, name: str, length: int, *, written: bool = True) -> None:
-        """See `Disk`; after an error no file of that name is left."""
+        """See `Disk`. After an error the file does not exist."""
         self._evict(name)
         descriptor = self._open_descriptor(name, os.O_RDWR | os.O_CREAT | os.O_TRUNC)
         try:
             if not written and _reserve(descriptor, length):
                 return
-            # Really written: a hole, or space that is only promised, costs a metadata commit
-            # with every later sync, and may turn out not to be there. Synced piece by piece: a
-            # commit that comes meanwhile then waits behind one piece, and not behind the file.
+            # Write the zeros out: a sparse or merely reserved range costs a metadata commit with
+            # every later sync, and the space may turn out to be unavailable. Sync after each chunk,
+            # so that a concurrent commit waits for one chunk instead of the whole file.
             for position in range(0, length, len(_ZEROS)):
                 _write_all(descriptor, position, _ZEROS[: length - position])
                 os.fdatasync(descriptor)
         except OSError as error:
             os.unlink(name, dir_fd=self._folder)
-            # The system names a file only where one is opened.
+            # Python sets the file name only on errors from calls that take a path.
             error.filename = str(self._path / name)
             raise
         finally:
             os.close(descriptor)
 
     def descriptor(self, name: str) -> int:
-        """Return a descriptor of a file that is the caller's, to write with and to close."""
+        """Return a new descriptor for writing to the file. The caller must close it."""
         file = self._file(name, os.O_RDWR)
         return self._open_with_eviction(lambda: os.dup(file.descriptor))
 
     def sync(self, name: str) -> None:
-        """See `Disk`. The length counts as content: `fdatasync` keeps it, too."""
+        """See `Disk`. `fdatasync` also makes the file's length durable."""
         file = self._file(name, os.O_RDWR)
         os.fdatasync(file.descriptor)
 
@@ -138,12 +138,12 @@ class FileDisk:
         return status.f_bavail * status.f_frsize
 
     def _file(self, name: str, flags: int) -> _OpenFile:
-        """Return the open file of that name."""
+        """Return the cached open file, opening it if necessary."""
         with self._lock:
             file = self._open.pop(name, None)
             if file is None:
                 file = _OpenFile(self._open_descriptor(name, flags))
-            # Back at the end: the first one is the one not used for longest.
+            # Reinsert at the end, so that the first entry is the least recently used.
             self._open[name] = file
             evicted = self._pop_oldest() if len(self._open) > self._open_max else None
         del evicted
@@ -154,7 +154,7 @@ class FileDisk:
         return self._open_with_eviction(lambda: os.open(name, flags, 0o640, dir_fd=self._folder))
 
     def _open_with_eviction(self, open_descriptor: Callable[[], T]) -> T:
-        """Take a descriptor; where there is none left, let go first of those only kept open."""
+        """Call `open_descriptor`, evicting cached files while no descriptor is available."""
         while True:
             try:
                 return open_descriptor()
@@ -163,7 +163,7 @@ class FileDisk:
                     raise
 
     def _evict_oldest(self) -> bool:
-        """Close what was not used for longest; False if nothing is kept open."""
+        """Evict the least recently used file. Return False if the cache is empty."""
         with self._lock:
             oldest = self._pop_oldest()
         return oldest is not None
@@ -178,9 +178,9 @@ class FileDisk:
 
 
 class _OpenFile:
-    """A descriptor that is closed when the cache and all who use it have let it go.
+    """A descriptor that is closed when neither the cache nor any user references it.
 
-    The cache does so behind its lock: to close a file can take long.
+    The cache drops its reference after releasing its lock, because closing a file can be slow.
     """
 
     __slots__ = ("descriptor",)
@@ -193,13 +193,13 @@ class _OpenFile:
 
 
 def _reserve(descriptor: int, length: int) -> bool:
-    """Reserve space of a file, which then reads as zeros; False if that cannot be done here."""
+    """Reserve space for a file, which then reads as zeros. Return False if unsupported."""
     if not length or not hasattr(os, "posix_fallocate"):
         return False
     try:
         os.posix_fallocate(descriptor, 0, length)
     except OSError as error:
-        # Not every file system knows it, nor does every C library write the zeros instead.
+        # Not every file system supports this, and not every C library falls back to writing zeros.
         if error.errno in (errno.EOPNOTSUPP, errno.EINVAL):
             return False
         raise

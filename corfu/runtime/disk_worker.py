@@ -11,21 +11,21 @@ from corfu.journal.execute import execute
 from corfu.ports import Disk, DiskOperation, WriteAt
 
 _INLINE_BYTES_MAX = 1 << 20
-"""Written in the caller's thread at most: some 0.3 ms."""
+"""Largest write that is executed in the caller's thread; it takes about 0.3 ms."""
 
 CallSoon = Callable[[Callable[[], None]], object]
 """An event loop's `call_soon_threadsafe`."""
 
 
 class ThreadDiskWorker:
-    """A `DiskWorker` with three threads: for `run`, for `background` and for `fetch`.
+    """A `DiskWorker` with one thread each for `run`, `background` and `fetch`.
 
-    So neither a commit nor a read waits until a spare journal file is written. A commit that
-    syncs nothing is carried out at once, by the caller's thread: a write to the page cache takes
-    less than to hand it to another thread and back.
+    Commits and reads therefore never wait for the allocation of a spare journal file. A small
+    commit without a sync is executed in the caller's thread, because a write to the page cache is
+    faster than a round trip to another thread.
 
-    After the first failed operation of `run` nothing that `run` was given is carried out any
-    more: what the disk holds is then unknown, and the process has to end.
+    After an operation of `run` fails, no further operation of `run` is executed: the state of the
+    disk is then unknown, and the process must exit.
     """
 
     def __init__(
@@ -34,8 +34,8 @@ class ThreadDiskWorker:
         """Start the threads.
 
         Args:
-            disk: Where the operations go; must be safe to use from three threads.
-            call_soon: Brings a callback to the event loop, from any thread.
+            disk: The disk to operate on; must be safe to use from three threads.
+            call_soon: Schedules a callback on the event loop from any thread.
             on_fatal: Called once, on the event loop, when an operation of `run` has failed.
         """
         self._disk = disk
@@ -43,7 +43,7 @@ class ThreadDiskWorker:
         self._on_fatal = on_fatal
         self._failed = False
         self._closed = False
-        # Each counted by one thread alone; equal when the thread of `run` has nothing left.
+        # Each counter has a single writer thread. They are equal when the commit thread is idle.
         self._commits_submitted = 0
         self._commits_done = 0
         self._commits: queue.SimpleQueue[Callable[[], None] | None] = queue.SimpleQueue()
@@ -93,9 +93,9 @@ class ThreadDiskWorker:
         self._fetches.put(lambda: self._fetch(name, position, length, done, fresh=fresh))
 
     def close(self) -> None:
-        """Carry out what was given so far, then end the threads; waits for all of them.
+        """Finish all submitted work, then stop the threads and wait for them.
 
-        Callbacks of what was given are still handed to the event loop.
+        The callbacks of that work are still scheduled on the event loop.
         """
         if self._closed:
             return
@@ -106,8 +106,8 @@ class ThreadDiskWorker:
             thread.join()
 
     def _post(self, callback: Callable[[], None]) -> None:
-        """Bring a callback to the event loop, if there still is one."""
-        # After a failure a process ends without waiting for a disk that is slow, or hangs.
+        """Schedule a callback on the event loop, unless the loop is closed."""
+        # After a failure the process exits without waiting for a slow or hung disk.
         with contextlib.suppress(RuntimeError):
             self._call_soon(callback)
 
@@ -118,7 +118,7 @@ class ThreadDiskWorker:
             for operation in operations:
                 execute(self._disk, operation)
         except OSError as error:
-            # Never tried again: after a failed sync the system may call the lost pages clean.
+            # Never retry: after a failed sync the kernel may mark the lost pages as clean.
             self._failed = True
             failure = error
             self._post(lambda: self._on_fatal(failure))
@@ -155,7 +155,7 @@ class ThreadDiskWorker:
 
 
 def _can_run_inline(operations: Sequence[DiskOperation]) -> bool:
-    """Tell whether these are writes to the page cache alone, and not many bytes."""
+    """Return True if the operations only write a small amount to the page cache."""
     size = 0
     for operation in operations:
         if not isinstance(operation, WriteAt):

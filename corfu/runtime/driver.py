@@ -1,8 +1,8 @@
-"""The driver: runs a core over a link, a socket and a disk, in production and in the simulator.
+"""The driver, which runs a core over a link, a socket and a disk, also in the simulator.
 
-It keeps rule `durable-first` for every core: what a core appended to its journal is durable before
-any later ordered send leaves (external synchrony). All else is plumbing. It reads no clock but the
-loop's.
+It enforces rule `durable-first` for every core: a journal append is durable before any later
+ordered message is sent (external synchrony). Otherwise it only routes messages, timers and effects.
+Its only clock is the event loop's.
 """
 
 from __future__ import annotations
@@ -67,13 +67,13 @@ if TYPE_CHECKING:
     from corfu.runtime.socket_filter import SocketFilter
 
 TIMER_SLACK_S = 0.0005
-"""uvloop rounds timers to milliseconds; so none fires before its deadline."""
+"""Added to every deadline, so that uvloop's rounding to milliseconds fires no timer early."""
 
 TIMER_EARLY_S = 0.01
-"""A timer may fire so long before the first deadline, which has moved since it was set."""
+"""A timer is kept if the first deadline has moved later by at most this much since it was set."""
 
 COALESCED_SLEEP_FRACTION_MIN = 0.8
-"""The least part of its time that a doze lasts."""
+"""Fraction of its duration after which `Driver.sleep_coalesced` may return early."""
 
 _INTERCEPTED_TYPES = ROLE_BY_FIELDS | {GetServer, GetCounts, GetSpace}
 
@@ -81,15 +81,15 @@ _INPUT_FIRST_S = 0.004
 """Queued bulk work waits while the socket has unread datagrams, but no longer than this."""
 
 _DENIAL_LOG_INTERVAL_S = 60.0
-"""How often a server logs that others refuse it."""
+"""Minimum interval between log lines about denials from other servers."""
 
 _RESOLVE_POLL_S = 0.02
-"""How often a request that waits for a name looks whether it was found."""
+"""Interval at which a request polls for the result of a host name lookup."""
 
 
 @cache
 def _installed_version() -> str:
-    # Here: clients need not load it.
+    # Imported here so that clients do not load it.
     from importlib.metadata import PackageNotFoundError, version
 
     try:
@@ -99,7 +99,7 @@ def _installed_version() -> str:
 
 
 class _MultipartReply:
-    """The replies of one `ask_parts`: how many came, and whether the last one did."""
+    """Progress of one `ask_parts` call: the number of replies, and whether the last arrived."""
 
     __slots__ = ("_on_reply", "ended", "received")
 
@@ -116,10 +116,10 @@ class _MultipartReply:
 
 
 class Driver:
-    """Runs one core, and is the `Network` and the `Clock` of the procedures beside it.
+    """Runs one core, and implements `Network` and `Clock` for the tasks of the same process.
 
-    After `stop()` nothing happens any more: no callback, no datagram, no disk operation is begun,
-    and what awaits `ask` or `sleep` stays so. Who started such a task cancels it.
+    After `stop()` the driver starts no callback, send or disk operation, and tasks that await `ask`
+    or `sleep` are not woken by it. The owner of such a task must cancel it.
     """
 
     def __init__(
@@ -139,23 +139,24 @@ class Driver:
         handshaker: Handshaker | None = None,
         socket_filter: SocketFilter | None = None,
     ) -> None:
-        """Make a driver; `start` begins.
+        """Create a driver that is idle until `start`.
 
         Args:
-            core: The core; None for a client: then only replies are taken.
-            link: The link; the driver is its only user.
-            datagrams: The socket, listened to from `start` on and closed by `stop`.
-            worker: For the core's journal and fetches; the caller closes it, after `stop`.
-            loop: Where everything runs; its `time()` is the clock.
-            on_fatal: Called, once and after `stop()`, with what the core or the link raised.
-                None: it is raised out of the loop's callback.
-            fast_path: The compiled way in and out, for all that arrives; None: the link's alone.
-            disk_thread: Carries out the commits that the core's role begins; the caller closes it.
-            resolver: Looks up the names of hosts; None: the system does.
-            log: Takes a line for an operator; None: nobody looks after this process.
-            on_event: Takes what the core tells its process; None: it tells nothing.
-            handshaker: Seals all that leaves and opens all that arrives; None: there is no key.
-            socket_filter: Lets the kernel drop junk; None: it drops none.
+            core: The core, or None for a client, which handles only replies.
+            link: The link, of which the driver must be the only user.
+            datagrams: The socket. `start` begins listening on it, and `stop` closes it.
+            worker: Executes the core's commits and fetches. The caller closes it after `stop`.
+            loop: The event loop, whose `time()` is the clock.
+            on_fatal: Called once, after `stop()`, with an exception from the core or the link. If
+                None, the exception propagates from the loop's callback.
+            fast_path: The Rust endpoint, through which all incoming datagrams pass. If None, the
+                link handles everything.
+            disk_thread: Executes the commits that the fast path starts. The caller closes it.
+            resolver: Resolves host names. Defaults to the system resolver.
+            log: Writes a line to the server log. None if the process has no operator.
+            on_event: Receives the core's `Notify` events. None if the core emits none.
+            handshaker: Encrypts and decrypts all datagrams. None without a key.
+            socket_filter: Makes the kernel drop junk datagrams. None for no filtering.
         """
         self.link = link
         self.handshaker = handshaker
@@ -163,15 +164,15 @@ class Driver:
         self._next_denial_log_at = loop.time()
         self._committing_core = core if isinstance(core, CommittingFastPathCore) else None
         self._after_receive: Callable[[], None] = _no_op
-        """Called when all that has arrived was handled, before any answer leaves."""
+        """Called after all received datagrams were handled, before any reply is sent."""
         if self._committing_core is not None:
             self._after_receive = self._run_after_fast_path
         self._handling = False
-        """Something that arrived, or a timer, is being handled: a flush follows by itself."""
+        """True while datagrams or a timer are being handled, which always ends in a flush."""
         self._needs_flush = False
-        """What was handled meanwhile has something to send or to commit."""
+        """True if the current handling has produced something to send or commit."""
         self._flush_fast_path: Callable[[], None] = lambda: self._send_with_fast_path([])
-        """Sends what the compiled path has to send."""
+        """Sends the fast path's queued datagrams."""
         self.now: Callable[[], float] = loop.time
         """Returns the loop's time in seconds."""
         self.new_request = link.new_request
@@ -182,10 +183,10 @@ class Driver:
             link.watch_validations(fast_path.proven)
         if fast_path is not None and handshaker is not None:
             fast_path.cipher, fast_path.on_events = handshaker.cipher, self._schedule_flush
-        # Until the link has learned its cluster nothing is plain.
+        # The fast path handles nothing until the link has learned its cluster id.
         self._cluster_unknown = link.cluster is None
         self._core = core
-        # Now: an upgrade may replace the files while this process goes on.
+        # Read now, because an upgrade may replace the files while this process is running.
         self._version = "" if core is None else _installed_version()
         self._fetching_core = core if isinstance(core, FetchingCore) else None
         self._scheduling_core = core if isinstance(core, SchedulingCore) else None
@@ -225,18 +226,18 @@ class Driver:
         self._drained: asyncio.Future[None] | None = None
         self._flush_handle: asyncio.Handle | None = None
         self._timer: asyncio.Handle | None = None
-        # uvloop's handle of a timer that is due at once does not know its time.
+        # Tracked here because uvloop's handle for an already due timer does not store its time.
         self._timer_at = self._timer_set_at = 0.0
         self._link_resumes_at = -math.inf
         self._sleepers: dict[asyncio.Future[None], float] = {}
 
     @property
     def sends_dropped(self) -> int:
-        """Sends dropped because too many waited for their commit."""
+        """Number of messages dropped because too many were waiting for a commit."""
         return 0 if self._committer is None else self._committer.sends_dropped
 
     def counters(self) -> LinkCounters:
-        """Return what the link has counted, and with it the compiled path."""
+        """Return the combined counters of the link, the cipher and the fast path."""
         totals = self.link.counters
         if self.handshaker is not None:
             drops = {
@@ -248,7 +249,7 @@ class Driver:
         datagrams_in, bytes_in, frames_in, messages_in, lost, *sent = self._fast_path.counts()
         return structs.replace(
             totals,
-            # All that arrives passes there; the link has only seen what was left to it.
+            # The fast path sees all incoming datagrams; the link sees only those it declined.
             datagrams_in=datagrams_in,
             bytes_in=bytes_in,
             frames_in=totals.frames_in + frames_in,
@@ -261,14 +262,14 @@ class Driver:
         )
 
     def set_policy(self, policy: KeyPolicy) -> None:
-        """Have a server that was opened with a policy follow another one from now on."""
+        """Replace the key policy of a server that was opened with one."""
         assert self.handshaker is not None
         self.handshaker.set_policy(policy)
         if self._filter is not None:
             self._filter.set_policy(policy)
 
     def start(self) -> None:
-        """Listen, and do what the core and its journal want done."""
+        """Start listening, and schedule the pending work of the core and its journal."""
         assert not self._started
         self._started = True
         if self._fast_path is None:
@@ -288,7 +289,7 @@ class Driver:
         self._schedule_flush()
 
     def stop(self) -> None:
-        """Stop at once, as a kill does. What the worker has begun may still reach the disk."""
+        """Stop immediately, like a kill. Operations already submitted may still reach the disk."""
         self._stopped = True
         for handle in (self._flush_handle, self._timer, self._work_handle):
             if handle is not None:
@@ -298,7 +299,7 @@ class Driver:
         self._datagrams.close()
 
     async def drain(self) -> None:
-        """Take no more messages; commit what is appended, send what waited, mark it clean; stop."""
+        """Shut down cleanly: stop receiving, commit, send deferred messages, write a clean mark."""
         if self._stopped:
             return
         assert self._drained is None
@@ -311,21 +312,21 @@ class Driver:
         await self._drained
         self.stop()
 
-    # The ports of procedures.
+    # The `Network` and `Clock` ports.
 
     @property
     def address(self) -> Address:
-        """The own address, as peers reach it."""
+        """The local address, as peers reach it."""
         return self._datagrams.address
 
     async def sleep(self, seconds: float) -> None:
-        """Wait."""
+        """Sleep for `seconds`."""
         await asyncio.sleep(seconds)
 
     async def sleep_coalesced(self, seconds: float) -> None:
-        """Wait for `seconds`, or a little less, to go on when the process is awake anyway.
+        """Sleep for `seconds`, or slightly less if the process is awake for another reason.
 
-        For what is done again and again: to wake up costs an idle process more than the work.
+        Use this for periodic tasks: a wake-up costs an idle process more than the work itself.
         """
         now = self._loop.time()
         sleeper: asyncio.Future[None] = self._loop.create_future()
@@ -340,7 +341,7 @@ class Driver:
     def _wake_sleepers(
         self, due: asyncio.Future[None] | None = None, due_at: float = math.inf
     ) -> None:
-        """Let go on who has dozed long enough: the one that is due, and others with it."""
+        """Wake the sleeper that is due, and all others that have slept long enough."""
         now = self._loop.time()
         self._loop_delay.record(now - min(now, due_at), now)
         for sleeper, earliest in list(self._sleepers.items()):
@@ -350,25 +351,25 @@ class Driver:
                     sleeper.set_result(None)
 
     def attach(self, handler: FastPathHandler, on_processed: Callable[[], None]) -> None:
-        """Let a role take what arrives and is plain, for an endpoint without a core.
+        """Install a fast-path handler on an endpoint that has no core.
 
-        `on_processed` is called after each look at what has arrived, before anything leaves.
+        `on_processed` is called after each batch of received datagrams, before anything is sent.
         """
         assert self._fast_path is not None
         self._fast_path.handler = handler
         self._after_receive = on_processed
 
     def release(self, handler: FastPathHandler) -> None:
-        """Let leave, at once, what a role holds back."""
+        """Send the handler's deferred messages that are ready, without waiting for a flush."""
         if not self._stopped:
             assert self._fast_path is not None
             self._fast_path.release(handler, self._loop.time())
             self._flush_fast_path()
 
     def resolve(self, to: Address) -> Address | None:
-        """Return the numeric address of a process; None: its name was not found, or not yet.
+        """Return the numeric form of an address, or None if its host name is not resolved (yet).
 
-        Names are looked up beside the loop, and again when nobody answers where they led.
+        Names are resolved off the event loop, and again when the resolved address stops responding.
         """
         at = self._names.resolve(to)
         if at is not to and self._names.claim_lookup(to, self._loop.time()):
@@ -387,27 +388,28 @@ class Driver:
             self._schedule_flush()
 
     def greet(self, addresses: Iterable[Address]) -> None:
-        """Keep the ways back from these addresses open, and from no others; see `Link.keep_alive`."""
+        """Keep firewalls open for replies from exactly these addresses, by sending keepalives."""
         if not self._stopped:
             resolved = [at for to in addresses if (at := self.resolve(to)) is not None]
             self.link.keep_alive(resolved, self._loop.time())
             self._schedule_flush()
 
     async def ask(self, to: Address, message: Message, budget_s: float) -> Message:
-        """Send a request, repeat it with backoff, return the first reply with its request id.
+        """Send a request, retransmit it with backoff, and return the first reply to it.
 
         Raises:
-            AccessError: The own key's role does not allow it; nothing was sent.
-            DeniedError: The server refuses the own key, or wants one.
-            OtherClusterError: A process of another cluster is there.
-            UnansweredError: No reply within `budget_s` seconds, or too many requests wait. The
-                request may have been executed.
+            AccessError: The role of this process's key does not allow the request. Nothing was
+                sent.
+            DeniedError: The server rejects this process's key, or requires one.
+            OtherClusterError: The address belongs to another cluster.
+            UnansweredError: No reply within `budget_s` seconds, or too many requests are in flight.
+                The request may have been executed.
         """
         if self.handshaker is not None:
             self.handshaker.check(message)
         request = message.request
-        # Its result is None if time ran out: an exception that a cancelled task never takes from
-        # its future would be reported as lost.
+        # A timeout sets the result to None. If it set an exception and the task was cancelled,
+        # asyncio would log that the exception was never retrieved.
         future: asyncio.Future[Message | ForeignPeer | Denial | None] = self._loop.create_future()
         at = self._names.numeric.get(to) or self.resolve(to)
         if at is None:
@@ -424,7 +426,8 @@ class Driver:
         finally:
             if self._asks.get(request) is future:
                 del self._asks[request]
-                # A loop that was closed under a log that nobody closed: nothing leaves any more.
+                # The loop may have been closed while a log was still open; then nothing can be
+                # sent.
                 if not (self._stopped or self._loop.is_closed()):
                     self.link.cancel(request, self._loop.time())
                     self._schedule_flush()
@@ -440,10 +443,10 @@ class Driver:
         raise DeniedError(reply.text, certain=reply.certain)
 
     async def _wait_resolved(self, to: Address, budget_s: float) -> Address:
-        """Wait until a name is found.
+        """Wait until the host name is resolved, and return the numeric address.
 
         Raises:
-            UnansweredError: It is not, within `budget_s` seconds.
+            UnansweredError: The name was not resolved within `budget_s` seconds.
         """
         until = self._loop.time() + budget_s
         while (at := self.resolve(to)) is None:
@@ -456,17 +459,17 @@ class Driver:
     async def ask_parts(
         self, to: Address, message: Message, budget_s: float, gap_s: float, on_reply: ReplyHandler
     ) -> bool:
-        """Send a request as `ask` does, and hand each reply to `on_reply` until it returns True.
+        """Send a request like `ask`, and pass each reply to `on_reply` until it returns True.
 
         Raises:
-            UnansweredError: No reply at all within `budget_s` seconds; see `ask`.
+            UnansweredError: No reply within `budget_s` seconds; see `ask`.
         """
         request = message.request
         parts = self._multipart_replies[request] = _MultipartReply(
             on_reply, self._loop.create_future()
         )
         try:
-            # The first reply ends the repeating; it and all others go to `on_reply`.
+            # The first reply stops the retransmissions. Like all others, it goes to `on_reply`.
             await self.ask(to, message, budget_s)
             grace = TimeoutGrace(self._datagrams.has_input)
             while not parts.ended.done():
@@ -480,14 +483,14 @@ class Driver:
             del self._multipart_replies[request]
 
     def _is_receiving_transfer(self, to: Address, within_s: float) -> bool:
-        """Tell whether a long answer arrives from there: a part may be that, or wait behind it."""
+        """Return True if a large reply is arriving from `to`: the next part, or one ahead of it."""
         at, now = self.resolve(to), self._loop.time()
         return at is not None and now < self.link.large_reply_at(at, now) + within_s
 
     # Effects.
 
     def run(self, effects: Sequence[Effect]) -> None:
-        """Carry out effects in order; sends wait for the commit that covers them."""
+        """Execute effects in order. Ordered sends wait for the commit that covers them."""
         if not self._stopped:
             self._execute(effects)
             self._schedule_flush()
@@ -502,8 +505,8 @@ class Driver:
                     else:
                         committer.send_when_durable(effect)
                 case Persist():
-                    # Nothing to do: the journal knows what was appended. `send_when_durable` asks
-                    # it how long a later send waits, and the flush at the end writes it.
+                    # Nothing to do: the journal tracks appends. `send_when_durable` asks it which
+                    # commit a later send needs, and the final flush starts that commit.
                     assert committer is not None
                 case Fetch():
                     self._fetch(effect)
@@ -525,7 +528,7 @@ class Driver:
             self.run(effects)
 
     def _begin_fast_path_commit(self) -> tuple[DiskOperation, ...]:
-        """Let the role begin a commit, if it may; return what it leaves to the worker."""
+        """Let the fast path start a commit; return the operations that it leaves to the worker."""
         core, fast_path = self._committing_core, self._fast_path
         assert core is not None
         assert fast_path is not None
@@ -542,7 +545,7 @@ class Driver:
     def _transmit(self, send: Send | SendEncoded) -> None:
         at = self._names.numeric.get(send.to) or self.resolve(send.to)
         if at is None:
-            # Lost, as any datagram may be: the request is retransmitted.
+            # Drop it like a lost datagram: the request will be retransmitted.
             return
         now = self._loop.time()
         if isinstance(send, Send) and not send.burst:
@@ -585,7 +588,7 @@ class Driver:
             self._fail(error)
 
     def _on_datagram_fast_path(self, datagram: bytes, sender: Address) -> None:
-        """Do what `ReadCallback` does, for datagrams that come one by one."""
+        """Equivalent of the Rust `ReadCallback` for sockets that deliver one datagram at a time."""
         fast_path = self._fast_path
         assert fast_path is not None
         fast_path.receive(datagram, sender)
@@ -599,12 +602,12 @@ class Driver:
             self._fail(error)
 
     def _handle_declined(self, declined: bytes | Entries, sender: Address, now: float) -> bool:
-        """Take what the compiled path did not handle; return whether that is to go on."""
+        """Handle input that the fast path declined. Return True if processing should continue."""
         if self._drained is None:
             self._handling = True
             if isinstance(declined, Entries):
                 self._deliver(declined, sender, now)
-                # An answer alone calls for no flush: whatever waits for time now waits longer.
+                # A reply alone needs no flush, because it can only move deadlines later.
                 self._needs_flush = self._needs_flush or self.link.has_outgoing
                 return not self._stopped
             self._needs_flush = True
@@ -636,7 +639,7 @@ class Driver:
                 )
 
     def _report_denials(self) -> None:
-        """End a program's requests. A server goes on asking, and tells its operator."""
+        """Fail a client's denied requests. A server keeps retrying and logs the denial instead."""
         now = self._loop.time()
         for denial, requests in self.link.take_denials():
             if self._core is None and self._log is None:
@@ -650,12 +653,12 @@ class Driver:
                 self._log(f"another server refuses this one: {reason}")
 
     def _finish_receive(self) -> None:
-        """Go on after all that has arrived was done."""
+        """Run the post-receive hook and flush, after all received datagrams were handled."""
         self._handling = True
         self._after_receive()
         self._handling = False
         if self._core is not None:
-            # At once, not at the end of the turn: nothing more is there to leave with it.
+            # Flush now instead of at the end of the turn: there is nothing more to batch.
             self._needs_flush = False
             self._flush()
         elif (
@@ -663,7 +666,7 @@ class Driver:
             or self.link.denials
             or (self.handshaker and self.handshaker.cipher.has_events)
         ):
-            # Those who were answered now have their turn, and may have more to send.
+            # Flush later: the tasks that just received replies run first, and may send more.
             self._needs_flush = False
             self._schedule_flush()
 
@@ -722,7 +725,7 @@ class Driver:
             self._execute(core.handle(admitted, sender, now))
 
     def _counts(self) -> tuple[Count, ...]:
-        """Return the totals of this process. All of them are counted anyway."""
+        """Return this process's counters for `GetCounts`. They are maintained in any case."""
         totals = structs.asdict(self.counters())
         drops: Counter[str] = totals.pop("drops")
         totals |= {f"dropped_{reason}": count for reason, count in sorted(drops.items())}
@@ -739,17 +742,17 @@ class Driver:
         return tuple(Count(name, value) for name, value in totals.items())
 
     def _commit_us(self) -> int:
-        """Return how many microseconds a commit took lately: what appends wait for at this disk."""
+        """Return the recent commit latency in microseconds, which is how long appends wait."""
         if self._disk_thread is not None and self._disk_thread.took_us:
             return self._disk_thread.took_us
         return 0 if self._committer is None else round(self._committer.took_s * 1e6)
 
     def _commit_times(self) -> dict[str, int]:
-        """Return how many commits took no longer than each bound, and how long all took."""
+        """Return the cumulative histogram of commit latencies, and their total."""
         assert self._committer is not None
         total_us, counts = self._committer.total_us, self._committer.counts
         if self._disk_thread is not None:
-            # Each commit is carried out by one of the two.
+            # Each commit is executed by either the disk worker or the fast path's thread.
             direct_us, direct = self._disk_thread.times()
             total_us += direct_us
             counts = [sum(both) for both in zip(counts, direct, strict=True)]
@@ -761,7 +764,7 @@ class Driver:
         }
 
     def _allocation_error(self) -> str:
-        """Return why no new journal file can be made; "" if one can."""
+        """Return the reason why no new journal file can be allocated, or "" if one can."""
         journal = None if self._core is None else self._core.journal
         error = None if journal is None else journal.spare_refused
         return "" if error is None else error.strerror or str(error)
@@ -790,9 +793,9 @@ class Driver:
         self._flush()
 
     def _schedule_flush(self) -> None:
-        """Flush at the end of this loop turn: what comes until then leaves and syncs together."""
+        """Schedule a flush for the end of this loop turn, to batch its sends and syncs."""
         if self._handling:
-            # `_finish_receive` or `_tick` follows, and flushes.
+            # `_finish_receive` or `_tick` will flush.
             self._needs_flush = True
             return
         if self._flush_handle is None and self._started and not self._stopped:
@@ -804,7 +807,7 @@ class Driver:
                 self._flush()
         except Exception as error:  # noqa: BLE001 - reported; the process ends
             self._fail(error)
-        # Only now: what woke the driver meanwhile has left with this flush.
+        # Cleared last: this flush has also covered any flush requested while it ran.
         self._flush_handle = None
 
     def _flush(self) -> None:
@@ -864,9 +867,9 @@ class Driver:
         self._finish_receive()
 
     def _send_with_fast_path(self, datagrams: list[tuple[bytes, Address]]) -> None:
-        """Send what the compiled path has to send, then these."""
+        """Send the fast path's queued datagrams, followed by `datagrams`."""
         assert self._fast_path is not None
-        # A direct socket takes the former by itself.
+        # A direct socket collects the fast path's datagrams itself.
         direct = isinstance(self._datagrams, DirectDatagrams)
         if not direct:
             datagrams = self._fast_path.outgoing() + datagrams
@@ -875,11 +878,11 @@ class Driver:
         if datagrams or direct:
             self._datagrams.send(datagrams)
         if self.handshaker is not None and self.handshaker.cipher.has_events:
-            # Of what the direct socket has just sealed.
+            # Handle the cipher events raised while the direct socket was encrypting.
             self._send_with_fast_path([])
 
     def _arm_timer(self) -> None:
-        """Let the timer fire no later than the first deadline."""
+        """Set the timer for the earliest deadline of the link and the core."""
         deadline = self.link.deadline
         if deadline is not None and deadline < self._link_resumes_at:
             deadline = self._link_resumes_at
@@ -890,8 +893,8 @@ class Driver:
         if deadline is None:
             return
         if self._timer is not None:
-            # One that fires a little early costs less than a new one for each message; one that
-            # fires much too early wakes an idle process for nothing.
+            # A timer that fires slightly early is cheaper than a new timer for each message, but
+            # one that fires much too early wakes an idle process needlessly.
             if 0 <= deadline + TIMER_SLACK_S - self._timer_at <= TIMER_EARLY_S:
                 return
             self._timer.cancel()
@@ -901,7 +904,7 @@ class Driver:
     # Failures.
 
     def _guarded(self, step: Callable[[], None]) -> None:
-        """Run a callback's work: not after `stop`, and an exception ends it all."""
+        """Run `step` unless the driver has stopped. An exception is fatal."""
         if self._stopped:
             return
         try:

@@ -1,6 +1,6 @@
-"""The one place that puts an endpoint together: a link over a socket, and the driver of both.
+"""Construction of endpoints, each of which combines a link, a socket and a driver.
 
-Clients, tools and both servers open theirs here, and so does the simulator.
+Clients, tools, both servers and the simulator all open their endpoints here.
 """
 
 from __future__ import annotations
@@ -35,13 +35,13 @@ if TYPE_CHECKING:
     from corfu.runtime.socket_filter import SocketFilter
 
 _RESOLVE_TIMEOUT_S = 2.0
-"""So long a name is waited for that tells whether to speak IPv4 or IPv6; else it is IPv4."""
+"""How long to wait for a peer's name to resolve when choosing IPv4 or IPv6. The default is IPv4."""
 
 _handshakers: weakref.WeakSet[Handshaker] = weakref.WeakSet()
 
 
 def _close_ciphers_after_fork() -> None:
-    """A child would seal with the sessions and counters of its parent."""
+    """Stop a forked child from encrypting with its parent's sessions and nonce counters."""
     for handshaker in _handshakers:
         handshaker.cipher.close()
 
@@ -67,29 +67,30 @@ def open_endpoint(
     on_event: Callable[[Any], None] | None = None,
     key: AccessKey | KeyPolicy | None = None,
 ) -> Driver:
-    """Begin to listen on a socket; returns what runs there.
+    """Create a link and a driver on a socket, start listening, and return the driver.
 
     Args:
-        datagrams: The socket; the driver closes it.
-        cluster: The cluster id; None: to be learned, then set it on the driver's link.
-        settings: Sizes, windows and times of the link.
-        rng: For jitter.
-        entropy: Returns so many bytes that nobody else has.
-        loop: Where everything runs.
-        core: Makes what takes the messages; None: only answers are taken.
-        worker: Works on the core's disk; the caller closes it.
+        datagrams: The socket, which the driver closes.
+        cluster: The cluster id. If None, set it on the driver's link once it is known.
+        settings: The link's sizes, windows and timeouts.
+        rng: The source of jitter.
+        entropy: Returns the given number of unpredictable bytes.
+        loop: The event loop.
+        core: Creates the core that handles messages. If None, only replies are handled.
+        worker: Executes the core's disk operations. The caller closes it.
         on_fatal: See `Driver`.
-        native: The compiled module, which then does the plain case; None: all is Python's.
+        native: The Rust module, which enables the fast path. If None, Python handles everything.
         disk_thread: See `Driver`.
         resolver: See `Driver`.
         log: See `Driver`.
         on_event: See `Driver`.
-        key: A program's key, or a server's keys; None: all is plain.
+        key: A client's access key or a server's key policy. If None, traffic is unencrypted.
     """
     name = key.name if isinstance(key, AccessKey) else b""
     session = Incarnation(name + entropy(16 - len(name)))
     if key is not None:
-        # Datagrams stay as long as they are, also the shortest that settings allow.
+        # Subtract the cipher's overhead, so that encrypted datagrams keep the configured size. The
+        # result may be below the minimum that the settings validate.
         settings, payload_bytes = (
             copy.copy(settings),
             settings.datagram_bytes_max - CIPHER_OVERHEAD_BYTES,
@@ -122,7 +123,7 @@ def _create_handshaker(
     entropy: Callable[[int], bytes],
     native: ModuleType | None,
 ) -> Handshaker:
-    # Here: only those who use keys load the cipher.
+    # Imported here so that only processes with keys load the cipher.
     from corfu.link.cipher import DatagramCipher
     from corfu.link.handshake import Handshaker
 
@@ -149,7 +150,7 @@ def _attach_filter(
 def fast_path_endpoint(
     native: ModuleType | None, cluster: ClusterId | None, settings: LinkSettings
 ) -> Endpoint | None:
-    """Return the compiled way in and out of an endpoint; None: there is none."""
+    """Create the Rust endpoint, or return None if the fast path is unavailable."""
     if native is None:
         return None
     endpoint: Endpoint = native.Endpoint(
@@ -162,13 +163,13 @@ def fast_path_endpoint(
 
 
 class ClientEndpoint(NamedTuple):
-    """An endpoint of a program that is no server, and its socket."""
+    """The driver and socket of a process that is not a server."""
 
     driver: Driver
     datagrams: BoundDatagrams
 
     async def close(self) -> None:
-        """Stop, and wait until the socket is free."""
+        """Stop the driver, and wait until the socket is closed."""
         self.driver.stop()
         await self.datagrams.wait_closed()
 
@@ -182,10 +183,10 @@ async def open_client_endpoint(
     on_fatal: Callable[[Exception], None] | None = None,
     key: AccessKey | None = None,
 ) -> ClientEndpoint:
-    """Open an endpoint on any free port, from which `peers` can be asked; see `open_endpoint`.
+    """Open an endpoint on a free port for requests to `peers`; see `open_endpoint`.
 
     Raises:
-        OSError: There is no socket to be had.
+        OSError: No socket could be bound.
     """
     native = compiled()
     datagrams = await bind_udp(await choose_bind_host(peers), 0, native=native)
@@ -205,13 +206,13 @@ async def open_client_endpoint(
 
 
 async def choose_bind_host(peers: tuple[Address, ...]) -> str:
-    """Return where to listen for answers: on loopback alone if all peers are there.
+    """Return the host to bind: loopback if all peers are on loopback, else the wildcard address.
 
-    Elsewhere the kernel knows best which interface reaches whom.
+    With the wildcard address, the kernel chooses the interface for each peer.
     """
     numeric = next((peer for peer in peers if not is_name(peer)), None)
     if numeric is None:
-        # One socket reaches only addresses of one kind, and a name does not tell of which.
+        # A socket reaches only one address family, so resolve a name to learn which is needed.
         found = await resolve_host(peers[0], _RESOLVE_TIMEOUT_S)
         ipv6 = bool(found) and all(":" in address.host for address in found)
     else:
@@ -219,9 +220,6 @@ async def choose_bind_host(peers: tuple[Address, ...]) -> str:
     if all(map(is_loopback, peers)):
         return "::1" if ipv6 else "127.0.0.1"
     return "::" if ipv6 else "0.0.0.0"  # noqa: S104 - only answers are taken
-
-
-# A socket to ask from, for a program that is neither client nor server: tools, and `format`.
 
 
 @contextlib.asynccontextmanager

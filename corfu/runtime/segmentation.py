@@ -1,8 +1,11 @@
-"""Datagrams that may leave in one system call: runs of equal length to one address.
+"""UDP segmentation offload: sending equal-sized datagrams to one address in one system call.
 
-Linux cuts one buffer into datagrams of a length that is told with it (UDP_SEGMENT), and joins
-what arrives (UDP_GRO). Frames tell their own length, so what was joined is read as it is. Never
-is a length told to the socket itself: what waits there would be cut by it, too.
+With generic segmentation offload (GSO, `UDP_SEGMENT`), Linux splits one buffer into datagrams of a
+given size. With generic receive offload (GRO, `UDP_GRO`), it coalesces received datagrams. Frames
+carry their own length, so a coalesced buffer can be parsed as it is.
+
+The segment size is passed with each send and never left set on the socket, where it would also
+split other datagrams that are waiting to be sent.
 """
 
 from __future__ import annotations
@@ -17,15 +20,15 @@ from corfu.types import Address
 
 UDP_SEGMENT = 103
 UDP_GRO = 104
-"""From linux/udp.h; the socket module does not name them before Python 3.12 or so."""
+"""From linux/udp.h; older versions of the socket module do not define these constants."""
 
 GSO_DATAGRAMS_MAX = 64
-"""What every kernel with UDP_SEGMENT takes (UDP_MAX_SEGMENTS before Linux 6.9)."""
+"""Segment limit that every kernel with GSO supports (UDP_MAX_SEGMENTS before Linux 6.9)."""
 
 GSO_BYTES_MAX = 65_000
 
 GSO_FAILURE_ERRNOS = frozenset({errno.EINVAL, errno.EIO, errno.EMSGSIZE})
-"""What the system says where it does not cut: mostly, a path is narrower than the datagrams."""
+"""Errors of a send that could not be segmented, usually because the path MTU is too small."""
 
 _BACKOFF_DATAGRAMS = 10_000
 _BACKOFF_ADDRESSES_MAX = 1024
@@ -33,7 +36,7 @@ _LENGTH = struct.Struct("=H")
 
 
 class GsoBatch(NamedTuple):
-    """One send: `data` is cut every `segment` bytes; 0: it is one datagram. so many datagrams."""
+    """Datagrams for one send call. `data` is split every `segment` bytes, or not at all if 0."""
 
     data: bytes
     to: Address
@@ -42,27 +45,28 @@ class GsoBatch(NamedTuple):
 
     @property
     def payloads(self) -> list[bytes]:
-        """The datagrams."""
+        """The payloads of the individual datagrams."""
         step = self.segment or max(1, len(self.data))
         return [self.data[at : at + step] for at in range(0, len(self.data), step)] or [b""]
 
 
 class SocketOptions(Protocol):
-    """A socket of which options are set and read."""
+    """The part of the socket interface that sets and reads options."""
 
     def setsockopt(self, level: int, option: int, value: int, /) -> None:
-        """Set an option; raises OSError if there is none of that kind."""
+        """Set an option; raises OSError if it is not supported."""
         ...
 
     def getsockopt(self, level: int, option: int, /) -> int:
-        """Return an option; raises OSError if there is none of that kind."""
+        """Return an option's value; raises OSError if it is not supported."""
         ...
 
 
 class GsoBackoff:
-    """Addresses to which each datagram leaves alone for a while, for the system has not cut a run.
+    """Tracks the addresses for which GSO is suspended after a failed send.
 
-    A path may become wider again, and others are as wide as they were.
+    The suspension is temporary because a path's MTU may grow again, and per address because other
+    paths are unaffected.
     """
 
     __slots__ = ("_remaining",)
@@ -71,13 +75,13 @@ class GsoBackoff:
         self._remaining: dict[Address, int] = {}
 
     def start(self, to: Address) -> None:
-        """Send the next datagrams to this address alone."""
+        """Suspend GSO for the next `_BACKOFF_DATAGRAMS` datagrams to this address."""
         if len(self._remaining) >= _BACKOFF_ADDRESSES_MAX:
             self._remaining.clear()
         self._remaining[to] = _BACKOFF_DATAGRAMS
 
     def applies(self, to: Address, datagrams: int) -> bool:
-        """Tell whether these datagrams are to leave alone."""
+        """Return True if these datagrams must be sent one by one, and count them if so."""
         remaining = self._remaining.get(to)
         if remaining is None:
             return False
@@ -89,9 +93,10 @@ class GsoBackoff:
 
 
 def gso_batches(datagrams: Sequence[tuple[bytes, Address]]) -> Iterator[GsoBatch]:
-    """Yield all datagrams in their order, neighbours that may leave together as one run.
+    """Group consecutive datagrams into batches, preserving their order.
 
-    All of a run but the last one have the same length, and the last one is no longer.
+    The datagrams of a batch have the same destination and size, except that the last may be
+    shorter.
     """
     group: list[bytes] = []
     to: Address | None = None
@@ -112,7 +117,7 @@ def gso_batches(datagrams: Sequence[tuple[bytes, Address]]) -> Iterator[GsoBatch
             group, to, segment, total = [], target, size, 0
         group.append(data)
         total += size
-        # A shorter one ends its run: the kernel cuts at equal distances.
+        # A shorter datagram ends its batch, because the kernel splits at equal intervals.
         extendable = size == segment
     if to is not None:
         yield _make_batch(group, to, segment)
@@ -125,9 +130,9 @@ def _make_batch(group: list[bytes], to: Address, segment: int) -> GsoBatch:
 
 
 def supports_gso(sock: SocketOptions) -> bool:
-    """Tell whether the system cuts what a socket sends.
+    """Return True if the socket supports GSO.
 
-    Some systems accept the option and ignore it (gVisor), so it is read back.
+    Some systems, such as gVisor, accept the option but ignore it, so it is read back.
     """
     try:
         sock.setsockopt(socket.IPPROTO_UDP, UDP_SEGMENT, 1200)
@@ -142,12 +147,12 @@ def supports_gso(sock: SocketOptions) -> bool:
 
 
 def gso_control_message(segment: int) -> tuple[int, int, bytes]:
-    """Return what tells the system, with one buffer, to cut it every `segment` bytes."""
+    """Return the `sendmsg` control message that splits a buffer every `segment` bytes."""
     return socket.IPPROTO_UDP, UDP_SEGMENT, _LENGTH.pack(segment)
 
 
 def enable_gro(sock: SocketOptions) -> bool:
-    """Let the system join what this socket receives; tells whether it does."""
+    """Enable coalescing of received datagrams. Return False if it is not supported."""
     try:
         sock.setsockopt(socket.IPPROTO_UDP, UDP_GRO, 1)
     except OSError:

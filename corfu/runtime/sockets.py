@@ -1,4 +1,4 @@
-"""UDP sockets as the system has them: bound, with large buffers, and what is counted of them."""
+"""Binding, buffer sizes and counters of operating-system UDP sockets."""
 
 from __future__ import annotations
 
@@ -17,33 +17,33 @@ from corfu.runtime.segmentation import enable_gro
 from corfu.types import Address
 
 BUFFER_BYTES = 4 << 20
-"""Asked of the kernel for each direction. The default holds 92 datagrams of 1,200 bytes."""
+"""Buffer size requested for each direction. The default holds 92 datagrams of 1,200 bytes."""
 
 _ICMP_WAIT_S = 0.1
 """How long to wait for a host to report a closed port."""
 
 _SO_MEMINFO = 55
 _MEMINFO = struct.Struct("9I")
-"""What Linux (asm-generic/socket.h, linux/sock_diag.h) tells of a socket's memory; drops are last.
-"""
+"""Result of SO_MEMINFO (asm-generic/socket.h, linux/sock_diag.h); the last field counts drops."""
 
 
 AnySocket = socket.socket | TransportSocket
-"""A socket of which options are read."""
+"""A socket whose options can be read."""
 
 
 class UdpCounters(Struct):
-    """What happened to datagrams at the socket. Attributes count since it was bound.
+    """Counters of a UDP socket since it was bound.
 
     Attributes:
-        sent: Datagrams handed to the kernel.
-        calls: System calls that took.
-        received: Buffers received; the kernel may have joined several datagrams in one.
-        errors_in: Errors the socket reported while receiving (an ICMP refusal, mostly).
-        errors_out: Errors it reported while sending; perhaps about an earlier datagram.
-        oversize: Not sent: longer than a UDP payload may be.
-        no_address: Not sent: to a host that is not numeric, or of the other address family.
-        blocked: Not sent: the kernel took no more.
+        sent: Datagrams passed to the kernel.
+        calls: System calls used to send them.
+        received: Buffers received. The kernel may have coalesced several datagrams into one.
+        errors_in: Errors reported while receiving, mostly ICMP port-unreachable.
+        errors_out: Errors reported while sending, possibly about an earlier datagram.
+        oversize: Datagrams not sent because they exceed the maximum UDP payload.
+        no_address: Datagrams not sent because the host is not numeric or has another address
+            family.
+        blocked: Datagrams not sent because the send buffer was full.
     """
 
     sent: int = 0
@@ -59,7 +59,7 @@ class UdpCounters(Struct):
 async def bound_socket(
     host: str, port: int, *, warn: Callable[[str], None] | None = None
 ) -> tuple[socket.socket, Address]:
-    """Bind a socket that never blocks; returns it and its address. See `corfu.runtime.udp`."""
+    """Bind a non-blocking socket, and return it with its address. See `udp.bind_udp`."""
     loop = asyncio.get_running_loop()
     found = await loop.getaddrinfo(host, port, type=socket.SOCK_DGRAM)
     family, _, _, _, target = found[0]
@@ -67,7 +67,7 @@ async def bound_socket(
     try:
         sock.setblocking(False)
         if family == socket.AF_INET6:
-            # Else IPv4 peers would have two spellings.
+            # Otherwise an IPv4 peer would also have an IPv4-mapped address.
             sock.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 1)
         for option in (socket.SO_RCVBUF, socket.SO_SNDBUF):
             sock.setsockopt(socket.SOL_SOCKET, option, BUFFER_BYTES)
@@ -79,7 +79,7 @@ async def bound_socket(
     except BaseException:
         sock.close()
         raise
-    # The kernel reports twice what it gives, the half for its own book-keeping.
+    # The kernel reports twice the granted size; the other half is for its own overhead.
     if warn is not None and recv_buffer_bytes(sock) < BUFFER_BYTES:
         warn(
             f"the receive buffer has {recv_buffer_bytes(sock) // 2} bytes where {BUFFER_BYTES} "
@@ -89,14 +89,14 @@ async def bound_socket(
 
 
 def family_of(address: Address) -> socket.AddressFamily:
-    """Return the family of the socket that is bound to an address: it reaches no other."""
+    """Return the address family of a socket bound to `address`. It can reach no other family."""
     return socket.AF_INET6 if ":" in address.host else socket.AF_INET
 
 
 def source_towards(to: Address) -> str | None:
-    """Return the host number from which this machine sends to a numeric address; sends nothing.
+    """Return the local IP address that routes to a numeric address, or None without a route.
 
-    None: there is no way to it.
+    No datagram is sent.
     """
     with socket.socket(family_of(to), socket.SOCK_DGRAM) as sock:
         if sock.connect_ex((to.host, to.port)):
@@ -106,12 +106,12 @@ def source_towards(to: Address) -> str | None:
 
 
 def recv_buffer_bytes(sock: AnySocket) -> int:
-    """Return what the kernel gave as receive buffer; Linux says twice what was asked for."""
+    """Return the size of the receive buffer. Linux reports twice the size that it granted."""
     return sock.getsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF)
 
 
 def drops(sock: AnySocket) -> int:
-    """Return how many datagrams the kernel has dropped so far: no room, or filtered."""
+    """Return the number of datagrams that the kernel dropped: buffer full, or filtered."""
     meminfo = sock.getsockopt(socket.SOL_SOCKET, _SO_MEMINFO, _MEMINFO.size)
     return int(_MEMINFO.unpack(meminfo)[-1])
 
@@ -125,7 +125,10 @@ def is_readable(sock: socket.socket) -> bool:
 
 
 async def probe_closed_port(to: Address) -> bool:
-    """Send an empty datagram from a connected socket, to which ICMP errors are reported."""
+    """Return True if the host responds to an empty datagram with ICMP port-unreachable.
+
+    The probe uses a connected socket, because only those receive ICMP errors.
+    """
     try:
         with socket.socket(family_of(to), socket.SOCK_DGRAM) as sock:
             sock.setblocking(False)
@@ -139,7 +142,7 @@ async def probe_closed_port(to: Address) -> bool:
 
 
 def overflows() -> int | None:
-    """Return how many datagrams found a buffer full, at any UDP socket here; None: not told."""
+    """Return the host-wide count of UDP receive buffer overflows, or None if unavailable."""
     try:
         lines = Path("/proc/net/snmp").read_text().splitlines()
         names, values = (line.split() for line in lines if line.startswith("Udp:"))

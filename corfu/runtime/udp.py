@@ -1,8 +1,8 @@
-"""The UDP socket: `Datagrams` through asyncio-dgram, on asyncio's own loop or uvloop.
+"""`bind_udp`, and the Python fallback of the UDP socket, for asyncio's loop and uvloop.
 
-The only importer of asyncio_dgram. What it does not do by itself is done here: the socket is ours
-(bound, never connected, with large buffers), one task reads everything at once, and nothing that
-happens to a datagram is an error: it is counted, and the link repeats what matters.
+This is the only module that imports asyncio_dgram. It supplies its own socket (bound, never
+connected, with large buffers) and reads datagrams as soon as they arrive. Datagram errors are
+counted instead of raised, because the link retransmits what matters.
 """
 
 from __future__ import annotations
@@ -47,13 +47,12 @@ _TARGETS_MAX = 65536
 
 
 class UdpDatagrams:
-    """A bound UDP socket. Made by `bind_udp`; used on the event loop it was made on.
+    """`Datagrams` over asyncio-dgram. Use it only on the event loop that called `bind_udp`.
 
-    What leaves and arrives passes asyncio-dgram's transport and protocol, but not the coroutines
-    around them, which cost a datagram as much again as its system call (measured with uvloop: 6.6
-    against 13 us). asyncio-dgram shows its parts to nobody, hence the private names. Only what
-    leaves in one piece, to be cut by the system, goes to the socket itself: the transport cannot
-    tell where to cut.
+    Datagrams pass through asyncio-dgram's transport and protocol, but bypass its coroutines, which
+    would double the cost of each system call (measured with uvloop: 6.6 against 13 us). That
+    requires the library's private attributes. Only GSO batches are written directly to the socket,
+    because the transport cannot pass a segment size.
     """
 
     def __init__(
@@ -63,7 +62,6 @@ class UdpDatagrams:
         address: Address,
         loop: asyncio.AbstractEventLoop,
     ) -> None:
-        """Use `bind_udp`."""
         self._loop = loop
         self.counters = UdpCounters()
         self._stream = stream
@@ -90,16 +88,16 @@ class UdpDatagrams:
 
     @property
     def segments(self) -> bool:
-        """Whether many datagrams leave in one system call."""
+        """True if segmentation offload can send several datagrams in one system call."""
         return self._segments
 
     @property
     def recv_buffer_bytes(self) -> int:
-        """What the kernel gave as receive buffer; Linux says twice what was asked for."""
+        """The size of the receive buffer. Linux reports twice the size that it granted."""
         return recv_buffer_bytes(self.sock)
 
     def drops(self) -> int:
-        """Return how many datagrams the kernel has dropped so far: no room, or filtered."""
+        """Return the number of datagrams that the kernel dropped: buffer full, or filtered."""
         return drops(self.sock)
 
     def send(self, datagrams: Sequence[tuple[bytes, Address]]) -> None:
@@ -131,7 +129,7 @@ class UdpDatagrams:
         if target is None:
             counters.no_address += 1
         elif len(data) > DATAGRAM_BYTES_MAX:
-            # The transport would report it with the next datagram, which is innocent.
+            # The transport would attribute this error to the next datagram.
             counters.oversize += 1
         elif self._write_paused and self._is_blocked():
             counters.blocked += 1
@@ -139,14 +137,14 @@ class UdpDatagrams:
             self._transport.sendto(data, target)
             counters.sent += 1
             counters.calls += 1
-            # If not, the datagram is in the transport's queue, which has no bound.
+            # If the transport is paused, the datagram went into its unbounded queue.
             self._write_paused = not self._writable.is_set()
             while not self._errors.empty():
                 self._errors.get_nowait()
                 counters.errors_out += 1
 
     def _send_batch(self, batch: GsoBatch) -> None:
-        """Send datagrams in one piece; one by one, if the system does not cut it."""
+        """Send a batch in one system call, or one by one if the kernel cannot segment it."""
         counters = self.counters
         target = self._target(batch.to)
         if target is None:
@@ -170,7 +168,7 @@ class UdpDatagrams:
             counters.calls += 1
 
     def listen(self, receive: Callable[[bytes, Address], None]) -> None:
-        """Hand every received datagram to `receive`, from now on."""
+        """Start passing every received datagram to `receive`."""
         assert self._reader is None
         self._receive = receive
         self._bypass_queue()
@@ -182,7 +180,7 @@ class UdpDatagrams:
         self._receive = None
         if not self._closed:
             self._closed = True
-            # The reader task ends by itself, when the transport reports the end.
+            # The reader task exits when the transport reports that it is closed.
             self._stream.close()
 
     async def wait_closed(self) -> None:
@@ -194,10 +192,10 @@ class UdpDatagrams:
             await asyncio.sleep(0)
 
     def _target(self, to: Address) -> tuple[str, int] | None:
-        """Return the address for the kernel; None if it is not one that we may send to.
+        """Return the socket address for `to`, or None if it is not a valid numeric destination.
 
-        A name would be looked up by the system call, which blocks the loop; and an address may
-        come from a peer's message.
+        Host names are rejected because the send call would resolve them and block the event loop.
+        The address may come from a peer's message, so it must be validated.
         """
         if to in self._targets:
             return self._targets[to]
@@ -211,19 +209,19 @@ class UdpDatagrams:
         return target
 
     def _is_blocked(self) -> bool:
-        """Ask the kernel whether it takes no more.
+        """Return True if the kernel's send buffer is full.
 
-        What asyncio-dgram would wait for may never come: CPython 3.13.0 counts 8 bytes too many
-        for each datagram that was queued once (gh-135444).
+        asyncio-dgram's drain event may never be set: CPython 3.13.0 counts 8 bytes too many for
+        each datagram that was ever queued (gh-135444).
         """
         _, writable, _ = select.select((), (self.sock.fileno(),), (), 0)
         return not writable
 
     def _bypass_queue(self) -> None:
-        """Let the transport hand over what it has read in the same step, not through the queue.
+        """Make the transport deliver datagrams directly instead of through the receive queue.
 
-        The queue has no bound, and to pass through it, a future and a task costs each datagram a
-        turn of the loop.
+        The queue is unbounded, and passing through it, a future and a task would delay each
+        datagram by one turn of the event loop.
         """
         put = self._receive_queue.put_nowait
         origins: dict[tuple[str, int], Address] = {}
@@ -245,7 +243,7 @@ class UdpDatagrams:
         self._receive_queue.put_nowait = on_datagram  # type: ignore[method-assign]
 
     async def _read(self) -> None:
-        """Take every datagram out of asyncio-dgram's unbounded queue as soon as it is there."""
+        """Drain asyncio-dgram's unbounded receive queue as datagrams arrive."""
         counters = self.counters
         received = 0
         while (receive := self._receive) is not None:
@@ -261,16 +259,17 @@ class UdpDatagrams:
             receive(data, Address(*sender[:2]))
             received += 1
             if received % _YIELD_EVERY == 0:
-                # `recv` with a full queue never yields; timers and commits must have their turn.
+                # `recv` never yields while datagrams are queued, which would starve timers and
+                # commits.
                 await asyncio.sleep(0)
 
 
 BoundDatagrams = UdpDatagrams | DirectDatagrams
-"""A bound socket, whichever way it is used."""
+"""A bound socket, with or without the fast path."""
 
 
 def _report_reader_failure(reader: asyncio.Task[None]) -> None:
-    """Hand what the receiver raised to the loop: nobody awaits the reader."""
+    """Pass the reader task's exception to the loop's handler, because nothing awaits the task."""
     if not reader.cancelled() and (failure := reader.exception()) is not None:
         reader.get_loop().call_exception_handler(
             {"message": "the UDP reader ended", "exception": failure, "task": reader}
@@ -287,13 +286,13 @@ async def bind_udp(
     """Bind a UDP socket.
 
     Args:
-        host: Numeric address, or a name that the system resolves.
-        port: UDP port; 0 takes any free one.
-        warn: Called with a text if the kernel gave less than half of the buffer asked for.
-        native: The compiled module, which then does the system calls; None: asyncio-dgram.
+        host: A numeric address, or a name that the system resolves.
+        port: The UDP port, or 0 for any free port.
+        warn: Called with a message if the kernel granted less than half the requested buffer size.
+        native: The Rust module, which then makes the system calls. If None, asyncio-dgram is used.
 
     Raises:
-        OSError: The address cannot be had; the text names it and says why.
+        OSError: The address cannot be bound. The message gives the address and the reason.
     """
     _keep_freed_memory()
     sock, address = await bound_socket(host, port, warn=warn)
@@ -311,21 +310,21 @@ async def bind_udp(
 
 
 def _keep_freed_memory() -> None:
-    """Let the C library keep some MB that this process has freed, for its next entries.
+    """Make the C library keep several MB of freed memory for reuse.
 
-    By default it gives back what is free above 128 KB, less than two entries: a scan got and gave
-    back its memory 300 times a second, and took a tenth more processor time. A large block that is
-    freed once teaches glibc to keep twice as much; elsewhere it does nothing. The block is never
-    touched, so it takes no memory itself.
+    By default it returns free memory above 128 KB, which is less than two entries, to the kernel. A
+    scan then acquired and released its memory 300 times per second, and used 10% more CPU time.
+    Freeing one large block raises glibc's threshold to twice the block's size, and has no effect
+    with other C libraries. The block is never touched, so it occupies no memory.
     """
     bytes(_KEPT_BYTES // 2)
 
 
 def _limit_reads(stream: DatagramServer) -> None:
-    """Let asyncio's own transport read into 64 KiB, not 256 KiB: three times as fast.
+    """Make asyncio's transport read into 64 KiB instead of 256 KiB, which is three times faster.
 
-    asyncio-dgram shows its transport to nobody, hence the private name; without it, or on
-    uvloop, whose transport has no such limit, nothing is lost but speed.
+    This uses a private attribute of asyncio-dgram. If that is missing, only speed is lost. uvloop's
+    transport has no such setting.
     """
     transport = getattr(stream, "_transport", None)
     if hasattr(transport, "max_size"):
