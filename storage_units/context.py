@@ -1,4 +1,4 @@
-"""State and refusals that all handlers of a unit share, and copies from other units."""
+"""State, checks and refusals that all request handlers of a unit share."""
 
 from __future__ import annotations
 
@@ -37,9 +37,10 @@ DataRequest = Write | FanOutWrite | Offer | Forward | Fill | FillList | Read | C
 
 
 class UnitContext(Struct):
-    """The parts that handlers work on. `log` takes alarms: lines for an operator.
+    """Components and helpers shared by a unit's request handlers.
 
-    `free_bytes` is what the file system would still take, as last looked at.
+    `log` receives lines for the operator, including alarms. `free_bytes` is the file system's free
+    space at the last check.
     """
 
     unit_state: UnitState
@@ -50,17 +51,17 @@ class UnitContext(Struct):
     log: Callable[[str], None]
     free_bytes: int = 0
     logged_no_room_errno: int | None = None
-    """The error number that was last given as the reason for having no room."""
+    """Error number of the most recently reported cause for a lack of journal room."""
     logged_sender: Address | None = None
-    """Who was last named as sending entries in the place of the unit before this one."""
+    """The address most recently logged as an unexpected source of forwards."""
 
     def check_epoch(self, message: DataRequest, to: Address) -> list[Effect] | None:
-        """Return the answer to a request of an epoch that is not served; None if it is.
+        """Return a WrongEpoch reply if the request's epoch is not being served, else None.
 
-        Rule `epoch-before-identity`: nothing else is looked at before. A late forward of an old
-        epoch that meets another value is no Conflict, just late. And as this is asked at the
-        request's turn, in the one queue that seals go through, nothing of an old epoch is
-        admitted once the seal is.
+        Rule `epoch-before-identity`: this check precedes all others, so a late forward from an old
+        epoch that meets a different value is not a conflict. The check runs when the request is
+        handled, in the same queue as seals, so nothing from an old epoch is admitted after the
+        seal.
         """
         if message.epoch == self.unit_state.sealed and self.unit_state.serving:
             return None
@@ -68,15 +69,15 @@ class UnitContext(Struct):
         return [Send(to, WrongEpoch(message.request, sealed, message.offset))]
 
     def refuse(self, message: DataRequest, reason: Reason, to: Address) -> list[Effect]:
-        """Return a refusal: it settles nothing, and a crash takes nothing of it back."""
+        """Return a refusal. It is sent unordered, because it promises nothing a crash can undo."""
         refused = Refused(message.request, message.epoch, message.offset, reason)
         return [Send(to, refused, ordered=False)]
 
     def not_in_chain_reason(self, offset: Offset) -> Reason:
-        """Return why there is no seat for an offset.
+        """Return the refusal reason for an offset whose chain does not include this unit.
 
-        A unit that is being rebuilt says so of old offsets, whatever it holds there: it may hold
-        too little, or values that lost.
+        A unit that is being rebuilt reports REBUILDING for old offsets, whatever it stores there:
+        its data may be incomplete, or contain values that the chain did not choose.
         """
         chain_positions = self.unit_state.chain_positions
         old = bool(chain_positions) and offset < chain_positions[-1].start
@@ -85,19 +86,19 @@ class UnitContext(Struct):
     def already_written(
         self, message: Write | FanOutWrite | Forward, to: Address, entry_id: EntryId, state: State
     ) -> list[Effect]:
-        """Return what the offset holds instead.
+        """Return an AlreadyWritten reply, which reports the offset's existing value.
 
-        Ordered: said before the stored record is durable, a crash could take it back after the
-        writer has already appended its entry elsewhere.
+        The reply is ordered, so it waits until the stored record is durable. Otherwise a crash
+        could undo the record after the writer has already appended its entry elsewhere.
         """
         reply = AlreadyWritten(message.request, message.epoch, message.offset, entry_id, state)
         return [Send(to, reply)]
 
     def freeze(self, detail: str) -> None:
-        """Stop taking new values for ever: a rule of the protocol was seen broken.
+        """Permanently stop accepting new values, after detecting a protocol violation.
 
-        Which of two values is right, nobody here can tell; so nothing is overwritten, reads and
-        inspection go on, and an operator decides.
+        The unit cannot determine which of two values is correct, so it overwrites nothing. Reads
+        and inspection continue, and an operator must decide.
         """
         self.log(
             f"ALARM: CONFLICT at unit {self.unit_state.unit}: {detail}; it takes no writes any more"
@@ -108,9 +109,10 @@ class UnitContext(Struct):
                 self.store.put_other(frozen_record(self.unit_state.sealed))
 
     def log_unexpected_sender(self, sender: Address, known: Address) -> None:
-        """Log, once for each, that a forward of this epoch came from an address not in the layout.
+        """Log a forward of this epoch from an address other than the predecessor's, `known`.
 
-        Else nobody would see why no append is acknowledged: all units answer, at their addresses.
+        Repeats from the same sender are not logged. Without this line it would be hard to see why
+        no append is acknowledged, since every unit answers at its listed address.
         """
         if sender != self.logged_sender:
             self.logged_sender = sender
@@ -120,19 +122,19 @@ class UnitContext(Struct):
             )
 
     def raise_window_end(self, end: Offset) -> None:
-        """Raise the window end by what a token or a forward shows: one window ahead at most.
+        """Raise the window end to the value that a token or forward implies, by at most a window.
 
-        One bad number must not open the way to offsets that nobody will ever grant.
+        The limit keeps one corrupt number from opening offsets that will never be granted.
         """
         unit_state = self.unit_state
         if end > unit_state.window_end:
             unit_state.window_end = min(end, Offset(unit_state.window_end + WINDOW_OFFSETS_MAX))
 
     def no_room_reason(self) -> Reason:
-        """Return why there is no room: a full disk, or a journal file that is not there yet.
+        """Return the refusal reason for a lack of journal room, and log each new cause.
 
-        One that cannot be made for another reason than space is tried again each second, and may
-        be there any moment: to a client that is BUSY, and the log names the reason.
+        A full disk gives NO_SPACE. Otherwise the next journal file is not ready yet, which gives
+        BUSY: a failed creation is retried every second and may succeed at any moment.
         """
         refused = self.store.journal.spare_refused
         cause = None if refused is None else refused.errno or errno.EIO
@@ -141,7 +143,7 @@ class UnitContext(Struct):
         if is_full:
             cause = errno.ENOSPC
         elif cause == errno.ENOSPC:
-            # What is free may not be for us: another unit on the same disk takes it while we try.
+            # The free space may be unusable: another unit on the same disk can take it first.
             detail += (
                 f", though {self.free_bytes >> 20} MiB are free: see whether inodes are (df -i)"
             )
@@ -151,7 +153,7 @@ class UnitContext(Struct):
         return Reason.NO_SPACE if cause == errno.ENOSPC else Reason.BUSY
 
     def _log_no_room(self, detail: str) -> None:
-        """Say that no entries are taken: for the reason `detail`, or "" if the disk is full."""
+        """Log that entries are refused because of `detail`, which is empty if the disk is full."""
         if detail:
             self.log(
                 f"no new journal file can be made ({detail}): entries are refused until that is mended"

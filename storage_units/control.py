@@ -1,4 +1,4 @@
-"""Seal, Install, TrimTo, Probe: how the sequencer moves a unit from epoch to epoch."""
+"""Handler of the sequencer's control requests: Seal, Install, TrimTo and Probe."""
 
 from __future__ import annotations
 
@@ -36,13 +36,13 @@ _BLOCKS_MAX = 6000
 """Most blocks in one Sealed: some 6 M offsets above closed_until, and it still fits a message."""
 
 INSPECT_OFFSET_US = 4
-"""Estimated cost of inspecting one offset."""
+"""Estimated cost of inspecting one offset, in microseconds."""
 
 ControlRequest = Seal | Install | TrimTo | Probe | Resolve | Rebuild | Scrub
 
 
 class ControlHandler:
-    """Takes orders from the sequencer; each is durable before it is answered."""
+    """Handles the sequencer's control requests. Each change is durable before its reply."""
 
     def __init__(
         self,
@@ -53,14 +53,14 @@ class ControlHandler:
         on_install: Callable[[float], None],
         silent: Callable[[float], tuple[SilentUnit, ...]],
     ) -> None:
-        """Take the parts to tell.
+        """Create the handler.
 
         Args:
-            context: What all handlers share.
-            session: 16 bytes that no other process has.
-            on_seal: Ends what waits in the old epoch.
-            on_install: Told that the layout is another one.
-            silent: Which next units do not answer pings.
+            context: State shared by all handlers.
+            session: 16 bytes that uniquely identify this process.
+            on_seal: Ends the requests that are waiting in the old epoch.
+            on_install: Called after a new layout is installed.
+            silent: Returns the successors that do not answer pings.
         """
         self._context = context
         self._session = session
@@ -69,10 +69,10 @@ class ControlHandler:
         self._silent = silent
 
     def check_recipient(self, message: ControlRequest, sender: Address) -> list[Effect] | None:
-        """Return the refusal of an order for another unit or incarnation; None if it is for us.
+        """Return a refusal if the request is for another unit or incarnation, else None.
 
-        A wiped and newly formatted folder at the old address must not be sealed into the place
-        of the one that held the data.
+        A reformatted folder at the old address must not be sealed in place of the folder that held
+        the data.
         """
         unit_state = self._context.unit_state
         if (message.unit, message.incarnation) == (unit_state.unit, unit_state.incarnation):
@@ -80,28 +80,28 @@ class ControlHandler:
         return self.refuse(message, Reason.WRONG_INCARNATION, sender)
 
     def refuse(self, message: ControlRequest, reason: Reason, sender: Address) -> list[Effect]:
-        """Return a refusal that tells the own epoch."""
+        """Return a refusal that reports the unit's sealed epoch."""
         sealed = self._context.unit_state.sealed
         return [Send(sender, Refused(message.request, sealed, Offset(0), reason))]
 
     def seal(self, message: Seal, sender: Address, now: float) -> list[Effect]:
-        """Handle a Seal: refuse every older epoch for ever.
+        """Handle a Seal: permanently refuse all older epochs.
 
-        It stands in the same queue as Writes: what was admitted before it is in the journal
-        before it, so `Sealed` leaves only when that is durable, too, and lists it.
+        Seals share a queue with Writes, so everything admitted earlier precedes the seal in the
+        journal. The `Sealed` reply lists those entries, and is sent only once they are durable too.
         """
         context = self._context
         unit_state, store = context.unit_state, context.store
-        # Rule `seal-for-one-process`: one that was sent to the process before may come late, and an
-        # old copy of the folder, put back meanwhile, would take it for new: it would serve the
-        # epoch without what it had acknowledged in it.
+        # Rule `seal-for-one-process`: a Seal for the previous process may arrive late. If an old
+        # copy of the folder was restored meanwhile, it would accept that Seal as new, and serve the
+        # epoch without the entries that it had acknowledged in it.
         if message.session != self._session:
             return self.refuse(message, Reason.RESTARTED, sender)
         if message.epoch < unit_state.sealed:
             return self.refuse(message, Reason.STALE_EPOCH, sender)
-        # Rule `old-folder-not-sealed`: were its epoch raised here, the next seal could not tell any
-        # more that its folder is an old copy. Every Seal sent since the recorded one was activated
-        # says so again, and the answer stays the same.
+        # Rule `old-folder-not-sealed`: if the epoch were raised here, the next seal could no longer
+        # detect that the folder is an old copy. Every Seal sent since the recorded epoch was
+        # activated repeats `sealed_for`, and gets the same refusal.
         if unit_state.sealed < message.sealed_for:
             context.log(
                 f"ALARM: this folder knows epoch {unit_state.sealed} only, but the unit was sealed "
@@ -113,12 +113,13 @@ class ControlHandler:
         if message.epoch > unit_state.sealed:
             unit_state.epoch_before, unit_state.sealed = unit_state.sealed, message.epoch
             store.put_other(seal_record(unit_state.sealed, unit_state.epoch_before))
-            # Requests admitted and stored still forward and reply in their own epoch. What only
-            # waits (held reads, fills that lack values) has changed nothing and ends here.
+            # Requests that are already admitted and stored still forward and reply in their own
+            # epoch. Requests that are only waiting (parked reads, fills that lack values) have
+            # changed nothing, and end here.
             self._on_seal(now)
-        # Else the same Seal again: the same answer, with the epoch held before its first. That
-        # holds after a restart as well; but what the process served of this epoch before, it
-        # does not serve again (`UnitState.serving`).
+        # A repeated Seal gets the same reply, including the epoch that preceded its first delivery.
+        # This also holds after a restart, but a restarted unit does not serve that epoch again
+        # (`UnitState.serving`).
         store.raise_marks(message.trim_mark, message.closed_until)
         store.put_lost(message.lost)
         sealed = Sealed(
@@ -137,7 +138,7 @@ class ControlHandler:
         return [Send(sender, sealed)]
 
     def install(self, message: Install, sender: Address, now: float) -> list[Effect]:
-        """Handle an Install: the activated layout of exactly the sealed epoch."""
+        """Handle an Install: adopt the activated layout, which must be of the sealed epoch."""
         context = self._context
         unit_state, store = context.unit_state, context.store
         layout = message.layout
@@ -170,8 +171,8 @@ class ControlHandler:
             return Reason.MALFORMED
         if layout.epoch != unit_state.sealed:
             return Reason.STALE_EPOCH
-        # An acknowledgement promises what the layout says; this folder cannot keep more than
-        # it was formatted for.
+        # An acknowledgement promises the layout's sync mode, and a folder cannot offer more
+        # durability than it was formatted for.
         if layout.sync is SyncMode.ALWAYS and unit_state.sync is not SyncMode.ALWAYS:
             return Reason.SYNC_MODE
         if unit_state.installed:
@@ -182,14 +183,14 @@ class ControlHandler:
         return None
 
     def trim(self, message: TrimTo, sender: Address) -> list[Effect]:
-        """Handle a TrimTo: raise the trim mark, durably; then free files."""
+        """Handle a TrimTo: raise the trim mark durably, then free journal files."""
         context = self._context
         unit_state, store = context.unit_state, context.store
         if not store.has_trim_room():
             return self.refuse(message, context.no_room_reason(), sender)
         store.raise_marks(message.mark, message.closed_until)
-        # A file that was finished just now is not left to the next housekeeping: the answer is to
-        # say whether it will be freed.
+        # Process newly finished files now instead of at the next housekeeping, because the reply
+        # must report whether they will be freed.
         store.files.drain_finished()
         store.reclaim()
         journal = store.journal
@@ -200,7 +201,7 @@ class ControlHandler:
         return [Send(sender, trimmed)]
 
     def probe(self, message: Probe, sender: Address, now: float) -> list[Effect]:
-        """Handle a Probe. Ordered like any reply, so a disk that hangs does not look alive."""
+        """Handle a Probe. The reply is ordered, so a unit with a hung disk does not seem alive."""
         context = self._context
         unit_state, store = context.unit_state, context.store
         if store.has_trim_room():
@@ -227,9 +228,10 @@ class ControlHandler:
         return [Send(sender, probed)]
 
     def in_doubt(self) -> bool:
-        """Tell whether this unit is the head for something damaged or doubtful.
+        """Return True if this unit is the head for a damaged or doubtful offset.
 
-        Only a head's doubt needs a new epoch: at a later unit the forwarded value is the repair.
+        Only doubt at a head requires a new epoch: a downstream unit is repaired by the forwarded
+        value.
         """
         unit_state, damage = self._context.unit_state, self._context.store.damage
         heads = [position for position in unit_state.chain_positions if position.previous is None]

@@ -22,11 +22,11 @@ from .store import Store
 Continuation = Callable[[float], list[Effect]]
 
 _RESTART_AFTER_S = 1.0
-"""A request that comes again is not begun anew before."""
+"""Minimum age of a pending copy before a retransmitted request starts it again."""
 
 
 class WantedEntry(Struct, frozen=True):
-    """One value to copy: only an entry with this id and digest will do."""
+    """An entry to copy. Only an entry with this id and digest is accepted."""
 
     offset: Offset
     entry_id: EntryId
@@ -46,10 +46,11 @@ class _PendingCopy(Struct):
 
 
 class EntryCopier:
-    """The copies under way, bounded; keyed by the request that needs them.
+    """Fetches entries from other units and stores them, on behalf of pending requests.
 
-    Nothing is repeated from here: the request that needs the values comes again, if it matters,
-    and then asks again for what still lacks. What came is kept either way.
+    The number of copies in progress is bounded, and each request has at most one. The copier never
+    retransmits: the original request is retransmitted if it still matters, and then asks for the
+    entries that are still missing. Entries that have arrived are kept in any case.
     """
 
     def __init__(
@@ -60,15 +61,15 @@ class EntryCopier:
         self._session = session
         self._sequence = 0
         self._pending: dict[RequestId, _PendingCopy] = {}
-        """By the request for their values."""
+        """Copies in progress, by the request id of their Copy message."""
         self._timer = timers.add(self._expire, self._deadline)
 
     def _deadline(self) -> float | None:
-        """Return when the first of them is given up."""
+        """Return the time at which the first pending copy expires."""
         return min([copy.expires for copy in self._pending.values()], default=None)
 
     def new_request(self) -> RequestId:
-        """Return a request id of this unit's own."""
+        """Return a new id for a request that this unit sends."""
         self._sequence += 1
         return RequestId(self._session, self._sequence)
 
@@ -85,18 +86,20 @@ class EntryCopier:
         replace: bool = False,
         no_room: Continuation | None = None,
     ) -> list[Effect]:
-        """Ask `source` for what is wanted; `then` once all of it is stored here.
+        """Request the wanted entries from `source`, and call `then` once all are stored.
 
         Args:
-            origin: The request that needs it; takes the place of an earlier start for it.
-            source: A unit of the chain.
-            epoch: The epoch that admitted the request.
-            wanted: What to copy.
-            then: Goes on with the request.
-            now: The time.
-            reserve: The values may use the journal's last file.
-            replace: They take the place of what is held; never where the unit has a seat.
-            no_room: Says that there is no room for them; None: nobody waits to be told.
+            origin: The request that needs the entries. Its earlier copy, if any, is cancelled.
+            source: Address of a unit of the chain.
+            epoch: The epoch in which the request was admitted.
+            wanted: The entries to copy.
+            then: Resumes the request.
+            now: The current time.
+            reserve: Whether the entries may use the journal's reserve file.
+            replace: Whether the entries overwrite stored values. Never true for offsets whose chain
+                includes this unit.
+            no_room: Called if the journal has no room for the entries; None if no requester is
+                waiting for a refusal.
         """
         for request in [r for r, copy in self._pending.items() if copy.origin == origin]:
             del self._pending[request]
@@ -109,12 +112,12 @@ class EntryCopier:
         )
 
     def is_copying(self, origin: RequestId, now: float) -> bool:
-        """Tell whether values for a request were asked for lately, and are not all here yet."""
+        """Return True if a copy for the request started recently and is still incomplete."""
         recent_expiry = now + self._settings.copy_s_max - _RESTART_AFTER_S
         return any(c.origin == origin and c.expires > recent_expiry for c in self._pending.values())
 
     def on_entries(self, message: Entries, sender: Address, now: float) -> list[Effect]:
-        """Take the answer of a Copy; store what is sound and wanted."""
+        """Handle the reply to a Copy: store the entries that are wanted and intact."""
         copy = self._pending.pop(message.request, None)
         self._timer.move()
         if copy is None or copy.epoch != message.epoch or copy.source != sender:
@@ -125,7 +128,7 @@ class EntryCopier:
             wanted = copy.wanted.get(entry.offset)
             if wanted is None or entry.state is not State.DATA:
                 continue
-            # Only exactly the entry that the head named, whole.
+            # Accept only the exact entry that the head named, with a matching digest.
             if entry.entry_id != wanted.entry_id or entry_digest(entry.entry) != wanted.digest:
                 continue
             if self._store_entry(copy, wanted, entry.entry):
@@ -135,19 +138,20 @@ class EntryCopier:
         if not copy.wanted:
             return copy.then(now)
         if lacks_room and copy.no_room is not None:
-            # A refusal settles nothing, so it may always be said; silence would cost the asker
-            # all its time, and it would blame whom it asked.
+            # A refusal decides nothing, so it is always safe. Without one, the requester would wait
+            # for its full timeout and then blame the unit that it asked.
             return copy.no_room(now)
-        # A reply carries as many values as fit; without progress the source lacks them, too.
+        # A reply carries as many entries as fit, so ask for the rest. If there was no progress, the
+        # source lacks them too.
         return self._send_copy(copy) if len(copy.wanted) < before else []
 
     def cancel_all(self) -> None:
-        """Drop all: what an old epoch admitted is not completed in a new one."""
+        """Cancel all copies at a seal: requests of an old epoch do not complete in a new one."""
         self._pending.clear()
         self._timer.move()
 
     def _expire(self, now: float) -> None:
-        """Drop those that waited too long."""
+        """Cancel the copies that have timed out."""
         for request in [r for r, copy in self._pending.items() if copy.expires <= now]:
             del self._pending[request]
 
@@ -158,11 +162,12 @@ class EntryCopier:
             writable_states |= {State.DATA, State.JUNK}
         tentative = store.tentative.get(offset)
         if tentative is not None and tentative.name[:2] == (wanted.entry_id, wanted.digest):
-            # A forward brought it meanwhile; who asked for it knows it to be durable above.
+            # A forward has delivered it meanwhile, and the requester knows that it is durable
+            # upstream.
             store.confirm(offset)
             return True
         if store.state(offset) not in writable_states:
-            # A forward brought it meanwhile, or it was trimmed; the request will see.
+            # It was forwarded or trimmed meanwhile. The resumed request checks the offset again.
             return True
         size = len(entry)
         fits = store.has_room(size, reserve=copy.reserve)

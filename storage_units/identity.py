@@ -29,32 +29,32 @@ FORMAT_VERSION = 1
 WITH_KEYS_VERSION = 2
 """Of a folder that has key rules: programs that would ignore them refuse to start."""
 OWNER_KIND = 1
-"""Tells a unit's journal files from a replica's."""
+"""Distinguishes a unit's journal files from a replica's."""
 
 _MAGIC = b"CORFUUNI"
 _HEADER = struct.Struct("<8sHQ")
 
 
 class FolderError(CorfuError):
-    """The data folder cannot be used as it is; nothing was changed."""
+    """The data folder cannot be used in its current state. Nothing was changed."""
 
 
 class UnitRemovedError(FolderError):
-    """The unit left the cluster, and nothing that the folder holds counts any more."""
+    """The unit was removed from the cluster, and none of the folder's data is valid any more."""
 
 
 class EarlierIncarnation(Struct, frozen=True):
-    """An incarnation that left; of what it wrote, offsets below `bound` count."""
+    """An earlier incarnation of the unit. Its records remain valid for offsets below `bound`."""
 
     incarnation: Incarnation
     bound: Offset
 
 
 class UnitIdentity(Struct, frozen=True):
-    """Whose folder it is.
+    """Contents of the identity file: the cluster, unit and incarnation that own the folder.
 
-    `boot_id` and `clean` matter with `SyncMode.OS` alone: under which boot of the machine the
-    folder was last used, and whether it was stopped cleanly (then all of it was synced).
+    `boot_id` and `clean` matter only with `SyncMode.OS`. They record the machine boot during which
+    the folder was last used, and whether the unit stopped cleanly, with all data synced.
     """
 
     cluster: ClusterId
@@ -66,35 +66,37 @@ class UnitIdentity(Struct, frozen=True):
     clean: bool
 
     def may_have_lost_data(self, boot_id: str) -> bool:
-        """Tell whether a stop of the machine may have taken what the unit acknowledged.
+        """Return True if a machine failure may have lost data that the unit acknowledged.
 
-        In sync mode `os` that was in the page cache, which survives a kill of the process alone.
+        In sync mode `os`, acknowledged data may be only in the page cache, which survives a process
+        kill but not a reboot.
         """
         return self.sync is SyncMode.OS and not self.clean and self.boot_id != boot_id
 
     def with_new_incarnation(self, incarnation: Incarnation, bound: Offset) -> UnitIdentity:
-        """Return the same folder under a new incarnation; below `bound` the old one counts.
+        """Return this identity with a new incarnation; the old one stays valid below `bound`.
 
-        What the old one took over from still earlier ones counts below their bounds alone.
+        Records that the old incarnation inherited from earlier ones remain valid only below those
+        incarnations' own bounds.
         """
         earlier = (*self.earlier, EarlierIncarnation(self.incarnation, bound))
         return replace(self, incarnation=incarnation, earlier=earlier)
 
     def journal_identity(self) -> JournalIdentity:
-        """Return what the journal binds its files to."""
+        """Return the identity to which the journal binds its files."""
         bounds = {each.incarnation: int(each.bound) for each in self.earlier}
         return JournalIdentity(self.cluster, OWNER_KIND, self.unit, self.incarnation, bounds)
 
 
 def identity_version(disk: Disk) -> int:
-    """Return the version of the identity file, which `read_identity` has found sound."""
+    """Return the version of the identity file, which `read_identity` must have validated."""
     return int(_HEADER.unpack(disk.read(IDENTITY_NAME, 0, _HEADER.size))[1])
 
 
 def identity_operations(
     identity: UnitIdentity, version: int = FORMAT_VERSION
 ) -> tuple[DiskOperation, ...]:
-    """Return what replaces the identity file, durably and in one step."""
+    """Return the disk operations that replace the identity file atomically and durably."""
     body = schema.pack(identity)
     data = _HEADER.pack(_MAGIC, version, xxh3_64_intdigest(body)) + body
     return tuple(replace_file(IDENTITY_NAME, data))
@@ -106,14 +108,15 @@ def write_identity(disk: Disk, identity: UnitIdentity, version: int = FORMAT_VER
 
 
 def read_identity(disk: Disk) -> UnitIdentity:
-    """Return whose folder it is.
+    """Read and validate the identity file.
 
     Raises:
-        FolderError: No unit was formatted here, or by a newer program.
+        FolderError: The folder is not formatted, or was formatted by a newer version.
         CorruptionError: The file is damaged.
     """
     if IDENTITY_NAME not in disk.names():
-        # Never made anew: a unit that forgot its data would answer EMPTY for what it held.
+        # Never format automatically: a unit that lost its data would report EMPTY for offsets that
+        # it had stored.
         raise FolderError("no storage unit was formatted in this folder")
     data = disk.read(IDENTITY_NAME, 0, disk.size(IDENTITY_NAME))
     if len(data) < _HEADER.size or not data.startswith(_MAGIC):

@@ -23,22 +23,22 @@ from corfu.types import (
 from .state import UnitState
 
 _SILENT_AFTER_INTERVALS = 2
-"""Intervals without an answer before a unit is called silent."""
+"""Ping intervals without a reply before a successor is reported as silent."""
 
 _UNANSWERED_MIN = 8
-"""So many pings in a row must be lost for that: where one in ten is, that is never by chance."""
+"""Consecutive lost pings before a successor is silent: too many for 10 % packet loss to explain."""
 
 _RETRY_FRACTION = 0.2
-"""The part of the interval after which a ping is repeated that has no answer by the usual time."""
+"""Fraction of the ping interval after which an overdue ping is repeated."""
 
 _RTT_DECAY = 0.9
-"""What is left of a slow answer's time with each quicker one."""
+"""Factor by which the peak round-trip time decays with each faster reply."""
 
 _EARLY_FRACTION = 0.2
-"""The part of the time between pings by which one leaves earlier beside something else."""
+"""Fraction of the time between rounds by which a round may start early, to share a wake-up."""
 
 _IDLE_INTERVALS = 20
-"""Intervals between pings while no entry is stored: nobody waits then for one to be forwarded."""
+"""Ping intervals between rounds while the unit is idle, when no client is waiting for a forward."""
 
 
 class _Successor(Struct):
@@ -46,16 +46,17 @@ class _Successor(Struct):
     heard_at: float
     unanswered: int = 0
     pinged_at: float = 0.0
-    """When the first ping was sent that is not answered, or the last one that is."""
+    """Send time of the first unanswered ping, or else of the last answered one."""
     retry_at: float = math.inf
     peak_rtt_s: float = 0.0
-    """How long its slower answers take."""
+    """Decaying maximum of the round-trip time."""
 
 
 class SuccessorMonitor:
-    """Pings each next unit, and says since when one is silent.
+    """Pings the unit's successor in each chain, and reports how long any has been silent.
 
-    A broken link between two units is seen by nobody else: both answer the replicas.
+    No other process can detect a broken link between two units, because both still answer the
+    replicas.
     """
 
     def __init__(
@@ -70,13 +71,13 @@ class SuccessorMonitor:
         self._new_request = new_request
         self._successors: dict[UnitId, _Successor] = {}
         self._next_round_at = math.inf
-        """When to ping all of them next."""
+        """Time of the next round of pings to all successors."""
         self._last_round_at = 0.0
         self._idle = False
         self._timer = timers.add(self._tick, self._deadline)
 
     def on_install(self, now: float) -> None:
-        """Take the next units from a layout just installed; known ones keep their silence."""
+        """Update the successors from a newly installed layout; known ones keep their ping state."""
         before = self._successors
         self._successors = {}
         for position in self._unit_state.chain_positions:
@@ -93,18 +94,18 @@ class SuccessorMonitor:
         self._timer.move()
 
     def _tick(self, now: float) -> list[Effect]:
-        """Ping whom it is time for."""
+        """Send the pings that are due."""
         if now >= self._next_round_at:
             return self._ping_all(now)
         return self._ping([each for each in self._successors.values() if now >= each.retry_at], now)
 
     def ping_if_nearly_due(self, now: float) -> list[Effect]:
-        """Ping if it is almost time: this process has been woken by something else anyway."""
+        """Start the next round early if it is almost due, since the process is awake anyway."""
         early_s = _EARLY_FRACTION * (self._next_round_at - self._last_round_at)
         return [] if now < self._next_round_at - early_s else self._ping_all(now)
 
     def set_idle(self, idle: bool) -> None:
-        """Ping less often from now on, or as often as usual."""
+        """Switch between the idle ping rate and the normal one."""
         if idle == self._idle or not self._successors:
             return
         self._idle = idle
@@ -124,7 +125,7 @@ class SuccessorMonitor:
         for each in units:
             each.retry_at = now + _RETRY_FRACTION * self._interval_s
             if not each.unanswered:
-                # The rest before this ping was no silence.
+                # The idle period before this ping does not count as silence.
                 each.heard_at = max(each.heard_at, now - self._interval_s)
                 each.pinged_at = now
                 each.retry_at += each.peak_rtt_s
@@ -137,7 +138,7 @@ class SuccessorMonitor:
         return min([self._next_round_at, *[each.retry_at for each in self._successors.values()]])
 
     def on_pong(self, message: Pong, sender: Address, now: float) -> None:
-        """Note an answer."""
+        """Record a successor's reply."""
         successor = self._successors.get(message.unit)
         if successor is not None and successor.address == sender:
             if successor.unanswered:
@@ -149,11 +150,11 @@ class SuccessorMonitor:
             self._timer.move()
 
     def silent(self, now: float) -> tuple[SilentUnit, ...]:
-        """Return the next units that do not answer."""
+        """Return the successors that do not answer."""
         limit = _SILENT_AFTER_INTERVALS * self._interval_s
         return tuple(
             SilentUnit(unit, int((now - successor.heard_at) * 1000))
             for unit, successor in self._successors.items()
-            # Counted as well: a process that was stopped has asked nobody meanwhile.
+            # Count pings as well as time: a process that was paused has sent none meanwhile.
             if now - successor.heard_at > limit and successor.unanswered >= _UNANSWERED_MIN
         )

@@ -32,7 +32,7 @@ from .index import StoredEntry
 
 
 class RebuildHandler:
-    """Makes what is held equal to what the leader lists."""
+    """Makes the unit's stored values match those that the leader lists in a Rebuild."""
 
     def __init__(self, context: UnitContext, copies: EntryCopier) -> None:
         self._context = context
@@ -41,15 +41,18 @@ class RebuildHandler:
     def rebuild(
         self, message: Rebuild, sender: Address, now: float, copied: int = 0
     ) -> list[Effect]:
-        """Handle a Rebuild; answered when all of it is durable here."""
+        """Handle a Rebuild, and reply once all its values are durable here.
+
+        `copied` is the number of bytes that were already copied for this message.
+        """
         context = self._context
         store, unit_state = context.store, context.unit_state
         if message.epoch != unit_state.sealed or not unit_state.serving:
             return [Send(sender, WrongEpoch(message.request, unit_state.sealed, Offset(0)))]
-        # Where the unit has a seat its chain has decided with it, and nothing is ever replaced.
+        # Where the unit is already in the chain, its values are decided and are never replaced.
         if any(unit_state.chain_position_of(item.offset) is not None for item in message.items):
             return self._refuse(message, Reason.WRONG_UNIT, sender)
-        # Old chains lie below T of the layout that is installed here, and T below the window.
+        # Old segments lie below T of the installed layout, and T lies below the window end.
         if any(item.offset >= unit_state.window_end for item in message.items):
             return self._refuse(message, Reason.ABOVE_WINDOW, sender)
         if not store.has_junk_room(2 + len(message.items)):
@@ -65,7 +68,7 @@ class RebuildHandler:
         for item in message.items:
             self._apply_item(item, message, wanted)
         if not wanted:
-            # What counts is what is held in the end, whatever was done for it.
+            # Verify the final stored values, regardless of how they were obtained.
             wrong = [item.offset for item in message.items if not self._holds(item)]
             if wrong:
                 context.log(f"a rebuild left {len(wrong)} offsets wrong, the first {wrong[0]}")
@@ -115,7 +118,7 @@ class RebuildHandler:
         return self._context.loads.start(offsets, then)
 
     def _holds(self, item: RebuildItem) -> bool:
-        """Tell whether exactly an item's value is held; nobody holds what was trimmed."""
+        """Return True if the unit stores exactly the item's value, or the offset is trimmed."""
         store, offset = self._context.store, item.offset
         state = store.state(offset)
         if state is not State.DATA:
@@ -143,5 +146,5 @@ class RebuildHandler:
                     value = WantedEntry(offset, item.entry_id, item.digest)
                     wanted.setdefault(item.source, []).append(value)
             case _:
-                # No chain holds anything else; the comparison in the end shows it.
+                # No chain holds any other state; the final verification reports it.
                 pass

@@ -38,7 +38,7 @@ _END_AND_STEP = struct.Struct("<QQ")
 
 
 class RecordKind(enum.IntEnum):
-    """Kinds of journal record of a unit; numbers are for ever."""
+    """Kinds of record in a unit's journal. The numbers are stored and must never change."""
 
     DATA = 1
     JUNK = 2
@@ -60,10 +60,10 @@ OFFSET_KINDS = frozenset(
         RecordKind.CONFIRMED.value,
     }
 )
-"""Kinds whose offset is a place in the log."""
+"""Record kinds whose offset field is a log offset."""
 
 FLAG_TENTATIVE = 1
-"""Of a DATA record: the unit did not know the entry to be durable above when it stored it."""
+"""Flag of a DATA record that was stored before the entry was known to be durable upstream."""
 
 
 def data_record(
@@ -75,25 +75,25 @@ def data_record(
     *,
     tentative: bool = False,
 ) -> JournalRecord:
-    """Return the record of an entry; `digest` is that of its bytes, if it is known."""
+    """Return the record of an entry. `digest` is the digest of its bytes, if already known."""
     flags = FLAG_TENTATIVE if tentative else 0
     return JournalRecord(RecordKind.DATA, flags, offset, epoch, entry_id, entry, digest)
 
 
 def confirmed_record(offsets: Range, step: int, epoch: Epoch) -> JournalRecord:
-    """Return the record that ends the tentative time of every `step`-th offset of `offsets`."""
+    """Return a record that confirms the tentative entry at every `step`-th of `offsets`."""
     fields = _END_AND_STEP.pack(offsets.end, step)
     return JournalRecord(RecordKind.CONFIRMED, 0, offsets.start, epoch, fields, b"")
 
 
 def junk_record(offsets: Range, step: int, epoch: Epoch) -> JournalRecord:
-    """Return the record that makes every `step`-th offset of `offsets`, from its start, junk."""
+    """Return a record that stores junk at every `step`-th of `offsets`, from the first."""
     fields = _END_AND_STEP.pack(offsets.end, step)
     return JournalRecord(RecordKind.JUNK, 0, offsets.start, epoch, fields, b"")
 
 
 def lost_record(lost: Range, epoch: Epoch) -> JournalRecord:
-    """Return the record that says: the sequencer declared this range lost."""
+    """Return the record of a range that the sequencer declared lost."""
     return JournalRecord(
         RecordKind.LOST, 0, lost.start, epoch, _END_AND_STEP.pack(lost.end, 0), b""
     )
@@ -111,7 +111,7 @@ def seal_record(epoch: Epoch, before: Epoch) -> JournalRecord:
 
 
 def clip_range(header: RecordHeader, bound: int) -> RecordHeader:
-    """Shorten a run that an earlier incarnation wrote to the offsets below its bound."""
+    """Clip a JUNK or CONFIRMED range of an earlier incarnation to the offsets below `bound`."""
     if header.kind not in (RecordKind.JUNK, RecordKind.CONFIRMED):
         return header
     offsets, step = range_of(header)
@@ -129,10 +129,10 @@ def trim_record(mark: Offset) -> JournalRecord:
 
 
 def closed_record(closed_until: Offset) -> JournalRecord:
-    """Return the record of closed_until; only spares work at the next restart."""
+    """Return the record of `closed_until`. It only saves work at the next restart."""
     return JournalRecord(RecordKind.CLOSED, 0, closed_until, 0, _ZERO_ID, b"")
 
 
 def frozen_record(epoch: Epoch) -> JournalRecord:
-    """Return the record of a Conflict: the unit takes no new values any more."""
+    """Return the record of a conflict, after which the unit accepts no new values."""
     return JournalRecord(RecordKind.FROZEN, 0, 0, epoch, _ZERO_ID, b"")

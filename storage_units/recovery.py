@@ -1,7 +1,7 @@
-"""From a data folder to a unit's store: what was held before the process began.
+"""Recovery of a unit's store from its data folder at startup.
 
-The journal brings back its records; here they become an index again. A finished journal file with
-a sound index file is not read at all.
+The journal replays its records, from which this module rebuilds the index and the unit state. A
+finished journal file with a valid index file is not read at all.
 """
 
 from __future__ import annotations
@@ -67,16 +67,16 @@ def journal_settings(settings: UnitSettings) -> JournalSettings:
 
 
 def new_unit_state(identity: UnitIdentity) -> UnitState:
-    """Return the standing of a unit that was never sealed."""
+    """Return the state of a unit that has never been sealed."""
     return UnitState(identity.cluster, identity.unit, identity.incarnation, identity.sync)
 
 
 def create_journal(disk: Disk, identity: UnitIdentity, settings: UnitSettings) -> None:
-    """Write the first journal file of a new folder; durable on return.
+    """Durably create the first journal file of a new folder.
 
     Raises:
-        JournalError: The folder holds a journal already.
-        OSError: From the disk.
+        JournalError: The folder already contains a journal.
+        OSError: A disk operation failed.
     """
     unit_state = new_unit_state(identity)
     create(
@@ -93,13 +93,13 @@ def recover_store(
     settings: UnitSettings,
     native: ModuleType | None = None,
 ) -> Store:
-    """Bring back what the unit held; on return all of it is durable.
+    """Recover the unit's store from disk. Everything in the returned store is durable.
 
-    `native` is the compiled module, if its parts are to be used.
+    `native` is the fast-path module, or None to use the Python fallback.
 
     Raises:
-        CorruptionError: The journal cannot be used as it is.
-        OSError: From the disk; recover again, in a new process.
+        CorruptionError: The journal cannot be used in its current state.
+        OSError: A disk operation failed. Retry the recovery in a new process.
     """
     replay = Replayer(disk, identity, native)
     try:
@@ -125,7 +125,7 @@ def recover_store(
 
 
 class Replayer:
-    """Collects records, oldest first."""
+    """Rebuilds a unit's index and state from its journal records, oldest first."""
 
     def __init__(self, disk: Disk, identity: UnitIdentity, native: ModuleType | None) -> None:
         self._disk = disk
@@ -142,17 +142,18 @@ class Replayer:
         self._indexed: set[int] = set()
 
     def skip(self, serial: int) -> bool:
-        """Take a finished file's index file instead of its records, if it is sound."""
+        """Load a finished journal file's index file. Return True if its records can be skipped."""
         name = index_name(serial)
         try:
             data = self._disk.read(name, 0, self._disk.size(name))
         except OSError:
-            # Missing, or unreadable: the journal file itself tells all.
+            # The index file is missing or unreadable, so replay the journal file.
             return False
         identity = self._identity
         index = decode_index(data, serial, identity.unit, identity.incarnation)
         if index is None:
-            # A whole one is from before the unit returned as a new incarnation, and of no use now.
+            # An intact index file that does not decode is from an earlier incarnation: obsolete,
+            # but not damaged.
             if not is_intact(data):
                 self._damage.log(f"{name} is damaged: {journal_name(serial)} is read instead")
             return False
@@ -166,9 +167,9 @@ class Replayer:
         return True
 
     def record(self, place: Location, header: RecordHeader, body: bytes) -> None:
-        """Take one record. See `corfu.journal.recovery.Replay`."""
+        """Apply one record. See `corfu.journal.recovery.Replay`."""
         offset = Offset(header.offset)
-        # Nearly all records are of this kind, and a start waits for each of them.
+        # Checked first: nearly all records are DATA, and each one adds to the startup time.
         if header.kind == _DATA:
             self._replay_data(offset, place, header)
             return
@@ -193,11 +194,11 @@ class Replayer:
                 raise AssertionError("taken above")
 
     def opening(self) -> list[JournalRecord]:
-        """Return what opens a journal file now."""
+        """Return the opening records for a new journal file, from the state replayed so far."""
         return [self._unit_state.state_record()]
 
     def store(self, recovered: Recovered, settings: UnitSettings) -> Store:
-        """Return the store, once all records were taken."""
+        """Return the store, after all records have been replayed."""
         self._load_indexed_names()
         for damage in recovered.damage:
             self._record_damage(damage)
@@ -209,7 +210,7 @@ class Replayer:
         first = max(unit_state.closed_until, unit_state.trim_mark)
         names = {offset: name for offset, name in self._names.items() if offset >= first}
         named = self._damage.offsets
-        # What is trimmed or lost nobody is given any more; as damage it would never end.
+        # Trimmed and lost offsets are never served, so their damage would never be repaired.
         for offset in [o for o in named if o < unit_state.trim_mark or unit_state.is_lost(o)]:
             self._damage.drop(offset)
         return Store(
@@ -240,7 +241,7 @@ class Replayer:
         if offset >= self._unit_state.closed_until:
             self._names[offset] = _name(header)
         if tentative:
-            # All that a recovery reads is durable before the process begins.
+            # Everything that recovery reads is durable before the unit starts serving.
             epoch = Epoch(header.epoch)
             self._tentative[offset] = TentativeEntry(_name(header), epoch, place.serial, -1)
 
@@ -256,16 +257,16 @@ class Replayer:
         return any(offset in range(run.start, run.end, step) for run, step in self._confirmed)
 
     def _suspect_name(self, header: RecordHeader) -> EntryName | None:
-        """Return the name that a bad record's offset is known by to others.
+        """Return the id and digest under which a damaged record is reported to others.
 
-        None for a tentative entry: with a name a reader would take another unit's copy, which may
-        be as tentative, for a held value.
+        Returns None for a tentative entry. Given its id and digest, a reader would accept another
+        unit's copy, which may be tentative too, as the stored value.
         """
         tentative = header.flags & FLAG_TENTATIVE and not self._was_confirmed(Offset(header.offset))
         return None if tentative else _name(header)
 
     def _still_tentative(self) -> dict[Offset, TentativeEntry]:
-        """Return what no later record confirmed, replaced, trimmed or declared lost."""
+        """Return the tentative entries that were not confirmed, replaced, trimmed or lost."""
         found: dict[Offset, TentativeEntry] = {}
         for offset, entry in self._tentative.items():
             if self._index.get(offset) & STATE_MASK != TENTATIVE:
@@ -302,18 +303,19 @@ class Replayer:
             unit_state.epoch_before = Epoch(header.offset)
         elif header.kind == RecordKind.TRIM:
             unit_state.trim_mark = max(unit_state.trim_mark, Offset(header.offset))
-            # A trim mark is never above closed_until, which is journalled lazily.
+            # The trim mark is never above closed_until, which is journalled lazily.
             unit_state.closed_until = max(unit_state.closed_until, unit_state.trim_mark)
         elif header.kind == RecordKind.CLOSED:
             unit_state.closed_until = max(unit_state.closed_until, Offset(header.offset))
-            # Now, and not at the end: a file of small entries has names for 60 MB of memory.
+            # Prune now, not at the end: the names of one file of small entries take 60 MB of
+            # memory.
             first = unit_state.closed_until
             self._names = {known: name for known, name in self._names.items() if known >= first}
         elif header.kind == RecordKind.FROZEN:
             unit_state.frozen = True
 
     def _load_indexed_names(self) -> None:
-        """Take the names in the index files, of records that still count."""
+        """Adopt the entry names from the index files, except those of superseded records."""
         for offset, (cell, name) in self._indexed_names.items():
             if self._index.get(offset) != cell:
                 continue
@@ -324,12 +326,12 @@ class Replayer:
         self._indexed_names.clear()
 
     def _record_damage(self, damage: Damage) -> None:
-        """Take a bad record from before a mark: it was durable, so perhaps acknowledged."""
+        """Record a bad record that precedes a mark: it was durable, and maybe acknowledged."""
         serial = journal_serial(damage.file)
         assert serial is not None
         header = damage.header
         if header is None:
-            # Any offset that seems EMPTY may be it.
+            # The record may belong to any offset that appears EMPTY.
             self._damage.log(
                 f"{damage.file} is damaged at byte {damage.position}: "
                 "what stood there cannot be told"
@@ -343,11 +345,11 @@ class Replayer:
         place = Location(serial, damage.position, record_bytes(header.body_bytes))
         known = self._index.get(header.offset)
         if known and _is_after(known, place):
-            # A sound record came later: it was repaired.
+            # A later intact record has repaired it.
             return
         offset = Offset(header.offset)
         if offset < self._unit_state.trim_mark or self._unit_state.is_lost(offset):
-            # Nobody is given it any more; as damage it would be reported for ever.
+            # The offset is no longer served, and its damage would be reported forever.
             return
         self._damage.log(
             f"{damage.file} is damaged at byte {damage.position}: "
@@ -373,14 +375,15 @@ class Replayer:
             if header.kind != RecordKind.DATA:
                 self._salvage_header(header)
             elif not self._index.get(header.offset):
-                # With a sound record of the offset it is settled: that is what counts.
+                # Only without an intact record of the offset, which would settle it.
                 damage.add(Offset(header.offset), self._suspect_name(header))
                 damage.doubtful.add(Offset(header.offset))
 
     def _salvage_header(self, header: RecordHeader) -> None:
-        """Take what the header alone says of a layout or standing whose body is bad.
+        """Apply the header of a LAYOUT or STATE record whose body is damaged.
 
-        The body needs no repair: a unit serves nothing before the next epoch's layout comes.
+        The body needs no repair, because the unit serves nothing until the next epoch's layout is
+        installed.
         """
         unit_state = self._unit_state
         unit_state.sealed = max(unit_state.sealed, Epoch(header.epoch))

@@ -32,7 +32,7 @@ from .index import JUNK_NAME, StoredEntry
 
 
 class ResolveHandler:
-    """Tells what is held, and takes the leader's verdicts on what is damaged or in doubt."""
+    """Reports stored values, and applies the leader's resolutions of damage and doubt."""
 
     def __init__(self, context: UnitContext, control: ControlHandler, copies: EntryCopier) -> None:
         self._context = context
@@ -40,7 +40,7 @@ class ResolveHandler:
         self._copier = copies
 
     def inspect(self, message: Inspect, sender: Address) -> list[Effect]:
-        """Handle an Inspect, in any epoch: all that is known of up to 1,024 offsets."""
+        """Handle an Inspect, in any epoch: report the state of up to 1,024 offsets."""
         context = self._context
         store, unit_state = context.store, context.unit_state
         if not message.start < message.end <= OFFSET_MAX:
@@ -86,9 +86,10 @@ class ResolveHandler:
         return [Send(sender, inspected)]
 
     def _belongs_to_other_chain(self, offset: Offset) -> bool:
-        """Tell whether an offset counts as damaged only because it lies below closed_until.
+        """Return True if a seemingly damaged offset is not this unit's to report.
 
-        If it is another chain's, there is nothing to say about it.
+        An offset below closed_until without a record counts as damaged, even if another chain
+        stores it.
         """
         store = self._context.store
         if store.index.get(offset) or offset in store.damage.offsets:
@@ -106,10 +107,10 @@ class ResolveHandler:
         return [Send(sender, Refused(message.request, sealed, message.start, reason))]
 
     def resolve(self, message: Resolve, sender: Address, now: float) -> list[Effect]:
-        """Handle a Resolve: settle damage and doubt of this head by the leader's verdicts.
+        """Handle a Resolve: apply the leader's resolutions to offsets of which this is the head.
 
-        Only at the epoch that the restart caused, sealed and installed: then no forward or fill
-        of an older epoch is under way that could still change what the other units answered.
+        The epoch that followed the restart must be sealed and installed. By then no forward or fill
+        from an older epoch is in flight that could change what the other units reported.
         """
         context = self._context
         unit_state = context.unit_state
@@ -117,8 +118,9 @@ class ResolveHandler:
             return [Send(sender, WrongEpoch(message.request, unit_state.sealed, Offset(0)))]
         if any(not self._is_head_for(item.offset) for item in message.items):
             return self._control.refuse(message, Reason.WRONG_UNIT, sender)
-        # A verdict is about what was granted before this epoch. It opens no way either to offsets
-        # that nobody was granted: the local tail would look as if the sequencer lost its state.
+        # A resolution concerns an offset granted before this epoch. It must not write an offset
+        # that was never granted: the local tail would then suggest that the sequencer had lost its
+        # state.
         if any(item.offset >= unit_state.window_end for item in message.items):
             return self._control.refuse(message, Reason.ABOVE_WINDOW, sender)
         if not context.store.has_order_room(1 + len(message.items)):
@@ -129,7 +131,7 @@ class ResolveHandler:
             if reason is not None:
                 return self._control.refuse(message, reason, sender)
         if wanted:
-            # One source after the other; the rest when the message is handled anew.
+            # Copy from one source at a time. The others follow when the message is handled again.
             source, values = next(iter(wanted.items()))
             return self._copier.start(
                 message.request,
@@ -141,8 +143,8 @@ class ResolveHandler:
                 reserve=True,
             )
         if message.all_known:
-            # Every sound value of the chain is here now, so what could not be named was one of
-            # them, or was never acknowledged.
+            # This unit now has every intact value of the chain, so an unidentified record was
+            # either one of them or never acknowledged.
             context.store.settle_unknown()
         doubt = self._control.in_doubt()
         resolved = Resolved(message.request, unit_state.unit, unit_state.incarnation, doubt)
@@ -155,7 +157,7 @@ class ResolveHandler:
     def _apply_resolution(
         self, item: Resolution, message: Resolve, wanted: dict[Address, list[WantedEntry]]
     ) -> Reason | None:
-        """Apply one verdict, or note what must be copied for it; returns why it cannot be."""
+        """Apply one resolution, or add its entry to `wanted`. Return a refusal reason or None."""
         context = self._context
         store, offset = context.store, item.offset
         state = store.state_at_head(offset)
@@ -166,8 +168,8 @@ class ResolveHandler:
             case State.LOST:
                 store.put_lost([Range(offset, Offset(offset + 1))])
             case State.EMPTY:
-                # Below closed_until it was decided, so it cannot have been empty. And what is
-                # sound here is the head's decision, which nobody else's EMPTY can undo.
+                # An offset below closed_until was decided, so it cannot have been empty. An intact
+                # value here is the head's decision, which EMPTY at other units cannot undo.
                 if not intact and offset >= context.unit_state.closed_until:
                     store.settle_empty(offset)
             case State.JUNK:

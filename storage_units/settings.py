@@ -1,4 +1,4 @@
-"""Settings of one storage unit: sizes, bounds and intervals, checked once, when they are made."""
+"""Settings of a storage unit: sizes, limits and intervals, validated on construction."""
 
 from __future__ import annotations
 
@@ -11,105 +11,109 @@ from corfu.types import Address
 from .index import FILE_BYTES_MAX
 
 JOURNAL_MB = (4, 8, 16, 32, 64, 128)
-"""How long journal files can be made by an option of the commands, in MiB."""
+"""Journal file sizes that the command-line options accept, in MiB."""
 
 JOURNAL_MB_DEFAULT = 32
 
 
 class UnitSettings(Struct, frozen=True, kw_only=True):
-    """How one storage unit runs. Every bound holds per process."""
+    """Configuration of one storage unit. All limits are per process."""
 
     journal_file_bytes: int = JOURNAL_MB_DEFAULT << 20
     """Length of one journal file, at most 128 MiB; also the reserve that writes leave untouched."""
 
     spares_wanted: int = 2
-    """Empty journal files kept ready: one is the reserve, so fewer than 2 stops writes."""
+    """Empty journal files kept ready. One is the reserve, so writes need at least 2."""
 
     cache_bytes_max: int = 64 << 20
-    """Entries kept in memory for tailing readers, the newest first."""
+    """Size of the cache of the newest entries, which serves tailing readers."""
 
     backlog_bytes_max: int = 64 << 20
     """Entries admitted and not yet durable; above it Writes and Forwards are answered BUSY."""
 
     names_loaded_max: int = 65536
-    """Ids and digests, read back from disk for old offsets, that are kept: at least `HELD_MAX`, or
-    an Inspect of so many offsets would read them for ever."""
+    """Size of the cache of entry ids and digests that were read from disk for old offsets.
+
+    Must be at least `HELD_MAX`, or an Inspect of that many offsets would reread them forever.
+    """
 
     turn_us: int = WorkLimits().turn_us
     """Budget for bulk work in one turn of the event loop, in estimated microseconds."""
 
     queued_max: int = WorkLimits().queued_max
-    """Requests of one kind that wait for their turn; further ones must be retransmitted."""
+    """Maximum queued requests of one kind. Further requests must be retransmitted."""
 
     loads_max: int = WorkLimits().loads_max
-    """Requests of one kind that read from disk at once. Further reads are queued; further writes,
-    fills and rebuilds that need the disk are answered BUSY."""
+    """Maximum requests of one kind that read from disk concurrently.
+
+    Further reads are queued. Further writes, fills and rebuilds that need the disk get BUSY.
+    """
 
     parked_max: int = 4096
-    """Reads held until a value comes; above it they are answered at once."""
+    """Maximum Reads parked until a value arrives. Further Reads are answered immediately."""
 
     park_s_max: float = 60.0
-    """Longest that a Read is held, whatever it asks for."""
+    """Maximum time that a Read stays parked, whatever wait it requests."""
 
     copies_max: int = 64
-    """Fills and repairs that wait for values from another unit; the oldest gives way."""
+    """Maximum fills and repairs waiting for entries from another unit. The oldest is evicted."""
 
     copy_s_max: float = 10.0
-    """After that such a wait is given up, unanswered; the asker owns the retry."""
+    """Timeout of such a wait. No reply is sent; the requester must retry."""
 
     offers: bool = True
     """Whether the unit accepts fan-out writes (docs/reference/protocol.md)."""
 
     parallel_persist: bool = True
-    """Entries are forwarded before their own fsync, so that a chain costs one fsync time.
+    """Whether entries are forwarded before the local fsync, so that a chain's fsyncs overlap.
 
-    Not with `SyncMode.OS`, where there is no fsync to wait for.
+    Has no effect with `SyncMode.OS`, where there is no fsync to wait for.
     """
 
     fill_offsets_max: int = 16384
-    """Most offsets of the chain that one Fill settles; the asker goes on from there."""
+    """Maximum offsets of the chain that one Fill settles. The requester continues from there."""
 
     read_offsets_max: int = 4096
-    """Most offsets of the chain that one Read looks at."""
+    """Maximum offsets of the chain that one Read examines."""
 
     ping_interval_s: float = 0.25
-    """How often the next unit of each chain is pinged."""
+    """Interval between pings to the successor in each chain."""
 
     housekeeping_s: float = 0.05
-    """How often finished journal files are looked after while there is something to do."""
+    """Interval between housekeeping passes over finished journal files, while work is pending."""
 
     housekeeping_idle_s: float = 0.25
-    """The same while there is nothing, but entries come or the disk has not much room."""
+    """Housekeeping interval when no work is pending, but entries arrive or disk space is low."""
 
     housekeeping_rest_s: float = 1.0
-    """The same while nothing comes: an idle unit should cost nothing."""
+    """Housekeeping interval when no entries arrive, so that an idle unit uses almost no CPU."""
 
     register_s: float = 1.0
-    """How long one replica may take to acknowledge a registration before the next is asked."""
+    """Time to wait for one replica to acknowledge a registration before trying the next."""
 
     register_again_s: float = 30.0
-    """How long an acknowledged registration is believed."""
+    """Time after which an acknowledged registration is renewed."""
 
     unprobed_s: float = 2.0
-    """A unit that no replica has probed for so long asks whether it was left out of the layout."""
+    """Time without any probe after which the unit asks whether it was dropped from the layout."""
 
     undropped_s: float = 60.0
-    """So long a unit that may not serve waits to be dropped before it tells the operator."""
+    """Time that a unit that must not serve waits to be dropped before it alerts the operator."""
 
     scrub_bytes_s: float = 4e6
-    """How fast all records are read again and checked, in the background."""
+    """Rate of the background scrub, which rereads and verifies all records, in bytes per second."""
 
     scrub_rest_s: float = 3600.0
-    """How long after such a pass the next one begins."""
+    """Pause between background scrub passes."""
 
     scrub_asked_bytes_s: float = 64e6
-    """How fast that goes when somebody asked for it (`corfu scrub`)."""
+    """Rate of a scrub requested with `corfu scrub`, in bytes per second."""
 
     sequencers: tuple[Address, ...] = ()
-    """Replicas to register with before the first layout names them."""
+    """Replicas to register with until the first layout lists them."""
 
     advertise: Address | None = None
-    """Where others find the unit, if that is not where it listens."""
+    """Address at which others reach the unit, if it differs from the listen address."""
 
     link: LinkSettings = field(default_factory=LinkSettings)
 

@@ -1,6 +1,6 @@
-"""What a unit stands for: its identity, epoch, layout and marks, and the roles they give it.
+"""The state of a storage unit: its identity, epoch, layout, marks and chain positions.
 
-No rule about single offsets lives here; that is the store's and the handlers'.
+Rules about individual offsets belong to the store and the handlers.
 """
 
 from __future__ import annotations
@@ -27,10 +27,11 @@ from .records import RecordKind
 
 
 class ChainPosition(Struct, frozen=True):
-    """The unit's place in one chain of one segment of one layout.
+    """The unit's position in one chain of one segment of a layout.
 
-    A request keeps the seat that admitted it to its end: forwards and replies follow it,
-    whatever is sealed or installed meanwhile.
+    The chain stores the offsets in `[start, end)` for which `offset % step == residue`. A request
+    keeps the position under which it was admitted: its forwards and replies use that position, even
+    if another epoch is sealed or installed meanwhile.
     """
 
     start: Offset
@@ -40,12 +41,12 @@ class ChainPosition(Struct, frozen=True):
     chain: tuple[Unit, ...]
     index: int
     previous: Address | None
-    """Address of the unit before; None at the head."""
+    """Address of the predecessor; None at the head."""
     next: Address | None
-    """Address of the unit after; None at the tail unit."""
+    """Address of the successor; None at the tail unit."""
 
     def holds(self, offset: Offset) -> bool:
-        """Tell whether `offset` belongs to this chain in this segment."""
+        """Return True if `offset` belongs to this chain in this segment."""
         return (
             self.start <= offset
             and (self.end is None or offset < self.end)
@@ -64,7 +65,10 @@ class ChainPosition(Struct, frozen=True):
 def chain_positions_of(
     layout: Layout, id_: UnitId, incarnation: Incarnation
 ) -> tuple[ChainPosition, ...]:
-    """Return the unit's seats, ascending; () if the layout knows another incarnation of it."""
+    """Return the unit's chain positions in a layout, in ascending order of offset.
+
+    The result is empty if the layout omits the unit or lists another incarnation of it.
+    """
     units = {unit.id: unit for unit in layout.units}
     own = units.get(id_)
     if own is None or own.incarnation != incarnation:
@@ -99,7 +103,7 @@ def _chain_position(
 
 
 class _StoredState(Struct, frozen=True):
-    """The small state as it opens each journal file."""
+    """Body of the STATE record that opens each journal file."""
 
     sealed: Epoch
     epoch_before: Epoch
@@ -116,10 +120,10 @@ _START = Offset(0)
 
 
 class UnitState(Struct):
-    """The unit's small state: all that is not about a single offset. Owned by one unit.
+    """All state of one unit that does not concern an individual offset.
 
-    `layout` may be of an epoch below `sealed`: then nothing is served, and it only tells whom
-    the unit knew.
+    `layout` may be from an epoch below `sealed`. The unit then serves nothing, and the layout only
+    records which peers it knew.
     """
 
     cluster: ClusterId
@@ -135,18 +139,19 @@ class UnitState(Struct):
     lost: list[Range] = field(default_factory=list)
     frozen: bool = False
     recovered_epoch: Epoch = _NO_EPOCH
-    """The epoch this process was sealed for when it started; 0 in a fresh folder."""
+    """The sealed epoch when this process started; 0 in a newly formatted folder."""
     served: bool = False
-    """An epoch newer than `recovered_epoch` was sealed and installed since the start."""
+    """Whether an epoch newer than `recovered_epoch` has been sealed and installed."""
     chain_positions: tuple[ChainPosition, ...] = ()
 
     @property
     def serving(self) -> bool:
-        """Data requests of exactly the sealed epoch are served.
+        """Whether the unit serves data requests, which must be of exactly the sealed epoch.
 
-        Rule `restart-waits-for-epoch`: what it answered before it stopped may have been more than
-        it now holds (a restored old folder, a lost end of the journal). In a newer epoch the leader
-        has compared what the chain's units hold, and no message of the old epoch is obeyed.
+        Rule `restart-waits-for-epoch`: a restarted unit may hold less than it acknowledged before
+        it stopped, because an old folder was restored or the end of the journal was lost. By the
+        next epoch the leader has compared the contents of the chain's units, and messages of the
+        old epoch are refused.
         """
         return (
             self.layout is not None
@@ -156,7 +161,7 @@ class UnitState(Struct):
 
     @property
     def installed(self) -> bool:
-        """The sealed epoch's layout is here."""
+        """Whether the layout of the sealed epoch is installed."""
         return self.layout is not None and self.layout.epoch == self.sealed
 
     @property
@@ -165,7 +170,7 @@ class UnitState(Struct):
         return self.recovered_epoch > 0 and not self.served
 
     def install_layout(self, layout: Layout) -> None:
-        """Take the layout of the sealed epoch, and the seats that it gives."""
+        """Install the layout of the sealed epoch, and compute the unit's chain positions."""
         self.layout = layout
         self.chain_positions = chain_positions_of(layout, self.unit, self.incarnation)
         self.window_end = max(self.window_end, layout.first_offset)
@@ -174,22 +179,22 @@ class UnitState(Struct):
 
     @property
     def step(self) -> int:
-        """How far apart the offsets lie that the unit gets now, as far as it knows."""
+        """The distance between the unit's offsets in the newest known segment; 1 if unknown."""
         open_segment = None if self.layout is None else self.layout.segments[-1]
         return max(1, len(open_segment.chains)) if open_segment is not None else 1
 
     def chain_position_of(self, offset: Offset) -> ChainPosition | None:
-        """Return the seat for one offset in the installed layout, None if it has none."""
+        """Return the unit's position in the chain that stores `offset`, or None."""
         for position in reversed(self.chain_positions):
             if position.start <= offset:
                 return position if position.holds(offset) else None
         return None
 
     def chain_position_of_range(self, start: Offset, end: Offset) -> ChainPosition | None:
-        """Return the seat in the one segment that holds `[start, end)`, None if it has none.
+        """Return the unit's chain position in the segment that contains `[start, end)`.
 
-        A unit stands in at most one chain of a segment, so the asked unit tells which chain's
-        offsets are meant.
+        Returns None if there is no such position. A unit is in at most one chain per segment, so
+        the recipient of a request determines which chain's offsets the range refers to.
         """
         for position in reversed(self.chain_positions):
             if position.start <= start:
@@ -197,18 +202,18 @@ class UnitState(Struct):
         return None
 
     def is_lost(self, offset: Offset) -> bool:
-        """Tell whether the sequencer declared this offset lost."""
+        """Return True if the sequencer declared this offset lost."""
         return self.lost_until(offset) > offset
 
     def lost_until(self, offset: Offset) -> Offset:
-        """Return the end of the lost range that holds `offset`; `offset` itself if none does."""
+        """Return the end of the lost range that contains `offset`, or else `offset` itself."""
         if not self.lost:
             return offset
         index = bisect_right(self.lost, Range(offset, Offset(2**64))) - 1
         return max(offset, self.lost[index].end) if index >= 0 else offset
 
     def add_lost(self, lost: Range) -> bool:
-        """Note a lost range; False if it was known."""
+        """Record a lost range. Return False if it is already known or trimmed."""
         lost = Range(max(lost.start, self.trim_mark), lost.end)
         if lost.start >= lost.end:
             return False
@@ -225,7 +230,7 @@ class UnitState(Struct):
         return True
 
     def state_record(self) -> JournalRecord:
-        """Return the record that opens each journal file."""
+        """Return the STATE record that opens each journal file."""
         self.lost = [known for known in self.lost if known.end > self.trim_mark]
         stored = _StoredState(
             self.sealed,
@@ -242,10 +247,10 @@ class UnitState(Struct):
         )
 
     def merge_state_record(self, body: bytes) -> None:
-        """Take over what an opening record says, where it is newer.
+        """Merge the body of a STATE record into this state, keeping the newer of each value.
 
         Raises:
-            WireError: The body is none of ours.
+            WireError: The body is not a valid STATE record.
         """
         stored = schema.unpack(_StoredState, body)
         if stored.sealed > self.sealed:
@@ -262,7 +267,7 @@ class UnitState(Struct):
             self.add_lost(lost)
 
     def restart(self) -> None:
-        """Note that a process begins with this standing: it serves nothing of this epoch."""
+        """Mark the state as recovered at startup, so that the sealed epoch is not served."""
         self.recovered_epoch = self.sealed
         self.served = False
         if self.layout is not None:

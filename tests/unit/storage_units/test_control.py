@@ -96,7 +96,7 @@ def test_seal_is_journalled_and_tells_what_is_held(bench: Bench) -> None:
         (Block(0, bytes(bitmap), digest, ()),),
         doubt=False,
     )
-    # Ordered behind the pending Write at 5, which it lists.
+    # The reply is ordered after the pending Write at offset 5, which it lists.
     assert bench.effects(message, LEADER) == [Persist(), Send(LEADER, sealed, ordered=True)]
 
 
@@ -200,7 +200,7 @@ def test_layout_with_another_incarnation_gives_no_role() -> None:
 
 def test_trim_goes_no_further_than_closed_until(bench: Bench) -> None:
     bench.maintain()
-    # The restart has left a file of its own to be freed.
+    # The restart has left one journal file to free.
     freed = _freed(bench, 0).freed_files
     message = bench.trim_message(50, 20)
     own = unit_value(1)
@@ -221,7 +221,7 @@ def test_trim_frees_whole_journal_files(bench: Bench) -> None:
     before = bench.disk.names()
     answer = bench.reply(bench.trim_message(60, 60), LEADER)
     assert isinstance(answer, Trimmed)
-    # Released: freed only when the mark, and that they are released, is durable.
+    # The files are released, but are freed only once the trim mark and the release are durable.
     assert (answer.freed_files, answer.freed_bytes, answer.freeing) == (0, 0, True)
     freed = _freed(bench, 60)
     bench.maintain()
@@ -232,7 +232,7 @@ def test_trim_frees_whole_journal_files(bench: Bench) -> None:
 
 
 def _freed(bench: Bench, mark: int) -> Trimmed:
-    """Let an idle unit free what it can; return its last answer."""
+    """Let an idle unit free all the files that it can, and return its last reply."""
     for _ in range(20):
         bench.mark()
         answer = bench.reply(bench.trim_message(mark, mark), LEADER)
@@ -259,7 +259,7 @@ def test_trim_that_frees_no_whole_file_says_so_at_once(bench: Bench) -> None:
 def test_trim_of_more_than_one_step_goes_on_freeing(
     bench: Bench, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Cells are forgotten in steps, so that requests get their turn: till then it says freeing."""
+    """Index cells are dropped in steps, between requests. Until then `freeing` is reported."""
     monkeypatch.setattr(store, "_RECLAIM_BLOCKS", 1)
     tail = 4 * BLOCK_OFFSETS
     for offset in range(0, tail, 64):
@@ -297,7 +297,7 @@ def test_next_unit_is_pinged_and_its_silence_reported() -> None:
     bench.give(Pong(ping.message.request, UnitId(2)), second)
     bench.now = 0.8
     assert probed(bench).silent == ()
-    # A process that was stopped meanwhile has asked nobody: silence is counted in pings.
+    # A paused process has sent no pings, so elapsed time alone is not silence.
     bench.now = 2.0
     assert probed(bench).silent == ()
     for _ in range(8):
@@ -306,13 +306,13 @@ def test_next_unit_is_pinged_and_its_silence_reported() -> None:
     bench.now = 2.4
     (silent,) = probed(bench).silent
     assert silent == SilentUnit(UnitId(2), pytest.approx(1850, abs=1))
-    # An answer from elsewhere proves nothing.
+    # A reply from another address is ignored.
     bench.give(Pong(ping.message.request, UnitId(2)), Address("10.0.0.9", 1))
     assert probed(bench).silent
 
 
 def pings(bench: Bench, until: float, *, answered: bool = True) -> list[float]:
-    """Probe four times a second, as a leader does; returns when the next unit was pinged."""
+    """Probe four times a second, like a leader. Return the times of pings to the successor."""
     second, found = unit_value(2).address, []
     while bench.now < until:
         bench.now = round(bench.now + 0.05, 3)
@@ -352,7 +352,7 @@ def test_lost_pings_are_repeated_at_once_and_it_takes_many_to_call_a_unit_silent
     assert probed(bench).silent == ()
     asked += pings(bench, asked[0] + 0.5, answered=False)
     (silent,) = probed(bench).silent
-    # The pause before the first of them was no silence.
+    # The idle period before the first lost ping does not count as silence.
     assert silent.silent_ms == pytest.approx(1000 * (bench.now - asked[0] + 0.25), abs=1)
 
 

@@ -1,4 +1,4 @@
-"""A head that lacks old entries which nothing can name: it says so, until they are copied."""
+"""A head that lacks old entries and has no record of them reports doubt until they are copied."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def written(chain: tuple[int, ...]) -> Chain:
 
 
 def lose_file_of(bench: Bench, offset: int) -> set[int]:
-    """Remove the journal file that holds an offset; returns all offsets that were in it."""
+    """Remove the journal file that contains an offset, and return all offsets that were in it."""
     index = bench.unit.store.index
     serial = index.get(offset) >> SERIAL_AT
     lost = {other for other in range(40) if index.get(other) >> SERIAL_AT == serial}
@@ -49,7 +49,7 @@ def test_head_names_what_it_lacks_below_closed_until() -> None:
     assert not head.unit.store.damage.unknown
     assert set(head.unit.store.damage.offsets) == lost
     assert in_doubt(head)
-    # The file is released by now: a later process sees no damage, and still what is lacking.
+    # The file has been released, so a later process sees no damage but still finds the gaps.
     head.commit()
     head.mark()
     head.start()

@@ -1,4 +1,4 @@
-"""What a unit is after a crash: nothing acknowledged is gone, and doubt is never EMPTY."""
+"""Crash recovery of a unit: acknowledged data survives, and a doubtful offset is never EMPTY."""
 
 from __future__ import annotations
 
@@ -58,7 +58,7 @@ def serving(id_: int = 1, settings: UnitSettings = ROOMY) -> Bench:
 
 
 def again(bench: Bench, epoch: int = 2, first_offset: int = 1000) -> Bench:
-    """Restart and make a new epoch of the same chain."""
+    """Restart the unit and start a new epoch with the same chain."""
     bench.start()
     bench.epoch(layout(epoch, [1], first_offset=first_offset))
     return bench
@@ -106,7 +106,7 @@ def test_restarted_unit_serves_nothing_before_a_newer_epoch() -> None:
     assert probed(bench).restarted
     message = write(0, 1)
     assert bench.reply(message) == WrongEpoch(message.request, Epoch(1), Offset(0))
-    # The same Seal, and its layout, again: its epoch is not served again.
+    # Repeating the Seal and the Install does not make the unit serve that epoch again.
     again_sealed = bench.seal(1)
     assert isinstance(again_sealed, Sealed)
     assert again_sealed.epoch_before == 0
@@ -163,7 +163,7 @@ def test_restored_folder_of_an_older_epoch_tells_its_epoch() -> None:
 
 @pytest.mark.rule("old-folder-not-sealed")
 def test_restored_folder_is_never_sealed_forward_however_often_it_is_asked() -> None:
-    """A seal that raised its epoch would make the next one look as if nothing were lost."""
+    """If a seal raised the epoch, the next seal could not detect the data loss."""
     bench = serving()
     old = bench.disk.copy()
     bench.epoch(layout(5, [1]))
@@ -177,7 +177,7 @@ def test_restored_folder_is_never_sealed_forward_however_often_it_is_asked() -> 
 
 @pytest.mark.rule("seal-for-one-process")
 def test_seal_meant_for_the_process_before_is_refused() -> None:
-    """Late, and with the Install after it, it would make a new head of an old copy of a folder."""
+    """A late Seal and its Install would otherwise make an old copy of a folder the head."""
     bench = Bench.fresh(1, ROOMY)
     old = bench.disk.copy()
     late = bench.seal_message(1)
@@ -246,9 +246,9 @@ def test_bad_record_is_damaged_and_named_never_empty(mark: bool) -> None:
     assert isinstance(inspected, Inspected)
     assert inspected.offsets[0].state is State.DAMAGED
     assert inspected.offsets[0].entry_id == entry_id(1)
-    # Before a mark it was durable once; after the last one it may never have been.
+    # A record before a mark was durable; one after the last mark may never have been.
     assert inspected.offsets[0].doubtful is not mark
-    # And so it stays, until it is settled.
+    # The damage survives restarts until it is resolved.
     bench.start()
     assert bench.unit.store.state(Offset(3)) is State.DAMAGED
 
@@ -271,20 +271,20 @@ def test_named_doubt_settled_as_empty_is_forgotten_for_good() -> None:
 
 
 def test_file_that_was_held_for_a_doubt_is_given_back_once() -> None:
-    """A second start finds the doubt in a file that only the first one wrote; it needs no more."""
+    """A second start finds the doubt in a file written by the first, and retains no other file."""
     bench = damaged(mark=False)
     bench.start()
     bench.epoch(layout(2, [1], first_offset=1000))
     item = Resolution(Offset(3), State.EMPTY, JUNK_ID, Digest(0), None)
     bench.give(resolve(item), LEADER)
-    # Before anybody has looked after the files.
+    # The doubt was resolved before any housekeeping.
     bench.maintain()
     bench.start()
     assert bench.unit.store.state_at_head(Offset(3)) is State.EMPTY
 
 
 def doubtful_head() -> Bench:
-    """A head whose last batch lost a whole record header: no telling which offset it was."""
+    """Return a head whose last batch lost a whole record header, so its offset is unknown."""
     bench = serving()
     bench.give(write(0, 1))
     bench.give(write(3, 2, entry=b"precious" * 20))
@@ -306,7 +306,7 @@ def test_head_in_unnamed_doubt_answers_damaged_below_the_next_first_offset() -> 
     assert states(bench, 0, 20) == {0: State.DATA} | dict.fromkeys(range(1, 10), State.DAMAGED)
     message = fill(5, epoch=2)
     assert bench.reply(message) == Refused(message.request, Epoch(2), Offset(5), Reason.DAMAGED)
-    # Offsets of the new epoch cannot be it.
+    # The damaged record cannot belong to an offset of the new epoch.
     assert not isinstance(bench.reply(write(10, 9, epoch=2)), Refused)
 
 
@@ -349,7 +349,7 @@ def test_later_unit_in_doubt_is_repaired_by_the_forwarded_value() -> None:
     bench.start()
     bench.epoch(layout(2, [1, 2], first_offset=3))
     assert states(bench, 0, 10)[3] is State.DAMAGED
-    # It is not the head for it: no new epoch is called for.
+    # The unit is not the head for the offset, so no new epoch is needed.
     assert not probed(bench).doubt
     bench.give(forward(replace(first, epoch=Epoch(2))), head)
     assert states(bench, 0, 10)[3] is State.DATA
@@ -443,7 +443,7 @@ def test_damage_nobody_can_name_keeps_its_file_from_being_indexed_until_settled(
 
 
 def test_index_file_waits_for_a_repair_that_is_not_durable() -> None:
-    """Else, after a power cut, neither the damaged record nor the repaired one would be found."""
+    """Otherwise a power cut could lose both the damaged record and its repair."""
     bench = Bench.fresh(2, UnitSettings(journal_file_bytes=16384))
     bench.epoch(layout(1, [1, 2]))
     head = unit_value(1).address
@@ -465,7 +465,7 @@ def test_index_file_waits_for_a_repair_that_is_not_durable() -> None:
 
 
 def test_index_file_waits_for_a_trim_that_is_not_durable() -> None:
-    """Else, after a power cut, what it was to trim would be gone and the mark as well."""
+    """Otherwise a power cut could lose both the trimmed entries and the trim mark."""
     bench = Bench.fresh(1, UnitSettings(journal_file_bytes=16384))
     bench.epoch(layout(1, [1]))
     for offset in range(30):
@@ -551,7 +551,7 @@ def test_random_crashes_lose_nothing_committed_and_show_nothing_false(seed: int)
 
 
 def crash(bench: Bench, rng: random.Random) -> None:
-    """Let the process die in the middle of its last commit, then in its recovery, now and then."""
+    """Crash the process during its last commit, and sometimes again during recovery."""
     bench.disk.rng = rng
     bench.disk.crash_in = rng.randrange(4)
     with contextlib.suppress(Crash):
@@ -567,7 +567,7 @@ def crash(bench: Bench, rng: random.Random) -> None:
 
 
 def settle(bench: Bench, epoch: int, offset: int) -> None:
-    """What was never committed may be there, be gone, or be in doubt: settle it as empty."""
+    """Resolve doubtful offsets as EMPTY. Uncommitted entries may be present, absent or in doubt."""
     named = sorted(bench.unit.store.damage.offsets)
     items = tuple(Resolution(o, State.EMPTY, JUNK_ID, Digest(0), None) for o in named)
     assert all(o >= offset for o in named)
