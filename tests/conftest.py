@@ -1,4 +1,4 @@
-"""What holds for every test."""
+"""Pytest configuration shared by all tests."""
 
 from __future__ import annotations
 
@@ -13,25 +13,23 @@ from hypothesis.internal.conjecture import providers
 from tests.size import some
 
 _COMPUTES = ("sim", "crash", "exhaustive", "fuzz", "planted")
-"""Folders whose tests take seconds of a processor each, and never wait."""
+"""Folders whose tests are CPU-bound: each takes seconds of CPU time and never waits."""
 
 _SIZED = {"SIZE", "explore", "some", "sized"}
-"""What a module of those has that tries more or less (`tests/size.py`)."""
+"""Names that indicate that a test module in those folders scales with `tests/size.py`."""
 
 
 def pytest_configure() -> None:
-    """Make every process of the tests alike, however it was started and whatever it has imported.
+    """Make test processes behave the same, however they were started and whatever they import.
 
-    A shell starts a job in the background with SIGINT ignored, which every process inherits: Ctrl-C
-    is to be heard by us and by what we start.
-
-    Hypothesis mixes constants of all modules that are imported so far into its examples, so which
-    tests ran before in a process decided what a `derandomize`d one tried, and whether it found
-    its planted bug.
+    A shell starts a background job with SIGINT ignored, and every child inherits that, but the
+    tests and their children must receive Ctrl-C. Hypothesis mixes constants from all imported
+    modules into its examples, so earlier tests would affect what a `derandomize`d test tries, and
+    whether it finds its planted bug.
     """
     if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
         signal.signal(signal.SIGINT, signal.default_int_handler)
-    # A busy machine is no reason to fail, and whatever a run finds the next one finds again.
+    # A busy machine must not fail a test, and every failure must be reproducible.
     settings.register_profile(
         "tests", deadline=None, derandomize=True, database=None, max_examples=some(100)
     )
@@ -41,13 +39,13 @@ def pytest_configure() -> None:
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    """Spread over processes, begin with what takes long: nobody is left alone with it at the end.
+    """Order the tests for a parallel run, slowest first, so that workers finish together.
 
-    What mostly waits (real processes) goes beside what computes, or either the processors idle or
-    the waiting becomes longer than it need be. One process keeps the order of the files.
+    Tests that mostly wait for real processes are interleaved with CPU-bound ones, which keeps the
+    CPUs busy without overloading them. A serial run keeps the file order.
 
-    Who shares a cluster with the rest of a file goes to one process: each other one would start a
-    cluster of its own, and a new one whenever it had been to another file.
+    Tests that share a file's cluster go to one worker. Otherwise each worker would start its own
+    cluster, and start it again after running a test from another file.
     """
     for item in items:
         campaign = isinstance(item, pytest.Function) and item.path.parent.name in _COMPUTES
@@ -71,7 +69,7 @@ def _shares_with_its_file(item: pytest.Function) -> bool:
 
 
 def _merged(one: Sequence[pytest.Item], other: Sequence[pytest.Item]) -> list[pytest.Item]:
-    """Return the items of both in their orders, spread evenly through each other."""
+    """Interleave two lists evenly, preserving the order of each."""
     fewer, more = sorted((one, other), key=len)
     each = max(1, -(-len(more) // max(1, len(fewer))))
     parts = (more[at : at + each] for at in range(0, len(more), each))
@@ -81,7 +79,7 @@ def _merged(one: Sequence[pytest.Item], other: Sequence[pytest.Item]) -> list[py
 
 @pytest.fixture(autouse=True)
 def _signals_restored() -> Iterator[None]:
-    """Put signal handlers back: a server run in-process leaves those of its event loop."""
+    """Restore the signal handlers, which a server that runs in-process leaves changed."""
     numbers = (signal.SIGINT, signal.SIGTERM)
     before = [signal.getsignal(number) for number in numbers]
     yield
@@ -90,7 +88,7 @@ def _signals_restored() -> Iterator[None]:
 
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
-    """Print what tests have counted (the property `figures`), for docs/evidence.md."""
+    """Print the counts that tests have recorded in the property `figures`, for docs/evidence.md."""
     counted = [
         (report.nodeid, value)
         for report in terminalreporter.getreports("passed")

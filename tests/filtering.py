@@ -1,4 +1,4 @@
-"""Entries of streams made and written by hand, so that tests can leave holes and need no names."""
+"""Builds and writes stream entries directly, so that tests can leave holes and use raw ids."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from corfu.types import State
 
 
 def entry_of(*streams, slot=0, size=1):
-    """Return an entry with a record for each of the streams; without any, one of no stream."""
+    """Return an entry with one record per stream, or an entry without a stream if none is given."""
     headers = encode_headers([Label(stream, slot) for stream in streams]) if streams else b""
     return encode_entry([bytes(size)] * max(1, len(streams)), 0, headers)
 
@@ -45,7 +45,7 @@ async def put(log, entry, grant=None):
 
 
 class Seen:
-    """What a scan or a follower has given so far."""
+    """The results that a scan or a follower has yielded so far."""
 
     def __init__(self):
         self.values = []

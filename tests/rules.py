@@ -1,6 +1,6 @@
-"""`make rules`: prints which tests hold each rule of docs/reference/protocol.md.
+"""`make rules`: prints the tests that cover each rule of docs/reference/protocol.md.
 
-A test says itself which ones: `@pytest.mark.rule("head-decides")`.
+A test declares its rules with a marker: `@pytest.mark.rule("head-decides")`.
 """
 
 from __future__ import annotations
@@ -20,19 +20,19 @@ def section() -> str:
 
 
 def rules() -> list[tuple[str, str]]:
-    """Return name and words of each rule, in the order of the document."""
+    """Return the name and text of each rule, in document order."""
     row = r"^\| ([^|]+) \| ([^|]+) \| [^|]+ \|$(?!\n\|--)"
     return re.findall(row, section(), re.MULTILINE)
 
 
 def marks() -> Iterator[tuple[str, str]]:
-    """Yield each name in a marker of any test, and that test."""
+    """Yield (rule name, test) for every `rule` marker in the test suite."""
     for path in sorted((ROOT / "tests").rglob("test_*.py")):
         yield from marks_of(path.relative_to(ROOT).as_posix(), path.read_text())
 
 
 def marks_of(file: str, source: str) -> Iterator[tuple[str, str]]:
-    """Yield the same of one file; the test is the whole file where the marker is `pytestmark`."""
+    """Yield (rule name, test) for one file. A `pytestmark` counts for the whole file."""
     if "mark.rule(" not in source:
         return
     for node in ast.parse(source).body:
@@ -44,10 +44,10 @@ def marks_of(file: str, source: str) -> Iterator[tuple[str, str]]:
 
 
 def index(rules: Iterable[tuple[str, str]], marks: Iterable[tuple[str, str]]) -> str:
-    """Return what is printed: rule by rule its tests, and at the end the rules without any."""
+    """Return the report: the tests of each rule, followed by the rules that have no test."""
     tests: dict[str, dict[str, None]] = {}
     for name, test in marks:
-        # Once, though several of its cases may hold the rule.
+        # List a test once, even if several of its cases cover the rule.
         tests.setdefault(name, {})[f"  {test}\n"] = None
     held = [f"{name}: {words}\n{''.join(tests[name])}" for name, words in rules if name in tests]
     bare = [f"  {name}: {words}\n" for name, words in rules if name not in tests]

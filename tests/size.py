@@ -1,4 +1,4 @@
-"""How much the tests try. `CORFU_TESTS` says it: `small` (default), `middle` or `full`."""
+"""Size of a test run, set by `CORFU_TESTS`: `small` (default), `middle` or `full`."""
 
 from __future__ import annotations
 
@@ -11,10 +11,10 @@ if SIZE not in SIZES:
 
 
 def sized(small, middle, full):
-    """Return what is for the size of this run."""
+    """Return the argument that corresponds to the size of this run."""
     return (small, middle, full)[SIZES.index(SIZE)]
 
 
 def some(count):
-    """Return how many of `count` like cases are tried."""
+    """Return how many of `count` similar cases to run at this size."""
     return max(2, round(count * sized(0.1, 0.15, 1.0)))

@@ -1,4 +1,4 @@
-"""`python -m tests.crash`: recover from every state that a crash, or rot, may leave on a disk."""
+"""`python -m tests.crash`: test recovery from disk states left by crashes or corruption."""
 
 from __future__ import annotations
 
@@ -71,8 +71,11 @@ def main(
     only: int | None,
     output: Path | None,
 ) -> None:
-    """Record what real processes do to their disks, and recover from every state that a crash may
-    leave of it, and from rot: nothing acknowledged may be lost, and no damage may pass unseen."""
+    """Test recovery from every disk state that a crash or corruption can leave.
+
+    Records the disk operations of the production code, and derives the states from them. No
+    acknowledged data may be lost, and no damage may go undetected.
+    """
     chosen = {
         (kind, damage): share
         for (kind, damage), share in SHARES.items()

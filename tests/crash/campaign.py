@@ -1,4 +1,4 @@
-"""Goes through the states of a subject's disk, one after the other, and judges each recovery."""
+"""Enumerates the damaged states of a subject's disk, and checks the recovery from each."""
 
 from __future__ import annotations
 
@@ -37,25 +37,25 @@ DAMAGES = ("crash", "crash again", "flip", "sector", "cut")
 
 @dataclass(frozen=True, slots=True)
 class Effort:
-    """How much is looked at, at most, at one point of a trace."""
+    """Limits on the number of states that are checked at one point of a trace."""
 
     point: int = 2048
-    """Images of a crash: all of them if there are no more, else a sample."""
+    """Maximum number of crash images. If there are more, they are sampled."""
     again_every: int = 40
-    """Of so many images one is recovered while it crashes again."""
+    """One in this many images is crashed again during its recovery."""
     again: int = 30
-    """Images at each step of such a recovery."""
+    """Maximum number of images at each step of such a recovery."""
     rot: int = 4096
-    """Bad places."""
+    """Maximum number of corrupted images."""
     start_again_every: int = 16
-    """Of so many bad places that were found, one is recovered from twice."""
+    """One in this many detected corruptions is recovered from twice."""
     problems: int = 20
-    """After so many it ends."""
+    """The campaign stops after this many problems."""
 
 
 @dataclass(frozen=True, slots=True)
 class Problem:
-    """A rule broken in one state; `seed` and `number` find it again."""
+    """A rule violation in one state, which `seed` and `number` reproduce."""
 
     subject: str
     damage: str
@@ -78,7 +78,7 @@ class Problem:
 
 @dataclass(slots=True)
 class Tally:
-    """What was looked at and found."""
+    """Counts of the states checked, and the problems found."""
 
     states: Counter[tuple[str, str]] = field(default_factory=Counter)
     """(kind of file, damage) -> distinct states."""
@@ -95,11 +95,11 @@ class Tally:
 
     @property
     def total(self) -> int:
-        """How many distinct states."""
+        """Number of distinct states."""
         return sum(self.states.values())
 
     def add(self, other: Tally) -> None:
-        """Take over another's counts."""
+        """Add the counts of another tally."""
         self.states += other.states
         self.checked += other.checked
         self.detected += other.detected
@@ -112,16 +112,16 @@ class Tally:
 
 
 class Campaign:
-    """All states of one kind of damage to one subject, trace after trace."""
+    """Checks one subject against one kind of damage, over successive traces."""
 
     def __init__(self, subject: Subject, damage: str, effort: Effort, only: int | None = None):
-        """Take what to look at.
+        """Configure the campaign.
 
         Args:
-            subject: Whose disk.
+            subject: The code under test.
             damage: One of `DAMAGES`.
-            effort: How much.
-            only: The number of the one state to judge; the others are only counted.
+            effort: Limits on the number of states.
+            only: Number of the only state to check; the others are just counted.
         """
         self._subject = subject
         self._damage = damage
@@ -133,7 +133,7 @@ class Campaign:
     def run(
         self, seed: int, states: int, progress: Callable[[int], None] = lambda states: None
     ) -> Tally:
-        """Record the traces of `seed` and the seeds after it until so many states were seen."""
+        """Check the traces of `seed` and later seeds until `states` states have been seen."""
         with _scans_kept():
             return self._run(seed, states, progress)
 
@@ -153,9 +153,9 @@ class Campaign:
 
 @contextlib.contextmanager
 def _scans_kept() -> Iterator[None]:
-    """Scan a file once for all states that have it alike: most differ in one file.
+    """Cache file scans, because most states differ in only one file.
 
-    What a scan finds follows from its arguments alone, and nobody changes it.
+    This is safe because a scan's result depends only on its arguments, and is never modified.
     """
     kept = functools.lru_cache(_SCANS_MAX)(recovery.scan_file)
     with pytest.MonkeyPatch.context() as patch:
@@ -165,7 +165,7 @@ def _scans_kept() -> Iterator[None]:
 
 
 class _Run:
-    """One trace."""
+    """Checks the states of one trace."""
 
     def __init__(
         self,
@@ -185,7 +185,7 @@ class _Run:
         self._only = only
         self._rng = random.Random(f"{subject.name}-{damage}-{seed}")
         self._seen = seen
-        """Hash of each image that was judged -> the seed and the promises it was held to."""
+        """Hash of each checked image -> the seed and promise count that it was checked against."""
         self._number = 0
         self._position = 0
         self._promised = Promised()
@@ -195,7 +195,7 @@ class _Run:
         self._steps: list[Step] = []
 
     def go(self, states: int) -> None:
-        """Go through the trace, until so many states were seen."""
+        """Replay the trace, checking at most `states` states."""
         trace = self._subject.record(self._seed)
         assert isinstance(trace.ever, Ever)
         self._ever, self._left, self._steps = trace.ever, states, trace.steps
@@ -203,7 +203,7 @@ class _Run:
         tally.traces += 1
         tally.steps += len(trace.steps)
         tally.promises += trace.promises
-        # Spread over the whole trace: it is to end before the states do.
+        # Divide the budget over the whole trace, so that it lasts until the end.
         effort = self._effort
         points = sum(not isinstance(step, Promises | Sync | SyncFolder) for step in trace.steps)
         self._point_max = min(effort.point, max(64, 8 * states // max(1, points)))
@@ -240,7 +240,7 @@ class _Run:
                 self._judge(image, platter)
 
     def _judge(self, image: Image, platter: Platter) -> View | None:
-        """Recover from an image that a crash left, and hold it to what was promised."""
+        """Recover from a crash image, and check the result against the promises."""
         found, refusal = self._recovered(ImageDisk(image))
         texts = [refusal] if refusal else []
         if found is not None:
@@ -252,7 +252,7 @@ class _Run:
         return found
 
     def _crash_again(self, platter: Platter, step: Step) -> None:
-        """Crash, or kill, and recover; then crash at each step of that recovery, and after it."""
+        """Recover from a crash or kill, then crash at each step of that recovery and after it."""
         if not self._promised.formatted or isinstance(step, PowerCut):
             return
         effort = self._effort
@@ -262,7 +262,8 @@ class _Run:
         )
         starts = [Platter(image) for image in chosen]
         if not platter.settled:
-            # Killed: what it wrote is in the page cache only, and a power cut may still take it.
+            # After a kill, unsynced writes are only in the page cache, and a power cut can lose
+            # them.
             starts.append(platter.copy())
         for start in starts:
             steps: list[Step] = []
@@ -295,7 +296,7 @@ class _Run:
             elif again.suspected != found.suspected or again.unknown != found.unknown:
                 self._report("a second recovery has other doubts than the first", difference)
 
-    # Rot.
+    # Corruption.
 
     def _rot(self, image: Image, stale: Image) -> None:
         sound, refusal = self._recovered(ImageDisk(image))
@@ -348,7 +349,7 @@ class _Run:
         self._start_again(disk, rotten)
 
     def _start_again(self, disk: ImageDisk, rotten: Rotten) -> None:
-        """Now and then recover once more: what was found is not to be forgotten by a restart."""
+        """Occasionally recover a second time, to check that a restart remembers the damage."""
         if self._only is None and self._tally.detected % self._effort.start_again_every:
             return
         found, refusal = self._recovered(disk)
@@ -356,17 +357,17 @@ class _Run:
             if refusal is not None and refusal.startswith("!"):
                 self._report(f"{rotten}, started again: {refusal}", ())
             return
-        # Of a mark that rotted away the first start has told; a value must be suspected for ever.
+        # A corrupted mark is reported only on the first start, but a value stays suspect forever.
         values = replace(self._promised, marks={})
         for text in hidden(self._subject, found, values, self._ever):
             self._report(f"{rotten}, started again: {text}", found.complaints)
 
     def _is_last_write(self, rotten: Rotten) -> bool:
-        """Tell whether the damage took the head of what the process wrote last, unmarked yet.
+        """Return True if the damage hit the start of the last write, which has no mark yet.
 
-        A disk that lost the first sector of its last write without a word looks like one that
-        never got it: no format on the same disk can tell. The next batch, or the mark that an
-        idle process writes, ends that.
+        A disk that silently lost the first sector of its last write looks like one that never
+        received the write, so no format can detect the loss. The next batch, or the mark that an
+        idle process writes, makes it detectable.
         """
         last = next(
             step
@@ -377,13 +378,13 @@ class _Run:
         heads = {last.position, last.position or SECTOR}
         return last.name == rotten.file and rotten.start in heads
 
-    # Inside.
+    # Helpers.
 
     def _is_new(self, image: Image, kind: str) -> bool:
-        """Tell whether the image must be judged: it is new, or more was promised since."""
+        """Return True if the image is new, or if more was promised since it was checked."""
         key = hash(tuple(sorted(image.items())))
         held = self._seen.get(key)
-        # One number, and no pair: the collector need not look at hundreds of thousands of them.
+        # An int rather than a tuple, so that the garbage collector need not track each of them.
         now = self._seed << 20 | self._promises
         if held == now:
             return False
@@ -396,7 +397,7 @@ class _Run:
         return self._only in (None, self._number)
 
     def _recovered(self, disk: ImageDisk) -> tuple[View | None, str | None]:
-        """Recover; returns what came back, or how it was refused ("!": no documented error)."""
+        """Return the recovered view, or the error text (prefixed with "!" if undocumented)."""
         try:
             return self._subject.recover(disk), None
         except self._subject.refusals as error:
@@ -420,12 +421,12 @@ class _Run:
 
 
 def _names(text: str, rotten: Rotten) -> bool:
-    """Tell whether a text names the file, and of a journal file the place."""
+    """Return True if the text names the damaged file and, for a journal file, the position."""
     kind = kind_of(rotten.file)
     if kind == "journal" and "no journal file counts" in text:
-        # Where nothing at all is left of the journal, no file of it is worse than the others.
+        # If the whole journal is unusable, there is no single file to name.
         return True
-    # Other files are used whole or not at all.
+    # Other files are used completely or not at all, so they need no position.
     return rotten.file in text and (kind != "journal" or bool(_PLACE.search(text)))
 
 

@@ -1,7 +1,7 @@
-"""A whole simulated cluster whose disks write down what is done to them.
+"""A simulated cluster whose disks record every operation.
 
-The processes, the driver and the protocol are the real ones. A promise is what leaves a machine:
-every datagram is read as it is sent, and what it says is durable is noted in the sender's trace.
+The processes, the driver and the protocol are the production code. Every outgoing datagram is
+decoded, and whatever it claims to be durable is recorded as a promise in the sender's trace.
 """
 
 from __future__ import annotations
@@ -51,15 +51,14 @@ _RECORD_BYTES = (1, 20, 300, 900, 2000)
 
 
 class RecordedWorld(World):
-    """The world of the simulator, on disks that write down."""
+    """The simulator's world, with recording disks."""
 
     def __init__(self, seed: int) -> None:
         self.known = Knowledge()
         self.notes: dict[Address, UnitNotes | ReplicaNotes] = {}
         self.machines: list[Host] = []
-        """All of them, also the one of a replica that was replaced."""
-        # Every other cluster persists in parallel, and in every other one the client sends its
-        # entries to all units.
+        """All hosts, including that of a replaced replica."""
+        # Half of the clusters persist in parallel, and half use fan-out writes.
         spread_share = float(seed % 4 in (0, 3))
         options = replace(OPTIONS, parallel_persist=bool(seed % 2), spread_share=spread_share)
         super().__init__(seed, options)
@@ -93,7 +92,7 @@ class RecordedWorld(World):
         return host
 
     def heard(self, source: Address, message: Message) -> None:
-        """A message leaves a machine."""
+        """Record a message that a host sends."""
         self.known.hear(message)
         notes = self.notes.get(source)
         if isinstance(notes, UnitNotes):
@@ -109,7 +108,7 @@ class RecordedWorld(World):
 
 
 class _UnitDisk(RecordingDisk):
-    """Says when the identity is about to be replaced."""
+    """A recording disk that reports when the unit's identity is about to be replaced."""
 
     before_identity: Callable[[], None] | None = None
 
@@ -120,7 +119,7 @@ class _UnitDisk(RecordingDisk):
 
 
 class _Network(SimNetwork):
-    """Tells the world what is sent."""
+    """A network that reports every sent message to the world."""
 
     def __init__(self, world: RecordedWorld) -> None:
         super().__init__(world.loop, random.Random(f"network-{world.seed}"), RELIABLE_NETWORK)
@@ -138,7 +137,7 @@ class _Network(SimNetwork):
 
 @dataclass(slots=True)
 class Recording:
-    """What the machines of one cluster did."""
+    """The traces of one cluster's hosts."""
 
     units: list[Trace] = field(default_factory=list)
     replicas: list[Trace] = field(default_factory=list)
@@ -148,7 +147,7 @@ class Recording:
 
 @functools.lru_cache(maxsize=2)
 def recording(seed: int) -> Recording:
-    """Run a cluster through its troubles, and return what its machines wrote down."""
+    """Run a cluster through a series of faults, and return the traces of its hosts."""
     world = RecordedWorld(seed)
     failure: str | None = None
     try:
@@ -202,7 +201,7 @@ async def _workload(world: RecordedWorld, log: LogClient, rng: random.Random) ->
         await _tolerant(log.directory.stream_ids([f"s{round_}"], deadline, create=True))
         if rng.random() < 0.5:
             await _tolerant(log.trim(rng.randrange(12), timeout=5))
-    # One unit is away for so long that the spare takes its place: it comes back as a new one.
+    # One unit is down long enough for the spare to replace it, and returns as a new incarnation.
     away = rng.choice(world.units[:2])
     away.kill()
     await _append(log, rng, 3)

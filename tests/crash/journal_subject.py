@@ -1,6 +1,6 @@
-"""The journal alone, with an owner as small as can be: most states are looked at here.
+"""Crash subject: the journal with a minimal owner. Most states are checked here.
 
-All roles keep what they hold in this journal. The owner appends, releases files, marks, stops
+All servers store their data in this journal. The owner appends, releases files, writes marks, stops
 cleanly, is killed in the middle of its writes, and loses power.
 """
 
@@ -35,30 +35,30 @@ _FILE_BYTES = (4096, 8192)
 """Short files roll and are recycled often; in longer ones a batch has more sectors to lose."""
 _LIVE_MAX = 2
 _READ_BACK = 3
-"""Of what came back so many are read by their place, the newest: those were written again."""
+"""Number of recovered records that are read back by position: the newest, which were rewritten."""
 _BODY_BYTES = (0, 10, 60, 500, 1400, 2600)
 
 
 def settings(seed: int) -> JournalSettings:
-    """Return the settings of the recording of a seed."""
+    """Return the journal settings for a seed."""
     size = _FILE_BYTES[seed % len(_FILE_BYTES)]
     return JournalSettings(file_bytes=size, spares_wanted=2, offset_kinds=frozenset({DATA}))
 
 
 def identity(seed: int) -> JournalIdentity:
-    """Return whose journal it is; another one for each seed, so that no two images are equal."""
+    """Return the journal's identity, which differs per seed so that no two images are equal."""
     return JournalIdentity(ClusterId(b"cluster1"), 1, 7, Incarnation(b"%016x" % seed))
 
 
 def opening() -> list[JournalRecord]:
-    """Return an owner's small state."""
+    """Return the owner's state, with which each journal file begins."""
     return [JournalRecord(STATE, 0, 0, 0, bytes(16), b"small state")]
 
 
 def bring_back(
     disk: Disk, own: JournalIdentity, sizes: JournalSettings
 ) -> tuple[Recovered, dict[int, Value], dict[int, Location]]:
-    """Recover; returns what came back, and where it lies."""
+    """Recover the journal, and return the recovered records and their positions."""
     values: dict[int, Value] = {}
     places: dict[int, Location] = {}
 
@@ -81,7 +81,7 @@ def _lines(found: Iterable[Damage], what: str) -> tuple[str, ...]:
 
 
 class JournalSubject(Subject):
-    """See `Subject`."""
+    """The journal on its own."""
 
     name = "journal"
     refusals = (JournalLostError, CutFileError, ForeignFileError)
@@ -126,7 +126,7 @@ class JournalSubject(Subject):
 
 @dataclass(slots=True)
 class _Owner:
-    """Appends, commits and releases at random, and notes what it may count on."""
+    """Appends, commits and releases at random, and records what is guaranteed to be durable."""
 
     rng: random.Random
     identity: JournalIdentity
@@ -163,12 +163,12 @@ class _Owner:
         recovered, values, places = bring_back(self.disk, self.identity, self.settings)
         self._journal = recovered.journal
         gone = {*self.ever.values} - {*values}
-        # What it brought back is served from now on, acknowledged before or not.
+        # Recovered records are served from now on, whether or not they were acknowledged.
         self._promise(replace(self.promised, values=values, gone=frozenset(gone)))
         self.places = places
 
     def _step(self, ends_after: int | None) -> None:
-        """Append and commit something; killed after so many disk operations, if any are told."""
+        """Append and commit, optionally being killed after a given number of disk operations."""
         journal, rng = self.journal, self.rng
         if journal.live and (len(journal.live) > _LIVE_MAX or rng.random() < 0.4):
             self._release(rng.choice(journal.live))
@@ -206,7 +206,7 @@ class _Owner:
         self._promise(replace(self.promised, values=kept))
 
     def _carry_out(self, operations: tuple[DiskOperation, ...], ends_after: int | None) -> bool:
-        """Carry operations out, with those for a spare between; False if killed on the way."""
+        """Execute disk operations, interleaved with those for a spare file. False if killed."""
         wanted = self.journal.spare_wanted()
         spare = list(wanted or ())
         if ends_after is not None:

@@ -1,4 +1,4 @@
-"""The embedded log: a log in one folder, for one process."""
+"""Crash subject: the embedded log, which one process keeps in one folder."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ _RECORD_BYTES = (0, 10, 200, 900, 2500)
 
 
 def _incarnation(seed: int) -> bytes:
-    """Return another one for each seed, so that no two images are equal."""
+    """Return an incarnation that differs per seed, so that no two images are equal."""
     return b"%016x" % seed
 
 
@@ -57,17 +57,17 @@ def _bring_back(disk: Disk, seed: int) -> tuple[LocalStore, View]:
         else:
             values[offset] = tuple(decode_entry(entry).records)
     marks = {TRIMMED: (store.trim_mark - 1,), "next": (int(store.next),)}
-    # Readers are told that an offset is lost, by its number; nobody is told of files.
+    # Errors name the lost offset, not the file.
     return store, View(values, marks, frozenset(lost))
 
 
 class LocalSubject(Subject):
-    """See `Subject`."""
+    """The embedded log."""
 
     name = "local"
     refusals = (CorruptionError, UsageError)
     names_files = False
-    # Nobody else knows the mark, and a bad record that cannot be named may have been any.
+    # No other process knows the trim mark, and an unidentifiable record may have been a trim.
     trim_may_be_forgotten = True
 
     def __init__(self) -> None:
@@ -92,7 +92,7 @@ class LocalSubject(Subject):
 
 
 def _ever(trace: Trace, incarnation: bytes) -> Ever:
-    """Return all that was written, read out of the very bytes that went to the disk."""
+    """Return every value ever written, parsed from the bytes that were sent to the disk."""
     ever = Ever()
     ever.note_mark(TRIMMED, (-1,))
     ever.note_mark("next", (0,))
@@ -105,13 +105,13 @@ def _ever(trace: Trace, incarnation: bytes) -> Ever:
             elif header.kind in (KIND_STATE, RecordKind.STATE):
                 trim_mark, reserved = _state_in(header, body)
                 ever.note_mark(TRIMMED, (trim_mark - 1,))
-                # So far a log may jump that does not know what it wrote last.
+                # A log that is unsure of its last write may skip this many offsets.
                 ever.note_mark("next", (reserved + 256,))
     return ever
 
 
 def _state_in(header: RecordHeader, body: bytes) -> tuple[int, int]:
-    """Return the trim mark, and below which offsets are reserved, by a small state."""
+    """Return the trim mark and the end of the reserved window from a state record."""
     if header.kind == KIND_STATE:
         trim_mark, _, reserved = STATE.unpack(body)
         return trim_mark, reserved
@@ -137,7 +137,7 @@ def _records_in(step: WriteAt, incarnation: bytes) -> Iterator[tuple[RecordHeade
 
 
 class _Recorder:
-    """A user of the log who is killed now and then, or loses power."""
+    """A user of the log that is occasionally killed or loses power."""
 
     def __init__(self, seed: int) -> None:
         self.rng = random.Random(f"local-{seed}")
@@ -165,7 +165,7 @@ class _Recorder:
                 self.disk.power_cut(rng)
 
     def _live_in_first_version(self) -> None:
-        """Begin with a folder of the first version of the format."""
+        """Start with a folder in format version 1."""
         rng = self.rng
         log = FirstLocalLog.fresh(self.disk, _incarnation(self._seed), SETTINGS)
         self._promise(Promised(formatted=True, marks={TRIMMED: (-1,), "next": (0,)}))
@@ -185,7 +185,7 @@ class _Recorder:
 
     def _open(self) -> SimDiskWorker:
         store, found = _bring_back(self.disk, self._seed)
-        # All of it can be read from now on, and what is lost stays lost.
+        # Everything recovered must stay readable, and everything lost must stay lost.
         self._promise(
             replace(
                 self._promised,
@@ -234,7 +234,7 @@ class _Recorder:
 
     async def _append(self, log: LocalLog, record: bytes) -> None:
         position = await log.append(record)
-        # The entry may hold more than this record; then the last append of it tells.
+        # The entry may hold more records than this one; its last append then records the promise.
         entry = await log.read(position.offset)
         self._note(
             {position.offset: tuple(each.data for each in entry)}, next=(position.offset + 1,)

@@ -1,4 +1,4 @@
-"""Who is looked at, and how the states are shared out."""
+"""The subjects of the campaign, and the number of states for each."""
 
 from __future__ import annotations
 
@@ -39,11 +39,11 @@ SHARES: dict[tuple[str, str], int] = {
     ("local", "sector"): 1_500,
     ("local", "cut"): 1_000,
 }
-"""States of a whole campaign. The journal is everybody's, so most are looked at there, where a
-recovery is quick; whole processes follow, for what they make of their journals and for the other
-files."""
+"""States per subject in a full campaign. Most go to the journal, which all servers use and which
+recovers fastest. The others cover how whole processes interpret their journals and other files.
+"""
 
 
 def first_seed(damage: str, seed: int) -> int:
-    """Return where a kind of damage begins: each has recordings, and so images, of its own."""
+    """Return the first seed for a kind of damage, so that each kind has its own traces."""
     return seed + 1_000_000 * DAMAGES.index(damage)

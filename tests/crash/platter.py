@@ -1,14 +1,14 @@
-"""Every disk that a crash may leave: the rules of what survives, and the images they allow.
+"""Model of what survives a crash on a disk, and enumeration of the resulting images.
 
-The rules, those of `tools/lab/sim/disk.py` without its dice:
+The rules are those of `tools/lab/sim/disk.py`, enumerated instead of drawn at random:
 
-- What `sync` has put on the platter stays. Of what was written since, each 512-byte sector
-  survives or not, on its own; one that was written twice since may also have its first content.
-- A file that grew may have its old length, the new one, or one between; what was never written
-  of it reads as zeros.
-- Names that `sync_folder` has put on the platter stay. Of the changes since, a prefix survives;
-  or creations and removals each on their own, and the renames up to one of them. To sync a file
-  says nothing of its name.
+- Data persisted by `sync` survives. Each 512-byte sector written since then survives or is lost
+  independently, and one that was written twice may also have its first content.
+- A file that grew may have its old length, its new length or any in between. Unwritten parts read
+  as zeros.
+- Names persisted by `sync_folder` survive. Of later changes, either a prefix survives, or any
+  subset of the creations and removals together with a prefix of the renames. Syncing a file does
+  not persist its name.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ _SUBSETS_OF_NAMES_MAX = 6
 
 
 class _Inode:
-    """One file: what the cache holds, what the platter holds, and what lay between."""
+    """One file: its cached content, its durable content, and intermediate sector versions."""
 
     __slots__ = ("content", "dirty", "platter")
 
@@ -34,7 +34,7 @@ class _Inode:
         self.content = content
         self.platter = content
         self.dirty: dict[int, list[bytes]] = {}
-        """Of each unsynced sector what the platter may hold beside the newest content."""
+        """For each unsynced sector, the contents that may survive besides the newest."""
 
     def write(self, position: int, data: bytes) -> None:
         first, last = position // SECTOR, -(-(position + len(data)) // SECTOR)
@@ -46,7 +46,7 @@ class _Inode:
     def allocate(self, length: int) -> None:
         for sector in range(-(-len(self.content) // SECTOR)):
             self._remember(sector)
-        # Sectors that were never written need no note: lost or kept, they read as zeros.
+        # Sectors that were never written need no entry: they read as zeros either way.
         self.content = bytes(length)
 
     def _remember(self, sector: int) -> None:
@@ -74,7 +74,7 @@ class _Inode:
         return self.content == self.platter and not self.dirty
 
     def axes(self, rng: random.Random) -> tuple[list[int], list[tuple[int, list[bytes]]]]:
-        """Return the lengths it may have, and of each unsynced sector its possible contents."""
+        """Return the possible lengths, and the possible contents of each unsynced sector."""
         lengths = {len(self.platter), len(self.content)}
         low, high = sorted((len(self.platter), len(self.content)))
         if high - low > 1:
@@ -104,11 +104,11 @@ def _sector(data: bytes, number: int) -> bytes:
 
 _Names = dict[str, _Inode]
 _Pick = Callable[[int], int]
-"""Chooses one of so many possibilities; 0 is what survives."""
+"""Chooses one of n alternatives; 0 means that the newest state survives."""
 
 
 class Platter:
-    """A disk between two steps: what its cache holds, and every image that a crash may leave."""
+    """The cached and durable state of a disk, from which crash images are derived."""
 
     def __init__(self, image: Mapping[str, bytes] | None = None) -> None:
         self._names: _Names = {name: _Inode(data) for name, data in (image or {}).items()}
@@ -117,7 +117,7 @@ class Platter:
         self._created: list[_Inode | None] = []
 
     def apply(self, step: Step) -> None:
-        """Take a step."""
+        """Apply one step of a trace."""
         match step:
             case WriteAt(name, position, data):
                 self._file(name).write(position, data)
@@ -150,7 +150,7 @@ class Platter:
         return inode
 
     def copy(self) -> Platter:
-        """Return a disk in the same state, in both layers."""
+        """Return a copy with the same cached and durable state."""
         twin = Platter()
         inodes: dict[int, _Inode] = {}
 
@@ -165,17 +165,17 @@ class Platter:
 
     @property
     def settled(self) -> bool:
-        """All that was done is on the platter."""
+        """True if every operation is durable."""
         return not self._changes and all(inode.clean for inode in self._names.values())
 
     def cached(self) -> Image:
-        """Return what a process reads: nothing is lost."""
+        """Return the image that a running process reads, with nothing lost."""
         return {name: inode.content for name, inode in self._names.items()}
 
     def images(self, rng: random.Random, limit: int) -> Iterator[Image]:
-        """Yield what a crash now may leave: all of it if that is at most `limit`, else a sample.
+        """Yield the images that a crash can leave now, or a sample if there are more than `limit`.
 
-        Not all different: two ways to lose something may leave the same.
+        Images may repeat, because different losses can have the same result.
         """
         variants = list(self._name_variants(rng))
         axes = [_Axes(names, rng) for names in variants]
@@ -183,7 +183,8 @@ class Platter:
             for each in axes:
                 yield from each.every()
             return
-        # The extremes of each list of names, then by luck; the newest names have most to lose.
+        # First the extreme cases of each folder listing, then random ones. The newest listings have
+        # the most to lose.
         for each in axes:
             yield each.picked(lambda count: 0)
             yield each.picked(lambda count: count - 1)
@@ -231,7 +232,7 @@ class Platter:
 
 
 class _Axes:
-    """What may vary in the contents of one list of names."""
+    """The independent choices of file contents for one folder listing."""
 
     def __init__(self, names: _Names, rng: random.Random) -> None:
         self._fixed: Image = {}
@@ -271,7 +272,7 @@ class _Axes:
 
 
 def _pick(rng: random.Random, share: float, count: int) -> int:
-    """Return 0, what survives, with a probability; else one of the others."""
+    """Return 0 (the newest state survives) with a given probability, else another choice."""
     return 0 if count == 1 or rng.random() < share else rng.randrange(1, count)
 
 
@@ -281,7 +282,7 @@ def _mask(length: int, places: Sequence[int]) -> tuple[bool, ...]:
 
 
 def _change(names: _Names, step: Step, created: _Inode | None) -> None:
-    """Apply one change of names; one whose file is missing does nothing."""
+    """Apply one folder operation. It has no effect if its file is missing."""
     match step:
         case Allocate(name, _):
             assert created is not None

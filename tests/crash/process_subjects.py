@@ -1,4 +1,4 @@
-"""Storage units and sequencer replicas, recovered whole from the folders of a recorded cluster."""
+"""Crash subjects: storage units and sequencer replicas, from a recorded cluster."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ class UnitSubject(Subject):
         self._end = 0
 
     def record(self, seed: int) -> Trace:
-        """See `Subject`; each seed is a machine of some cluster."""
+        """Return the trace of one unit. The seed selects the cluster and the unit."""
         done = recording(seed // 3)
         self._settings = done.unit_settings
         trace = done.units[seed % 3]
@@ -53,7 +53,8 @@ class UnitSubject(Subject):
         for number in range(unit_state.trim_mark, self._end):
             offset = Offset(number)
             if offset in store.tentative:
-                # It counts as EMPTY until the unit above says again that it is durable there.
+                # It counts as EMPTY until the upstream unit confirms again that it is durable
+                # there.
                 values[number] = _entry(disk, store, offset)
                 continue
             match store.state(offset):
@@ -61,8 +62,8 @@ class UnitSubject(Subject):
                     try:
                         values[number] = _entry(disk, store, offset)
                     except (DamagedRecordError, OSError) as error:
-                        # In a file that an index file stands for: it is not read at the start,
-                        # and whoever asks is answered DAMAGED, as a scrub would find out, too.
+                        # A file that has an index file is not read at startup. A later read or
+                        # scrub finds the damage and reports DAMAGED.
                         suspected.add(number)
                         unreadable.append(f"read: {error}")
                 case State.JUNK:
@@ -93,12 +94,12 @@ class UnitSubject(Subject):
         )
 
     def covers(self, found: Value, wanted: Value) -> bool:
-        """An entry that a client has offered gives way to what the chain decides."""
+        """Accept any value in place of an offered entry, which the chain may overrule."""
         return found == wanted or wanted[0] == OFFERED
 
 
 def _entry(disk: Disk, store: Store, offset: Offset) -> Value:
-    """Read an entry by its cell, as a reader is given it."""
+    """Read an entry through its index cell, as a client's read does."""
     cell = store.index.get(offset)
     name, position, length = store.journal.locate(cell_location(cell))
     record, body = store.parse(cell, memoryview(disk.read(name, position, length)))
@@ -119,7 +120,7 @@ class ReplicaSubject(Subject):
         self._settings = SequencerSettings()
 
     def record(self, seed: int) -> Trace:
-        """See `Subject`; the fourth machine of a cluster is the replica that joins it."""
+        """Return the trace of one replica. The fourth is the replica that joins the cluster."""
         done = recording(seed // 4)
         # So that the learner keeps every value that it has applied, however late the snapshot is.
         self._settings = structs.replace(done.replica_settings, snapshot_slots=1000)
@@ -134,7 +135,7 @@ class ReplicaSubject(Subject):
             slot: (*ballot, value) for slot, (ballot, value) in acceptor.accepted.items()
         }
         values |= _learnt(restored)
-        # What `restore` has unpacked, by the slot and the digest that it has checked.
+        # The snapshot that `restore` has unpacked, identified by its slot and verified digest.
         rows = _read_applied(disk, identity)[2].pack()
         values[STATE_FROM + acceptor.snapshot] = (disk.read(SNAPSHOT_NAME, 10, 16), rows)
         marks = {
@@ -144,11 +145,11 @@ class ReplicaSubject(Subject):
         return View(values, marks, frozenset(), not acceptor.votes)
 
     def covers(self, found: Value, wanted: Value) -> bool:
-        """A vote under a higher ballot takes the place of an older one."""
+        """Accept a vote with a higher ballot in place of an older one."""
         return found == wanted or found[:2] > wanted[:2]
 
     def excused(self, found: View) -> bool:
-        """In doubt it does not vote."""
+        """Return True if the acceptor is in doubt, and therefore does not vote."""
         return found.unknown
 
 

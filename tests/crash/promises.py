@@ -1,4 +1,4 @@
-"""Reads promises out of messages: what each says is durable at the machine that sends it."""
+"""Derives promises from messages: what each message claims to be durable at its sender."""
 
 from __future__ import annotations
 
@@ -42,10 +42,10 @@ from tests.crash.trace import RecordingDisk
 
 JUNK: Value = ("junk",)
 CHOSEN_FROM = 1 << 40
-"""In a replica's values, learnt slots stand from here on, beside the slots that it voted in."""
+"""Key offset of learned slots among a replica's values, to separate them from its votes."""
 
 STATE_FROM = 1 << 41
-"""And from here on the states of its snapshots."""
+"""Key offset of snapshot states among a replica's values."""
 
 OFFERED = "offered"
 
@@ -58,13 +58,13 @@ def data(entry_id: bytes, digest: int) -> Value:
 
 
 def offered(value: Value) -> Value:
-    """Return what is promised of an offered entry: that it, or what took its place, is here."""
+    """Return the promise for an offered entry: either it or its replacement is stored."""
     return (OFFERED, *value)
 
 
 @dataclass(slots=True)
 class Knowledge:
-    """What all messages of one cluster together say, whoever sent them."""
+    """Facts collected from all messages of one cluster."""
 
     units: Ever = field(default_factory=Ever)
     replicas: Ever = field(default_factory=Ever)
@@ -74,7 +74,7 @@ class Knowledge:
     rebuilds: dict[RequestId, Rebuild] = field(default_factory=dict)
 
     def hear(self, message: Message) -> None:
-        """Take note of a message under way."""
+        """Record a sent message."""
         match message:
             case Write() | FanOutWrite() | Offer() | Deliver() | Forward():
                 digest = entry_digest(message.entry)
@@ -101,11 +101,11 @@ class Knowledge:
                 pass
 
     def hear_snapshot(self, data: bytes, rows: bytes) -> None:
-        """Take note of a snapshot on its way to a disk: slot, digest, and the directory's rows."""
+        """Record a snapshot that is being written: its slot, digest and directory rows."""
         self.replicas.note(STATE_FROM + int.from_bytes(data[10:18], "little"), (data[10:26], rows))
 
     def conclude(self, majority: int) -> None:
-        """Note what was chosen: it alone may be learnt."""
+        """Record the chosen values, which are the only ones that may be learned."""
         self.replicas.note_mark("promised", (0, 0))
         self.replicas.note_mark(TRIMMED, (0,))
         for (slot, ballot), voters in self.voted.items():
@@ -116,7 +116,7 @@ class Knowledge:
 
 @dataclass(slots=True)
 class _Notes:
-    """What one machine has promised so far."""
+    """The promises that one host has made so far."""
 
     disk: RecordingDisk
     known: Knowledge
@@ -125,7 +125,7 @@ class _Notes:
     def promise(
         self, values: Iterable[tuple[int, Value]] = (), marks: dict[str, Mark] | None = None
     ) -> None:
-        """Add to what is promised, if it is news."""
+        """Add values and marks to the promises, and record any change in the trace."""
         before = self.promised
         held = {**before.values, **dict(values)}
         raised = dict(before.marks)
@@ -138,20 +138,20 @@ class _Notes:
 
 
 class UnitNotes(_Notes):
-    """Of a storage unit."""
+    """The promises of a storage unit."""
 
     lives = 0
-    """How many incarnations left before the current one."""
+    """Number of earlier incarnations."""
 
     def leaves(self) -> None:
-        """The identity is about to change: what the old incarnation held is a hint from now on."""
+        """Drop the promised values before the identity changes. They are only hints afterwards."""
         if self.promised.formatted:
             self.known.units.note_mark("lives", (self.lives + 1,))
             self.promised = replace(self.promised, values={})
             self.disk.promise(self.promised)
 
     def sent(self, message: Message) -> None:
-        """Take a message that leaves the unit."""
+        """Record the promises in a message that the unit sends."""
         match message:
             case Written() | AlreadyWritten(state=State.DATA) | Forward(durable_above=True):
                 self.promise([(message.offset, self._data(message.entry_id))])
@@ -205,16 +205,16 @@ class UnitNotes(_Notes):
     def _marks(self, **marks: Mark) -> None:
         for name, mark in marks.items():
             self.known.units.note_mark(name, mark)
-        # To have answered at all as this incarnation is a promise, too.
+        # Any reply also promises that this incarnation is durable.
         self.known.units.note_mark("lives", (self.lives,))
         self.promise((), {**marks, "lives": (self.lives,)})
 
 
 class ReplicaNotes(_Notes):
-    """Of a sequencer replica."""
+    """The promises of a sequencer replica."""
 
     def sent(self, message: Message) -> None:
-        """Take a message that leaves the replica."""
+        """Record the promises in a message that the replica sends."""
         match message:
             case Promise(doubt=False):
                 votes = ((each.slot, (*each.ballot, each.value)) for each in message.accepted)

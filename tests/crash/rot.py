@@ -1,6 +1,6 @@
-"""A sound disk gone bad in one place: a flipped bit, a zeroed or a misdirected sector, a cut file.
+"""Corrupts a disk image in one place: a flipped bit, a zeroed or misdirected sector, a truncation.
 
-Apart from crashes: all that is damaged here was synced.
+Unlike a crash, this damages only data that was synced.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from tests.crash.trace import Image, kind_of
 
 
 class Rot(enum.Enum):
-    """What happened to a file."""
+    """Kind of corruption."""
 
     FLIP = "flip"
     ZEROED = "zeroed"
@@ -25,7 +25,7 @@ class Rot(enum.Enum):
 
 @dataclass(frozen=True, slots=True)
 class Rotten:
-    """One bad place."""
+    """A disk image with one corruption."""
 
     rot: Rot
     file: str
@@ -38,9 +38,9 @@ class Rotten:
 
 
 def flips(image: Image, before: Image, rng: random.Random, limit: int) -> Iterator[Rotten]:
-    """Yield images with one flipped bit each: all bits that `before` has not yet, then by luck.
+    """Yield images with one flipped bit: first the bits that are not in `before`, then random ones.
 
-    Spares are left out: nothing in them is ever read.
+    Spare files are skipped, because they are never read.
     """
     fresh: dict[str, list[tuple[str, int]]] = {}
     used: dict[str, list[tuple[str, int]]] = {}
@@ -55,7 +55,7 @@ def flips(image: Image, before: Image, rng: random.Random, limit: int) -> Iterat
                 continue
             place = fresh if part != old[at : at + SECTOR] else used
             place.setdefault(kind, []).extend((name, byte) for byte in range(at, at + len(part)))
-    # The small files have their share, however long the journal is.
+    # Small files get a fixed share, however long the journal is.
     journal = [(*place, bit) for place in fresh.pop("journal", []) for bit in range(8)]
     others = [(*place, bit) for places in fresh.values() for place in places for bit in range(8)]
     bits = _some(rng, others, limit // 2)
@@ -75,7 +75,7 @@ def _some(
 
 
 def sectors(image: Image, rng: random.Random, limit: int) -> Iterator[Rotten]:
-    """Yield images with one zeroed sector, or one that holds what belongs to another place."""
+    """Yield images with one sector zeroed, or overwritten with another sector's content."""
     places = [
         (name, at)
         for name, data in sorted(image.items())
@@ -98,7 +98,7 @@ def sectors(image: Image, rng: random.Random, limit: int) -> Iterator[Rotten]:
 
 
 def cuts(image: Image, rng: random.Random) -> Iterator[Rotten]:
-    """Yield images with one file cut short, as a bad repair of a file system leaves it."""
+    """Yield images with one truncated file, as a faulty file system repair may leave."""
     for name, data in sorted(image.items()):
         if kind_of(name) == "spare" or not data:
             continue

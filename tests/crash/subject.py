@@ -1,7 +1,7 @@
-"""What is under test: code that keeps promises in a folder, and what a recovery must bring back.
+"""Interface of the code under test (a subject), and the checks of its recovery.
 
-Every subject is looked at in the same terms: values at offsets (entries, votes), marks that only
-rise (sealed epoch, trim mark, promised ballot), and what a recovery says is damaged or in doubt.
+Every subject is described in the same terms: values at offsets (entries, votes), monotonic marks
+(sealed epoch, trim mark, promised ballot), and what a recovery reports as damaged or in doubt.
 """
 
 from __future__ import annotations
@@ -17,18 +17,18 @@ Value = tuple[object, ...]
 Mark = tuple[int, ...]
 
 TRIMMED = "trimmed"
-"""The mark below which values may be gone: of the last offset that is."""
+"""Name of the mark that holds the last trimmed offset. Values up to it may be gone."""
 
 
 @dataclass(frozen=True, slots=True)
 class Promised:
-    """What had left the process: it holds for ever.
+    """State that the process has acknowledged, and that must therefore survive.
 
     Attributes:
-        formatted: The folder was formatted: it is never refused, and never taken for a new one.
-        values: Offset -> what was acknowledged there.
-        marks: Name -> the highest value that was told.
-        gone: Offsets whose value a recovery did not bring back: it must never come again.
+        formatted: The folder was formatted, so it must never be refused or treated as new.
+        values: Offset -> the acknowledged value.
+        marks: Name -> the highest reported value.
+        gone: Offsets whose value an earlier recovery lost. It must never reappear.
     """
 
     formatted: bool = False
@@ -39,31 +39,31 @@ class Promised:
 
 @dataclass(slots=True)
 class Ever:
-    """All that was ever handed to the subject in one recording; nothing else may come back."""
+    """Everything that was written in one recording. Recovery must return nothing else."""
 
     values: dict[int, set[Value]] = field(default_factory=dict)
     marks: dict[str, Mark] = field(default_factory=dict)
 
     def note(self, offset: int, value: Value) -> None:
-        """Note a value that was on its way to the disk."""
+        """Record a value that was being written."""
         self.values.setdefault(offset, set()).add(value)
 
     def note_mark(self, name: str, mark: Mark) -> None:
-        """Note how far a mark was raised."""
+        """Record a new value of a mark."""
         self.marks[name] = max(self.marks.get(name, mark), mark)
 
 
 @dataclass(frozen=True, slots=True)
 class View:
-    """What a recovery brought back.
+    """The result of a recovery.
 
     Attributes:
-        values: Offset -> what is served there.
+        values: Offset -> the value that is served.
         marks: See `Promised`.
-        suspected: Offsets that are answered DAMAGED or LOST.
-        unknown: Anything else that seems unwritten may be in doubt; nobody is told EMPTY.
-        damaged: What was durable and is bad; after a mere crash there must be none.
-        torn: What was written last and is not whole.
+        suspected: Offsets that are reported as DAMAGED or LOST.
+        unknown: Any offset that seems unwritten may be in doubt, so none is reported as EMPTY.
+        damaged: Reports of corrupt durable data. A crash alone must cause none.
+        torn: Reports of incomplete last writes.
     """
 
     values: Mapping[int, Value]
@@ -75,40 +75,40 @@ class View:
 
     @property
     def complaints(self) -> tuple[str, ...]:
-        """All lines for the operator."""
+        """All damage reports for the operator."""
         return (*self.damaged, *self.torn)
 
 
 class Subject(abc.ABC):
-    """One kind of process, over a folder."""
+    """One kind of process that keeps its state in a folder."""
 
     name: str
     refusals: tuple[type[Exception], ...]
     """The documented errors of a folder that cannot be used."""
     trim_may_be_forgotten = False
-    """A trim mark that rots away is gone without a word: what was trimmed can be read again."""
+    """True if a corrupted trim mark may be lost silently, making trimmed entries readable again."""
     names_files = True
-    """Whether it tells which file is damaged; else only the offsets."""
+    """True if damage reports name the file, and not only the offsets."""
 
     @abc.abstractmethod
     def record(self, seed: int) -> Trace:
-        """Run the real code, and write down what it does; `Trace.ever` is an `Ever`."""
+        """Run the production code and record its disk operations. `Trace.ever` is an `Ever`."""
 
     @abc.abstractmethod
     def recover(self, disk: Disk) -> View:
-        """Recover, as a process does that starts on this folder."""
+        """Recover from the disk, as the process does at startup."""
 
     def covers(self, found: Value, wanted: Value) -> bool:
-        """Tell whether a value found is what was promised."""
+        """Return True if a recovered value satisfies the promised one."""
         return found == wanted
 
     def excused(self, found: View) -> bool:
-        """Tell whether the process answers nothing before it has asked others."""
+        """Return True if the process serves nothing until it has consulted its peers."""
         return False
 
 
 def broken(subject: Subject, found: View, promised: Promised, ever: Ever) -> Iterator[str]:
-    """Yield what is wrong with the recovery of a crashed disk."""
+    """Yield the violations in a recovery from a crash."""
     trimmed = _trimmed(found)
     for offset, value in promised.values.items():
         if offset <= trimmed:
@@ -127,7 +127,7 @@ def broken(subject: Subject, found: View, promised: Promised, ever: Ever) -> Ite
 
 
 def hidden(subject: Subject, found: View, promised: Promised, ever: Ever) -> Iterator[str]:
-    """Yield what is wrong with the recovery of a rotten disk: what is bad and not said to be."""
+    """Yield the violations in a recovery from corruption: damage that was not reported."""
     trimmed = _trimmed(found)
     yield from _invented(found, promised, ever)
     if subject.excused(found):

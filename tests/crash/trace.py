@@ -1,4 +1,4 @@
-"""What a process did to its folder, step by step, and what it had promised by each step."""
+"""Traces of a process's disk operations, interleaved with the promises that it made."""
 
 from __future__ import annotations
 
@@ -11,19 +11,19 @@ from corfu.ports import Allocate, DiskOperation, Remove, Rename, Sync, SyncFolde
 from corfu.tools.lab.sim.disk import SimDisk
 
 Image = dict[str, bytes]
-"""What a disk holds: file names and contents."""
+"""The contents of a disk, by file name."""
 
 
 @dataclass(frozen=True, slots=True)
 class PowerCut:
-    """The machine lost power, and this is what it found on the platter afterwards."""
+    """A power cut, with the disk image that survived it."""
 
     image: Mapping[str, bytes]
 
 
 @dataclass(slots=True)
 class Promises:
-    """From here on this holds, whatever the disk loses; `what` is the subject's own value."""
+    """A promise that holds from this step on. `what` is defined by the subject."""
 
     what: object
 
@@ -33,9 +33,10 @@ Step = DiskOperation | PowerCut | Promises
 
 @dataclass(slots=True)
 class Trace:
-    """Steps in order. `ever` is what the subject wants to know of the whole recording.
+    """The steps of one recording, in order.
 
-    `failure`: the recorded process ended itself, and why; no fault was injected that explains it.
+    `ever` is the subject's summary of the whole recording. `failure` is the reason if the process
+    exited without an injected fault to explain it.
     """
 
     steps: list[Step] = field(default_factory=list)
@@ -44,12 +45,12 @@ class Trace:
 
     @property
     def promises(self) -> int:
-        """How often something was promised."""
+        """Number of promise steps."""
         return sum(isinstance(step, Promises) for step in self.steps)
 
 
 def touched(step: Step) -> str:
-    """Return the name of the file that a step is about; "" if it is about none."""
+    """Return the name of the file that a step affects, or "" if there is none."""
     match step:
         case WriteAt(name, _, _) | Sync(name) | Remove(name) | Allocate(name, _):
             return name
@@ -69,14 +70,14 @@ def kind_of(name: str) -> str:
 
 
 class RecordingDisk(SimDisk):
-    """A simulated disk that writes down all that is done to it."""
+    """A simulated disk that records every operation."""
 
     def __init__(self) -> None:
         super().__init__()
         self.trace = Trace()
 
     def promise(self, what: object) -> None:
-        """Note what is promised from now on."""
+        """Record a promise that holds from now on."""
         self.trace.steps.append(Promises(what))
 
     def write(self, name: str, position: int, data: bytes) -> None:
@@ -109,9 +110,9 @@ class RecordingDisk(SimDisk):
 
 
 class ImageDisk:
-    """A `Disk` that holds an image; as quick as can be, for it is made for each state.
+    """An in-memory `Disk` over an image. It must be fast, because every state needs one.
 
-    With `steps`, what is done to it is written down there.
+    If `steps` is given, operations are appended to it.
     """
 
     __slots__ = ("files", "steps")
@@ -181,7 +182,7 @@ class ImageDisk:
 
 
 def differences(image: Mapping[str, bytes], other: Mapping[str, bytes]) -> Iterator[str]:
-    """Say in what an image differs from another one, sector by sector."""
+    """Describe how one image differs from another, sector by sector."""
     for name in sorted({*image, *other}):
         mine, yours = image.get(name), other.get(name)
         if mine is None or yours is None:

@@ -1,5 +1,5 @@
-"""Every schedule of a small cluster: breadth-first search over the real cores.
+"""Model checker: a breadth-first search of all schedules of a small cluster of production cores.
 
-`machine` runs one node's core, `explorer` searches the product of all nodes and the network, and
-each model (`paxos`, `chain`) says which nodes there are and what must hold in every state.
+`machine` runs one node's core, and `explorer` searches the product of all nodes and the network.
+Each model, such as `paxos` or `chain`, defines the nodes and the invariants.
 """

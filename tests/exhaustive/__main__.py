@@ -1,4 +1,4 @@
-"""`python -m tests.exhaustive`: explore models, whole or up to a bound, and print what was seen."""
+"""`python -m tests.exhaustive`: explore models, fully or up to a bound, and print statistics."""
 
 from __future__ import annotations
 
@@ -59,9 +59,9 @@ def main(
     listed: bool,
     output: str,
 ) -> None:
-    """Explore every schedule of a small cluster over the real cores, breadth first.
+    """Explore every schedule of a small cluster of production cores, breadth first.
 
-    Without options each model has the faults it was made with (--list shows them).
+    Without options, each model uses its default fault budgets, which --list shows.
     """
     if listed:
         for name, model in models().items():
@@ -134,7 +134,7 @@ def _planted(names: tuple[str, ...], output: str) -> int:
 
 
 def _progress(name: str) -> Callable[[Report], None]:
-    """Show a line now and then, on a terminal only."""
+    """Print progress periodically, on a terminal only."""
     shown = [time.monotonic()]
 
     def show(report: Report) -> None:

@@ -1,8 +1,8 @@
-"""The canonical form of a live object graph: equal for states that behave alike.
+"""Canonical form of an object graph, which is equal for states that behave the same.
 
-Walks plain objects, frozen values, containers and coroutines. No memory address, no hash order and
-no insertion order of a plain dictionary gets into the form. What a model declares to be noise (an
-absolute time, a position in a file) is left out or replaced by a handler.
+Covers ordinary objects, frozen values, containers and coroutines. The form does not depend on
+memory addresses, hash order or the insertion order of a `dict`. Fields that a model declares
+irrelevant, such as absolute times or file positions, are omitted or replaced by a handler.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ Seen = dict[int, tuple[int, object]]
 
 
 class Canonical:
-    """Makes canonical forms; `handlers` replace objects of a class, `left_out` drops fields."""
+    """Builds canonical forms. `handlers` replace objects by class, and `left_out` omits fields."""
 
     def __init__(
         self, handlers: Mapping[type, Handler], left_out: Mapping[type, frozenset[str]]
@@ -41,12 +41,12 @@ class Canonical:
             return (kind.__name__, value.name)
         if isinstance(value, tuple):
             return (kind.__name__, *(self._form(each, seen) for each in value))
-        # Values are never in a cycle and have no identity: only what can change is numbered.
+        # Only mutable objects are numbered: immutable values have no identity and form no cycles.
         if not _is_value(kind):
             known = seen.get(id(value))
             if known is not None:
                 return ("seen", known[0])
-            # The object is kept, or a temporary one would lend its identity to the next.
+            # Keep a reference, or a later object could reuse the id of a temporary one.
             seen[id(value)] = (len(seen), value)
         handler = self._handlers.get(kind)
         if handler is not None:
@@ -79,7 +79,7 @@ class Canonical:
         )
 
     def _sorted_items(self, value: dict[Any, Any], seen: Seen) -> list[object]:
-        # The keys are values, so that their order does not depend on what was seen before.
+        # The keys are immutable, so their order does not depend on what was visited earlier.
         keys = sorted(value, key=lambda key: repr(self._form(key, {})))
         return [(self._form(key, seen), self._form(value[key], seen)) for key in keys]
 
@@ -97,7 +97,7 @@ class Canonical:
         return names
 
     def _coroutine(self, value: Any, seen: Seen) -> object:
-        """Where it waits, with which variables, and what it waits for."""
+        """Describe a coroutine by its suspension point, its variables and what it awaits."""
         if value.cr_frame is None:
             return ("ended", value.__qualname__)
         return (

@@ -1,4 +1,4 @@
-"""The chain models: some units, a writer, a filler, a reader, a seal, and what must hold."""
+"""Chain replication models: units, a writer, a filler, a reader, a seal, and the invariants."""
 
 from __future__ import annotations
 
@@ -33,17 +33,17 @@ _DECIDED = (State.DATA, State.JUNK)
 
 
 class Seen(NamedTuple):
-    """What was ever told, and which epoch is the newest that was activated."""
+    """Ghost state: the values ever reported to clients, and the newest activated epoch."""
 
     told: tuple[Value | None, ...] = (None,) * len(OFFSETS)
     never: frozenset[tuple[Offset, Value]] = frozenset()
     reading_after: frozenset[Offset] = frozenset()
-    """Offsets whose reading began after a value of them had been told."""
+    """Offsets for which a read began after their value had been reported."""
     active: Epoch = Epoch(1)
 
 
 class Chain:
-    """Units and their clients."""
+    """Model of one chain and its clients."""
 
     def __init__(
         self,
@@ -60,20 +60,20 @@ class Chain:
         crashes: int = 0,
         patience: int = 1,
     ) -> None:
-        """Make a model.
+        """Define a model.
 
         Args:
-            name: Its name.
+            name: The model's name.
             first: The chain of the first epoch.
             parallel: Units forward before their own fsync.
-            spreads: The writer sends its entry to all units at once, then to the head alone.
+            spreads: The writer tries a fan-out write first, and then a write to the head alone.
             second: The chain of a second epoch, which may begin at any moment; () for none.
-            clients: Who takes part.
-            tokens: How many offsets the writer may try.
-            losses: How many messages are lost.
-            duplicates: How many messages arrive twice.
-            crashes: How often a unit crashes.
-            patience: How often a client gives up waiting and goes on; in all.
+            clients: The participating clients.
+            tokens: Number of offsets that the writer may try.
+            losses: Maximum number of lost messages.
+            duplicates: Maximum number of duplicated messages.
+            crashes: Maximum number of unit crashes.
+            patience: Maximum number of client timeouts, in total.
         """
         self.name = name
         chain, opened = first, layout(1, first)
@@ -136,10 +136,10 @@ class Chain:
                 return seen
 
     def _empty(self, seen: Seen, unit: str, offset: Offset, epoch: Epoch) -> Seen | str:
-        # A hint of a unit that left the chain, or is of an older epoch, is stale and known to be:
-        # the reader asks the head.
+        # EMPTY is only a hint. From a removed unit or an older epoch it may be stale, so the reader
+        # asks the head.
         tail = f"u{self._chains[epoch][-1]}"
-        # So is that of a tail unit which has an entry from its client, and no word from above yet.
+        # It may also be stale at a tail unit that has an offered entry but no notice yet.
         stale = self._spreads or unit != tail or epoch != seen.active
         if not stale and seen.told[offset] is not None:
             return f"{unit} tells that {offset} is empty, where {seen.told[offset]} stands"
@@ -153,7 +153,7 @@ class Chain:
             for at, number in enumerate(chain):
                 held = units[number].memory.value(offset)
                 above = chain[at - 1] if at else None
-                # What a unit holds, every unit before it holds durably.
+                # Every value that a unit holds is durable at all upstream units.
                 if held is not None and above is not None:
                     before = units[above].durable.kept(offset)
                     if before != held:
@@ -165,7 +165,7 @@ class Chain:
         return ""
 
     def wrong_message(self, facts: Hashable, envelope: Envelope) -> str:
-        """Durable before it leaves: what a unit says, its disk says."""
+        """Check that everything a unit's message claims is durable on its disk."""
         if not isinstance(facts, Facts):
             return ""
         durable, message = facts.durable, envelope.message
@@ -185,7 +185,7 @@ class Chain:
             }
             held = {offset for offset, _ in durable.values}
             kept = held | {offset for offset, _ in durable.tentative}
-            # In the epoch that follows a head stores values that no Seal can have listed.
+            # Once the new epoch is installed, a head stores values that Sealed cannot have listed.
             if not listed <= kept or (durable.installed < message.epoch and not held <= listed):
                 return f"{envelope}: it lists {sorted(listed)}, durable is {sorted(held)}"
         if isinstance(message, Installed) and durable.installed < message.epoch:
@@ -195,7 +195,7 @@ class Chain:
         return ""
 
     def wrong_at_rest(self, facts: tuple[Hashable, ...], ghost: Hashable) -> str:
-        """Once every client has its answer, an offset is one value on all units of its chain."""
+        """Check that all units of the chain agree once every client has finished."""
         if not all(facts[at] for at in self._ends):
             return ""
         chain = self._chains[cast("Seen", ghost).active]

@@ -1,9 +1,9 @@
-"""A writer, a filler and a reader, and who makes the second epoch.
+"""Nodes of the chain models: a writer, a filler, a reader, and the leader of the second epoch.
 
-Real: `Writer.append` with all that it settles by, `ask_fill`, `ChainReader.read`. They are
-coroutines over an endpoint; here each is stepped by hand, so a wait ends when the search says so:
-by an answer, by a timeout, or because a newer layout became known. Only how several units are asked
-at once is said anew: those are tasks.
+The production code is `Writer.append` with its settling, `ask_fill` and `ChainReader.read`. These
+coroutines are stepped manually, so the search decides how each wait ends: with a reply, a timeout
+or a newer layout. Only concurrent requests to several units are reimplemented, because the
+production code uses tasks for them.
 """
 
 from __future__ import annotations
@@ -63,14 +63,14 @@ _LONG = 1e9
 
 
 class _Suspended:
-    """What a coroutine awaits: it is resumed from outside."""
+    """An awaitable that the search resumes."""
 
     def __await__(self) -> Generator[_Suspended, Message | None, Message | None]:
         return (yield self)
 
 
 class World:
-    """The endpoint and the cluster that a client procedure sees, both at once."""
+    """Fake endpoint and cluster for a client procedure, in one object."""
 
     def __init__(self, name: str, layout: Layout) -> None:
         self.layout = layout
@@ -81,7 +81,7 @@ class World:
         self.sends: list[Envelope] = []
         self.told: list[Hashable] = []
         self.asked: frozenset[RequestId] = frozenset()
-        """What an answer is awaited to."""
+        """Requests that await a reply."""
         self.sleeping = False
         self._name = name
         self._looked_at = layout.epoch
@@ -102,7 +102,7 @@ class World:
         return reply
 
     async def ask_all(self, messages: Mapping[Address, Message], budget_s: float) -> list[Message]:
-        """Ask each of these at once; return their answers, in the order in which they come."""
+        """Send the requests concurrently, and return the replies in order of arrival."""
         self.sends += [Envelope(self._name, NAMES[to], each) for to, each in messages.items()]
         self.asked = frozenset(message.request for message in messages.values())
         replies: list[Message] = []
@@ -124,15 +124,15 @@ class World:
     # Cluster.
 
     async def refresh(self) -> bool:
-        """Tell whether a newer layout became known since the last time."""
+        """Return True if a newer layout has arrived since the last call."""
         before, self._looked_at = self._looked_at, self.layout.epoch
         return self.layout.epoch > before
 
     def saw(self, offset: Offset) -> None:
-        """Nothing: all offsets here are known to be granted."""
+        """Do nothing: all offsets in the model are known to be granted."""
 
     def retried(self) -> None:
-        """Nothing: nobody counts here."""
+        """Do nothing: the model keeps no statistics."""
 
     def backoff(self) -> SimpleNamespace:
         return _BACKOFF
@@ -147,7 +147,7 @@ Procedure = Callable[[World], Coroutine[Any, Any, None]]
 
 
 class ClientNode:
-    """One procedure of a client, begun when the search says so."""
+    """Runs one client procedure, which starts when the search chooses."""
 
     def __init__(self, name: str, layout: Layout, procedure: Procedure) -> None:
         self._world = World(name, layout)
@@ -170,7 +170,7 @@ class ClientNode:
                     self._resume(None)
         else:
             assert isinstance(event.message, Message)
-            # A late answer to a question that was given up finds nobody.
+            # A late reply to an abandoned request is dropped.
             if event.message.request in world.asked:
                 self._resume(event.message)
         sends, world.sends = tuple(world.sends), []
@@ -195,7 +195,7 @@ class ClientNode:
         return (Own(GIVE_UP, "patience"),)
 
     def facts(self) -> bool:
-        """Tell if it has ended."""
+        """Return True if the procedure has ended."""
         return self._work is None
 
     def calm(self) -> bool:
@@ -203,7 +203,7 @@ class ClientNode:
 
 
 class _Tokens:
-    """Grants the offsets that it was made with; then the procedure ends."""
+    """Grants a fixed list of offsets, and then ends the procedure."""
 
     def __init__(self, world: World, offsets: tuple[Offset, ...]) -> None:
         self._world = world
@@ -214,7 +214,7 @@ class _Tokens:
     async def take(self, entry: OutgoingEntry) -> GrantedToken:
         if not self._offsets:
             raise _NoMoreTokens
-        # Of the epoch in which it was asked for; it may be old when it is used.
+        # The token has the epoch of its request, which may be stale when it is used.
         token = Token(self._layout.epoch, self._offsets.pop(0))
         return GrantedToken(token, self._layout, WINDOW_END)
 
@@ -237,9 +237,9 @@ def _encode(calls, id_, now_us):
 def writer(
     offsets: tuple[Offset, ...], id_: EntryId = ENTRY, *, spreads: bool = False
 ) -> Procedure:
-    """Return a procedure that appends one entry, with tokens for these offsets at most.
+    """Return a procedure that appends one entry, trying at most the given offsets.
 
-    `spreads`: it sends the entry to all units of the chain at once, before it tries a Write.
+    With `spreads`, it tries a fan-out write before an ordinary Write.
     """
 
     async def write(world: World) -> None:
@@ -259,7 +259,7 @@ def writer(
                 return fate
 
             async def _unless_epoch_changes(self, work, epoch, wait_s):  # type: ignore[no-untyped-def]
-                # One thing after the other here: no event loop runs.
+                # Run sequentially, because there is no event loop.
                 found = await work
                 if found is None:
                     await self._cluster.refresh()
@@ -282,7 +282,7 @@ def writer(
                 except UnansweredError:
                     return False
                 if all(isinstance(reply, Stored) for reply in replies):
-                    # No unit tells a client more than that it has the entry itself.
+                    # A unit's reply confirms only its own copy.
                     world.tell(TellValue("writer", offset, own))
                     return True
                 return False
@@ -299,7 +299,7 @@ def writer(
 
 
 def _make_no_room(_entry: OutgoingEntry) -> None:
-    """No other entry waits for the place of this one."""
+    """Do nothing: no other entry waits for this one to finish."""
 
 
 def filler(offset: Offset) -> Procedure:
@@ -315,13 +315,13 @@ def filler(offset: Offset) -> Procedure:
 
 
 def reader(offset: Offset) -> Procedure:
-    """Return a procedure that reads an offset: a value, or that the head holds nothing."""
+    """Return a procedure that reads an offset, and finds a value or an empty head."""
 
     async def read(world: World) -> None:
         world.tell(TellReading(offset))
         while True:
             try:
-                # Once more at once: what the head holds was completed meanwhile.
+                # Retry immediately: the head's partial write has been completed meanwhile.
                 if await _read_once(world, offset) or await _read_once(world, offset):
                     return
             except Retry:
@@ -358,7 +358,7 @@ def _cluster(world: World) -> Cluster:
 
 
 class LeaderNode:
-    """Makes the second epoch: seals, activates, installs. The order is the protocol's."""
+    """Creates the second epoch in protocol order: seal, activate, install."""
 
     def __init__(self, new: Layout, units: tuple[int, ...], clients: tuple[str, ...]) -> None:
         self._new = new

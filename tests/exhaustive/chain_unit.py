@@ -1,7 +1,7 @@
-"""One storage unit's core, with its journal on a disk that can crash.
+"""Model node: one storage unit's core, with its journal on a disk that can crash.
 
-Real: `StorageUnit` and all that it is made of, its store, the committer, recovery. Left out: time
-(no message of these models is answered by it), pings, housekeeping and scrubbing.
+The production code is `StorageUnit` with all its parts, its store, the committer and recovery. The
+model omits time (no reply in these models depends on it), pings, housekeeping and scrubbing.
 """
 
 from __future__ import annotations
@@ -51,7 +51,7 @@ CRASH_KEPT = "crashes and restarts, the batch under way on disk"
 
 
 class View(NamedTuple):
-    """What a unit holds, what it has beside that, and what it stands for."""
+    """A unit's held values, tentative values and epoch state."""
 
     values: tuple[tuple[Offset, Value], ...]
     tentative: tuple[tuple[Offset, Value], ...]
@@ -63,12 +63,12 @@ class View(NamedTuple):
         return dict(self.values).get(offset)
 
     def kept(self, offset: Offset) -> Value | None:
-        """Return what is held, or tentative: both stand in the journal."""
+        """Return the held or tentative value at an offset. Both are in the journal."""
         return self.value(offset) or dict(self.tentative).get(offset)
 
 
 class Facts(NamedTuple):
-    """What the invariants see of a unit: in memory, which runs ahead, and on disk."""
+    """A unit's state for the invariants: in memory, which may be ahead, and on disk."""
 
     memory: View
     durable: View
@@ -124,7 +124,7 @@ class UnitNode:
         unit.free_bytes = 1 << 30
         self._unit = unit
         self._side = DiskSide(self._disk, store.journal, self._cut, lambda: unit.durable(0.0))
-        # What a recovery leaves to be freed is no part of the state: it is done at once.
+        # Free leftover files immediately after recovery, so that they are not part of the state.
         self._side.run(())
         while self._side.busy:
             self._side.finish()
@@ -151,7 +151,7 @@ class UnitNode:
         installed = Epoch(0) if unit_state.layout is None else unit_state.layout.epoch
         return View(tuple(held), tentative, unit_state.sealed, installed, unit_state.frozen)
 
-    # Node.
+    # The `Node` interface.
 
     def apply(self, event: Event) -> Outcome:
         before = self._view()
@@ -173,8 +173,7 @@ class UnitNode:
 
     def _handle(self, message: Message, sender: Address) -> list[Effect]:
         if isinstance(message, Seal):
-            # The leader has asked this process for its session: one more step, that settles
-            # nothing here.
+            # The leader has first asked this process for its session. That step has no effect here.
             message = replace(message, session=self._session)
         effects = self._unit.handle(message, sender, 0.0)
         while self._unit.has_work:
@@ -208,7 +207,7 @@ class UnitNode:
             if before.kept(offset) is not None and after.kept(offset) is None:
                 return f"{self.name}: what was kept at {offset} is gone"
             if was is None and now is not None:
-                # A layout lets a head hold what was tentative.
+                # Installing a layout makes a head hold its tentative entries.
                 of = message.layout if isinstance(message, Install) else message
                 epoch = getattr(of, "epoch", None)
                 if epoch != before.sealed:
@@ -224,7 +223,7 @@ class UnitNode:
         return ""
 
     def _tells(self, send: Send) -> list[Hashable]:
-        """Return what a message that leaves says of an offset for ever, to a client."""
+        """Return the final values that an outgoing message reports to a client."""
         message = send.message
         if send.to in (unit_value(number).address for number in UNITS):
             return []
@@ -265,13 +264,13 @@ class UnitNode:
 
 
 def _remembered(view: View) -> tuple[object, ...]:
-    """What a restart must bring back: not, of what is tentative, that it was held already."""
+    """Return what a restart must recover. A held entry may come back as tentative."""
     kept = [view.kept(offset) for offset in OFFSETS]
     return (kept, view.sealed, view.installed, view.frozen)
 
 
 _ANY_SESSION = Incarnation(bytes(16))
-"""Of the process that a Seal reaches, whichever it is."""
+"""Placeholder for the session of whichever process receives a Seal."""
 
 
 def seal_message(number: int, new: Layout) -> Seal:
@@ -301,7 +300,7 @@ def _request(epoch: Epoch) -> RequestId:
 
 
 def _store(store: Store) -> tuple[object, ...]:
-    """What a store holds, without where it lies on disk."""
+    """Return a store's contents without their disk positions."""
     journal, memory = store.journal, store.memory
     done = journal.commits_done
     cells = {offset: cell & STATE_MASK for offset, cell in store.index.items(Offset(0))}
@@ -334,7 +333,7 @@ def _notices(notices: NoticeHandler) -> tuple[object, ...]:
     return (confirmations, notices.early_notices._notices)
 
 
-# Left out: what only timers use, and the parts that only operators and rebuilds do.
+# Omit state that only timers, operators and rebuilds use.
 _CANONICAL = Canonical(
     handlers={
         Store: _store,

@@ -1,4 +1,4 @@
-"""What the nodes of the chain models call each other, and what messages say of offsets."""
+"""Node names of the chain models, and the observations that nodes report to the invariants."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from corfu.types import JUNK_ID, Address, EntryId, Epoch, Offset, State
 from tests.unit.storage_units.unit_bench import LEADER, unit_value
 
 OFFSETS = (Offset(0), Offset(1))
-"""The offsets that anything is done at."""
+"""The offsets that the models use."""
 
 CLIENTS = ("writer", "filler", "reader")
 
@@ -34,7 +34,7 @@ NAMES = {address: name for name, address in ADDRESSES.items()}
 
 
 class Value(NamedTuple):
-    """What stands at an offset."""
+    """The value at an offset."""
 
     state: State
     entry_id: EntryId
@@ -49,7 +49,7 @@ JUNK = Value(State.JUNK, JUNK_ID)
 
 @dataclass(frozen=True, slots=True)
 class TellValue:
-    """A unit tells a client what an offset holds: for ever."""
+    """A unit reports the final value of an offset to a client."""
 
     unit: str
     offset: Offset
@@ -58,7 +58,7 @@ class TellValue:
 
 @dataclass(frozen=True, slots=True)
 class TellEmpty:
-    """A unit tells a reader that an offset seems to hold nothing: a hint."""
+    """A unit reports to a reader that an offset seems empty, which is only a hint."""
 
     unit: str
     offset: Offset
@@ -67,7 +67,7 @@ class TellEmpty:
 
 @dataclass(frozen=True, slots=True)
 class TellNever:
-    """A writer has concluded that its entry does not stand at an offset, and never will."""
+    """A writer has concluded that its entry is not at an offset, and never will be."""
 
     offset: Offset
     value: Value
@@ -75,7 +75,7 @@ class TellNever:
 
 @dataclass(frozen=True, slots=True)
 class TellAppended:
-    """A writer has concluded that its entry stands at an offset."""
+    """A writer has concluded that its entry is at an offset."""
 
     offset: Offset
     value: Value
@@ -90,7 +90,7 @@ class TellReading:
 
 @dataclass(frozen=True, slots=True)
 class TellUnwritten:
-    """A reader has concluded that nothing was written when it looked."""
+    """A reader has concluded that an offset was unwritten at the time of the read."""
 
     offset: Offset
 
@@ -103,7 +103,7 @@ class TellActive:
 
 
 def values_of(message: Hashable) -> list[tuple[Offset, Value]]:
-    """Return which values a message says that its sender holds."""
+    """Return the values that a message claims its sender holds."""
     match message:
         case Written(offset=offset, entry_id=entry_id) | Forward(offset=offset, entry_id=entry_id):
             return [(offset, Value(State.DATA, entry_id))]

@@ -1,9 +1,10 @@
 """Model of Kafka's `group.protocol=consumer`: the real `GroupRebalancer` with modelled clients.
 
-A client has one request under way, takes what it is given at once, and lets go when it likes.
-Answers get lost, sessions end, members leave, restart or change their subscription, a topic
-appears, and a new coordinator goes on from the notes. Always, no two members hold one partition,
-and no member is fenced. From every state at rest the group settles, with every partition held.
+A client has one request in flight, accepts new partitions immediately, and releases revoked ones at
+any time. Replies are lost, sessions expire, members leave, restart or change their subscription, a
+topic appears, and a new coordinator resumes from the logged commands. In every state, no two
+members hold the same partition and no member is fenced. From every quiescent state, the group
+converges with every partition held.
 """
 
 from __future__ import annotations
@@ -56,7 +57,7 @@ class Told(Struct, frozen=True):
     epoch: int | None = None
     given: tuple | None = None
     plan: tuple = ()
-    """What a classic leader makes of the members that it is shown."""
+    """The assignment that a classic group leader computes for the current members."""
 
 
 def _assignment(partitions):
@@ -75,7 +76,7 @@ def _subscription(ask):
 
 
 def _plan(members):
-    """Assign in turn, but nothing that another still owns, as a cooperative assignor does."""
+    """Assign round robin, but skip partitions that others own, like a cooperative assignor."""
     owned = {each.member_id: _places(read_subscription(each.metadata).owned) for each in members}
     plan = []
     for turn, member in enumerate(sorted(owned)):
@@ -182,11 +183,11 @@ class Coordinator:
 
 
 class Program(Struct, frozen=True):
-    """All that a client remembers."""
+    """The state of one client."""
 
     name: str
     next: str = "beat"
-    """Its next request: always "beat", or "join", "sync", "heartbeat" in turn; "": it has left."""
+    """Next request: always "beat", or "join", "sync", "heartbeat" in turn; "" after leaving."""
     instance: str | None = None
     life: int = 1
     topics: tuple = ("t", "u")
@@ -194,7 +195,7 @@ class Program(Struct, frozen=True):
     held: tuple = ()
     given: tuple = ()
     said: tuple | None = None
-    """What it last said that it holds. None: it has to say everything."""
+    """The partitions that it last reported as owned. None if it must send its full state."""
     plan: tuple = ()
     waits: bool = False
     deaf: bool = False
@@ -301,7 +302,8 @@ class GroupModel:
 
     def wrong(self, facts, ghost):
         (noted, _), *programs = facts
-        # One whose session has ended may hold on until it hears of it, but cannot commit.
+        # A member whose session has expired may keep partitions until it finds out, but cannot
+        # commit.
         held = [place for each in programs if each.id in _members(noted) for place in each.held]
         return "two members hold one partition" if len(held) > len(set(held)) else ""
 

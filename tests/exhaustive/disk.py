@@ -1,4 +1,4 @@
-"""The driver's part at a node: the real `Committer`, over a disk that finishes when told to."""
+"""A node's driver: the real `Committer`, over a disk whose writes the search completes."""
 
 from __future__ import annotations
 
@@ -18,18 +18,18 @@ class _Timer:
 
 
 class _NoTime:
-    """The committer's loop: its timer writes idle marks, which only make a restart shorter."""
+    """Event loop stub without timers. The committer's idle marks only shorten a restart."""
 
     def call_later(self, delay: float, callback: Callable[[], None]) -> _Timer:
         return _Timer()
 
     def time(self) -> float:
-        """How long a commit takes decides nothing."""
+        """Return a constant: the duration of a commit affects nothing."""
         return 0.0
 
 
 class _Worker:
-    """Holds one batch until it is told to finish it."""
+    """Holds one batch until the search completes it."""
 
     def __init__(self, disk: FakeDisk) -> None:
         self.disk = disk
@@ -59,7 +59,7 @@ class _Worker:
 
 
 class DiskSide:
-    """Sends wait for what was appended before them; a batch is durable when `finish` is called."""
+    """Holds back sends until earlier appends are durable, which happens on `finish`."""
 
     def __init__(
         self,
@@ -68,13 +68,13 @@ class DiskSide:
         on_cut: Callable[[], None],
         on_durable: Callable[[], Sequence[Effect]] = tuple,
     ) -> None:
-        """Take a node's disk and journal.
+        """Attach to a node's disk and journal.
 
         Args:
-            disk: Where batches go.
-            journal: Where they come from.
+            disk: Destination of the batches.
+            journal: Source of the batches.
             on_cut: Called when a batch begins.
-            on_durable: Called when one is durable; returns what the core does then.
+            on_durable: Called when a batch is durable; returns the core's effects.
         """
         self._worker = _Worker(disk)
         self._journal = journal
@@ -92,17 +92,17 @@ class DiskSide:
 
     @property
     def busy(self) -> bool:
-        """A batch is on its way to the disk."""
+        """True while a batch is being written."""
         return self._worker.batch is not None
 
     @property
     def held(self) -> tuple[tuple[int, Send], ...]:
-        """What waits, with how many batches it waits for."""
+        """The waiting effects, each with the number of batches that it waits for."""
         done = self._journal.commits_done
         return tuple((needed - done, send) for needed, send in self._committer._deferred)
 
     def run(self, effects: Sequence[Effect]) -> list[Send]:
-        """Carry out effects; returns what leaves now, in order."""
+        """Execute effects, and return the messages that are sent now, in order."""
         self._carry_out(effects)
         self._work()
         return self._take()
@@ -116,7 +116,7 @@ class DiskSide:
                     self._left.append(effect)
 
     def finish(self) -> list[Send]:
-        """The batch is durable; returns what leaves for it."""
+        """Make the current batch durable, and return the messages that this releases."""
         assert self._worker.batch is not None
         operations, done = self._worker.batch
         self._worker.batch = None
@@ -125,7 +125,7 @@ class DiskSide:
         return self._take()
 
     def crash(self, *, kept: bool) -> None:
-        """The process ends here; `kept`: its last batch reached the disk, unanswered."""
+        """Crash the process. With `kept`, its last batch is on disk but unacknowledged."""
         if kept:
             assert self._worker.batch is not None
             execute_all(self._worker.disk, self._worker.batch[0])

@@ -1,10 +1,9 @@
-"""Breadth-first search over the product of all nodes, the network and the budgets of faults.
+"""Breadth-first search over the product of all nodes, the network and the fault budgets.
 
-A state is (state of each node, what is left of each budget, what was ever told, messages in flight
-as a multiset). All parts are small numbers, given in the order of discovery, which the search
-fixes: so two runs give the same fingerprints. A message may arrive at any time after any other, or
-never; losing one uses up a budget only so that the search can tell the states where nothing is
-under way any more.
+A state consists of each node's state, the remaining budgets, the ghost state, and the multiset of
+messages in flight. All parts are small integers, assigned in the deterministic order of discovery,
+so two runs give the same fingerprints. Messages may arrive in any order, or never. A loss is
+charged to a budget only so that the search can recognise quiescent states.
 """
 
 from __future__ import annotations
@@ -19,7 +18,7 @@ from .machine import Envelope, Event, Machine, Outcome, Own
 from .model import DISK_DONE, Ghost, Model, Opening, Report, Violation
 
 _OWN = 1 << 24
-"""Event numbers: below it messages, from it on what nodes do by themselves."""
+"""Event numbers below this are messages; the others are nodes' internal actions."""
 
 _DELIVER, _LOSE, _DUPLICATE = 0, 1, 2
 
@@ -27,7 +26,7 @@ STATES_MAX = 1 << 26
 
 State = tuple[int, ...]
 Step = tuple[int, tuple[int, ...], tuple[int, ...], str]
-"""State of the node after it, messages sent, things told, what is wrong."""
+"""The node's next state, the messages sent, the observations, and any violation."""
 
 
 class Explorer:
@@ -64,7 +63,7 @@ class Explorer:
     def run(
         self, states_max: int = STATES_MAX, progress: Callable[[Report], None] | None = None
     ) -> Report:
-        """Search until all states, or so many, were seen, or a rule is broken."""
+        """Search until all states are seen, the state limit is reached or a rule is violated."""
         began = time.process_time()
         report = Report(self.model.name)
         root, wrong = self.begin()
@@ -131,20 +130,20 @@ class Explorer:
         return f"{word}{self._envelopes[number]}"
 
     def event_of(self, move: int) -> tuple[int, Event] | None:
-        """Return which node takes which event by a move; None if a message is lost."""
+        """Return the node and event of a move, or None if the move loses a message."""
         number, kind = divmod(move, 3)
         if number >= _OWN:
             return self._owned[number - _OWN]
         return None if kind == _LOSE else (self._ends[number][1], self._envelopes[number])
 
     def without_ghost(self, state: State) -> State:
-        """Return a state without what only the invariants know."""
+        """Return a state without its ghost state."""
         return (*state[: self._ghost_at], *state[self._head :])
 
     def walk(self, rng: random.Random, moves_max: int) -> Violation | None:
-        """Go one way at random, from the start until nothing is possible or a rule is broken.
+        """Take one random walk from the start, until no move is possible or a rule is violated.
 
-        Each walk prefers other moves, or the rare orders would hardly ever come.
+        Each walk weights the moves differently; otherwise rare orders would hardly ever occur.
         """
         state, wrong = self.begin()
         report = Report(self.model.name)
@@ -161,10 +160,10 @@ class Explorer:
         return Violation(wrong, way) if wrong else None
 
     def follow(self, moves: Sequence[str]) -> str:
-        """Go the moves that a violation printed, from the start; returns what is then wrong.
+        """Replay the moves that a violation printed, and return the resulting violation.
 
         Raises:
-            LookupError: A move is not possible there.
+            LookupError: A move is not possible in its state.
         """
         state, wrong = self.begin()
         report = Report(self.model.name)
@@ -182,7 +181,7 @@ class Explorer:
     # States.
 
     def begin(self) -> tuple[State, str]:
-        """Return the first state: after the prologue, all of its messages delivered in order."""
+        """Return the initial state: after the prologue, with its messages delivered in order."""
         machines = self.machines
         budgets = [self.model.budgets[name] for name in self._budgets]
         state: State = (*(machine.first for machine in machines), *budgets, 0)
@@ -219,7 +218,7 @@ class Explorer:
         return None
 
     def successors(self, state: State) -> Iterator[tuple[int, State, str]]:
-        """Yield each move, the state after it and what it breaks."""
+        """Yield each possible move, the resulting state, and any violation."""
         head = self._head
         loss = self._budget_at.get("loss", -1)
         duplicate = self._budget_at.get("duplicate", -1)
@@ -315,7 +314,7 @@ class Explorer:
         return number
 
     def _own_of(self, place: int, local: int) -> tuple[tuple[int, int], ...]:
-        """Return (event, place of its budget or -1) for all that a node could do by itself."""
+        """Return (event, budget index or -1) for each internal action that a node can take."""
         known = self._own_ids[place]
         while len(known) <= local:
             known.append(None)

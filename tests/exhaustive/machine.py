@@ -1,9 +1,9 @@
 """One node of a model: its real core, run once for each distinct (state, event).
 
-A core is a function of its state and the event, so what an event does in a state is worked out
-once, on a live core, and remembered. The product of all nodes has some millions of states, but
-each node by itself only some thousands. A state of a node is named by the shortest list of events
-that leads to it; to run a further event the node is made anew and that list replayed.
+A core is a function of its state and the event, so each transition is computed once on a live core
+and cached. The product of all nodes has millions of states, but each node only thousands. A node's
+state is identified by the shortest list of events that reaches it. To apply a further event, a new
+node is created and that list is replayed.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from msgspec import Struct
 
 @dataclass(frozen=True, slots=True)
 class Envelope:
-    """A message in flight, with the names of its ends."""
+    """A message in flight, with its sender and receiver."""
 
     source: str
     to: str
@@ -30,7 +30,7 @@ class Envelope:
 
 @dataclass(frozen=True, slots=True)
 class Own:
-    """What a node does by itself; `budget` names what it uses up of, "" for nothing."""
+    """An internal action of a node. `budget` names the budget that it uses, or is ""."""
 
     name: str
     budget: str = ""
@@ -41,12 +41,12 @@ Event = Envelope | Own
 
 @dataclass(frozen=True, slots=True)
 class Outcome:
-    """What an event did beside changing the node.
+    """The outputs of an event.
 
     Attributes:
-        sends: What left, in order.
-        told: What the node showed to the world for ever; for the model's invariants.
-        wrong: A rule that was broken within the node; "" if none was.
+        sends: The messages sent, in order.
+        told: Observations for the model's invariants, such as values reported as final.
+        wrong: A rule violation inside the node, or "".
     """
 
     sends: tuple[Envelope, ...] = ()
@@ -55,10 +55,10 @@ class Outcome:
 
 
 class Node(Protocol):
-    """A live node. Everything it does follows from the events it was given."""
+    """A live node, whose behaviour is determined by the events that it is given."""
 
     def apply(self, event: Event) -> Outcome:
-        """Take one event."""
+        """Handle one event."""
         ...
 
     def canonical(self) -> str:
@@ -66,15 +66,15 @@ class Node(Protocol):
         ...
 
     def own(self) -> tuple[Own, ...]:
-        """Return what it could do by itself now."""
+        """Return the internal actions that are possible now."""
         ...
 
     def facts(self) -> Hashable:
-        """Return what invariants look at."""
+        """Return the state that the invariants inspect."""
         ...
 
     def calm(self) -> bool:
-        """Tell if nothing is under way inside the node."""
+        """Return True if nothing is in progress inside the node."""
         ...
 
 
@@ -83,7 +83,7 @@ _SPARE_MAX = 256
 
 
 class Machine:
-    """All states of one node that were met, and what each event did in them."""
+    """The known states of one node, and the cached transitions between them."""
 
     def __init__(self, name: str, make: Callable[[], Node]) -> None:
         self.name = name
@@ -95,7 +95,7 @@ class Machine:
         self.calm: list[bool] = []
         self._spare: OrderedDict[int, Node] = OrderedDict()
         self.steps_run = 0
-        """How often a live core took an event to find out what it does."""
+        """Number of transitions that were computed on a live core."""
         self.replayed = 0
         self.first = self._note(make(), None)
 
@@ -111,7 +111,7 @@ class Machine:
         except Exception as error:  # noqa: BLE001 - a core never raises: that it does is a finding
             return state, Outcome(wrong=f"{self.name}: the core raised {error!r}")
         after = self._note(node, (state, event))
-        # It stands in that state now: the first step from there needs no replay.
+        # The node is now in that state, so the first step from there needs no replay.
         self._spare[after] = node
         if len(self._spare) > _SPARE_MAX:
             self._spare.popitem(last=False)
@@ -134,7 +134,7 @@ class Machine:
         return events[::-1]
 
     def knows_as(self, state: int, node: Node) -> bool:
-        """Tell if `node` is in the state with this number."""
+        """Return True if `node` is in the state with this number."""
         return self._ids.get(node.canonical()) == state
 
     def _note(self, node: Node, path: tuple[int, Event] | None) -> int:
@@ -151,7 +151,7 @@ class Machine:
 
 
 def show(message: object) -> str:
-    """Return a message as one readable line: without ids that say nothing to a reader."""
+    """Return a message as one readable line, without opaque ids."""
     fields = getattr(message, "__struct_fields__", None)
     if fields is None:
         return str(message)

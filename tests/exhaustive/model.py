@@ -1,4 +1,4 @@
-"""What a model says, and what a search reports."""
+"""The interface of a model, and the report of a search."""
 
 from __future__ import annotations
 
@@ -16,10 +16,10 @@ Ghost = Hashable
 
 @dataclass(frozen=True, slots=True)
 class Opening:
-    """One thing that happens before the search begins, with all that follows of it.
+    """One action of the prologue, which runs to completion before the search begins.
 
-    Each message that follows is delivered in order, and each disk batch ends; what goes to a node
-    that `hears` does not name is lost.
+    Resulting messages are delivered in order, and every disk batch completes. Messages to nodes
+    that are not in `hears` are lost.
     """
 
     node: str
@@ -28,37 +28,37 @@ class Opening:
 
 
 class Model(Protocol):
-    """What is explored: the nodes, how often what may happen, and what must hold."""
+    """A model to explore: its nodes, fault budgets and invariants."""
 
     name: str
     nodes: dict[str, Callable[[], Node]]
     budgets: dict[str, int]
-    """How often what may happen; "loss" and "duplicate" are the network's."""
+    """Maximum count of each kind of fault. "loss" and "duplicate" apply to the network."""
     ghost: Ghost
-    """What nobody knows but the invariants; a part of the state."""
+    """Initial ghost state: history that only the invariants use. It is part of the state."""
     prologue: tuple[Opening, ...]
     """What happens before the search begins."""
 
     def observe(self, ghost: Ghost, told: Hashable) -> Ghost | str:
-        """Return the ghost after something was told; a text says what is wrong with it."""
+        """Return the ghost state after an observation, or a string that describes a violation."""
         ...
 
     def wrong(self, facts: tuple[Hashable, ...], ghost: Ghost) -> str:
-        """Return which invariant the nodes break; "" if none."""
+        """Return the invariant that the nodes violate, or ""."""
         ...
 
     def wrong_message(self, facts: Hashable, envelope: Envelope) -> str:
-        """Return what a message in flight breaks, given its sender's facts; "" if nothing."""
+        """Return the rule that a message in flight violates, given its sender's facts, or ""."""
         ...
 
     def wrong_at_rest(self, facts: tuple[Hashable, ...], ghost: Ghost) -> str:
-        """Return what is wrong where nothing is under way; "" if nothing."""
+        """Return the rule that a quiescent state violates, or ""."""
         ...
 
 
 @dataclass(slots=True)
 class Violation:
-    """A rule that was broken, and the shortest way there."""
+    """A rule violation, and the shortest schedule that reaches it."""
 
     what: str
     moves: list[str]
@@ -70,7 +70,7 @@ class Violation:
 
 @dataclass(slots=True)
 class Report:
-    """What a search has seen."""
+    """The result of a search."""
 
     model: str
     states: int = 0
@@ -80,7 +80,7 @@ class Report:
     checks: int = 0
     exhausted: bool = False
     digest: int = 0
-    """Over all fingerprints, in whatever order: two searches that saw the same have the same."""
+    """Order-independent digest of all fingerprints; equal for searches that saw the same states."""
     cores_run: int = 0
     node_states: dict[str, int] = field(default_factory=dict)
     cpu_s: float = 0.0

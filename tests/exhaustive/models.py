@@ -14,10 +14,10 @@ def models() -> dict[str, Model]:
 
 
 def chosen(prefixes: tuple[str, ...], faults: dict[str, int]) -> list[Model]:
-    """Return the models of these names, or that begin so, with these budgets of faults.
+    """Return the models with these names or name prefixes, using the given fault budgets.
 
     Raises:
-        LookupError: No name begins so.
+        LookupError: No model matches a name.
     """
     found: dict[str, Model] = {}
     known = models()

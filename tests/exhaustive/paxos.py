@@ -1,4 +1,4 @@
-"""The Paxos models: three acceptors, two proposers, two slots, and what must hold."""
+"""Paxos models: three acceptors, two proposers, two slots, and the invariants."""
 
 from __future__ import annotations
 
@@ -28,9 +28,9 @@ assert majority(len(REPLICAS)) == _MAJORITY
 
 
 class Seen(NamedTuple):
-    """All votes that were ever durable, and the highest promise that each replica has sent.
+    """Ghost state: every vote that was ever durable, and each replica's highest sent promise.
 
-    What is chosen is a fact about the past: a vote that a later one has replaced still counts.
+    Whether a value is chosen depends on the past, so a vote still counts after it is replaced.
     """
 
     votes: frozenset[TellVote] = frozenset()
@@ -62,16 +62,16 @@ class Paxos:
         duplicates: int = 0,
         crashes: int = 0,
     ) -> None:
-        """Make a model.
+        """Define a model.
 
         Args:
-            name: Its name.
-            prologue: What happens before the search begins; uses up nothing of the rest.
-            ballots: How many ballots the two proposers start.
-            values: How many values they propose.
-            beats: How many heartbeats leaders send that tell of something chosen.
-            duplicates: How many messages the network duplicates.
-            crashes: How often a replica crashes.
+            name: The model's name.
+            prologue: Actions before the search begins, which use no budget.
+            ballots: Number of ballots that the two proposers start.
+            values: Number of values that they propose.
+            beats: Number of leader heartbeats that announce chosen values.
+            duplicates: Maximum number of duplicated messages.
+            crashes: Maximum number of replica crashes.
         """
         self.name = name
         begun = [sum(opening.own.name == BALLOT for opening in _of(prologue, n)) for n in (1, 2)]
@@ -105,7 +105,7 @@ class Paxos:
                 raise AssertionError(told)
 
     def wrong(self, facts: tuple[Hashable, ...], ghost: Hashable) -> str:
-        """Applied only what is chosen, and one value each."""
+        """Check that only chosen values are applied, and that each slot has only one."""
         chosen = cast("Seen", ghost).chosen()
         for each in cast("tuple[Facts, ...]", facts):
             for slot, value in each.applied:
@@ -116,7 +116,7 @@ class Paxos:
         return ""
 
     def wrong_message(self, facts: Hashable, envelope: Envelope) -> str:
-        """Durable before it leaves: what a message says, its sender's disk says."""
+        """Check that everything a message claims is durable on its sender's disk."""
         durable = cast("Facts", facts).durable
         votes = {slot: ballot for slot, ballot, _ in durable.accepted}
         match envelope.message:
@@ -131,7 +131,7 @@ class Paxos:
         return ""
 
     def wrong_at_rest(self, facts: tuple[Hashable, ...], ghost: Hashable) -> str:
-        """Nothing more: that something is chosen in the end is a matter of time."""
+        """Check nothing: liveness depends on timers, which the model omits."""
         return ""
 
 
@@ -180,10 +180,10 @@ ELECTED = (_opening(1, BALLOT, "ballot", 1, 2, 3), _opening(1, BEAT, "beat", 1, 
 """Replica 1 leads, and its no-op in slot 1 is applied everywhere."""
 
 LONE_VOTE = (*ELECTED, _opening(1, PROPOSE, "value", 1))
-"""And it has voted alone for a value in slot 2."""
+"""After `ELECTED`, only replica 1 has voted for a value in slot 2."""
 
 THIRD_BALLOT = (*LONE_VOTE, _opening(2, BALLOT, "ballot", 2, 3))
-"""And the two others have chosen another one there, at a higher ballot."""
+"""After `LONE_VOTE`, the other two have chosen a different value there, at a higher ballot."""
 
 
 def models() -> dict[str, Paxos]:

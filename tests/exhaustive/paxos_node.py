@@ -1,8 +1,8 @@
-"""One sequencer replica's Paxos core, with its journal on a disk that can crash.
+"""Model node: one replica's Paxos core, with its journal on a disk that can crash.
 
-Real: `Group` and all that it is made of, the vote journal, the committer, `restore`. Left out:
-time. Nothing happens by a timer; what a timer would begin (a ballot, a heartbeat) is a move of its
-own, possible at any moment, and no core branch that these moves reach compares times.
+The production code is `PaxosNode` with all its parts, the vote journal, the committer and
+`restore`. The model omits time. Each action that a timer would start (a ballot, a heartbeat) is a
+move that is possible at any moment, and no code that these moves reach compares times.
 """
 
 from __future__ import annotations
@@ -50,7 +50,7 @@ _REQUESTS_PER_ROUND = 64
 
 
 class Durable(NamedTuple):
-    """What the journal's records add up to: all that a restart finds."""
+    """The state that the journal's records describe, which is what a restart recovers."""
 
     promised: Ballot
     accepted: tuple[Vote, ...]
@@ -68,7 +68,7 @@ class TellVote(NamedTuple):
 
 
 class TellPromise(NamedTuple):
-    """A promise that leaves, with the votes that it tells."""
+    """A promise that is sent, with the votes that it reports."""
 
     number: int
     ballot: Ballot
@@ -88,7 +88,7 @@ def name_of(number: int) -> str:
 
 
 def _blank_images() -> dict[int, FakeDisk]:
-    """Folders of a group that has settled: nobody is in doubt, nobody has voted."""
+    """Return the folders of an initialised cluster in which no replica is in doubt or has voted."""
     images = {}
     for number in REPLICAS:
         disk = images[number] = FakeDisk()
@@ -108,10 +108,10 @@ def _ignore(outcome: ApplyResult | None) -> None:
 
 
 class ReplicaNode:
-    """A replica; it also stands for the core around its group."""
+    """A replica, which also acts as the host of its Paxos node."""
 
     def __init__(self, number: int, *, ballots: int, proposals: int) -> None:
-        """Make a replica that may start so many ballots and propose so many values."""
+        """Create a replica with limits on the ballots that it starts and the values it proposes."""
         self.number = number
         self._disk = _IMAGES[number].copy()
         self._ballots = ballots
@@ -124,7 +124,7 @@ class ReplicaNode:
         self._durable = self._batch = self._memory = Durable(
             Ballot(0, ReplicaId(0)), (), (), Slot(0)
         )
-        # All votes, as one batch may hold two for a slot: both are answered.
+        # Keep all votes: one batch may hold two for a slot, and both are acknowledged.
         self._votes: list[Vote] = []
         self._batch_votes: list[Vote] = []
         self._start()
@@ -150,7 +150,7 @@ class ReplicaNode:
         )
 
     def _watch(self, votes: VoteJournal) -> None:
-        """Book each record that is journalled: what a restart makes of it."""
+        """Track each journalled record, to know what a restart would recover."""
         put = votes._put
 
         def booked(record: JournalRecord) -> None:
@@ -164,7 +164,7 @@ class ReplicaNode:
     def _cut(self) -> None:
         self._batch, self._batch_votes, self._votes = self._memory, self._votes, []
 
-    # Node.
+    # The `Node` interface.
 
     def apply(self, event: Event) -> Outcome:
         self._clock += 1.0
@@ -172,8 +172,8 @@ class ReplicaNode:
         told: list[Hashable] = []
         votes: list[Vote] = []
         context = self._paxos._context
-        # Request ids of one ballot round begin at the same number, so that they tell states apart
-        # only where the core does.
+        # Request ids restart at the same number in each ballot round, so that they do not
+        # distinguish otherwise equal states.
         context._sequence = context.round_seen * _REQUESTS_PER_ROUND
         if isinstance(event, Envelope):
             assert isinstance(event.message, PaxosMessage)
@@ -184,7 +184,7 @@ class ReplicaNode:
             wrong = self._crash(kept=event.name == CRASH_KEPT)
             if wrong:
                 return Outcome(wrong=wrong)
-            # One that a later vote of its batch replaced was never answered, and is gone.
+            # A vote that a later one in its batch replaced was never acknowledged, and is lost.
             votes = [vote for vote in self._durable.accepted if vote not in before.accepted]
         else:
             if event.name == DISK_DONE:
@@ -211,7 +211,7 @@ class ReplicaNode:
             self._paxos._election.take_over(self._clock)
         elif name == PROPOSE:
             self._proposed += 1
-            # Distinct values, so that two of them in one slot show.
+            # Use distinct values, so that a conflict in one slot is visible.
             until = Offset(1000 * self.number + self._proposed)
             command = ReserveOffsets(Epoch(0), self._paxos.ballot, until)
             self._paxos.propose(command, _ignore, self._clock)
@@ -230,7 +230,7 @@ class ReplicaNode:
         self._start()
         found = self._acceptor
         accepted = tuple((slot, *found.accepted[slot]) for slot in sorted(found.accepted))
-        # Everything that was restored must be durable before the first answer: so it is here.
+        # Restored state must be durable before the first reply. Here it already is.
         if (found.promised, accepted, found.doubt) != (
             self._durable.promised,
             self._durable.accepted,
@@ -251,10 +251,10 @@ class ReplicaNode:
         return ""
 
     def _sends(self, left: list[Send], *, beat: bool) -> list[Envelope]:
-        """Return what goes to the network.
+        """Return the messages that enter the network.
 
-        Lost here, as a network may: answers to heartbeats, which only confirm rounds, and the
-        heartbeats that begin a term, which tell nothing that is chosen.
+        Two kinds are dropped, as a network may do: heartbeat replies, which only confirm rounds,
+        and the first heartbeats of a term, which announce no chosen values.
         """
         sends = []
         for send in left:
@@ -301,14 +301,14 @@ class ReplicaNode:
         return not self._side.busy
 
     def _drain(self) -> list[Effect]:
-        """Return what the driver is to do; what the process is told of is an alarm, if anything."""
+        """Return the pending effects. Any notification to the process is treated as an alarm."""
         effects = self._outbox.drain()
         for effect in effects:
             if isinstance(effect, Notify) and isinstance(effect.event, Alarm | ReplicaRemoved):
                 self._alarms.append(repr(effect.event))
         return effects
 
-    # What the group asks of its core.
+    # Callbacks from the Paxos node to its host.
 
     probe_overdue_since = None
 
@@ -361,8 +361,8 @@ def _with(durable: Durable, record: JournalRecord) -> Durable:
     )
 
 
-# Left out: times, as nothing that is explored compares them; the journal's positions, as the files
-# are far larger than what is written; counters of requests, which begin anew in each round.
+# Omitted: times, which no explored code compares; journal positions, because the files are far
+# larger than the data; and request counters, which restart in each round.
 _CANONICAL = Canonical(
     handlers={
         ReplicaState: lambda state: state.digest(),

@@ -1,6 +1,6 @@
-"""Planted bugs: one rule of the protocol is broken in the code, and the search must see it.
+"""Planted bugs: each breaks one protocol rule in the code, and the search must find it.
 
-Each replaces one function or method while a model is explored, and says which model shows it.
+A bug replaces a function or method while a model is explored, and names the model that reveals it.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from .transactions import TRANSACTION_BUGS
 from .trips.planted import TRIPS_BUGS
 
 STATES_MAX = 150_000
-"""More than any of them needs."""
+"""State limit, higher than any of the bugs needs."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -43,7 +43,7 @@ class Planted:
 
     @contextlib.contextmanager
     def planted(self) -> Iterator[Model]:
-        """Plant the bug, give the model, and take the bug out again."""
+        """Plant the bug, yield the model, and then remove the bug."""
         with contextlib.ExitStack() as stack:
             for patch in self.patches():
                 stack.enter_context(_planted(patch))

@@ -1,4 +1,4 @@
-"""Bugs in the chain and its clients: each function's first line says which rule it breaks."""
+"""Planted bugs in the chain and its clients. Each function's docstring describes its bug."""
 
 from __future__ import annotations
 
@@ -74,7 +74,7 @@ def _fill_begins_at_tail() -> tuple[Patch, ...]:
 
 
 def _fill_junks_data() -> tuple[Patch, ...]:
-    """A head fills with junk what it holds."""
+    """A head overwrites its data with junk."""
 
     def plan(
         store: Store, position: ChainPosition, start: Offset, end: Offset, offsets_max: int
@@ -86,7 +86,7 @@ def _fill_junks_data() -> tuple[Patch, ...]:
 
 
 def _head_acknowledges() -> tuple[Patch, ...]:
-    """The head acknowledges a write that the tail unit has not got."""
+    """The head acknowledges a write that the tail unit does not have."""
     pass_on = writes_module._forward_or_reply
 
     def hasty(message: Write | Forward, position: ChainPosition, client: Address) -> list[Effect]:
@@ -97,7 +97,7 @@ def _head_acknowledges() -> tuple[Patch, ...]:
 
 
 def _forward_before_durable() -> tuple[Patch, ...]:
-    """A unit forwards a write that its own disk has not got."""
+    """A unit forwards a write before it is durable."""
     pass_on = writes_module._forward_or_reply
 
     def hasty(message: Write | Forward, position: ChainPosition, client: Address) -> list[Effect]:
@@ -107,7 +107,7 @@ def _forward_before_durable() -> tuple[Patch, ...]:
 
 
 def _fill_list_before_durable() -> tuple[Patch, ...]:
-    """A unit passes on junk that its own disk has not got."""
+    """A unit forwards junk before it is durable."""
     pass_on = fills_module._forward_list_or_reply
 
     def hasty(
@@ -122,7 +122,7 @@ def _fill_list_before_durable() -> tuple[Patch, ...]:
 
 
 def _fill_list_without_values() -> tuple[Patch, ...]:
-    """A later unit passes on a fill list without the values that it lacks."""
+    """A downstream unit forwards a fill list without the values that it lacks."""
     apply = FillHandler._apply
 
     def careless(
@@ -140,7 +140,7 @@ def _fill_list_without_values() -> tuple[Patch, ...]:
 
 
 def _fill_list_junks_what_lacks() -> tuple[Patch, ...]:
-    """A later unit makes junk of every offset of a list that is EMPTY there."""
+    """A downstream unit writes junk at every offset of a fill list that is EMPTY there."""
 
     def careless(store: Store, position: ChainPosition, message: FillList) -> Any:
         work = compare_fill_list(store, position, message)
@@ -153,7 +153,7 @@ def _fill_list_junks_what_lacks() -> tuple[Patch, ...]:
 
 
 def _read_before_durable() -> tuple[Patch, ...]:
-    """A read shows a value that waits for its fsync."""
+    """A read returns a value before its fsync."""
     replies = Selector._replies
 
     def hasty(self: Selector, *arguments: Any) -> list[Effect]:
@@ -163,7 +163,7 @@ def _read_before_durable() -> tuple[Patch, ...]:
 
 
 def _refusal_before_durable() -> tuple[Patch, ...]:
-    """AlreadyWritten leaves before what is written is durable."""
+    """AlreadyWritten is sent before the value is durable."""
     already = UnitContext.already_written
 
     def hasty(self: UnitContext, *arguments: Any) -> list[Effect]:
@@ -173,7 +173,7 @@ def _refusal_before_durable() -> tuple[Patch, ...]:
 
 
 def _old_epoch_served() -> tuple[Patch, ...]:
-    """A sealed unit goes on serving requests of the epoch before."""
+    """A sealed unit continues to serve requests of the previous epoch."""
     check_epoch = UnitContext.check_epoch
 
     def careless(self: UnitContext, message: Any, to: Address) -> list[Effect] | None:
@@ -183,7 +183,7 @@ def _old_epoch_served() -> tuple[Patch, ...]:
 
 
 def _sealed_before_durable() -> tuple[Patch, ...]:
-    """Sealed leaves before the seal, and what was admitted before it, is durable."""
+    """Sealed is sent before the seal and the preceding writes are durable."""
     seal = ControlHandler.seal
 
     def hasty(self: ControlHandler, *arguments: Any) -> list[Effect]:
@@ -193,7 +193,7 @@ def _sealed_before_durable() -> tuple[Patch, ...]:
 
 
 def _seal_forgotten() -> tuple[Patch, ...]:
-    """A restart does not find the seal."""
+    """A restart loses the seal."""
     replay_header_only = recovery_module.Replayer._replay_header_only
 
     def forgetful(self: Any, header: Any) -> None:
@@ -219,7 +219,7 @@ def _second_value_stored() -> tuple[Patch, ...]:
 
 
 def _refusal_settles() -> tuple[Patch, ...]:
-    """A writer takes WrongEpoch for proof that its entry is not there."""
+    """A writer treats WrongEpoch as proof that its entry was not written."""
     judge = write_module.outcome_of_write
 
     def hasty(token: Any, entry: Any, reply: Message) -> WriteOutcome | None:
@@ -229,7 +229,7 @@ def _refusal_settles() -> tuple[Patch, ...]:
 
 
 def _silence_settles() -> tuple[Patch, ...]:
-    """A writer takes silence for proof that its entry is not there."""
+    """A writer treats a timeout as proof that its entry was not written."""
 
     async def nothing(self: Any, entry: Any, token: Any) -> WriteOutcome | None:
         return WriteOutcome.OTHER
@@ -238,7 +238,7 @@ def _silence_settles() -> tuple[Patch, ...]:
 
 
 def _tentative_read() -> tuple[Patch, ...]:
-    """A read shows an entry that is not known to be durable above."""
+    """A read returns an entry that is not known to be durable upstream."""
     select = Selector.select
 
     def careless(self: Selector, offsets: Any, *arguments: Any, **options: Any) -> Any:
@@ -250,7 +250,7 @@ def _tentative_read() -> tuple[Patch, ...]:
 
 
 def _written_before_own_fsync() -> tuple[Patch, ...]:
-    """A unit passes a notice on, or answers, before its own fsync."""
+    """A unit forwards a notice, or replies, before its own fsync."""
 
     def hasty(self: NoticeHandler, confirmed: Any) -> list[Effect]:
         said = [
@@ -264,7 +264,7 @@ def _written_before_own_fsync() -> tuple[Patch, ...]:
 
 
 def _flag_of_the_sender_alone() -> tuple[Patch, ...]:
-    """A unit says that an entry is durable above when it is durable at itself."""
+    """A unit claims that an entry is durable upstream when it is only durable locally."""
     take = WriteHandler._store_tentative
 
     def careless(self: WriteHandler, message: Forward, position: ChainPosition) -> list[Effect]:
@@ -276,7 +276,7 @@ def _flag_of_the_sender_alone() -> tuple[Patch, ...]:
 
 
 def _tentative_forgotten() -> tuple[Patch, ...]:
-    """A restart takes what was tentative for held."""
+    """A restart treats tentative entries as held."""
     replay_data = recovery_module.Replayer._replay_data
 
     def careless(self: Any, offset: Offset, place: Any, header: Any) -> None:
@@ -286,7 +286,7 @@ def _tentative_forgotten() -> tuple[Patch, ...]:
 
 
 def _tentative_kept_by_all() -> tuple[Patch, ...]:
-    """In a new epoch every unit, not the head alone, holds what was tentative."""
+    """In a new epoch, every unit holds its tentative entries, instead of only the head."""
 
     def careless(self: NoticeHandler) -> None:
         store = self._context.store
@@ -297,7 +297,7 @@ def _tentative_kept_by_all() -> tuple[Patch, ...]:
 
 
 def _offer_stays() -> tuple[Patch, ...]:
-    """What a client has offered is taken for the head's decision."""
+    """An offered entry is treated as the head's decision."""
     put = Store.put_tentative
 
     def mistaken(self: Store, *entry: Any, offered: bool = False) -> None:
@@ -307,7 +307,7 @@ def _offer_stays() -> tuple[Patch, ...]:
 
 
 def _stored_before_durable() -> tuple[Patch, ...]:
-    """Stored leaves before the entry is durable."""
+    """Stored is sent before the entry is durable."""
     stored = writes_module._stored_reply
 
     def hasty(message: Offer | FanOutWrite, position: ChainPosition, client: Address) -> Send:

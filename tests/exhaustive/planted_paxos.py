@@ -1,4 +1,4 @@
-"""Bugs in Paxos: each function's first line says which rule it breaks."""
+"""Planted bugs in Paxos. Each function's docstring describes its bug."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def _accept_keeps_promise() -> tuple[Patch, ...]:
 
 
 def _promise_tells_promised() -> tuple[Patch, ...]:
-    """A promise tells the promised ballot in the place of the accepted one."""
+    """A promise reports the promised ballot instead of the accepted one."""
 
     def open_slots(self: Acceptor, from_slot: Slot) -> tuple[OpenSlot, ...]:
         return tuple(
@@ -101,7 +101,7 @@ def _votes_of_other_ballots_counted() -> tuple[Patch, ...]:
 
 
 def _half_is_a_majority() -> tuple[Patch, ...]:
-    """Half of the members, rounded down, is taken for a majority."""
+    """Half of the members, rounded down, count as a majority."""
 
     def half(members: int) -> int:
         return members // 2
@@ -119,7 +119,7 @@ def _promise_not_durable() -> tuple[Patch, ...]:
 
 
 def _accepted_before_durable() -> tuple[Patch, ...]:
-    """Accepted leaves before the vote is durable."""
+    """Accepted is sent before the vote is durable."""
     send = PaxosContext.send
 
     def hasty(
@@ -131,7 +131,7 @@ def _accepted_before_durable() -> tuple[Patch, ...]:
 
 
 def _votes_found_are_ignored() -> tuple[Patch, ...]:
-    """A new leader does not propose again what was voted for."""
+    """A new leader does not propose the previously accepted values again."""
 
     def nothing(self: ElectionAttempt, above: Slot) -> dict[Slot, OpenSlot]:
         return {}
@@ -155,7 +155,7 @@ def _lowest_vote_wins() -> tuple[Patch, ...]:
 
 
 def _notice_of_any_ballot() -> tuple[Patch, ...]:
-    """A commit notice applies what was accepted at whatever ballot."""
+    """A commit notice applies the accepted value regardless of its ballot."""
 
     def learn_from_heartbeat(self: CatchupHandler, message: Heartbeat, now: float) -> None:
         context = self._context
@@ -169,7 +169,7 @@ def _notice_of_any_ballot() -> tuple[Patch, ...]:
 
 
 def _one_vote_applies() -> tuple[Patch, ...]:
-    """A leader applies its value when the first vote for it comes."""
+    """A leader applies its value after the first vote."""
 
     def on_accepted(self: PaxosTerm, message: Accepted, now: float) -> None:
         value = self._proposals.accepted(message.replica, message.ballot, message.slot, 1)
@@ -180,7 +180,7 @@ def _one_vote_applies() -> tuple[Patch, ...]:
 
 
 def _restart_forgets_votes() -> tuple[Patch, ...]:
-    """A restart takes back promises from the journal, but no votes."""
+    """A restart recovers promises from the journal, but not votes."""
     replay = storage_module._Replayed.replay
 
     def forgetful(self: Any, place: Any, header: RecordHeader, body: bytes) -> None:

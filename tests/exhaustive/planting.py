@@ -1,4 +1,4 @@
-"""What a planted bug replaces."""
+"""The patch type with which planted bugs replace code."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from typing import Any
 
 @dataclass(frozen=True, slots=True)
 class Patch:
-    """Put `new` in the place of attribute `name` of a class or module."""
+    """Replacement of attribute `name` of a class or module with `new`."""
 
     owner: object
     name: str

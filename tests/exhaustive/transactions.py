@@ -1,8 +1,9 @@
-"""Transactions of Kafka's clients: the gateways' own desks and ledger, and producers by a script.
+"""Model of Kafka transactions: the real handlers and gateway state, with scripted producers.
 
-Each transaction writes one record to each of two partitions, and holds one offset of a group. The
-cluster is one node: two desks, whose notes land whenever the search likes, and the ledger. What
-`Books` promises is assumed: a gateway's notes land in order, and no copy lands after its lease.
+Each transaction writes one record to each of two partitions, and commits one group offset. The
+cluster is one node: the gateway state and two transaction handlers, whose commands reach the log
+whenever the search chooses. The guarantees of `Broker` are assumed: a gateway's commands are logged
+in order, and no copy is logged after its lease.
 """
 
 from __future__ import annotations
@@ -124,7 +125,7 @@ class Producer:
                 self.committed += (self.number,)
 
     def _recover(self):
-        # Who does not know what became of a request needs a new epoch (KIP-360).
+        # A producer that does not know the outcome of a request needs a new epoch (KIP-360).
         self.steps = ["abort", "init"] if self.version == 1 else ["abort"]
 
     def _go_on(self):
@@ -153,7 +154,7 @@ class Producer:
 
 
 class Written(NamedTuple):
-    """A note on its way. To await it is to hand it to the model."""
+    """A command in flight. Awaiting it passes control to the model."""
 
     note: object
     slot: int
@@ -221,7 +222,7 @@ class Gateway:
 
 
 class Cluster:
-    """See the module. Entries share their offsets, so that equal ledgers are one state."""
+    """Two gateways and their state. Entries share offsets, so that equal states are merged."""
 
     def __init__(self, owners, *, copies, epoch):
         self.journal = TransactionHarness(step=0)
@@ -339,7 +340,7 @@ def _answered(source, ask, said):
 
 
 class Transacting:
-    """Producers of one transactional id; `scripts` has the numbers of each one's transactions."""
+    """Model of producers with one transactional id. `scripts` lists each one's transactions."""
 
     ghost, prologue = (), ()
 
@@ -413,22 +414,22 @@ def _around(owner, name, new):
 
 
 def straggler_is_heard():
-    """A request on a connection that its client has left counts, as it does in Kafka."""
+    """A request on a connection that its client has abandoned takes effect, as it does in Kafka."""
     return (Patch(StaleRequestDetector, "is_stale", lambda *_: False),)
 
 
 def straggler_outlasts_leader():
-    """A gateway that leads again trusts the connections that it had before."""
+    """A gateway that regains leadership trusts its earlier connections."""
     return (Patch(StaleRequestDetector, "on_slots_gained", lambda *_: None),)
 
 
 def old_leader_counts():
-    """A note behind a newer claim counts."""
+    """A command that is logged after a newer leadership claim takes effect."""
     return (Patch(GatewayState, "is_fenced", lambda *_: False),)
 
 
 def end_keeps_epoch():
-    """An end of the second version bumps no epoch."""
+    """In transaction version 2, ending a transaction does not bump the epoch."""
     return _around(
         EndTransaction, "apply", lambda real, note, *rest: real(replace(note, bumps=False), *rest)
     )
@@ -444,7 +445,7 @@ def empty_abort_keeps_epoch():
 
 
 def timeout_keeps_epoch():
-    """The producer of a transaction that has timed out may go on."""
+    """The producer of a transaction that has timed out may continue."""
 
     def apply(note, state, at):
         state.transactions.end(state, note.name, at, TransactionPhase.ABORTED, bumps=False)
@@ -453,7 +454,7 @@ def timeout_keeps_epoch():
 
 
 def any_end_repeats():
-    """A commit of the epoch before is taken for a repeat, however that epoch ended."""
+    """A commit from the previous epoch is treated as a retry, however that epoch ended."""
 
     def apply(real, note, state, at):
         held = state.transactions.transactors.get(note.name)
@@ -470,7 +471,7 @@ def zombie_recovers():
 
 
 def old_batch_joins():
-    """Only the partition looks at the epoch of a batch."""
+    """Only the partition checks the epoch of a batch."""
     return (Patch(Transactions, "validate_batch", lambda *_: Code.NONE),)
 
 
@@ -495,7 +496,7 @@ def copied_before_commit():
 
 
 def copy_is_not_struck_off():
-    """The ledger passes over copies."""
+    """The gateway state ignores copies."""
     return (Patch(Transactions, "mark_copied", lambda *_: None),)
 
 

@@ -1,5 +1,5 @@
-"""Appends in fewer trips, as models: spread writes, and carried ones (docs/reference/protocol.md).
+"""Models of fan-out writes and relayed appends (docs/reference/protocol.md).
 
-No real core runs here. Each node states the rules as plainly as it can: `unit`, `clients` and
-`leader`; `model` says what must hold, and `planted` breaks one rule after the other.
+No production code runs here. `unit`, `clients` and `leader` restate the rules as simply as
+possible, `model` defines the invariants, and `planted` breaks each rule in turn.
 """

@@ -1,4 +1,4 @@
-"""Who appends, fills and reads. When a wait ends, by an answer or without, the search says."""
+"""Model clients that append, fill and read. The search decides when each wait ends."""
 
 from __future__ import annotations
 
@@ -32,11 +32,11 @@ SETTLE = "settles the offset"
 ASK_AGAIN = "asks again for its token"
 
 SPREAD, CHAIN, DIES = "spread", "chain", "dies"
-"""Ways to send an entry; who dies has sent the offers, but no Write."""
+"""Ways to send an entry. With `DIES`, the client sends the offers and dies before the Write."""
 
 
 class Client:
-    """What all of them do: learn of layouts, ask, end."""
+    """Base class of the clients: tracks the layout, sends requests and terminates."""
 
     def __init__(self, name: str, chain: tuple[str, ...]) -> None:
         self.name = name
@@ -51,15 +51,15 @@ class Client:
         raise NotImplementedError
 
     def hear(self, source: str, message: Hashable) -> None:
-        """Take an answer."""
+        """Handle a reply."""
         raise NotImplementedError
 
     def renew(self) -> None:
-        """Ask anew: there is another layout."""
+        """Send the request again after a layout change."""
         raise NotImplementedError
 
     def state(self) -> Hashable:
-        """Return what tells the states of this client apart."""
+        """Return the fields that distinguish this client's states."""
         return None
 
     def ask(self, to: str, message: Hashable) -> None:
@@ -72,11 +72,11 @@ class Client:
         self.ask(self.layout.chain[0], Fill(epoch, offset, only_if_written))
 
     def tell(self, *told: Hashable) -> None:
-        """Conclude something, and end."""
+        """Report observations, and terminate."""
         self._told += told
         self.ended = True
 
-    # Node.
+    # The `Node` interface.
 
     def apply(self, event: Event) -> Outcome:
         if isinstance(event, Own):
@@ -93,7 +93,7 @@ class Client:
         return Outcome(sends, told)
 
     def by_itself(self, what: str) -> None:
-        """Do what `own` offers."""
+        """Perform one of the internal actions that `own` returns."""
         assert what == BEGIN
         self.begun = True
         self.begin()
@@ -110,20 +110,20 @@ class Client:
         return self.ended
 
     def calm(self) -> bool:
-        """Tell if it waits for nothing but answers: what it could do by itself it does in time."""
+        """Return True if the client has no internal action left, and only awaits replies."""
         return not self.own()
 
 
 class Writer(Client):
-    """Appends one entry with the token (epoch 1, offset 0), in the ways that it is given."""
+    """Appends one entry with the token (epoch 1, offset 0)."""
 
     def __init__(self, name: str, chain: tuple[str, ...], ways: tuple[str, ...]) -> None:
-        """Make one that sends its entry in the first of these ways, and then again in the next."""
+        """Create a writer that uses the next of `ways` for each transmission."""
         super().__init__(name, chain)
         self.chain = chain
         self.ways = ways
         self.offsets: tuple[int, ...] = (0,)
-        """Where the entry may come to stand: one, once the token is known."""
+        """Offsets at which the entry may be written; only one once the token is known."""
         self.granted = True
         self.offered = False
         self.settling = False
@@ -158,7 +158,7 @@ class Writer(Client):
             super().by_itself(what)
 
     def settle(self) -> None:
-        """Send no Write any more, and learn what the offset holds by filling it."""
+        """Stop sending Writes, and learn the offset's value by filling it."""
         self.settling = True
         for offset in self.offsets:
             self.fill(offset)
@@ -185,17 +185,17 @@ class Writer(Client):
             self.failed()
 
     def learn(self, offset: int) -> None:
-        """Note which offset the token is for."""
+        """Record the token's offset."""
         self.offsets, self.granted = (offset,), True
 
     def add(self, unit: str, offset: int) -> None:
-        """Note who has the entry. Done: all units of the token's own epoch."""
+        """Record a unit's Stored. The append is complete once all units of its epoch replied."""
         self._stored |= {(offset, unit)}
         if all((offset, each) in self._stored for each in self.chain):
             self.tell(Told(offset, self.name))
 
     def refused(self) -> None:
-        """Hear that the head holds junk. A unit that becomes head might hold what was offered."""
+        """Handle the head's refusal. An offered entry may still win at a unit that becomes head."""
         if self.settling:
             return
         if self.offered:
@@ -204,7 +204,7 @@ class Writer(Client):
             self.failed()
 
     def failed(self) -> None:
-        """Conclude that the entry stands nowhere, and never will."""
+        """Conclude that the entry was not written, and never will be."""
         self.tell(*(TellNever(offset, self.name) for offset in self.offsets))
 
     def state(self) -> Hashable:
@@ -220,7 +220,7 @@ class Writer(Client):
 
 
 class Carried(Writer):
-    """Sends its entry with the question for its offset."""
+    """A writer that sends its entry with the token request, for the leader to relay."""
 
     def __init__(
         self, name: str, chain: tuple[str, ...], ways: tuple[str, ...], offsets: int
@@ -273,7 +273,7 @@ class Filler(Client):
 
 
 class Reader(Client):
-    """Reads the offset: from the tail unit, and where that says EMPTY from the head."""
+    """Reads the offset from the tail unit, and from the head if the tail unit reports EMPTY."""
 
     def begin(self) -> None:
         self._told.append(TellReading(0))

@@ -1,4 +1,4 @@
-"""Who makes the next epochs, and who grants the offsets of the first one."""
+"""Model leaders: one creates the later epochs, and one grants the first epoch's tokens."""
 
 from __future__ import annotations
 
@@ -29,15 +29,15 @@ FORGET = "forgets a client"
 
 
 class Leader:
-    """Makes one epoch after the other, each with the chain that it is given."""
+    """Creates successive epochs, each with a given chain."""
 
     def __init__(self, chains: tuple[tuple[str, ...], ...], clients: tuple[str, ...]) -> None:
-        """Make one; `chains` are those of epoch 1 and later."""
+        """Create the leader. `chains` has the chain of each epoch, starting at 1."""
         self._chains = chains
         self._clients = clients
         self._epoch = 1
         self._sealed: dict[str, tuple[Place, ...]] | None = None
-        """What each unit has; None while no epoch is being made."""
+        """Each sealed unit's contents, or None if no reconfiguration is in progress."""
         self._rebuilt = False
 
     def apply(self, event: Event) -> Outcome:
@@ -66,7 +66,7 @@ class Leader:
 
     @property
     def _joining(self) -> str:
-        """The unit that the next chain has and this one has not."""
+        """The unit that joins the chain in the next epoch, or ""."""
         after = self._chains[self._epoch] if self._epoch < len(self._chains) else ()
         return next((unit for unit in after if unit not in self._chain), "")
 
@@ -101,21 +101,21 @@ class Leader:
 
 
 def verdict(places: tuple[Place, ...]) -> str:
-    """Return what a head in doubt is to hold: a value that is held, else what was offered."""
+    """Return the value for a head in doubt: a held value if any, else an offered one."""
     held = [place.held for place in places if place.held]
     unsettled = [place.value for place in places if place.unsettled]
     return next(iter((*held, *unsettled)), NOTHING)
 
 
 class Granter:
-    """The leader of epoch 1. It lives on when there is a new one, and does not know."""
+    """The leader of epoch 1, which keeps running unaware of its successor."""
 
     def __init__(self, chain: tuple[str, ...], offsets: int) -> None:
         self._chain = chain
         self._window_end = offsets
         self.next = 0
         self.answer: Grant | None = None
-        """What the writer was answered, as long as that is remembered."""
+        """The Grant sent to the writer, until it is forgotten."""
         self.busy = False
         self.forgot = False
 
@@ -137,22 +137,22 @@ class Granter:
             self.next, self.busy = self.next + 1, False
         sends = [Envelope("granter", "writer", self.answer)]
         if self.sends_entry(is_first=is_first):
-            # In the client's name: it is the client that the units answer.
+            # Sent on behalf of the client, to which the units reply.
             offset, (head, *later) = self.answer.offset, self._chain
             sends.append(Envelope("granter", head, Write(1, offset, "writer", spread=True)))
             sends += [Envelope("granter", unit, Offer(1, offset, "writer")) for unit in later]
         return Outcome(tuple(sends))
 
     def may_carry(self) -> bool:
-        """Tell if a new question is new for certain: nobody has been forgotten."""
+        """Return True if no client was forgotten, so that an unknown request is certainly new."""
         return not self.forgot
 
     def sends_entry(self, *, is_first: bool) -> bool:
-        """Tell if the entry leaves with the answer: with the first one, or never."""
+        """Return True if the entry is relayed with this reply: only ever with the first."""
         return is_first and self.answer is not None and self.answer.carried
 
     def may_forget(self) -> bool:
-        """Tell if the client may be forgotten: not one whose entry was sent."""
+        """Return True if the client may be forgotten, because its entry was not relayed."""
         return self.answer is not None and not self.answer.carried
 
     def canonical(self) -> str:

@@ -1,4 +1,4 @@
-"""Which nodes there are, and what must hold in every state."""
+"""The nodes and invariants of the fan-out and relay models."""
 
 from __future__ import annotations
 
@@ -15,17 +15,17 @@ from .words import JUNK, NOTHING, State, TellActive, TellNever, TellReading, Tel
 
 
 class Seen(NamedTuple):
-    """What was ever told, and which epoch is the newest that was activated."""
+    """Ghost state: the values ever reported to clients, and the newest activated epoch."""
 
     told: tuple[str, ...]
     never: frozenset[tuple[int, str]] = frozenset()
     reading_after: frozenset[int] = frozenset()
-    """Offsets whose reading began after their value had been told."""
+    """Offsets for which a read began after their value had been reported."""
     active: int = 1
 
 
 class Trips:
-    """A chain, its clients, and who makes new epochs."""
+    """Model of a chain, its clients and the leaders."""
 
     def __init__(
         self,
@@ -39,18 +39,18 @@ class Trips:
         filled: bool = False,
         **budgets: int,
     ) -> None:
-        """Make a model.
+        """Define a model.
 
         Args:
-            name: Its name.
-            clients: Who takes part: also a "rival", who writes with the writer's token, or instead
-                of the writer one whose entry is "carried" by the leader.
-            chains: Of each epoch: "12 2" is two units, and then the second of them alone.
-            ways: Of the writer: it sends the entry again in the next one.
-            rival: The same of the rival.
-            offsets: How many the leader may grant.
-            filled: The head holds junk, of which nobody else knows yet.
-            budgets: How often what may happen.
+            name: The model's name.
+            clients: The participating clients. A "rival" writes with the writer's token, and
+                "relayed" replaces the writer with one whose entry the leader relays.
+            chains: The chain of each epoch: "12 2" is two units, and then only the second.
+            ways: How the writer sends its entry in each successive transmission.
+            rival: The same for the rival.
+            offsets: Number of offsets that the leader may grant.
+            filled: The head initially holds junk that no other node knows of.
+            budgets: Maximum count of each kind of fault.
         """
         self.name = name
         self.chains = tuple(tuple(f"u{number}" for number in chain) for chain in chains.split())
@@ -76,7 +76,7 @@ class Trips:
         if "carried" in clients:
             self.nodes["granter"] = lambda: Granter(first, offsets)
         self._ends = slice(len(first), len(first) + len(who))
-        # Who asks a unit that has just been sealed is not answered, and does not ask again here.
+        # A request to a newly sealed unit gets no reply, and the model does not retry it.
         self._all_answered = len(self.chains) == 1 and not budgets.keys() - {"duplicate"}
         self.budgets = {"close": 1, **budgets}
         self.ghost: Hashable = Seen((NOTHING,) * offsets)
@@ -105,7 +105,7 @@ class Trips:
         seen = cast("Seen", ghost)
         by_name = dict(zip(self._units, cast("tuple[Facts, ...]", facts), strict=False))
         chain = [(name, by_name[name]) for name in self.chains[seen.active - 1]]
-        # What the head of the chain holds every later read will show.
+        # Every later read will return the value that the head holds.
         decided = [place.held for place in chain[0][1].memory]
         for offset, entry in seen.never:
             if entry in (decided[offset], seen.told[offset]):
@@ -118,7 +118,7 @@ class Trips:
         return ""
 
     def wrong_at_rest(self, facts: tuple[Hashable, ...], ghost: Hashable) -> str:
-        """Where no message is lost every client has an answer in the end."""
+        """Check that every client eventually gets a reply if no message is lost."""
         waits = self._all_answered and not all(facts[self._ends])
         return "a client waits for ever" if waits else ""
 
@@ -126,7 +126,7 @@ class Trips:
 def _wrong_at(chain: list[tuple[str, Facts]], offset: int, told: str) -> str:
     for at, (name, unit) in enumerate(chain):
         held, durable = unit.memory[offset].held, unit.durable[offset]
-        # What a unit holds, every unit before it holds durably.
+        # Every value that a unit holds is durable at all upstream units.
         for above, before in chain[:at] if held else ():
             other = before.durable[offset]
             if other.value != held and other.state is not State.DAMAGED:
@@ -142,7 +142,7 @@ def _show(place: object) -> str:
 
 
 def models() -> dict[str, Trips]:
-    """Return all models of appends in fewer trips by name."""
+    """Return all fan-out and relay models by name."""
     two = "writer filler"
     found = (
         Trips("spread-clients"),
@@ -166,7 +166,7 @@ def models() -> dict[str, Trips]:
 
 
 def large_models() -> list[Trips]:
-    """Return models with much at once: too large to be searched, but for random schedules."""
+    """Return models that are too large for an exhaustive search, for random walks."""
     four = "writer rival filler reader"
     spread, chain = (SPREAD, CHAIN, SPREAD), (CHAIN, SPREAD)
     carried = {"offsets": 2, "other": 1, "busy": 1, "forget": 1, "duplicate": 3}

@@ -1,4 +1,4 @@
-"""Bugs in appends in fewer trips: each function's first line says which rule it breaks."""
+"""Planted bugs in fan-out writes and relayed appends. Each docstring describes its bug."""
 
 from __future__ import annotations
 
@@ -29,11 +29,11 @@ from .words import (
 Patches = tuple[Patch, ...]
 
 
-# What the sketch of these rules said, and what does not hold.
+# Plausible alternative rules that are incorrect.
 
 
 def _refusal_settles() -> Patches:
-    """A writer that has sent offers takes the head's refusal for proof that it has failed."""
+    """A writer that has sent offers treats the head's refusal as proof of failure."""
 
     def refused(self: Writer) -> None:
         if not self.settling:
@@ -43,7 +43,7 @@ def _refusal_settles() -> Patches:
 
 
 def _read_waits() -> Patches:
-    """A Read that meets an offered entry waits for the word from above."""
+    """A Read of an offered entry waits for the notice from upstream."""
     read = Unit.read
 
     def patient(self: Unit, message: Read, source: str) -> None:
@@ -63,7 +63,7 @@ def _sent_and_forgotten() -> Patches:
 
 
 def _forgotten_and_sent() -> Patches:
-    """A leader sends the entry of a client that it has granted an offset before, and forgotten."""
+    """A leader relays the entry of a client whose earlier grant it has forgotten."""
 
     def may_carry(self: Granter) -> bool:
         return True
@@ -72,7 +72,7 @@ def _forgotten_and_sent() -> Patches:
 
 
 def _sent_when_asked_again() -> Patches:
-    """A leader that was too busy to send an entry sends it when its client asks again."""
+    """A leader that was too busy to relay an entry relays it on a retransmission."""
     sends_entry = Granter.sends_entry
 
     def late(self: Granter, *, is_first: bool) -> bool:
@@ -82,7 +82,7 @@ def _sent_when_asked_again() -> Patches:
 
 
 def _silence_is_no_grant() -> Patches:
-    """A client without a Grant takes a new epoch for proof that it was granted nothing."""
+    """A client without a Grant treats a new epoch as proof that it was granted nothing."""
 
     def hasty(self: Writer) -> None:
         if not self.granted:
@@ -94,7 +94,7 @@ def _silence_is_no_grant() -> Patches:
 
 
 def _carried_is_not_offered() -> Patches:
-    """A client thinks of its own offers alone, not of those that the leader may have sent."""
+    """A client considers only its own offers, not those that the leader may have sent."""
     begin = Carried.begin
 
     def forgetful(self: Carried) -> None:
@@ -104,11 +104,11 @@ def _carried_is_not_offered() -> Patches:
     return (Patch(Carried, "begin", forgetful),)
 
 
-# Rules that hold.
+# Violations of the protocol's other rules.
 
 
 def _offer_read() -> Patches:
-    """A Read shows an offered entry."""
+    """A Read returns an offered entry."""
 
     def careless(self: Unit, message: Read, source: str) -> None:
         value = self.places[message.offset].value
@@ -118,7 +118,7 @@ def _offer_read() -> Patches:
 
 
 def _stored_before_sync() -> Patches:
-    """Stored leaves before the entry is durable."""
+    """Stored is sent before the entry is durable."""
 
     def hasty(self: Unit, epoch: int, offset: int, entry: str) -> None:
         self.send(entry, Stored(epoch, offset), late=False)
@@ -140,7 +140,7 @@ def _stored_other_entry() -> Patches:
 
 
 def _epochs_added_up() -> Patches:
-    """A writer counts what units said in one epoch as if the layout of another asked for it."""
+    """A writer counts Stored replies from one epoch against the layout of another."""
 
     def careless(self: Writer, unit: str, offset: int) -> None:
         self._stored |= {(offset, unit)}
@@ -162,7 +162,7 @@ def _offer_survives() -> Patches:
 
 
 def _offer_is_tentative() -> Patches:
-    """A unit takes an offered entry for the head's decision, and sees a Conflict."""
+    """A unit treats an offered entry as the head's decision, and reports a Conflict."""
     put = Unit.put
 
     def mistaken(self: Unit, offset: int, place: Place) -> None:
@@ -217,7 +217,7 @@ def _doubt_drops_offer() -> Patches:
 
 
 def _offer_repairs() -> Patches:
-    """An offer takes the place of a damaged record."""
+    """An offer replaces a damaged record."""
     offer = Unit.offer
 
     def eager(self: Unit, message: Offer) -> None:
@@ -229,7 +229,7 @@ def _offer_repairs() -> Patches:
 
 
 def _offer_replaces() -> Patches:
-    """An offer takes the place of another one."""
+    """An offer replaces an earlier offer."""
     offer = Unit.offer
 
     def eager(self: Unit, message: Offer) -> None:
@@ -241,7 +241,7 @@ def _offer_replaces() -> Patches:
 
 
 def _offer_comes_back() -> Patches:
-    """A unit that left and comes back has still what it was offered before."""
+    """A unit that leaves and rejoins keeps its earlier offers."""
     rebuild = Unit.rebuild
 
     def stubborn(self: Unit, message: Rebuild) -> None:
@@ -274,7 +274,7 @@ def _notice_before_sync() -> Patches:
 
 
 def _offer_after_seal() -> Patches:
-    """A sealed unit takes an offer of the epoch before."""
+    """A sealed unit accepts an offer of the previous epoch."""
     take = Unit.take
 
     def careless(self: Unit, source: str, message: Message) -> None:

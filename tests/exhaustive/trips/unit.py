@@ -1,4 +1,4 @@
-"""A storage unit that takes offers: head, middle or tail unit, as its layout says."""
+"""Model of a storage unit that accepts offers, at any position in its chain."""
 
 from __future__ import annotations
 
@@ -48,20 +48,20 @@ class Facts(NamedTuple):
 
 
 class Unit:
-    """One unit. What it appends is durable before a later message leaves, but for a Forward."""
+    """One unit. Its appends are durable before it sends any later message, except a Forward."""
 
     def __init__(
         self, name: str, chain: tuple[str, ...], holds: str, *, offsets: int, syncs: bool
     ) -> None:
-        """Make one that serves epoch 1.
+        """Create a unit that serves epoch 1.
 
         Args:
-            name: Its name.
-            chain: Of epoch 1.
-            holds: What it holds at the first offset.
-            offsets: How many there are.
-            syncs: A sync takes a while. Without restarts only the messages are late then, and
-                those are late anyway.
+            name: The unit's name.
+            chain: The chain of epoch 1.
+            holds: Its value at the first offset.
+            offsets: Number of offsets.
+            syncs: Model each sync as a separate step. Without restarts this would only delay
+                messages, which the network does anyway.
         """
         self.name = name
         self._syncs = syncs
@@ -71,32 +71,32 @@ class Unit:
         first = Place(State.HELD, holds, 1) if holds else Place()
         self.places = (first, *(Place(),) * (offsets - 1))
         self.announced: dict[int, str] = {}
-        """By offset the notices that came before their entries."""
+        """Notices that arrived before their entries, by offset."""
         self._durable = (self.places, self.sealed, self.chain)
         self._held_back: tuple[Envelope, ...] = ()
         self._dirty = False
         self._sends: list[Envelope] = []
         self._wrong = ""
 
-    # What every message has to pass.
+    # Checks that apply to every message.
 
     def serves(self, epoch: int) -> bool:
-        """Tell if this epoch is served: installed, and not begun by the process before this one."""
+        """Return True if the epoch is installed, and began after the last restart."""
         return epoch == self.sealed > self.restarted_in and self.name in self.chain
 
     @property
     def above(self) -> str | None:
-        """The unit before this one."""
+        """The upstream unit."""
         at = self.chain.index(self.name)
         return self.chain[at - 1] if at else None
 
     @property
     def below(self) -> str | None:
-        """The next unit."""
+        """The downstream unit."""
         return next(iter(self.chain[self.chain.index(self.name) + 1 :]), None)
 
     def take(self, source: str, message: Message) -> None:
-        """Handle what is said of an offset. Refusals settle nothing: here they are silence."""
+        """Handle a message about an offset. Refusals settle nothing, so the model omits them."""
         if not self.serves(message.epoch):
             return
         match message:
@@ -120,7 +120,7 @@ class Unit:
     # The head.
 
     def write(self, message: Write) -> None:
-        """Decide for the entry if nothing is here."""
+        """Store the entry if the offset is empty."""
         epoch, offset, entry = message.epoch, message.offset, message.entry
         place = self.places[offset]
         if place.state is State.DAMAGED:
@@ -142,7 +142,7 @@ class Unit:
             self.stored(epoch, offset, entry)
 
     def fill(self, message: Fill, source: str) -> None:
-        """Decide for junk if nothing is here, and have the chain follow."""
+        """Store junk if the offset is empty, and pass the value down the chain."""
         epoch, offset = message.epoch, message.offset
         if self.places[offset].state is State.EMPTY:
             if message.only_if_written:
@@ -152,10 +152,10 @@ class Unit:
         if self.places[offset].held:
             self.pass_list(FillList(epoch, offset, self.places[offset].value, source))
 
-    # The units after it.
+    # Downstream units.
 
     def offer(self, message: Offer) -> None:
-        """Take an entry from its client, where nothing is; say so if it is here."""
+        """Store a client's entry if the offset is empty, and reply Stored if it is here."""
         epoch, offset, entry = message.epoch, message.offset, message.entry
         if self.places[offset].state is State.EMPTY:
             if self.announced.get(offset) == entry:
@@ -167,7 +167,7 @@ class Unit:
             self.stored(epoch, offset, entry)
 
     def forward(self, message: Forward) -> None:
-        """Take an entry from the unit above, whatever was offered."""
+        """Store an entry from the upstream unit, replacing any offer."""
         epoch, offset, entry = message.epoch, message.offset, message.entry
         place = self.places[offset]
         if place.state is State.TENTATIVE and place.value != entry and place.epoch == epoch:
@@ -186,7 +186,7 @@ class Unit:
                 self.send(self.below, forward, late=False)
 
     def notice(self, message: Durable) -> None:
-        """Hold the entry that is named: it is durable above."""
+        """Hold the named entry, which is durable upstream."""
         epoch, offset, entry = message.epoch, message.offset, message.entry
         place = self.places[offset]
         if place.unsettled and place.value == entry:
@@ -214,14 +214,14 @@ class Unit:
         self.hold(offset, value, epoch)
 
     def read(self, message: Read, source: str) -> None:
-        """Show what is held; all else is EMPTY, which is a hint."""
+        """Reply with the held value, or else with EMPTY, which is a hint."""
         value = self.places[message.offset].held
         self.send(source, Entries(message.epoch, message.offset, value))
 
-    # From epoch to epoch.
+    # Reconfiguration.
 
     def seal(self, message: Seal) -> None:
-        """Refuse every older epoch; say what is here, once it is durable."""
+        """Refuse all older epochs, and report the contents once they are durable."""
         if message.epoch > self.sealed:
             self.sealed, self.chain, self.announced = message.epoch, (), {}
             self._dirty = True
@@ -229,7 +229,7 @@ class Unit:
             self.send("leader", Sealed(self.sealed, _journalled(self.places)))
 
     def install(self, message: Install) -> None:
-        """Take the layout of the sealed epoch."""
+        """Install the layout of the sealed epoch."""
         if message.epoch != self.sealed or self.chain:
             return
         self.chain = message.chain
@@ -239,7 +239,7 @@ class Unit:
                 self.become_head(offset, verdict)
 
     def become_head(self, offset: int, verdict: str) -> None:
-        """Hold what was offered or tentative: nobody is above who could hold something else."""
+        """Hold an offered or tentative entry, since no upstream unit can hold another value."""
         place = self.places[offset]
         if place.unsettled:
             self.hold(offset, place.value, self.sealed)
@@ -248,10 +248,10 @@ class Unit:
             self.put(offset, Place(state, verdict, self.sealed))
 
     def rebuild(self, message: Rebuild) -> None:
-        """Have what the chain has: what was here before, in the earlier life, counts no more."""
+        """Store the chain's value, replacing any from the unit's earlier incarnation."""
         self.put(message.offset, Place(State.HELD, message.value, message.epoch))
 
-    # What is stored, and what leaves.
+    # Storing and sending.
 
     def put(self, offset: int, place: Place) -> None:
         """Append a record."""
@@ -259,7 +259,7 @@ class Unit:
         self._dirty = True
 
     def hold(self, offset: int, value: str, epoch: int) -> None:
-        """Hold a value. That one is held that was here goes into the journal with the next."""
+        """Hold a value. If it is already stored, the state change is journalled with the next."""
         held = Place(State.HELD, value, epoch)
         if self.places[offset].value != value:
             self.put(offset, held)
@@ -274,14 +274,14 @@ class Unit:
         self.send(entry, Stored(epoch, offset))
 
     def pass_notice(self, epoch: int, offset: int, entry: str, *, answered: bool) -> None:
-        """Say further down that the entry is durable here and above."""
+        """Notify the downstream unit that the entry is durable here and upstream."""
         if self.below is not None:
             self.send(self.below, Durable(epoch, offset, entry))
         elif answered:
             self.send(entry, Written(epoch, offset))
 
     def pass_entry(self, epoch: int, offset: int, entry: str) -> None:
-        """Say the same with the entry."""
+        """Forward the entry, flagged as durable here and upstream."""
         if self.below is not None:
             self.send(self.below, Forward(epoch, offset, entry, durable_above=True))
         else:
@@ -295,14 +295,14 @@ class Unit:
             self.send(message.client, Filled(message.epoch, message.offset, message.value))
 
     def send(self, to: str, message: Hashable, *, late: bool = True) -> None:
-        """Send a message; `late`: once all that was appended is durable."""
+        """Send a message; with `late`, only after all earlier appends are durable."""
         envelope = Envelope(self.name, to, message)
         if late and self._dirty and self._syncs:
             self._held_back = (*self._held_back, envelope)
         else:
             self._sends.append(envelope)
 
-    # Node.
+    # The `Node` interface.
 
     def apply(self, event: Event) -> Outcome:
         if isinstance(event, Own):
@@ -331,7 +331,7 @@ class Unit:
             self.places, self.sealed, self.chain = self._durable
             self.restarted_in = self.sealed
             self.announced, self._held_back = {}, ()
-            # It cannot tell what a torn record was: all that it would call EMPTY is in doubt.
+            # A torn record cannot be identified, so every empty offset is in doubt.
             for offset, place in enumerate(self.places):
                 if what == TORN and not place.value:
                     self._note(offset, Place(State.DAMAGED))
@@ -362,9 +362,9 @@ class Unit:
 
 
 def _journalled(places: tuple[Place, ...]) -> tuple[Place, ...]:
-    """Return what the journal, and a Sealed, says: no difference between offered and tentative.
+    """Return the state as the journal and Sealed report it, with offered entries as tentative.
 
-    Only in its own epoch does a tentative entry not give way, and in that nothing more is served.
+    The two differ only in the entry's own epoch, which is no longer served afterwards.
     """
     tentative = State.TENTATIVE
     return tuple(place._replace(state=tentative) if place.unsettled else place for place in places)

@@ -1,6 +1,6 @@
-"""What the nodes of these models say to each other.
+"""Messages and observations of the fan-out and relay models.
 
-An entry is called like the client that appends it. What stands at an offset is an entry, or JUNK.
+An entry is named after the client that appends it. An offset's value is an entry or JUNK.
 """
 
 from __future__ import annotations
@@ -15,19 +15,19 @@ NOTHING = ""
 
 
 class State(StrEnum):
-    """How a unit has what it has at an offset."""
+    """The state of an offset at a unit."""
 
     EMPTY = "EMPTY"
     OFFERED = "OFFERED"
-    """From the client; the unit above has not said a word about it."""
+    """Received from the client, and not yet confirmed by the upstream unit."""
     TENTATIVE = "TENTATIVE"
-    """From the unit above, which may still lose it."""
+    """Received from the upstream unit, which may still lose it."""
     HELD = "HELD"
     DAMAGED = "DAMAGED"
 
 
 class Place(NamedTuple):
-    """An offset at a unit: how it has what, and since which epoch."""
+    """An offset at a unit: its state, its value, and the epoch in which it was stored."""
 
     state: State = State.EMPTY
     value: str = NOTHING
@@ -35,7 +35,7 @@ class Place(NamedTuple):
 
     @property
     def unsettled(self) -> bool:
-        """Tell if a value is here, but not held."""
+        """True if the value is offered or tentative."""
         return self.state in (State.OFFERED, State.TENTATIVE)
 
     @property
@@ -45,14 +45,14 @@ class Place(NamedTuple):
 
 
 class Message(Struct, frozen=True):
-    """Each of those that clients and units exchange names its epoch and its offset."""
+    """Base of the messages between clients and units, which name an epoch and an offset."""
 
     epoch: int
     offset: int
 
 
 class Write(Message, frozen=True):
-    """To the head. `spread`: its client sends the entry to the later units, too."""
+    """Client to head. With `spread`, the client also sends the entry to the other units."""
 
     entry: str
     spread: bool
@@ -86,7 +86,7 @@ class Written(Message, frozen=True):
 
 
 class AlreadyWritten(Message, frozen=True):
-    """Head to client: something else stands here."""
+    """Head to client: the offset has another value."""
 
 
 class Fill(Message, frozen=True):
@@ -96,20 +96,20 @@ class Fill(Message, frozen=True):
 
 
 class FillList(Message, frozen=True):
-    """Unit to the next one: what the head has decided, with the entry where it lacks there."""
+    """Unit to the next one: the head's decision, including the entry if that unit lacks it."""
 
     value: str
     client: str
 
 
 class Filled(Message, frozen=True):
-    """Tail unit to who asked: what the offset holds, for ever."""
+    """Tail unit to requester: the offset's final value."""
 
     value: str
 
 
 class NotWritten(Message, frozen=True):
-    """Head to who asked: EMPTY, at this moment."""
+    """Head to requester: the offset is currently EMPTY."""
 
 
 class Read(Message, frozen=True):
@@ -123,13 +123,13 @@ class Entries(Message, frozen=True):
 
 
 class GetToken(Struct, frozen=True):
-    """Client to leader: an offset for this entry, which the leader may send to the units."""
+    """Client to leader: request an offset for an entry, which the leader may relay."""
 
     epoch: int
 
 
 class Grant(Message, frozen=True):
-    """Leader to client. `carried`: the entry is on its way to the units."""
+    """Leader to client. With `carried`, the leader has relayed the entry to the units."""
 
     carried: bool
 
@@ -156,13 +156,13 @@ class Install(Struct, frozen=True):
 
 
 class Rebuild(Message, frozen=True):
-    """Leader to a unit that left and is to come back: what the chain holds."""
+    """Leader to a rejoining unit: the chain's value."""
 
     value: str
 
 
 class RebuildDone(Message, frozen=True):
-    """Unit to leader: it has that."""
+    """Unit to leader: the rebuilt value is stored."""
 
 
 class Layout(Struct, frozen=True):
@@ -173,14 +173,14 @@ class Layout(Struct, frozen=True):
 
 
 class Told(Struct, frozen=True):
-    """Somebody learns, for ever, what an offset holds."""
+    """A client learns the final value of an offset."""
 
     offset: int
     value: str
 
 
 class TellNever(Struct, frozen=True):
-    """A writer has concluded that its entry will never stand at an offset."""
+    """A writer has concluded that its entry will never be at an offset."""
 
     offset: int
     entry: str
