@@ -12,7 +12,7 @@ from corfu.journal.folder import JournalFolder
 from tests.crash.__main__ import main
 
 
-def test_command_sound_code_prints_figures_and_exits_0(tmp_path: Path) -> None:
+def test_correct_code_prints_statistics_and_exits_0(tmp_path: Path) -> None:
     path = tmp_path / "figures.json"
     arguments = ["--states", "600", "--kind", "local", "--damage", "cut", "--damage", "flip"]
     result = CliRunner().invoke(main, [*arguments, "-o", str(path)])
@@ -25,7 +25,7 @@ def test_command_sound_code_prints_figures_and_exits_0(tmp_path: Path) -> None:
     assert figures["problems"] == []
 
 
-def test_command_broken_code_exits_1_and_its_hint_finds_the_state_again(
+def test_broken_code_exits_1_and_the_printed_command_reproduces_it(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(JournalFolder, "_refuse_cut", lambda self, serial: None)
@@ -38,5 +38,5 @@ def test_command_broken_code_exits_1_and_its_hint_finds_the_state_again(
     assert hint in repeated.output
 
 
-def test_command_one_state_without_its_part_is_refused() -> None:
+def test_only_option_needs_a_subject_and_a_damage() -> None:
     assert CliRunner().invoke(main, ["--only", "3"]).exit_code == 2

@@ -29,13 +29,13 @@ def portions() -> list[tuple[str, str, int, int]]:
     return found
 
 
-def test_portions_sum_up_to_the_floor() -> None:
+def test_portions_add_up_to_the_minimum_number_of_states() -> None:
     assert sum(states for *_, states in portions()) >= PART * 500_000
     assert {(kind, damage) for kind, damage, *_ in portions()} == set(SHARES)
 
 
 @pytest.mark.parametrize(("kind", "damage", "seed", "states"), portions())
-def test_state_of_a_damaged_disk_when_recovered_keeps_what_was_acknowledged(
+def test_recovery_from_a_damaged_disk_keeps_acknowledged_data(
     kind: str, damage: str, seed: int, states: int
 ) -> None:
     tally = Campaign(SUBJECTS[kind](), damage, Effort()).run(seed, states)
@@ -48,7 +48,7 @@ def test_state_of_a_damaged_disk_when_recovered_keeps_what_was_acknowledged(
         assert tally.beyond <= states // 20
 
 
-def test_problem_is_found_again_by_its_seed_and_number(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_problem_is_reproduced_by_its_seed_and_number(monkeypatch: pytest.MonkeyPatch) -> None:
     from corfu.journal.folder import JournalFolder
 
     monkeypatch.setattr(JournalFolder, "_refuse_cut", lambda self, serial: None)

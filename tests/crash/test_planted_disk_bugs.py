@@ -241,7 +241,7 @@ PLANTED: list[tuple[Callable[[Patch], None], str, str, str]] = [
 
 
 @pytest.mark.parametrize(("plant", "kind", "damage", "text"), PLANTED[:: sized(6, 4, 1)])
-def test_planted_bug_of_the_disk_when_its_states_are_judged_is_found(
+def test_planted_disk_bug_is_found(
     plant: Callable[[Patch], None],
     kind: str,
     damage: str,

@@ -39,14 +39,14 @@ def test_equal_values_of_different_classes_differ() -> None:
     assert PLAIN.text(True) != PLAIN.text(1)
 
 
-def test_fields_left_out_and_replaced_do_not_tell_states_apart() -> None:
+def test_omitted_and_replaced_fields_do_not_distinguish_states() -> None:
     quiet = Canonical({Point: lambda point: None}, {Thing: frozenset({"clock"})})
     first, second = Thing("a", 1.0, [Point(1)]), Thing("a", 2.0, [Point(2)])
     assert quiet.text(first) == quiet.text(second)
     assert PLAIN.text(first) != PLAIN.text(second)
 
 
-def test_cycle_and_sharing_are_told_by_place_not_by_address() -> None:
+def test_cycles_and_shared_objects_are_identified_by_position_not_address() -> None:
     def ring() -> Thing:
         thing = Thing("ring")
         thing.parts += [thing, thing]
@@ -60,13 +60,13 @@ def test_cycle_and_sharing_are_told_by_place_not_by_address() -> None:
     assert PLAIN.text([point, point]) == PLAIN.text([Point(1), Point(1)])
 
 
-def test_temporary_object_does_not_lend_its_identity() -> None:
+def test_reused_id_of_a_temporary_object_is_not_confused() -> None:
     made = Canonical({Point: lambda point: [object.__new__(Thing).__class__.__name__]}, {})
     text = made.text([Point(1), Point(2), [1], [2]])
     assert "seen" not in text
 
 
-def test_function_is_told_by_its_name_and_what_it_closes_over() -> None:
+def test_function_is_identified_by_its_name_and_closure() -> None:
     def adder(amount: int) -> Callable[[int], int]:
         return lambda number: number + amount
 
@@ -79,7 +79,7 @@ class _Pause:
         yield
 
 
-def test_coroutine_is_told_by_where_it_waits_and_its_variables() -> None:
+def test_coroutine_is_identified_by_its_suspension_point_and_variables() -> None:
     async def inner(count: int) -> None:
         for _ in range(count):
             await _Pause()

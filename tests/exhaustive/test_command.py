@@ -11,7 +11,7 @@ from .models import models
 from .planted import PLANTED
 
 
-def test_search_of_one_model_prints_its_figures_and_ends_well() -> None:
+def test_search_of_one_model_prints_statistics_and_exits_0() -> None:
     done = CliRunner().invoke(main, ["paxos-third-ballot", "--max-states", "500"])
     assert done.exit_code == 0
     assert done.output.startswith("paxos-third-ballot: 500 states, ")

@@ -62,7 +62,7 @@ def small() -> Chain:
 
 
 @pytest.mark.long
-def test_search_of_a_small_model_sees_as_many_states_as_a_plain_search() -> None:
+def test_search_of_a_small_model_sees_as_many_states_as_a_naive_search() -> None:
     model = small()
     seen: set[object] = set()
     queue: deque[tuple[tuple[str, Event], ...]] = deque([()])
@@ -91,7 +91,7 @@ def test_search_of_a_small_model_sees_as_many_states_as_a_plain_search() -> None
 
 
 @pytest.mark.parametrize("name", sorted(models()))
-def test_remembered_steps_along_random_schedules_are_what_live_cores_do(name: str) -> None:
+def test_cached_transitions_match_live_cores_along_random_schedules(name: str) -> None:
     """A state is remembered by one way to it; here the nodes got there by another."""
     explorer = Explorer(models()[name])
     start, _ = explorer.begin()
@@ -127,7 +127,7 @@ def test_violation_with_its_moves_is_replayed_from_the_start() -> None:
         Explorer(model).follow(["nobody: does this"])
 
 
-def test_random_walk_ends_where_a_rule_is_broken_and_can_be_followed() -> None:
+def test_random_walk_stops_at_a_violation_and_can_be_replayed() -> None:
     model = BrokenChain("broken", clients=("writer",), patience=0)
     broken = Explorer(model).walk(random.Random(1), 50)
     assert broken is not None
@@ -170,7 +170,7 @@ def test_two_processes_with_other_hash_seeds_see_the_same_states() -> None:
     assert len(digests) == 1
 
 
-def test_own_and_message_are_shown_in_words() -> None:
+def test_internal_actions_and_messages_are_printed_readably() -> None:
     explorer = Explorer(small())
     shown = {explorer.show(move) for move, _, _ in explorer.successors(explorer.begin()[0])}
     crash = "crashes and restarts, the batch under way lost"

@@ -64,7 +64,7 @@ def explore(name: str, states_max: int) -> Report:
 @pytest.mark.rule("held-above-first")  # the models `parallel-*`
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize("name", EXHAUSTED if SIZE == "full" else ["parallel-three"])
-def test_model_to_its_end_keeps_every_rule(name: str) -> None:
+def test_fully_explored_model_keeps_every_rule(name: str) -> None:
     report = explore(name, STATES_MAX)
     assert report.exhausted
     assert report.states >= EXHAUSTED[name]
@@ -100,5 +100,5 @@ def test_models_are_all_explored_by_more_than_a_million_states() -> None:
 @pytest.mark.long
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("name", ["paxos-one-slot", "paxos-crash-leader", "chain-crash"])
-def test_large_model_is_explored_to_its_end(name: str) -> None:
+def test_large_model_is_fully_explored(name: str) -> None:
     assert explore(name, STATES_MAX).exhausted

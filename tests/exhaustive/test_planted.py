@@ -20,7 +20,7 @@ IN_CORES = [name for name in PLANTED if name not in TRIPS_BUGS | TRANSACTION_BUG
 
 
 @pytest.mark.parametrize("name", IN_CORES[:: sized(8, 4, 1)])
-def test_planted_bug_is_found_and_its_moves_show_it_again(name: str) -> None:
+def test_planted_bug_is_found_and_its_moves_reproduce_it(name: str) -> None:
     bug = PLANTED[name]
     report = bug.explore(SOON)
     assert report.violation is not None, f"not found: {bug.what}"

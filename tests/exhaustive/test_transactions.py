@@ -15,7 +15,7 @@ from .transactions import TRANSACTION_BUGS, large_models, models
 
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("name", models())
-def test_transactions_are_whole_in_every_schedule(name):
+def test_transactions_are_atomic_in_every_schedule(name):
     report = Explorer(models()[name]).run(sized(500, 2_000, STATES_MAX))
     assert report.violation is None, str(report.violation)
     assert (report.exhausted and report.at_rest) or SIZE != "full"
@@ -23,7 +23,7 @@ def test_transactions_are_whole_in_every_schedule(name):
 
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("model", large_models(), ids=lambda model: model.name)
-def test_transactions_are_whole_along_random_schedules_with_all_faults(model):
+def test_transactions_are_atomic_along_random_schedules_with_all_faults(model):
     explorer, rng = Explorer(model), random.Random(model.name)
     for _ in range(sized(5, 20, 2_000)):
         broken = explorer.walk(rng, 300)

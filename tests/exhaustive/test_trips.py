@@ -81,6 +81,6 @@ def test_schedule_shows_why_a_rule_is_needed(name: str) -> None:
         assert Explorer(model).follow(report.violation.moves) == report.violation.what
 
 
-def test_every_bug_breaks_a_rule_of_the_page() -> None:
+def test_every_planted_bug_is_linked_to_a_documented_rule() -> None:
     (marker,) = test_schedule_shows_why_a_rule_is_needed.pytestmark
     assert sorted(row.values[0] for row in marker.args[1]) == sorted(TRIPS_BUGS)

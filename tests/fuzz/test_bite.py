@@ -41,7 +41,7 @@ def test_corpus_has_every_kind_of_the_registry_in_every_form() -> None:
     assert all(forms[kind] == {"control"} for kind in control)
 
 
-def test_corpus_is_valid_and_its_messages_are_whole() -> None:
+def test_corpus_is_valid_and_its_messages_decode() -> None:
     target = LinkTarget(1)
     for sample in every_datagram(target.corpus):
         target.take(sample.datagram, sample.kind)
@@ -51,7 +51,7 @@ def test_corpus_is_valid_and_its_messages_are_whole() -> None:
     assert whole == {kind.__name__ for kind in KINDS.values()}
 
 
-def test_mutants_of_one_seed_are_the_same_and_nearly_all_differ_from_the_corpus() -> None:
+def test_mutants_are_deterministic_and_nearly_all_differ_from_the_corpus() -> None:
     corpus = build(UNIT_NAMES, 1)
     one, other = Mutator(corpus, 7), Mutator(corpus, 7)
     mutants = [one.next() for _ in range(5000)]
@@ -169,7 +169,7 @@ def test_target_finds_a_planted_bug(
 
 
 @pytest.mark.more
-def test_crash_is_found_again_by_its_replay(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_replay_reproduces_a_crash(monkeypatch: pytest.MonkeyPatch) -> None:
     decoder_of_lists_raises(monkeypatch)
     with pytest.raises(CrashError) as first:
         run("link", 5, 100_000)
@@ -181,7 +181,7 @@ def test_crash_is_found_again_by_its_replay(monkeypatch: pytest.MonkeyPatch) -> 
 
 
 @pytest.mark.parametrize("words", [("needed <= role", "True"), ("requester != name", "False")])
-def test_seal_that_overlooks_role_or_name_is_found_behind_the_tag(words):
+def test_missing_role_or_name_check_is_found_by_authenticated_mutants(words):
     broken = planting.plant([planting.edit(DatagramCipher, "_filter_frames", words)])
     with broken, pytest.raises(CrashError, match="was taken under"):
         run("seal", 1, 5000)

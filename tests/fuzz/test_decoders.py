@@ -19,7 +19,7 @@ _NUMBERS = (b"\xff" * 8, b"\0" * 8, b"\x1b" + b"\xff" * 8, b"1e999", b"[" * 3000
 
 
 @pytest.mark.parametrize("name", DECODERS)
-def test_decoder_given_mutants_of_sound_bytes_keeps_its_word(name: str) -> None:
+def test_decoder_keeps_its_contract_on_mutants_of_valid_input(name: str) -> None:
     rng = random.Random(name)
     seeds, check = seeds_of(name), DECODERS[name]
     for seed in seeds:
@@ -44,7 +44,7 @@ def test_decoder_given_mutants_of_sound_bytes_keeps_its_word(name: str) -> None:
 
 
 @pytest.mark.parametrize("name", DECODERS)
-def test_decoder_given_any_bytes_keeps_its_word(name: str) -> None:
+def test_decoder_keeps_its_contract_on_arbitrary_bytes(name: str) -> None:
     check = DECODERS[name]
 
     @settings(
@@ -62,7 +62,7 @@ def test_decoder_given_any_bytes_keeps_its_word(name: str) -> None:
 
 
 @pytest.mark.parametrize("number", ["Infinity", "1e999", "[" * 5000, "NaN"])
-def test_history_line_with_a_wild_number_is_named(number: str) -> None:
+def test_history_line_with_an_extreme_number_is_reported(number: str) -> None:
     line = '{"op":"tail","invoked":0,"completed":1,"client":"a","offset":%s,"confirmed":true}'
     with pytest.raises(HistoryFormatError, match="line 1"):
         decode_history([line % number])
@@ -70,7 +70,7 @@ def test_history_line_with_a_wild_number_is_named(number: str) -> None:
 
 @pytest.mark.long
 @pytest.mark.parametrize("name", DECODERS)
-def test_decoder_under_atheris_keeps_its_word(name: str) -> None:
+def test_decoder_keeps_its_contract_under_atheris(name: str) -> None:
     if importlib.util.find_spec("atheris") is None:
         pytest.skip("atheris is not installed: pip install -e '.[all]'")
     command = [sys.executable, "-m", "tests.fuzz.atheris_targets", name, "--"]

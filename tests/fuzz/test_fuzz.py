@@ -31,7 +31,7 @@ def parts() -> list[tuple[str, int, int]]:
     ]
 
 
-def test_parts_are_all_datagrams_and_targets() -> None:
+def test_parts_cover_all_datagrams_and_targets() -> None:
     assert sum(count for _, _, count in parts()) >= sized(0.99, 0.99, 1) * TOTAL
     assert set(_PARTS) == set(SHARES)
 

@@ -50,7 +50,7 @@ async def send_wild(scenario, role, kinds, count):
 
 @pytest.mark.rule("role-by-number")
 @pytest.mark.parametrize("seed", SEEDS)
-def test_whatever_a_reader_sends_the_log_stays_as_it_is(seed):
+def test_reader_cannot_change_the_log_with_any_message(seed):
     def held(scenario):
         state = scenario.leader.process.core.state
         stores = [host.process.core.store for host in scenario.units]
@@ -71,7 +71,7 @@ def test_whatever_a_reader_sends_the_log_stays_as_it_is(seed):
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_whatever_an_admin_orders_about_keys_the_servers_restart_and_serve(seed):
+def test_servers_restart_and_serve_after_any_key_order_from_an_admin(seed):
     async def test_body(scenario):
         log = await scenario.log()
         await log.tail()

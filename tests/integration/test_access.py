@@ -40,7 +40,9 @@ async def check_reader(reader, writer):
 
 @pytest.mark.rule("refused-hears-why")
 @pytest.mark.parametrize("fast_path", ["on", pytest.param("off", marks=pytest.mark.more)])
-async def test_programs_do_what_their_keys_allow_and_hear_why_not(tmp_path, monkeypatch, fast_path):
+async def test_programs_are_limited_to_their_roles_and_errors_explain_why(
+    tmp_path, monkeypatch, fast_path
+):
     if fast_path == "off":
         monkeypatch.setattr("corfu.client.connecting.native", lambda: None)
         monkeypatch.setattr("corfu.runtime.endpoint.compiled", lambda: None)

@@ -177,7 +177,7 @@ async def site(folder: Path, *, by_name: bool) -> AsyncIterator[Site]:
         await stop_all(list(made.running.values()))
 
 
-async def test_spare_that_names_no_address_is_told_what_to_give(tmp_path: Path) -> None:
+async def test_spare_without_an_address_gets_an_error_with_the_remedy(tmp_path: Path) -> None:
     async with site(tmp_path, by_name=False) as cluster:
         folder = str(tmp_path / "spare")
         formatted = ("format", folder, "--id", "9", "--cluster", CLUSTER)
@@ -213,7 +213,7 @@ def _sees_own_names() -> bool:
     return made.returncode == 0
 
 
-async def test_names_lead_to_a_cluster_that_moved_as_a_whole(tmp_path: Path) -> None:
+async def test_cluster_that_moved_entirely_is_found_by_host_names(tmp_path: Path) -> None:
     if not _sees_own_names():
         pytest.skip("needs Linux and unshare, to give names of its own to a test")
     async with site(tmp_path, by_name=True) as cluster:

@@ -129,7 +129,7 @@ async def test_chain_added_takes_a_third_of_the_appends(tmp_path: Path) -> None:
         assert await contents(cluster) == appending.acknowledged
 
 
-async def test_chain_whose_disks_are_gone_is_abandoned_and_appends_go_on(tmp_path: Path) -> None:
+async def test_chain_whose_disks_are_gone_is_abandoned_and_appends_continue(tmp_path: Path) -> None:
     async with local_cluster(tmp_path / "log", chains=2, replicas=2) as cluster:
         async with Appending(cluster) as appending:
             await appending.more(100)
@@ -166,7 +166,7 @@ async def test_chain_whose_disks_are_gone_is_abandoned_and_appends_go_on(tmp_pat
 
 
 @pytest.mark.rule("goal-is-state")
-async def test_command_interrupted_and_given_again_with_the_leader_killed_meanwhile(
+async def test_interrupted_command_can_be_repeated_after_a_leader_kill(
     tmp_path: Path,
 ) -> None:
     async with local_cluster(tmp_path / "log", chains=1, replicas=2, spares=1) as cluster:
@@ -212,7 +212,7 @@ async def _goal_is_stated(cluster: LocalCluster) -> None:
         await asyncio.sleep(0.05)
 
 
-async def test_what_cannot_be_done_is_refused_and_changes_nothing(tmp_path: Path) -> None:
+async def test_impossible_requests_are_refused_and_change_nothing(tmp_path: Path) -> None:
     async with local_cluster(tmp_path / "log", sequencers=1, chains=1, replicas=2) as cluster:
         async with Appending(cluster) as appending:
             await appending.more(10)

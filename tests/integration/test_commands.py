@@ -116,7 +116,7 @@ def test_append_of_a_file_reports_the_positions(cluster: str, tmp_path: Path) ->
     assert result.stdout.startswith(b"appended 2 records (2 bytes) at ")
 
 
-def test_append_of_a_pipe_appends_each_line_as_it_comes(cluster: str) -> None:
+def test_append_from_a_pipe_appends_each_line_as_it_arrives(cluster: str) -> None:
     before = corfu("tail", cluster=cluster).stdout.decode().strip()
     with subprocess.Popen(
         command("append"), stdin=subprocess.PIPE, stdout=subprocess.PIPE, env=environment(cluster)
@@ -251,7 +251,7 @@ def test_read_into_a_closed_pipe_ends_quietly(cluster: str) -> None:
         assert reading.stderr.read() == b""
 
 
-def test_fill_of_a_written_offset_says_data_and_above_the_tail_is_refused(cluster: str) -> None:
+def test_fill_reports_data_at_a_written_offset_and_is_refused_above_the_tail(cluster: str) -> None:
     offset = _append(cluster, b"x\n")["first"].split(".")[0]
     result = corfu("fill", offset, cluster=cluster)
     assert (result.returncode, result.stdout) == (0, b"data\n")
@@ -286,7 +286,7 @@ def test_trim_deletes_a_prefix_and_refuses_more_than_the_tail(cluster: str) -> N
     assert corfu("read", "--from", kept, cluster=cluster).stdout == b"kept\n"
 
 
-def test_status_of_a_healthy_cluster_says_so(cluster: str) -> None:
+def test_status_reports_a_healthy_cluster(cluster: str) -> None:
     give_up = time.monotonic() + DEADLINE_S
     while (result := corfu("status", "-o", "json", cluster=cluster)).returncode != 0:
         assert time.monotonic() < give_up, result.stdout
@@ -313,7 +313,7 @@ def test_garbage_datagrams_change_nothing(cluster: str, running: Dev) -> None:
 
 
 @pytest.mark.parametrize("name", ["append", "status"])
-def test_commands_without_a_running_cluster_end_in_time(name: str) -> None:
+def test_commands_without_a_running_cluster_time_out(name: str) -> None:
     address = f"127.0.0.1:{free_base_port(1)}"
     begun = time.monotonic()
     result = corfu(name, "--cluster", address, "--timeout", "0.5", stdin=b"x\n")

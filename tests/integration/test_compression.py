@@ -72,7 +72,7 @@ async def test_client_reads_and_follows_what_others_compressed(cluster: str) -> 
         await follower.aclose()
 
 
-def test_dictionary_trained_on_a_log_serves_it(cluster: str, tmp_path: Path) -> None:
+def test_dictionary_trained_on_a_log_can_be_used_for_it(cluster: str, tmp_path: Path) -> None:
     file = tmp_path / "clicks.zdict"
     first = _append(cluster, clicks(3000, seed=4))
     trained = command("dict", "train", "--from", first, "-o", str(file), cluster=cluster)
@@ -99,9 +99,7 @@ def test_dictionary_trained_on_a_log_serves_it(cluster: str, tmp_path: Path) -> 
 
 
 @pytest.mark.long
-def test_verify_compressed_beside_others_with_a_dictionary_is_sound(
-    cluster: str, tmp_path: Path
-) -> None:
+def test_verify_with_a_dictionary_passes_beside_other_clients(cluster: str, tmp_path: Path) -> None:
     file = tmp_path / "lines.zdict"
     lines = tmp_path / "lines"
     lines.write_bytes(b"\n".join(clicks(2000, seed=6)))

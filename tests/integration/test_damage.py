@@ -116,7 +116,7 @@ async def said(process: Process, *words: str) -> None:
 # What a flip does is judged in full by tests/crash, and healing at each place of a chain by the
 # simulator's `rot`: here is one real unit each, the others are in make test-all.
 @pytest.mark.parametrize("unit", only((1,), (1, 2, 3)))
-async def test_bit_flipped_in_a_stopped_units_journal_is_told_and_healed(
+async def test_bit_flip_in_a_stopped_units_journal_is_reported_and_repaired(
     tmp_path: Path, unit: int
 ) -> None:
     async with local_cluster(tmp_path / "log", sequencers=1, chains=1) as cluster:
@@ -134,7 +134,7 @@ async def test_bit_flipped_in_a_stopped_units_journal_is_told_and_healed(
 
 
 @pytest.mark.parametrize("unit", only((3,), (1, 2, 3)))
-async def test_bit_flipped_under_a_running_unit_is_found_and_healed_by_the_scrub(
+async def test_bit_flip_under_a_running_unit_is_found_and_repaired_by_the_scrub(
     tmp_path: Path, unit: int
 ) -> None:
     async with local_cluster(tmp_path / "log", sequencers=1, chains=1) as cluster:
@@ -151,7 +151,7 @@ async def test_bit_flipped_under_a_running_unit_is_found_and_healed_by_the_scrub
         assert place_of(folder(cluster, unit), 20)[0].name != name
 
 
-async def test_index_file_damaged_or_missing_is_told_and_written_again(tmp_path: Path) -> None:
+async def test_damaged_or_missing_index_file_is_reported_and_rebuilt(tmp_path: Path) -> None:
     async with local_cluster(tmp_path / "log", sequencers=1, chains=1, replicas=2) as cluster:
         known = await written(cluster)
         await restarted_whole(cluster)
@@ -187,7 +187,7 @@ async def test_index_file_damaged_or_missing_is_told_and_written_again(tmp_path:
     ("unit", "running"),
     only(((1, False), (2, True)), ((1, False), (1, True), (2, False), (2, True))),
 )
-async def test_deleted_journal_file_is_told_and_its_entries_come_back(
+async def test_deleted_journal_file_is_reported_and_its_entries_are_restored(
     tmp_path: Path, unit: int, running: bool
 ) -> None:
     async with local_cluster(tmp_path / "log", sequencers=1, chains=1, replicas=2) as cluster:
@@ -206,7 +206,7 @@ async def test_deleted_journal_file_is_told_and_its_entries_come_back(
         assert place_of(process.program.data, 20)[0].name != path.name
 
 
-async def test_unit_that_lost_all_its_journal_refuses_to_start_until_it_is_formatted_anew(
+async def test_unit_that_lost_its_journal_refuses_to_start_until_reformatted(
     tmp_path: Path,
 ) -> None:
     async with local_cluster(tmp_path / "log", sequencers=1, chains=1) as cluster:
@@ -239,7 +239,7 @@ def holds(data: Path, number: int) -> bool:
     return any(record(number) in path.read_bytes() for path in data.glob("journal-*"))
 
 
-async def test_torn_end_of_a_journal_is_told_and_loses_nothing(tmp_path: Path) -> None:
+async def test_torn_end_of_a_journal_is_reported_and_loses_nothing(tmp_path: Path) -> None:
     async with local_cluster(tmp_path / "log", sequencers=1, chains=1) as cluster:
         process = cluster.process("storage", 2)
         async with Appending(cluster) as appending:
@@ -259,7 +259,7 @@ async def test_torn_end_of_a_journal_is_told_and_loses_nothing(tmp_path: Path) -
 
 
 @pytest.mark.rule("lost-not-junk")
-async def test_entry_damaged_at_every_unit_is_lost_and_stepped_over(tmp_path: Path) -> None:
+async def test_entry_damaged_at_every_unit_is_lost_and_skipped(tmp_path: Path) -> None:
     async with local_cluster(tmp_path / "log", sequencers=1, chains=1, replicas=2) as cluster:
         known = await written(cluster)
         await restarted_whole(cluster)
@@ -321,7 +321,7 @@ def flip_identity(data: Path) -> str:
 # tests/crash flips bits of all of them; here one real process says so and ends.
 @pytest.mark.rule("damaged-never-starts")
 @pytest.mark.parametrize("harm", only((flip_vote,), (flip_snapshot, flip_vote, flip_identity)))
-async def test_replica_with_a_damaged_file_refuses_to_start_and_the_others_go_on(
+async def test_replica_with_a_damaged_file_refuses_to_start_and_the_others_continue(
     tmp_path: Path, harm: Callable[[Path], str]
 ) -> None:
     async with local_cluster(tmp_path / "log", chains=1, replicas=1) as cluster:
@@ -360,7 +360,7 @@ def refusal_after(process: Process, harm: Callable[[Path], str]) -> str:
     return refusal(process)
 
 
-async def test_scrub_of_a_unit_that_does_not_answer_ends_with_its_own_status(
+async def test_scrub_of_an_unresponsive_unit_has_its_own_exit_status(
     tmp_path: Path,
 ) -> None:
     async with local_cluster(tmp_path / "log", sequencers=1, chains=1, replicas=1) as cluster:
@@ -378,7 +378,7 @@ async def test_scrub_of_a_unit_that_does_not_answer_ends_with_its_own_status(
         assert (await scrubbed(cluster)).returncode == 0
 
 
-async def test_interrupted_scrub_says_that_the_units_go_on(tmp_path: Path) -> None:
+async def test_interrupted_scrub_reports_that_the_units_continue(tmp_path: Path) -> None:
     async with local_cluster(tmp_path / "log", sequencers=1, chains=1, replicas=1) as cluster:
         process = cluster.process("storage", 1)
         os.kill(process.pid, signal.SIGSTOP)

@@ -123,7 +123,7 @@ def test_compose_commands_give_a_working_cluster(tmp_path: Path) -> None:
         assert corfu("read", cluster=cluster).stdout == b"one\ntwo\n"
 
 
-def test_bootstrap_that_was_cut_short_goes_on_where_it_was(tmp_path: Path) -> None:
+def test_interrupted_bootstrap_resumes(tmp_path: Path) -> None:
     assert _bootstrap(tmp_path).returncode == 0
     records = tmp_path / "bootstrap"
     written = (records / "bootstrap.json").read_text()

@@ -30,7 +30,7 @@ from tests.integration.running import (
 pytestmark = pytest.mark.processes
 
 
-def test_dev_with_a_command_ends_with_its_status_and_leaves_nobody(tmp_path: Path) -> None:
+def test_dev_with_a_command_exits_with_its_status_and_leaves_no_process(tmp_path: Path) -> None:
     folder = tmp_path / "log"
     script = (
         f"cp {folder}/cluster.json {tmp_path}/seen.json;"
@@ -79,7 +79,7 @@ def test_dev_with_a_command_prints_its_json_on_stderr(tmp_path: Path) -> None:
     assert json.loads(result.stderr)["folder"] == str(tmp_path / "log")
 
 
-def test_dev_with_a_killed_command_ends_with_128_and_the_signal(tmp_path: Path) -> None:
+def test_dev_with_a_killed_command_exits_with_128_plus_the_signal(tmp_path: Path) -> None:
     options = shape_options(free_base_port(2))
     command = ("sh", "-c", "kill -TERM $$")
     result = corfu("dev", "--data", str(tmp_path / "log"), *options, "--", *command)
@@ -105,7 +105,7 @@ def test_dev_second_run_continues_and_refuses_another_shape(tmp_path: Path) -> N
     assert (result.returncode, result.stdout) == (0, b"kept\n")
 
 
-def test_dev_killed_itself_takes_its_processes_along(tmp_path: Path) -> None:
+def test_killing_dev_ends_its_servers(tmp_path: Path) -> None:
     with dev(tmp_path / "log", *shape_options(free_base_port(2))) as running:
         running.stop(signal.SIGKILL)
         wait_until_gone(running.pids)
@@ -125,7 +125,7 @@ def test_dev_reports_a_process_that_died(tmp_path: Path) -> None:
     )
 
 
-def test_dev_on_a_port_in_use_says_which(tmp_path: Path) -> None:
+def test_dev_names_a_port_that_is_in_use(tmp_path: Path) -> None:
     port = free_base_port(2)
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as other:
         other.bind(("127.0.0.1", port + 1))

@@ -122,7 +122,7 @@ def test_token_that_nobody_uses_is_shown_as_a_hole_and_closed(site: Site) -> Non
     assert b"after the hole\n" in site.corfu("read").stdout
 
 
-def test_full_disk_is_named_and_space_is_all_that_it_needs(site: Site) -> None:
+def test_full_disk_is_reported_and_recovers_once_space_is_freed(site: Site) -> None:
     full = site.chains()[0][-1]
     machine, service = site.of(full), f"corfu-storage@storage-{full}"
     # A small disk of its own, which somebody else fills.

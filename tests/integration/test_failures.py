@@ -40,7 +40,7 @@ async def test_leader_killed_during_appends_loses_nothing(cluster: LocalCluster)
     assert await contents(cluster) == appending.acknowledged
 
 
-async def test_unit_killed_for_good_is_replaced_by_a_spare(tmp_path: Path) -> None:
+async def test_permanently_killed_unit_is_replaced_by_a_spare(tmp_path: Path) -> None:
     async with local_cluster(tmp_path / "log", chains=1, replicas=3, spares=1) as cluster:
         async with Appending(cluster) as appending:
             await appending.more(200)
@@ -60,7 +60,7 @@ async def test_unit_killed_for_good_is_replaced_by_a_spare(tmp_path: Path) -> No
         assert await contents(cluster) == appending.acknowledged
 
 
-async def test_cluster_stopped_in_order_continues(tmp_path: Path) -> None:
+async def test_cluster_continues_after_a_clean_shutdown(tmp_path: Path) -> None:
     folder = tmp_path / "log"
     async with local_cluster(folder, sequencers=1, chains=1, replicas=2) as cluster:
         async with Appending(cluster) as appending:
@@ -72,7 +72,7 @@ async def test_cluster_stopped_in_order_continues(tmp_path: Path) -> None:
         assert await contents(cluster) == appending.acknowledged
 
 
-async def test_cluster_with_a_paused_process_is_stopped_in_order(tmp_path: Path) -> None:
+async def test_cluster_with_a_paused_process_shuts_down_cleanly(tmp_path: Path) -> None:
     async with local_cluster(tmp_path / "log", sequencers=1, chains=1, replicas=2) as cluster:
         cluster.process("storage", 1).pause()
         assert await cluster.stop() == []
@@ -121,7 +121,7 @@ async def test_servers_on_wrong_folders_refuse_to_start(tmp_path: Path, role: st
         assert status == 3, line
 
 
-async def test_unit_on_an_address_in_use_says_so(tmp_path: Path) -> None:
+async def test_unit_reports_an_address_in_use(tmp_path: Path) -> None:
     async with local_cluster(tmp_path / "log", sequencers=1, chains=1, replicas=2) as cluster:
         one, two = (cluster.process("storage", id_).program for id_ in (1, 2))
         await cluster.process("storage", 2).kill()
@@ -130,7 +130,7 @@ async def test_unit_on_an_address_in_use_says_so(tmp_path: Path) -> None:
         assert str(one.address) in line
 
 
-async def test_unit_of_another_cluster_at_a_units_address_is_not_taken_for_it(
+async def test_unit_of_another_cluster_at_the_same_address_is_not_accepted(
     tmp_path: Path,
 ) -> None:
     async with local_cluster(tmp_path / "log", sequencers=1, chains=1, replicas=2) as cluster:

@@ -93,7 +93,7 @@ asyncio.run(main())
 
 
 @pytest.mark.parametrize("name", PROGRAMS)
-def test_program_that_ends_leaves_its_exact_cursor(cluster, name):
+def test_exiting_program_commits_its_exact_cursor(cluster, name):
     script = f"import asyncio, corfu, signal\nname = {name!r}{PROGRAMS[name]}"
     ended = subprocess.run(
         [sys.executable, "-c", script],
@@ -110,7 +110,7 @@ def test_program_that_ends_leaves_its_exact_cursor(cluster, name):
         assert next(iter(member)).data == b"7"
 
 
-def test_embedded_log_says_that_it_has_no_groups(tmp_path):
+def test_embedded_log_reports_that_groups_are_unsupported(tmp_path):
     with corfu.sync.local(tmp_path) as log, pytest.raises(corfu.UsageError, match="no groups"):
         log.group("g", streams=["s"])
 

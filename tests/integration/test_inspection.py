@@ -198,7 +198,7 @@ async def test_chains_are_shown_and_compared(tmp_path: Path) -> None:
         assert "0 differences" in await _text(cluster, "chain", "check", "1", "--from", "0")
 
 
-async def test_cluster_at_work_is_shown(tmp_path: Path) -> None:
+async def test_busy_cluster_is_shown(tmp_path: Path) -> None:
     async with (
         local_cluster(tmp_path / "log", sequencers=1, chains=1, replicas=1) as cluster,
         Appending(cluster) as appending,
@@ -262,7 +262,7 @@ async def test_bundle_describes_the_cluster_and_contains_no_records(tmp_path: Pa
     assert not any(secret in content for content in parts.values())
 
 
-def test_bundle_of_a_cluster_that_is_gone_says_so(tmp_path: Path) -> None:
+def test_bundle_reports_an_unreachable_cluster(tmp_path: Path) -> None:
     target = tmp_path / "report.tar.gz"
     nowhere = f"127.0.0.1:{free_base_port(1)}"
     assert corfu("debug", "bundle", "-o", str(target), cluster=nowhere).returncode == 0

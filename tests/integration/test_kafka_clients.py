@@ -49,7 +49,7 @@ def by_key(records):
     return sorted(records, key=lambda record: record[0])
 
 
-def test_first_steps_of_the_manual_do_what_it_says(cluster):
+def test_first_steps_of_the_manual_work_as_documented(cluster):
     [program, _], [commands] = blocks("kafka.md", "python"), blocks("kafka.md", "sh")
     program = program.replace("127.0.0.1:9092", cluster.kafka)
     assert output(cluster.cluster, sys.executable, "-c", program) == "0 b'user-9' b'mug'\n"
@@ -91,7 +91,7 @@ async def test_aiokafka_produces_in_a_transaction_consumes_and_commits(cluster, 
 
 @pytest.mark.filterwarnings("ignore:(read|open)_text is deprecated")
 @pytest.mark.parametrize("version", [None, (2, 1), (1, 0)], ids=str)
-def test_kafka_python_works_in_the_requests_of_old_brokers_too(cluster, version):
+def test_kafka_python_also_works_with_old_request_versions(cluster, version):
     import kafka
 
     name = f"python-{version and version[0]}"
@@ -126,7 +126,7 @@ def test_kcat_compresses_and_reads_the_last_ten(cluster, codec):
     assert kcat("-C", "-o", "-10", "-c", "10").stdout == "".join(lines[-10:])
 
 
-def test_api_versions_from_the_future_is_told_what_to_try_and_junk_is_cut_off(cluster):
+def test_unknown_api_versions_request_gets_a_fallback_and_junk_is_disconnected(cluster):
     address = parse_addresses(cluster.kafka)[0]
     with socket.create_connection(address, DEADLINE_S) as line, line.makefile("rb") as answers:
         known = wire.write_request(m.ApiVersionsRequest(), 0, 1, "")
@@ -138,7 +138,7 @@ def test_api_versions_from_the_future_is_told_what_to_try_and_junk_is_cut_off(cl
     assert refused.api_keys == [each for each in told.api_keys if each.api_key == 18]
 
 
-def test_gateway_that_cannot_start_says_why_in_one_line(cluster, tmp_path):
+def test_gateway_reports_a_startup_failure_in_one_line(cluster, tmp_path):
     taken = parse_addresses(cluster.kafka)[0]
     for options, status, why in [
         (("--listen", str(taken)), 5, "Address already in use"),
@@ -163,7 +163,7 @@ def test_missing_extra_is_one_line(cluster, tmp_path):
         assert "kio is missing: pip install 'corfu-log[kafka]'" in complaint(result)
 
 
-def test_ctrl_c_hands_over_and_ends_with_0(cluster):
+def test_ctrl_c_hands_over_and_exits_0(cluster):
     def brokers():
         client = confluent_kafka.Producer({"bootstrap.servers": cluster.kafka})
         return sorted(client.list_topics(timeout=DEADLINE_S).brokers)

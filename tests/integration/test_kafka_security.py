@@ -158,7 +158,7 @@ def test_librdkafka_writes_and_reads_within_its_role(site, mechanism):
     admin.delete_topics([mechanism])[mechanism].result(DEADLINE_S)
 
 
-async def test_librdkafka_is_told_what_user_and_password_are(site):
+async def test_librdkafka_login_error_explains_the_user_and_password(site):
     errors = []
     swapped = {"sasl.username": text(site, "shop"), "sasl.password": "shop"}
     producer = Producer({**settings(site, "shop"), **swapped, "error_cb": errors.append})
@@ -201,7 +201,7 @@ def test_client_that_does_not_log_in_gets_nothing(site):
 
 @pytest.mark.long
 @pytest.mark.parametrize("mechanism", MECHANISMS)
-def test_java_logs_in_or_says_why_not(site, mechanism):
+def test_java_logs_in_or_reports_the_reason(site, mechanism):
     module = "plain.Plain" if mechanism == "PLAIN" else "scram.Scram"
     file = site.folder / "client.properties"
     tool = *JAVA, "-cp", kafka_jars(), "org.apache.kafka.tools.VerifiableProducer"
@@ -241,7 +241,7 @@ async def test_page_metrics_and_top_need_only_a_readers_key_and_no_extra(
         assert b'topic="seen",partition="0"} 7' in await get(f"{url}/metrics")
 
 
-async def test_clients_certificates_are_checked_and_sighup_renews_the_gateways(site):
+async def test_client_certificates_are_checked_and_sighup_reloads_the_gateway_certificate(site):
     own, strangers = certify(site.folder / "client"), certify(site.folder / "stranger")
     with gateway(site, "second", "--tls-client-ca", own[0], "--anonymous", "reader") as second:
 
@@ -274,7 +274,7 @@ def test_plain_is_not_offered_in_the_clear_unless_asked_for(site, monkeypatch):
 
 
 @pytest.mark.long
-def test_gateway_whose_own_key_is_revoked_ends_and_says_so(site):
+def test_gateway_whose_key_is_revoked_exits_with_an_error(site):
     admin, key = ("--key", site.keys["admin"]), site.folder / "doomed.key"
     key.write_bytes(corfu("key", "create", "writer", "doomed", *admin, cluster=site.cluster).stdout)
     with gateway(site, "third", "--key", key, status=2) as third:

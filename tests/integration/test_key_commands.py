@@ -26,7 +26,7 @@ from tests.integration.test_console import console, get
 pytestmark = [pytest.mark.processes, pytest.mark.xdist_group("key commands")]
 
 
-def test_dev_with_keys_lets_in_only_who_has_one(tmp_path):
+def test_dev_with_keys_admits_only_clients_with_a_key(tmp_path):
     script = f"""cd {tmp_path}; umask 022
         corfu key create writer shop > shop.key
         echo one | corfu append --key shop.key > /dev/null 2>&1
@@ -47,7 +47,7 @@ def test_dev_without_keys_ignores_the_key_of_another_cluster(tmp_path, monkeypat
     assert "made without keys" in complaint(corfu("dev", "--keys", *options))
 
 
-def test_key_that_the_servers_lack_so_far_works_for_the_status_alone(tmp_path):
+def test_key_not_yet_known_to_the_servers_works_only_for_status(tmp_path):
     with dev(tmp_path / "log", *shape_options(free_base_port(2))) as running:
         early = Keyed(running)
         assert early.run(None, f"key init {early.folder}").returncode == 0
@@ -113,7 +113,7 @@ LEAST = {
 @pytest.mark.parametrize(
     ("role", "line"), [(role, line) for role, lines in LEAST.items() for line in lines.split(", ")]
 )
-def test_command_works_with_its_role_and_names_it_to_a_lower_one(keyed, role, line):
+def test_command_works_with_its_role_and_names_it_when_refusing_a_lower_one(keyed, role, line):
     lower = {"reader": None, "writer": "reader", "admin": "writer"}[role]
     refused = keyed.run(lower, line)
     assert refused.returncode == 2, refused.stderr
@@ -139,7 +139,7 @@ def test_revoke_has_a_dry_run_and_is_undone_with_the_cluster_key(keyed):
     assert keyed.run("laptop", "tail").returncode == 0
 
 
-def test_status_with_a_revoked_key_says_so_in_an_open_cluster_too(keyed):
+def test_status_reports_a_revoked_key_in_an_open_cluster_too(keyed):
     keyed.create("reader", "lost")
     keyed.told("key revoke lost")
     keyed.told("key require --undo")
@@ -148,7 +148,7 @@ def test_status_with_a_revoked_key_says_so_in_an_open_cluster_too(keyed):
     assert "revoked" in complaint(refused)
 
 
-def test_create_that_cannot_hand_out_a_key_makes_none(keyed):
+def test_create_that_cannot_output_the_key_creates_none(keyed):
     before = keyed.states()
     for words, status in (
         ("reader", 1),
@@ -192,7 +192,7 @@ def test_require_on_a_terminal_asks_before_it_locks_somebody_out(keyed):
         assert keyed.run(None, "tail").returncode == then
 
 
-def test_bundle_is_whole_with_a_readers_key_and_holds_no_key(keyed, tmp_path):
+def test_bundle_is_complete_with_a_reader_key_and_contains_no_key(keyed, tmp_path):
     file = tmp_path / "bundle.tar.gz"
     done = keyed.run("reader", f"debug bundle -o {file} --log {keyed.file('cluster')}")
     assert done.returncode == 0

@@ -121,7 +121,7 @@ async def test_replica_replaced_under_appends_counts_for_a_majority(tmp_path: Pa
 
 # The same goal as above, of a dead replica; the simulator's members do it amid faults.
 @pytest.mark.long
-async def test_replica_killed_for_good_is_replaced(tmp_path: Path) -> None:
+async def test_permanently_killed_replica_is_replaced(tmp_path: Path) -> None:
     async with local_cluster(tmp_path / "log", chains=1, replicas=2) as cluster:
         async with Appending(cluster) as appending:
             await appending.more(20)
@@ -164,7 +164,7 @@ async def test_transfer_and_sigterm_hand_over(tmp_path: Path) -> None:
         assert await contents(cluster) == appending.acknowledged
 
 
-async def test_replacements_that_make_no_sense_are_refused(tmp_path: Path) -> None:
+async def test_invalid_replacements_are_refused(tmp_path: Path) -> None:
     async with local_cluster(tmp_path / "log", chains=1, replicas=2) as cluster:
         where = cluster.cluster
         nobody = corfu("sequencer", "replace", "1", f"{HOST}:{free_base_port(1)}", cluster=where)

@@ -123,7 +123,7 @@ def test_nemesis_kills_and_freezes_members_and_would_see_a_record_skipped(tmp_pa
     assert "VIOLATION of skipped" in checked.stdout.decode()
 
 
-def test_nemesis_that_sees_a_unit_die_by_itself_fails_and_keeps_all(tmp_path: Path) -> None:
+def test_nemesis_fails_and_keeps_its_files_if_a_unit_dies_unexpectedly(tmp_path: Path) -> None:
     with _running(tmp_path, "--cycles", "50", "--seed", "4", "--kind", "kill-replica") as popen:
         folder = _wait_for_appends(popen, tmp_path)
         processes = json.loads((folder / "cluster.json").read_text())["processes"]
@@ -163,7 +163,7 @@ def test_nemesis_refuses_what_it_cannot_do(tmp_path: Path) -> None:
     assert corfu("nemesis", "--check", str(tmp_path / "history.jsonl")).returncode == 5
 
 
-def test_nemesis_with_keys_is_sound(tmp_path):
+def test_nemesis_with_keys_passes(tmp_path):
     folder = tmp_path / "run"
     kinds = ("--kind", "kill-leader", "--kind", "wipe", "--cycles", "2", "--members", "1")
     with _running(tmp_path, "--keys", "--data", str(folder), *kinds, "-o", "json") as popen:

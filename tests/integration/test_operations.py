@@ -84,7 +84,7 @@ async def test_rolling_restart_of_every_process_under_appends_loses_nothing(
         assert len(set(found.values())) == len(found), "every record is there once"
 
 
-async def test_unit_stopped_in_order_under_load_has_made_durable_what_it_took(
+async def test_unit_shut_down_under_load_has_persisted_what_it_accepted(
     tmp_path: Path,
 ) -> None:
     async with local_cluster(tmp_path / "log", sequencers=1, chains=1, replicas=1) as cluster:
@@ -127,7 +127,7 @@ async def test_unit_whose_machine_lost_power_under_sync_os_comes_back_by_itself(
         assert await contents(cluster) == appending.acknowledged
 
 
-def test_dev_on_a_folder_that_no_unit_may_serve_any_more_says_so(tmp_path: Path) -> None:
+def test_dev_reports_a_folder_that_no_unit_may_serve(tmp_path: Path) -> None:
     folder = tmp_path / "log"
     options = shape_options(free_base_port(2), *SMALL, "--sync", "os")
     with dev(folder, *options) as running:
@@ -145,7 +145,7 @@ def _killed(pid: int) -> int:
     return pid
 
 
-def test_dev_and_a_client_told_to_stop_under_load_end_in_order(tmp_path: Path) -> None:
+def test_dev_and_a_client_shut_down_cleanly_under_load(tmp_path: Path) -> None:
     folder = tmp_path / "log"
     with dev(folder, *shape_options(free_base_port(2))) as running:
         with subprocess.Popen(

@@ -30,7 +30,7 @@ async def status_when(cluster: LocalCluster, condition: Callable[[str], bool]) -
     return said
 
 
-async def test_appends_go_on_and_the_status_says_what_to_do_while_a_chain_is_gone(
+async def test_appends_continue_and_status_gives_advice_while_a_chain_is_down(
     tmp_path: Path,
 ) -> None:
     async with local_cluster(tmp_path / "log", sequencers=1, chains=2, replicas=1) as cluster:

@@ -57,12 +57,14 @@ def _program(text: str, cluster: str, fast_path: str = "on") -> tuple[int, str]:
     ],
     ids=["follow", "scan", "del", "atexit", "thread", "fork"],
 )
-def test_program_with_an_open_log_ends_in_silence(running: Dev, text: str) -> None:
+def test_program_with_an_open_log_exits_silently(running: Dev, text: str) -> None:
     assert _program(SYNC + text, running.cluster) == (0, "")
 
 
 @pytest.mark.parametrize(("end", "status"), [("", 0), ("raise SystemExit(3)", 3)])
-def test_what_a_program_submitted_last_is_appended(running: Dev, end: str, status: int) -> None:
+def test_records_submitted_just_before_exit_are_appended(
+    running: Dev, end: str, status: int
+) -> None:
     before = corfu("read", cluster=running.cluster).stdout.count(b"\n")
     submit = f"kept = [log.submit(b'x') for _ in range({RECORDS})]\n"
     assert _program(SYNC + submit + end, running.cluster) == (status, "")
@@ -70,7 +72,7 @@ def test_what_a_program_submitted_last_is_appended(running: Dev, end: str, statu
     assert after - before == RECORDS
 
 
-def test_what_cannot_be_appended_at_the_end_is_said_in_one_line(running: Dev) -> None:
+def test_records_that_cannot_be_appended_at_exit_are_reported_in_one_line(running: Dev) -> None:
     (unit,) = (int(str(each["pid"])) for each in running.processes if each["role"] == "storage")
     stop = f"import signal\nos.kill({unit}, signal.SIGSTOP)\nlog.submit(b'x')\nlog.submit(b'y')\n"
     try:
@@ -99,7 +101,7 @@ async def main():
     ],
     ids=["follow", "scan", "submit"],
 )
-def test_program_with_an_unclosed_async_log_ends_in_silence_and_loses_nothing(
+def test_program_with_an_unclosed_async_log_exits_silently_and_loses_nothing(
     running: Dev, text: str, fast_path: str
 ) -> None:
     before = corfu("read", cluster=running.cluster).stdout.count(b"\n")
@@ -128,7 +130,7 @@ def test_log_whose_loop_just_stops_is_closed_with_the_program(running: Dev, fast
     assert after - before == 10
 
 
-def test_loop_in_a_thread_left_behind_appends_what_it_has(running: Dev) -> None:
+def test_loop_in_an_abandoned_thread_appends_its_pending_records(running: Dev) -> None:
     before = corfu("read", cluster=running.cluster).stdout.count(b"\n")
     text = """
 import threading
@@ -141,7 +143,7 @@ log = asyncio.run_coroutine_threadsafe(main(9), loop).result()
 
 
 @pytest.mark.parametrize("end", ["", "\ndel log"])
-def test_records_of_a_log_whose_loop_is_closed_are_said_to_be_lost(running: Dev, end: str) -> None:
+def test_records_of_a_log_whose_loop_is_closed_are_reported_as_lost(running: Dev, end: str) -> None:
     text = LOOP_OF_ITS_OWN + "log = loop.run_until_complete(main({}))\nloop.close()" + end
     assert _program(text.format(0), running.cluster) == (0, "")
     status, said = _program(text.format(9), running.cluster)

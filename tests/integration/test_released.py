@@ -57,7 +57,7 @@ def run_dev(folder, *wanted):
 
 
 @pytest.mark.parametrize("commit", ["a2c3329"])
-def test_folder_of_a_cluster_opens_whole_and_takes_appends(commit, tmp_path):
+def test_cluster_folder_opens_intact_and_accepts_appends(commit, tmp_path):
     folder = unpacked(commit, tmp_path) / "cluster"
     assert run_dev(folder, "--", "corfu", "read") == LINES
     more = 'echo more | corfu append >/dev/null && corfu read && corfu status | grep -c "^healthy"'
@@ -146,7 +146,7 @@ def test_folder_of_a_gateway_opens_with_its_topics_offsets_and_commits(commit, t
 
 @pytest.mark.more
 @pytest.mark.parametrize("commit", ["05bcbc2"])
-def test_folder_with_keys_opens_and_keeps_out_whom_it_kept_out(commit, tmp_path):
+def test_folder_with_keys_opens_and_keeps_its_access_rules(commit, tmp_path):
     """Its keys were made for this test, and protect nothing."""
     folder = unpacked(commit, tmp_path) / "cluster"
     reads = (
@@ -161,7 +161,7 @@ def test_folder_with_keys_opens_and_keeps_out_whom_it_kept_out(commit, tmp_path)
 
 
 @pytest.mark.parametrize("commit", ["a2c3329", "cc5aaff", "35801a5"])
-async def test_folder_of_an_embedded_log_opens_whole_and_takes_appends(commit, tmp_path):
+async def test_embedded_log_folder_opens_intact_and_accepts_appends(commit, tmp_path):
     folder = unpacked(commit, tmp_path) / "local"
     async with corfu.local(folder) as log:
         found = [each.data async for each in log.scan(corfu.EARLIEST, await log.tail())]

@@ -35,7 +35,7 @@ def _with_errors(redirection: str) -> Callable[[Program], Program]:
 
 
 @pytest.mark.parametrize("redirection", BROKEN.values(), ids=BROKEN)
-async def test_cluster_that_cannot_write_its_logs_serves_and_stops_in_order(
+async def test_cluster_that_cannot_write_its_logs_serves_and_shuts_down_cleanly(
     tmp_path: Path, redirection: str
 ) -> None:
     async with local_cluster(
@@ -56,7 +56,7 @@ async def test_every_line_of_a_servers_log_has_its_time(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("to", ["/dev/full", "&-"])
-def test_bootstrap_that_cannot_be_written_is_no_success(to: str) -> None:
+def test_bootstrap_that_cannot_be_written_fails(to: str) -> None:
     bootstrap = (
         *(sys.executable, "-m", "corfu.sequencer", "bootstrap"),
         *("--cluster", "8f3a6c11d2e94b07", "--replica", "1=10.0.0.1:9700"),
@@ -75,7 +75,7 @@ def test_bootstrap_that_cannot_be_written_is_no_success(to: str) -> None:
 
 
 @pytest.mark.parametrize("errors", ["/dev/full", "&-"])
-def test_status_of_a_server_tells_what_is_wrong_where_no_error_can_be_written(
+def test_server_exit_status_reports_the_error_when_stderr_is_unwritable(
     errors: str, tmp_path: Path
 ) -> None:
     (tmp_path / "file").touch()

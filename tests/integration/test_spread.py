@@ -17,7 +17,7 @@ pytestmark = pytest.mark.processes
 NONE_IS_NEAR = ClientSettings(spread_path_s=0.0)
 
 
-async def test_entries_that_running_servers_carry_are_in_the_log_once(tmp_path: Path) -> None:
+async def test_relayed_entries_are_in_the_log_once(tmp_path: Path) -> None:
     async with local_cluster(tmp_path / "log", chains=2, replicas=3) as cluster:
         acknowledged = {}
         async with corfu.connect(cluster.cluster, settings=NONE_IS_NEAR) as log:

@@ -61,12 +61,12 @@ def test_input_that_is_closed_is_one_line_and_status_5(cluster: str) -> None:
     assert "Bad file descriptor; 0 records are certainly in the log" in said
 
 
-def test_closed_errors_harm_nothing(cluster: str) -> None:
+def test_closed_stderr_is_harmless(cluster: str) -> None:
     assert _shell('"$@" tail 2>&-', cluster) == (0, "")
 
 
 @pytest.mark.parametrize("unbuffered", ["", "1"])
-def test_file_that_cannot_take_all_is_no_success(
+def test_incomplete_write_to_an_output_file_fails(
     cluster: str, tmp_path: Path, unbuffered: str
 ) -> None:
     # A limit on the length of files stands for a disk that gets full in a write.
@@ -75,7 +75,7 @@ def test_file_that_cannot_take_all_is_no_success(
 
 
 @pytest.mark.parametrize("unbuffered", ["", "1"])
-def test_reader_who_pauses_for_longer_than_the_timeout_gets_all(
+def test_reader_that_pauses_beyond_the_timeout_gets_all_records(
     cluster: str, tmp_path: Path, unbuffered: str
 ) -> None:
     text = (
@@ -86,7 +86,7 @@ def test_reader_who_pauses_for_longer_than_the_timeout_gets_all(
     assert (tmp_path / "out").read_bytes() == LINE * LINES
 
 
-def test_read_can_be_ended_while_nobody_takes_its_output(cluster: str) -> None:
+def test_read_can_be_interrupted_while_its_output_is_blocked(cluster: str) -> None:
     with subprocess.Popen(
         command("read"), stdout=subprocess.PIPE, env=environment(cluster)
     ) as reading:

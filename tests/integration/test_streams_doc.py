@@ -50,7 +50,7 @@ def output(cluster, *command):
     )
 
 
-async def test_snippets_and_commands_of_the_manual_do_what_it_says(tmp_path):
+async def test_snippets_and_commands_of_the_manual_work_as_documented(tmp_path):
     async with local_cluster(tmp_path / "log", sequencers=1, chains=1, replicas=1) as cluster:
         async with corfu.connect(cluster.cluster) as log:
             names = {"corfu": corfu, "log": log}

@@ -157,7 +157,7 @@ def new_client(cluster: Cluster) -> Iterator[subprocess.Popen[bytes]]:
                 verifying.send_signal(signal.SIGTERM)
 
 
-async def test_servers_are_upgraded_and_taken_back_one_after_another(tmp_path: Path) -> None:
+async def test_servers_are_upgraded_and_rolled_back_one_at_a_time(tmp_path: Path) -> None:
     cluster = Cluster(tmp_path, unpacked(OLD, tmp_path / "old"))
     await asyncio.to_thread(cluster.format)
     names = [f"storage-{id_}" for id_ in cluster.units]
@@ -251,7 +251,7 @@ with corfu.sync.connect(sys.argv[1]) as log:
 
 @pytest.mark.rule("all-know-the-directory", "old-versions-stay-out")
 @pytest.mark.long
-async def test_gateways_wait_for_the_last_old_replica_and_old_clients_go_on(tmp_path):
+async def test_gateways_wait_for_the_last_old_replica_and_old_clients_continue(tmp_path):
     cluster = Cluster(tmp_path, unpacked("4e09e03_servers", tmp_path / "old"))
     await asyncio.to_thread(cluster.format)
     last = f"^replica 3 at {cluster.replicas[3]} runs a version without Kafka gateways"

@@ -48,7 +48,7 @@ def _records(cluster: Dev) -> list[bytes]:
 
 
 @pytest.mark.long
-def test_verify_beside_others_is_sound_and_its_history_is_checked_again(
+def test_verify_passes_beside_other_clients_and_its_history_can_be_rechecked(
     cluster: Dev, tmp_path: Path
 ) -> None:
     before = b"".join(b"others-%d\n" % number for number in range(20))
@@ -112,7 +112,7 @@ def _check_with_one_result_altered(kept: Path, prefix: str) -> None:
     assert f"{kept}:{number + 1})" in output, "the operation is named, and its line"
 
 
-def test_verify_that_may_trim_and_fill_does(cluster: Dev) -> None:
+def test_verify_trims_and_fills_when_allowed(cluster: Dev) -> None:
     flags = ("--trim", "--fill", "--clients", "2", "--processes", "1")
     ran = corfu("verify", *WORK, *flags, "-o", "json", cluster=cluster.cluster)
     assert ran.returncode == 0, (ran.stdout, ran.stderr)
@@ -121,7 +121,7 @@ def test_verify_that_may_trim_and_fill_does(cluster: Dev) -> None:
     assert kinds["fill"]["answered"] > 0
 
 
-def test_verify_interrupted_checks_what_there_is_and_leaves_no_process(cluster: Dev) -> None:
+def test_interrupted_verify_checks_the_partial_history_and_leaves_no_process(cluster: Dev) -> None:
     verifying = subprocess.Popen(
         command("verify", "--seconds", "600", "-o", "json"),
         stdout=subprocess.PIPE, stderr=subprocess.PIPE, env=environment(cluster.cluster),
@@ -138,7 +138,7 @@ def test_verify_interrupted_checks_what_there_is_and_leaves_no_process(cluster: 
 
 
 @pytest.mark.long
-def test_verify_whose_client_dies_is_no_sound_run(cluster: Dev) -> None:
+def test_verify_fails_if_a_client_dies(cluster: Dev) -> None:
     verifying = subprocess.Popen(
         command("verify", "--seconds", "600"),
         stdout=subprocess.PIPE, stderr=subprocess.PIPE, env=environment(cluster.cluster),
@@ -169,7 +169,7 @@ def _records_something(pid: str) -> bool:
     return any(history.exists() and history.stat().st_size > 0 for history in histories)
 
 
-def test_verify_without_a_cluster_says_so() -> None:
+def test_verify_reports_an_unreachable_cluster() -> None:
     refused = corfu("verify", "--seconds", "1", cluster=f"127.0.0.1:{free_base_port(1)}")
     assert refused.returncode == 3
     assert "no sequencer replica" in complaint(refused)

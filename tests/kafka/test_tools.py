@@ -140,7 +140,7 @@ def test_offsets_follow_deleted_records(tool, topic, tmp_path):
     assert tool(f"{CONSUMER} --topic {topic} --from-beginning --max-messages 1") == "42\n"
 
 
-def test_performance_tools_carry_all_records(tool, topic, brokers):
+def test_performance_tools_transfer_all_records(tool, topic, brokers):
     produce = (
         f"ProducerPerformance --topic {topic} --num-records 50000 --record-size 200 "
         f"--throughput -1 --producer-props bootstrap.servers={brokers}"
@@ -154,7 +154,7 @@ def test_performance_tools_carry_all_records(tool, topic, brokers):
 
 
 @both_protocols
-def test_verifiable_consumer_finds_each_record_where_the_producer_was_told(tool, topic, protocol):
+def test_verifiable_consumer_finds_each_record_at_its_acknowledged_offset(tool, topic, protocol):
     def places(line, name):
         events = map(json.loads, tool(f"{line} --topic {topic} --max-messages 10000").splitlines())
         return sorted(
@@ -167,7 +167,7 @@ def test_verifiable_consumer_finds_each_record_where_the_producer_was_told(tool,
     assert places(consume, "record_data") == told
 
 
-def test_tools_that_look_at_the_cluster_find_it_in_order(tool, topic, brokers):
+def test_inspection_tools_report_a_healthy_cluster(tool, topic, brokers):
     assert re.search(r"ID: [\w-]{22}\n", tool(f"ClusterTool cluster-id -b {brokers}"))
     assert tool("BrokerApiVersionsCommand").count("Produce(0): 0 to ") == 3
     assert "transaction.version" in tool("FeatureCommand describe")

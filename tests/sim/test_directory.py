@@ -83,7 +83,7 @@ def test_stream_that_many_create_at_once_has_one_id(replicas):
     Scenario(replicas=replicas).play(test_body)
 
 
-def test_unknown_stream_is_an_error_with_the_nearest_name_and_opens_nothing():
+def test_unknown_stream_error_suggests_the_nearest_name_and_opens_nothing():
     async def test_body(world):
         writer, reader = await world.directory(), await world.directory()
         with pytest.raises(UnknownStreamError, match="corfu stream create clicks"):

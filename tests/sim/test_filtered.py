@@ -76,7 +76,7 @@ def test_quiet_follower_gets_little_traffic_and_prompt_records():
 
 @EITHER_VERSION
 @pytest.mark.parametrize("chains", [1, 2])
-def test_holes_wait_once_together_and_a_slow_writer_is_not_passed(chains, older_share):
+def test_holes_time_out_concurrently_and_a_slow_writer_is_not_skipped(chains, older_share):
     async def steps(_world, writer, reader):
         seen = await following(reader, only(1))
         slow = await token(writer)
@@ -94,7 +94,7 @@ def test_holes_wait_once_together_and_a_slow_writer_is_not_passed(chains, older_
 
 
 @EITHER_VERSION
-def test_ready_made_entries_stand_as_they_are_and_their_heads_count_them(older_share):
+def test_prebuilt_entries_are_stored_unchanged_and_counted_by_their_heads(older_share):
     entries = [entry_of(1, size=5000), entry_of(2, 3, size=200_000), entry_of(2), entry_of()]
 
     async def steps(_world, writer, reader):
@@ -125,7 +125,7 @@ def test_malformed_entries_count_by_their_heads_whether_they_come_whole_or_not(o
 
 
 @pytest.mark.rule("left-out-not-kept")
-def test_what_was_left_out_can_be_read_afterwards():
+def test_filtered_out_entries_can_be_read_afterwards():
     async def steps(_world, writer, reader):
         for entry in (OTHER, MINE, OTHER):
             await put(writer, entry)
@@ -152,7 +152,7 @@ def test_trim_is_reported_to_lagging_readers_but_not_to_waiting_ones(older_share
     run(steps, older_share=older_share)
 
 
-def test_end_of_a_trimmed_range_is_not_taken_for_an_entry():
+def test_end_of_a_trimmed_range_is_not_mistaken_for_an_entry():
     async def steps(_world, writer, reader):
         for _ in range(6):
             await put(writer, OTHER)
@@ -179,7 +179,7 @@ def test_damaged_entries_are_read_from_another_copy_and_filtered(older_share):
     run(steps, chains=1, unit_cache_bytes=0, older_share=older_share)
 
 
-def test_scan_gives_what_stands_before_a_silent_chain_and_then_gives_up():
+def test_scan_yields_the_entries_before_an_unresponsive_chain_and_then_fails():
     async def steps(world, writer, reader):
         for _ in range(4):
             await put(writer, MINE)
@@ -194,7 +194,7 @@ def test_scan_gives_what_stands_before_a_silent_chain_and_then_gives_up():
     run(steps)
 
 
-def test_follower_that_cannot_park_asks_seldom():
+def test_follower_that_cannot_park_polls_rarely():
     async def steps(_world, writer, reader):
         seen = await following(reader, only(1))
         await asyncio.sleep(3)
@@ -219,7 +219,7 @@ def test_follower_that_is_not_asked_for_more_stops_reading():
     run(steps, client=ClientSettings(read_bytes=4096))
 
 
-def test_readers_go_on_into_a_segment_with_more_chains():
+def test_readers_continue_into_a_segment_with_more_chains():
     async def steps(world, writer, reader):
         seen = await following(reader, only(1))
         own = [await put(writer, entry) for entry in (MINE, OTHER) * 3][::2]

@@ -75,7 +75,7 @@ def run(steps):
         world.loop.close()
 
 
-def test_records_one_after_the_other_need_no_question_for_each():
+def test_consecutive_records_do_not_need_a_request_each():
     async def steps(following):
         following.asked.clear()
         for number in range(100):
@@ -87,7 +87,7 @@ def test_records_one_after_the_other_need_no_question_for_each():
     run(steps)
 
 
-def test_last_record_whose_datagram_is_lost_comes_soon():
+def test_last_record_arrives_promptly_after_its_datagram_is_lost():
     async def steps(following):
         await following.append(b"first")
         lost = following.lose_next(b"second")

@@ -32,7 +32,7 @@ SEEDS_MAX = 20
 @pytest.mark.more
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize("kind", GOALS[:: sized(4, 4, 1)])
-def test_simulate_goals_of_one_kind_come_true_and_break_no_rule(kind: str) -> None:
+def test_simulate_goals_of_one_kind_are_reached_and_break_no_rule(kind: str) -> None:
     reached = seed = 0
     # Which seeds reach this case depends on the timing of the whole cluster.
     while seed < SEEDS or not reached:

@@ -68,7 +68,7 @@ def test_simulate_same_seed_with_members_gives_the_same_run():
 
 
 @pytest.mark.more
-def test_simulate_lease_by_a_clock_that_does_not_count_sleep_is_found_out(monkeypatch):
+def test_simulate_lease_on_a_clock_that_ignores_sleep_is_detected(monkeypatch):
     opened = MemberHost._open
 
     def open_with_the_clock_of_timers(host):
@@ -80,7 +80,7 @@ def test_simulate_lease_by_a_clock_that_does_not_count_sleep_is_found_out(monkey
     assert next(filter(None, problems)).startswith("RuleBroken: lease:")
 
 
-def test_leader_that_is_asked_for_round_after_round_still_repeats_a_lost_accept():
+def test_leader_retransmits_a_lost_accept_during_continuous_confirmation_rounds():
     """Regression: heartbeats or tail() calls delayed the retry forever, so nothing was chosen."""
 
     async def test_body(world):
@@ -101,7 +101,7 @@ def test_leader_that_is_asked_for_round_after_round_still_repeats_a_lost_accept(
     Scenario().play(test_body)
 
 
-def test_simulate_replicas_whose_directories_differ_are_found_out(monkeypatch):
+def test_simulate_replicas_whose_directories_differ_are_detected(monkeypatch):
     ids = count(1)
     monkeypatch.setattr(Directory, "new_id", lambda _: next(ids))
     assert "directories of replica" in simulate(0, run_of(streams=True)).problem

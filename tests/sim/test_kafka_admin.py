@@ -68,7 +68,7 @@ async def test_metadata_is_the_same_everywhere_and_follows_deaths_and_stops(scen
 
 
 @scenario_test(gateways=2)
-async def test_first_use_makes_a_topic_once_and_only_for_a_writer_that_allows_it(scenario):
+async def test_topic_is_auto_created_once_and_only_for_a_writer_that_allows_it(scenario):
     reader = scenario.gateways[0].connect(role=Role.READER)
     for reply in (await scenario.ask(about("t")), await reader.ask(about("t", make=True))):
         assert codes(reply.topics) == [Code.UNKNOWN_TOPIC_OR_PARTITION]
@@ -122,7 +122,7 @@ async def test_create_topics_validates_each_topic_separately(scenario):
 
 
 @scenario_test()
-async def test_delete_topics_by_an_old_id_spares_the_topic_made_again(scenario):
+async def test_delete_topics_by_an_old_id_spares_the_recreated_topic(scenario):
     old = await scenario.create("t")
     reply = await scenario.ask(m.DeleteTopicsRequest(topic_names=["t", "u"]), 5)
     assert codes(reply.responses) == [Code.NONE, Code.UNKNOWN_TOPIC_OR_PARTITION]
@@ -179,7 +179,7 @@ async def test_reported_retention_is_the_logs_and_excludes_compaction(scenario):
 
 
 @scenario_test()
-async def test_cluster_away_never_makes_a_topic_unknown(scenario):
+async def test_unreachable_cluster_never_makes_a_topic_unknown(scenario):
     await scenario.create("t")
     scenario.replicas[0].kill()
     assert codes((await scenario.ask(about("t", "u"))).topics) == [0, Code.LEADER_NOT_AVAILABLE]

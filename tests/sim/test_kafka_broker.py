@@ -155,7 +155,7 @@ async def test_gateway_that_stops_hands_over_at_once_and_gets_its_id_back(world,
 
 
 @simulated
-async def test_frozen_gateway_that_wakes_writes_nothing_that_counts(world, log, a):
+async def test_writes_of_a_resumed_frozen_gateway_have_no_effect(world, log, a):
     topic = a.broker.state.topic("t")
     a.freeze()
     note = a.do(a.broker.write(ConfigureTopic(topic.generation, {}, True), 5))
@@ -246,7 +246,9 @@ async def test_entry_lost_after_one_gateway_counted_it_changes_no_offset(world, 
 
 
 @simulated
-async def test_entry_lost_with_all_who_counted_it_moves_later_ones_above_the_floor(world, log, a):
+async def test_entry_lost_with_all_gateways_that_counted_it_moves_later_offsets_above_the_floor(
+    world, log, a
+):
     lost = a.broker.state.at - 1
     assert await a.produce(3) == 7
     a.kill()
@@ -261,7 +263,7 @@ async def test_entry_lost_with_all_who_counted_it_moves_later_ones_above_the_flo
 
 
 @simulated
-async def test_trim_ahead_of_all_gateways_keeps_what_the_furthest_knew(world, log, a):
+async def test_trim_ahead_of_all_gateways_keeps_the_most_advanced_state(world, log, a):
     b = await start(world, "b", 512)
     b.freeze()
     await configure_topic(a.broker, a.broker.state.topic("t"), {"a": "c"})
@@ -345,7 +347,7 @@ async def test_malformed_entries_are_skipped_and_a_newer_command_stops_the_gatew
 
 
 @simulated
-async def test_compacted_topics_and_retention_shut_each_other_out(world, log, a):
+async def test_compacted_topics_and_retention_are_mutually_exclusive(world, log, a):
     compact, deadline = {"cleanup.policy": "compact"}, log.endpoint.now() + 60
     topic = await create_topic(a.broker, "c", 1, compact)
     with pytest.raises(UsageError, match="compact"):
@@ -403,7 +405,7 @@ async def test_malformed_checkpoint_is_an_error_until_a_gateway_writes_the_next(
 
 
 @simulated
-async def test_topic_beyond_the_most_partitions_of_all_is_refused(world, log, a):
+async def test_topic_beyond_the_total_partition_limit_is_refused(world, log, a):
     a.broker.state.topic("t").partitions *= PARTITIONS_MAX - 2
     with pytest.raises(RefusedError, match="at most 100,000 partitions"):
         await asyncio.gather(*(create_topic(a.broker, name, 2, {}) for name in "xy"))
@@ -411,7 +413,7 @@ async def test_topic_beyond_the_most_partitions_of_all_is_refused(world, log, a)
 
 
 @simulated
-async def test_gateway_reads_seldom_what_nobody_waits_for_and_at_once_the_rest(world, log, a):
+async def test_gateway_reads_awaited_entries_immediately_and_others_rarely(world, log, a):
     b = await start(world, "b", 512)
     await agree(a, b)
     leader, other = (a, b) if a.broker.fence(a.broker.state.topic("t").slot(0)) else (b, a)

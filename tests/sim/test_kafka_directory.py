@@ -125,7 +125,7 @@ def test_streams_and_group_of_gateways_are_out_of_users_reach():
     Scenario(replicas=1).play(test_body)
 
 
-def test_shapes_come_with_the_ids_and_follow_a_topic_that_is_made_again():
+def test_shapes_are_returned_with_ids_and_follow_a_recreated_topic():
     async def test_body(world):
         gateway, writer, lister = (
             await opened(world),
@@ -174,7 +174,7 @@ def test_full_directory_opens_to_gateways_and_takes_no_further_topic():
 
 
 @pytest.mark.rule("compacted-or-retention")
-def test_compacted_topics_and_a_retention_shut_each_other_out():
+def test_directory_makes_compacted_topics_and_retention_mutually_exclusive():
     async def test_body(world):
         client = await opened(world)
         await client.shape_streams({"configs": shape(1, compacted=True)}, world.within())

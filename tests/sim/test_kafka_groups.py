@@ -214,7 +214,7 @@ async def test_static_leader_restarts_unnoticed_and_fences_its_last_process(scen
 
 
 @scenario_test()
-async def test_join_needs_a_protocol_that_all_speak_and_room(scenario, monkeypatch):
+async def test_join_needs_a_common_protocol_and_room_in_the_group(scenario, monkeypatch):
     a = Program(scenario, protocols=("new", "old"), kind="connect")
     assert (await a.join(0)).protocol_name == "new"
     for odd in (Program(scenario, kind="connect"), Program(scenario, protocols=("old",))):
@@ -238,7 +238,7 @@ async def test_metadata_larger_than_an_entry_is_kept(scenario):
 
 
 @scenario_test(gateways=2)
-async def test_new_coordinator_goes_on_without_a_rebalance(scenario):
+async def test_new_coordinator_continues_without_a_rebalance(scenario):
     await scenario.create("t")
     a, b = await pair(scenario)
     assert await a.commit(7) is Code.NONE
@@ -248,7 +248,7 @@ async def test_new_coordinator_goes_on_without_a_rebalance(scenario):
 
 
 @scenario_test(gateways=2)
-async def test_new_coordinator_ends_sessions_unasked(scenario):
+async def test_new_coordinator_expires_sessions_without_a_request(scenario):
     await pair(scenario)
     await fail_over(scenario, "stop")
     await asyncio.sleep(7)
@@ -256,7 +256,7 @@ async def test_new_coordinator_ends_sessions_unasked(scenario):
 
 
 @scenario_test(gateways=2)
-async def test_rebalance_goes_on_at_the_next_coordinator(scenario):
+async def test_rebalance_continues_at_the_next_coordinator(scenario):
     a, b = await pair(scenario)
     joining = await begun(a.join())
     await fail_over(scenario, "stop")
@@ -281,7 +281,7 @@ async def test_commit_at_a_coordinator_that_was_frozen_does_not_count(scenario):
 
 
 @scenario_test()
-async def test_coordinator_that_is_cut_off_sends_members_away_and_drops_none(scenario):
+async def test_isolated_coordinator_redirects_members_and_drops_none(scenario):
     a, _ = await pair(scenario)
     (host,) = scenario.gateways
     a.line = host.connect()
@@ -348,7 +348,7 @@ async def test_commit_counts_only_from_a_member_of_this_generation(scenario):
 
 
 @scenario_test()
-async def test_topic_that_is_made_again_has_no_commits(scenario):
+async def test_recreated_topic_has_no_commits(scenario):
     await scenario.create("t", 2)
     await Program(scenario).commit(5, metadata="é", version=2)
     request = m.OffsetFetchRequest(group_id="g", topics=[m.OffsetFetchRequest.Topic("t", [0, 1])])

@@ -91,7 +91,7 @@ async def test_only_a_keys_own_name_and_text_log_in(world):
 
 
 @scenario_test(replicas=1)
-async def test_steps_out_of_order_and_changed_messages_let_nobody_in(world):
+async def test_reordered_steps_and_modified_messages_fail_to_log_in(world):
     host, text = await started(world), (await world.create("shop")).text()
     assert not await is_served(host.connect(role=None))
     assert not await is_served((await challenged(host, "shop", text))[0])
@@ -165,7 +165,7 @@ async def test_revoked_key_loses_its_connections_even_one_that_was_logging_in(wo
 
 
 @scenario_test(replicas=1)
-async def test_login_without_a_leader_is_no_refusal(world):
+async def test_login_without_a_leader_is_not_reported_as_a_refusal(world):
     host, shop, replica = await started(world), await world.create("shop"), world.leader
     inside = await log_in(host, "shop", shop.text())
     replica.kill()

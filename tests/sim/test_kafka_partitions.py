@@ -189,7 +189,7 @@ async def test_repeated_and_refused_batches_never_reach_native_readers(scenario)
 
 
 @scenario_test(gateways=2)
-async def test_next_leader_knows_repeats_and_deposed_one_ends_no_producer(scenario):
+async def test_next_leader_detects_duplicates_and_deposed_one_fences_no_producer(scenario):
     await scenario.create("t")
     old = await scenario.leader("t")
     (new,) = [host.connect() for host in scenario.gateways if host is not old]
@@ -333,7 +333,7 @@ async def test_records_behind_a_fetch_are_read_ahead(scenario):
 
 
 @scenario_test()
-async def test_units_out_of_reach_make_a_consumer_try_again(scenario):
+async def test_unreachable_units_make_a_consumer_retry(scenario):
     await scenario.create("t")
     await produce(scenario, batch(0))
     await restart(scenario)
@@ -513,7 +513,7 @@ async def test_fetches_share_a_batch_and_a_slow_read_ahead_keeps_no_answer_alive
 
 
 @scenario_test(gateways=2)
-async def test_gateway_that_is_cut_off_sends_its_consumers_to_the_others(scenario):
+async def test_isolated_gateway_redirects_its_consumers(scenario):
     await scenario.create("t")
     host = await scenario.leader("t", 0)
     (other,) = (each.gateway.broker.node for each in scenario.gateways if each is not host)

@@ -51,7 +51,7 @@ async def test_follower_gets_keys_nulls_headers_and_times_of_every_codec(log, wo
 
 
 @simulated
-async def test_record_without_a_sound_time_has_that_of_its_entry(log, world):
+async def test_record_without_a_valid_timestamp_gets_that_of_its_entry(log, world):
     records = [(None, b"", (), time_ms) for time_ms in (-1, 2**62, 0)]
     await log.append_entry(entry_of((log.directory.known["s"], 0, records)))
     assert [record.time for record in await scanned(log)] == [5, 5, 0]
@@ -77,7 +77,7 @@ async def test_every_position_names_one_record_for_read_and_for_both_ends_of_a_s
 
 
 @simulated
-async def test_group_goes_on_in_the_middle_of_a_batch(log, world):
+async def test_group_resumes_in_the_middle_of_a_batch(log, world):
     await mixed(log)
     seen = []
     with pytest.MonkeyPatch.context() as patch:
@@ -90,9 +90,7 @@ async def test_group_goes_on_in_the_middle_of_a_batch(log, world):
 
 
 @simulated
-async def test_small_entry_that_opens_to_much_comes_in_parts_that_say_how_far_they_reach(
-    log, world
-):
+async def test_highly_compressed_entry_is_yielded_in_parts_that_report_their_extent(log, world):
     own, large = log.directory.known["s"], [(None, bytes(3 << 20), (), 0)]
     parts = [(own, slot, large) for slot in (0, 0, 1, 0, 0, 0)]
     offset = await log.append_entry(entry_of(*parts, codec=Codec.ZSTD))

@@ -83,7 +83,7 @@ async def test_another_process_commits_after_the_gateway_was_killed(scenario, ve
 
 
 @scenario_test()
-async def test_commit_that_comes_late_on_an_old_connection_ends_no_later_transaction(scenario):
+async def test_late_commit_on_an_old_connection_ends_no_later_transaction(scenario):
     old = scenario.gateways[0].connect()
     producer = await started(scenario, version=1)
     await producer.write(0, b"whole")

@@ -13,7 +13,7 @@ from tests.planted.keys import keys_with
 from tests.size import sized
 
 
-def test_draw_has_every_beginning_and_step_and_leaves_other_seeds_as_they_were():
+def test_draw_covers_every_initial_state_and_step_and_leaves_other_seeds_unchanged():
     drawn = [draw(seed) for seed in range(100)]
     assert {options.keys for options in drawn} == set(KEYS)
     assert {step for options in drawn for step in options.key_steps} == set(KEY_STEPS)
@@ -37,7 +37,7 @@ def test_simulate_cluster_that_gets_keys_and_changes_them_breaks_no_rule(keys, s
 @pytest.mark.rule("three-times-at-most")
 @pytest.mark.parametrize("seed", range(sized(1, 1, 40)))
 @pytest.mark.parametrize("keys", ["half-way", "on"])
-def test_simulate_requests_from_silent_addresses_bring_them_three_times_at_most(keys, seed):
+def test_simulate_replies_to_unverified_addresses_amplify_at_most_threefold(keys, seed):
     """In half-way mode clients have no keys, so replays of their requests are executed."""
     busy = {"streams": True, "members": 1, "spread_share": 0.5, "clients": 2, "units_per_chain": 3}
     report = simulate(seed, keys_with("from_nowhere", keys=keys, native_share=0.5, **busy))

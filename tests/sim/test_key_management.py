@@ -155,7 +155,7 @@ def test_running_cluster_gets_keys_and_requires_them_without_a_pause():
 
 
 @scenario_test("open")
-async def test_first_order_names_who_is_away_or_old_and_later_ones_need_a_majority(world):
+async def test_first_order_names_absent_or_old_servers_and_later_ones_need_a_majority(world):
     away, old = world.follower, world.units[0]
     away.kill()
     del old.process.core._handlers[GetKeyUses]
@@ -172,7 +172,7 @@ async def test_first_order_names_who_is_away_or_old_and_later_ones_need_a_majori
 
 
 @scenario_test("open", spares=1)
-async def test_unit_that_was_left_out_is_not_taken_for_a_program_without_a_key(world):
+async def test_removed_unit_is_not_mistaken_for_a_client_without_a_key(world):
     gone = world.units[1]
     driver = gone.process.driver
     await driver.ask(world.units[0].address, Inspect(driver.new_request(), 0, 1), 1)
@@ -184,7 +184,7 @@ async def test_unit_that_was_left_out_is_not_taken_for_a_program_without_a_key(w
 
 
 @scenario_test()
-async def test_revoked_key_is_out_at_once_and_nobody_else(world):
+async def test_revocation_applies_immediately_and_only_to_that_key(world):
     laptop = await world.create("laptop", Role.ADMIN)
     deputy = await world.create("deputy", Role.ADMIN, by=laptop)
     shop = await world.create("shop", by=deputy)
@@ -211,7 +211,7 @@ async def test_revoked_key_is_out_at_once_and_nobody_else(world):
 
 
 @scenario_test(replicas=1)
-async def test_orders_that_make_no_sense_are_refused_and_a_revoked_name_is_free(world):
+async def test_invalid_orders_are_refused_and_a_revoked_name_can_be_reused(world):
     shop = await world.create("shop")
     assert (await world.order("create", Role.READER, "tried", dry_run=True)).key == ""
     await world.refused("no key 'tried'", "revoke", "tried")
@@ -245,7 +245,7 @@ async def test_log_of_the_leader_names_the_key_of_each_order(world):
 
 @pytest.mark.rule("key-orders-count-once")
 @scenario_test()
-async def test_order_that_comes_again_at_the_next_leader_does_nothing_twice(world):
+async def test_order_repeated_at_the_next_leader_is_idempotent(world):
     tool = world.tool(world.first.first_admin())
     create = CreateKey(tool.endpoint.new_request(), Role.WRITER, "shop", dry_run=False)
     undo = RequireKeys(tool.endpoint.new_request(), undo=True, dry_run=False)
@@ -261,7 +261,7 @@ async def test_order_that_comes_again_at_the_next_leader_does_nothing_twice(worl
 
 @pytest.mark.rule("key-rules-are-signed")
 @scenario_test("open", replicas=1)
-async def test_rules_that_are_unsigned_changed_or_old_are_not_taken(world):
+async def test_unsigned_modified_or_old_rules_are_rejected(world):
     shop, manager = await world.create("shop"), world.leader.process.key_manager
     old = manager.rules
     await world.order("revoke", "shop")
@@ -275,7 +275,7 @@ async def test_rules_that_are_unsigned_changed_or_old_are_not_taken(world):
 
 @pytest.mark.rule("key-rules-are-kept")
 @scenario_test("open")
-async def test_server_alone_after_a_power_cut_remembers_and_wants_its_key(world):
+async def test_isolated_server_keeps_its_rules_after_a_power_cut_and_requires_its_key(world):
     shop = await world.create("shop")
     await world.order("require")
     await asyncio.sleep(0.5)
@@ -297,7 +297,7 @@ async def test_server_alone_after_a_power_cut_remembers_and_wants_its_key(world)
 
 @pytest.mark.rule("rules-come-first")
 @scenario_test(replicas=1, units_per_chain=1)
-async def test_unit_that_missed_a_revocation_hands_out_nothing_before_it_knows(world):
+async def test_unit_that_missed_a_revocation_serves_nothing_until_it_learns_of_it(world):
     shop, (unit,), leader = await world.create("shop"), world.units, world.leader
     inspection = (Inspect, 0, 1)
     assert await world.answers(unit, shop, *inspection)
@@ -388,7 +388,7 @@ async def test_unit_formatted_with_a_key_is_opened_by_a_cluster_that_uses_none_y
 
 @pytest.mark.rule("all-have-the-key")
 @scenario_test(spares=1)
-async def test_next_cluster_key_comes_into_use_and_the_old_one_goes(world):
+async def test_cluster_key_is_rotated(world):
     first, second, spare = world.first, world.second, world.units[2]
     old, admin = first.id.hex(), second.first_admin()
     old_shop = await world.create("shop")
@@ -440,7 +440,7 @@ async def test_copy_of_a_cluster_starts_with_another_cluster_key_alone(world):
 
 @pytest.mark.sized
 @pytest.mark.parametrize("seed", range(sized(1, 8, 200)))
-def test_order_holds_everywhere_wherever_its_leader_dies(seed):
+def test_order_reaches_all_servers_whenever_its_leader_dies(seed):
     async def dying(order):
         leader = world.leader
         leader.crash_after_sends(world.rng.randrange(1, 45))

@@ -29,7 +29,7 @@ LONG = entry_of(1, size=100_000)
     ],
     ids=["near", "small buffers", "far"],
 )
-def test_long_entries_leave_in_bursts_only_while_those_get_through(network, bursts):
+def test_long_entries_are_sent_in_bursts_only_while_those_get_through(network, bursts):
     async def steps(world, writer, reader):
         await asyncio.sleep(1)
         world.network.settings = NetworkSettings(**{"delay_s_max": 50e-6, **network})
@@ -68,7 +68,7 @@ def test_long_entries_are_read_in_bursts_only_while_those_get_through(buffer):
 
 
 @pytest.mark.parametrize("native_share", [0.0, 1.0])
-def test_ready_made_entry_ends_at_its_deadline_and_leaves_nothing_in_flight(native_share):
+def test_prebuilt_entry_fails_at_its_deadline_and_leaves_nothing_in_flight(native_share):
     async def steps(world, writer, _reader):
         await writer.append(b"finds the leader")
         world.network.settings = NetworkSettings(loss=1.0)
@@ -83,7 +83,7 @@ def test_ready_made_entry_ends_at_its_deadline_and_leaves_nothing_in_flight(nati
 
 
 @pytest.mark.parametrize("seed", range(sized(1, 6, 60)))
-def test_long_entries_stand_once_and_whole_on_a_bad_network(seed):
+def test_long_entries_are_stored_once_and_intact_on_a_bad_network(seed):
     rng = random.Random(seed)
     headers = headers_of(LONG)
     records = [rng.randbytes(rng.choice((65_400, 65_480, 150_000))) for _ in range(4)]

@@ -66,7 +66,7 @@ async def reset(log, to):
 
 
 @simulated
-async def test_record_at_which_a_loop_is_left_comes_again_unless_done(log, world):
+async def test_record_at_which_a_loop_exits_is_redelivered_unless_done(log, world):
     await produce(log, range(6), keys=3)
     async with join(log) as member:
         first = aiter(member)
@@ -150,7 +150,7 @@ async def test_record_that_fails_every_try_is_dead_lettered_and_its_slot_continu
 
 
 @simulated
-async def test_reset_while_running_brings_records_again_under_a_higher_fence(log, world):
+async def test_reset_while_running_redelivers_records_under_a_higher_fence(log, world):
     positions, changes = await produce(log, range(3)), []
 
     def on_slots(gained, lost):
@@ -217,7 +217,7 @@ async def test_member_that_is_cut_off_stops_with_its_lease_and_comes_back(log, w
 
 
 @simulated
-async def test_leaving_that_nobody_confirms_is_an_error(log, world):
+async def test_unconfirmed_leave_is_an_error(log, world):
     log._timeout_s = 2
     with pytest.raises(corfu.UnavailableError, match="may be delivered again"):
         async with join(log):

@@ -19,7 +19,7 @@ pytestmark = pytest.mark.rule("bulk-work-yields")
 
 @pytest.mark.sized
 @pytest.mark.parametrize("native_share", [0.0, 1.0])
-def test_storms_keep_no_unit_from_its_socket(native_share):
+def test_units_keep_reading_their_sockets_during_reader_storms(native_share):
     options = replace(with_storms(run_of(native_share=native_share)), kinds=("reader_storm",))
     for seed in range(sized(1, 3, 30)):
         report = simulate(seed, options)

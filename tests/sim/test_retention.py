@@ -40,7 +40,7 @@ async def inject_faults(world, rng, count):
 @pytest.mark.parametrize(
     ("time_s", "size_bytes"), [(6, 0), (0, 20_000), pytest.param(6, 20_000, marks=pytest.mark.more)]
 )
-def test_entries_go_when_they_are_due_and_never_before(seed, time_s, size_bytes):
+def test_entries_are_deleted_when_due_and_never_before(seed, time_s, size_bytes):
     rng = random.Random(seed)
     written = []
 
@@ -79,7 +79,7 @@ def test_entries_go_when_they_are_due_and_never_before(seed, time_s, size_bytes)
     Scenario(seed, chains=2, units_per_chain=2, sequencer=SEQUENCER).play(test_body)
 
 
-def test_age_goes_on_across_failovers_that_come_sooner_than_statements():
+def test_entries_keep_ageing_across_frequent_failovers():
     async def test_body(world):
         log = await world.log()
         place = await log.append(b"a")

@@ -66,7 +66,7 @@ def _loops() -> int:
     return sum(type(each) is VirtualLoop for each in gc.get_objects())
 
 
-def test_cluster_that_has_ended_is_forgotten(caplog) -> None:
+def test_finished_cluster_is_garbage_collected(caplog) -> None:
     """Rust objects reference methods of their owners. The collector must see these cycles."""
     # A warning captured by pytest would keep its exception, and so the cluster, alive.
     caplog.set_level("ERROR", "corfu.client")
@@ -120,7 +120,7 @@ def test_simulate_seed_that_once_failed_breaks_no_rule(seed: int) -> None:
 
 @pytest.mark.more
 @pytest.mark.parametrize("seed", STUCK_ONCE)
-def test_simulate_seed_that_once_stood_still_goes_on(seed: int) -> None:
+def test_simulate_seed_that_once_stalled_makes_progress(seed: int) -> None:
     seconds, gap_s, probe_s, minority_stops = STUCK_ONCE[seed]
     drawn = draw_without_streams(seed)
     options = replace(
@@ -146,7 +146,7 @@ def test_simulate_clients_make_progress_when_a_minority_stops(seed: int) -> None
 
 
 @pytest.mark.parametrize("name", ["PaxosNode.tick", "SuccessorMonitor._tick"])
-def test_simulate_timer_that_is_not_moved_is_found_out(monkeypatch, name):
+def test_simulate_timer_that_is_not_rescheduled_is_detected(monkeypatch, name):
     move = Timer.move
     monkeypatch.setattr(Timer, "move", lambda timer: timer.run.__qualname__ == name or move(timer))
     report = simulate(0, Options(kinds=("late",), fault_gap_s=5.0, seconds=1.0))
@@ -154,7 +154,7 @@ def test_simulate_timer_that_is_not_moved_is_found_out(monkeypatch, name):
 
 
 @pytest.mark.long
-def test_simulate_log_that_stops_with_a_minority_is_found_out(
+def test_simulate_log_that_stops_with_a_minority_is_detected(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """Liveness is checked: if dead units are never removed, their chains stop."""
@@ -167,7 +167,7 @@ def test_simulate_log_that_stops_with_a_minority_is_found_out(
 @pytest.mark.rule("torn-everywhere-empty")
 @pytest.mark.more
 @pytest.mark.parametrize("seed", sized([0], [0], [0, 5, 11]))
-def test_simulate_power_cuts_of_all_lose_not_even_what_nobody_was_shown(seed: int) -> None:
+def test_simulate_power_cuts_of_all_servers_do_not_even_lose_unread_entries(seed: int) -> None:
     """An entry that is torn at every unit was never synced, so its offset is not lost."""
     options = Options(
         replicas=1,
@@ -187,7 +187,7 @@ def test_simulate_power_cuts_of_all_lose_not_even_what_nobody_was_shown(seed: in
 
 
 @pytest.mark.more
-def test_simulate_calls_of_one_instant_keep_their_order_while_full_entries_leave() -> None:
+def test_simulate_simultaneous_calls_keep_their_order_while_full_entries_are_sent() -> None:
     """Regression: a recorded call waited before it was submitted, and a later one overtook it."""
     options = replace(
         draw_without_streams(5052),
@@ -231,7 +231,7 @@ def test_shrunk_seed_is_short_and_fails_alike(monkeypatch: pytest.MonkeyPatch) -
 
 @pytest.mark.rule("scrub-reads-all")
 @pytest.mark.more
-def test_simulate_disks_that_rot_are_whole_again_in_the_end() -> None:
+def test_simulate_corrupted_disks_are_eventually_repaired() -> None:
     rotten = 0
     for seed in range(sized(2, 2, 6)):
         options = replace(draw(seed), kinds=("rot",), units_per_chain=2 + seed % 2, seconds=3.0)
@@ -251,7 +251,7 @@ def test_simulate_unit_that_gets_old_folders_back_loses_nothing() -> None:
 
 
 @pytest.mark.long
-def test_simulate_scrub_that_reads_nothing_is_found_out(
+def test_simulate_scrub_that_reads_nothing_is_detected(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """Test of the simulator itself: without scrubbing, every run with bit rot must fail."""

@@ -113,7 +113,7 @@ async def test_every_role_killed_in_a_phase_of_an_append(tmp_path: Path, phase: 
 
 
 @pytest.mark.long
-async def test_every_role_killed_while_a_client_has_not_read_that_it_was_written(
+async def test_every_role_killed_before_the_client_reads_the_acknowledgement(
     tmp_path: Path,
 ) -> None:
     async with local_cluster(tmp_path / "log", chains=1, replicas=3) as cluster:

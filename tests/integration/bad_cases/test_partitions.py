@@ -63,7 +63,7 @@ async def test_two_leaders_by_a_one_way_partition_do_no_harm(
 
 
 @pytest.mark.parametrize(("before", "after"), [(1, 2), (2, 3)])
-async def test_neighbours_cut_from_each_other_lose_one_of_them(
+async def test_partition_between_chain_neighbours_removes_one_of_them(
     tmp_path: Path, network: OwnNetwork, before: int, after: int
 ) -> None:
     async with local_cluster(tmp_path / "log", chains=1, replicas=3) as cluster:

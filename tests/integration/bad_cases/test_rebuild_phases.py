@@ -47,7 +47,7 @@ async def _victim(cluster: LocalCluster, role: str) -> Process:
     return cluster.process("storage", {"source": SOURCE, "new unit": NEW}[role])
 
 
-async def test_every_role_killed_in_a_rebuild_that_goes_on_and_ends(
+async def test_rebuild_completes_after_every_role_is_killed(
     tmp_path: Path, network: OwnNetwork
 ) -> None:
     async with local_cluster(tmp_path / "log", chains=1, replicas=3, spares=1) as cluster:

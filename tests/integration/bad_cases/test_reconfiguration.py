@@ -43,7 +43,7 @@ async def _says(leader: Process, text: str, said_before: int) -> None:
 # The simulator kills leaders at any moment of a change; here are some of a real one.
 @pytest.mark.long
 @pytest.mark.parametrize(("died", "text", "delay_ms"), MOMENTS)
-async def test_leader_killed_while_it_leaves_out_a_dead_unit(
+async def test_leader_killed_while_it_removes_a_dead_unit(
     tmp_path: Path, died: int, text: str, delay_ms: int
 ) -> None:
     async with local_cluster(tmp_path / "log", chains=1, replicas=3, spares=1) as cluster:

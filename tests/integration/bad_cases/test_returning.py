@@ -25,7 +25,7 @@ def _lists(status: StatusIs, unit: int) -> bool:
 
 
 @pytest.mark.long
-async def test_unit_that_comes_back_with_a_value_that_lost_shows_it_to_nobody(
+async def test_returning_unit_never_serves_its_superseded_value(
     tmp_path: Path,
 ) -> None:
     async with local_cluster(tmp_path / "log", chains=1, replicas=3) as cluster:

@@ -28,7 +28,7 @@ async def _process(cluster: LocalCluster, role: str) -> Process:
     ("role", "stopped_s"),
     [("leader", 4.0), ("head", 2.0), ("tail", 10.0), ("middle", 3.0)],
 )
-async def test_process_stopped_and_back_loses_nothing(
+async def test_paused_and_resumed_process_loses_nothing(
     tmp_path: Path, role: str, stopped_s: float
 ) -> None:
     async with local_cluster(tmp_path / "log", chains=1, replicas=3) as cluster:
@@ -53,7 +53,9 @@ async def test_process_stopped_and_back_loses_nothing(
         await judge(cluster, clients.history)
 
 
-async def test_unit_stopped_for_less_than_it_takes_to_leave_it_out_stays(tmp_path: Path) -> None:
+async def test_unit_paused_for_less_than_the_failure_timeout_stays_in_its_chain(
+    tmp_path: Path,
+) -> None:
     async with local_cluster(tmp_path / "log", chains=1, replicas=3) as cluster:
         async with Clients(cluster) as clients:
             for unit in (1, 2, 3):

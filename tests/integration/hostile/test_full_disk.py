@@ -62,7 +62,7 @@ async def _is_full(log: corfu.Log) -> bool:
     return re.search("the disk of unit 1 or one after it is full", said) is not None
 
 
-async def test_full_disk_refuses_entries_serves_reads_and_takes_more_after_a_trim(
+async def test_full_disk_refuses_appends_serves_reads_and_recovers_after_a_trim(
     tmp_path: Path, figures: Figures
 ) -> None:
     with _small_disk(tmp_path / "disk") as disk:

@@ -44,7 +44,7 @@ def test_power_cut_loses_names_and_sectors_that_were_not_synced(disk: PowerDisk)
     assert did == {"steps": 2, "sectors": 2}
 
 
-def test_power_cut_keeps_what_was_synced_and_gives_back_what_was_cut_off(disk: PowerDisk) -> None:
+def test_power_cut_keeps_synced_data_and_undoes_an_unsynced_truncation(disk: PowerDisk) -> None:
     file = disk.make_file("a/file")
     file.write(0, b"old" * SECTOR)
     disk.sync(file)
@@ -57,7 +57,7 @@ def test_power_cut_keeps_what_was_synced_and_gives_back_what_was_cut_off(disk: P
     assert _contents(disk.file("a/file")) == b"old" * SECTOR
 
 
-def test_file_synced_in_a_folder_that_was_not_has_no_name_after_a_power_cut(
+def test_synced_file_in_an_unsynced_folder_is_gone_after_a_power_cut(
     disk: PowerDisk,
 ) -> None:
     disk.sync(disk.make_file("a/new"))
@@ -66,7 +66,9 @@ def test_file_synced_in_a_folder_that_was_not_has_no_name_after_a_power_cut(
     assert not disk.folder("a").names
 
 
-def test_torn_power_cut_leaves_some_sectors_and_only_first_steps(disk: PowerDisk) -> None:
+def test_torn_power_cut_keeps_some_sectors_and_a_prefix_of_folder_operations(
+    disk: PowerDisk,
+) -> None:
     outcomes = set()
     for seed in range(40):
         file = disk.make_file(f"a/{seed}")
@@ -97,7 +99,7 @@ def test_disk_without_power_does_nothing(disk: PowerDisk) -> None:
     disk.make_file("a/x")
 
 
-def test_disk_that_lies_loses_what_was_synced(tmp_path: Path) -> None:
+def test_disk_that_ignores_syncs_loses_synced_data(tmp_path: Path) -> None:
     disk = PowerDisk(tmp_path, lies=True)
     disk.make_folder("a")
     disk.settle()
@@ -116,7 +118,7 @@ def _packet(payload: bytes, port: int = 5000) -> bytes:
     return head + udp + payload
 
 
-def test_hostile_path_does_each_thing_in_about_its_share() -> None:
+def test_hostile_path_injects_each_fault_at_about_its_rate() -> None:
     chaos = Chaos(
         seed=1,
         delay_s=(0.0, 0.01),
@@ -145,7 +147,7 @@ def test_hostile_path_does_each_thing_in_about_its_share() -> None:
     assert len({packet[28:] for packet in arrived} - sent) > 400, "damage is there to be found"
 
 
-def test_hostile_path_without_chaos_is_a_path() -> None:
+def test_hostile_path_without_faults_delivers_everything() -> None:
     path = HostilePath(Chaos(seed=1, delay_s=(0.5, 0.5)))
     path.take(_packet(b"one"), 1.0)
     path.take(_packet(b"two"), 1.1)

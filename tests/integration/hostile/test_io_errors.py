@@ -37,7 +37,7 @@ async def _fails(process: Process, calls: FailingCalls, call: str, number: int) 
     assert f"[Errno {number}]" in said
 
 
-async def test_unit_whose_sync_fails_ends_and_loses_nothing(
+async def test_unit_whose_sync_fails_exits_and_loses_nothing(
     tmp_path: Path, figures: Figures
 ) -> None:
     require_failing_calls()
@@ -66,7 +66,7 @@ async def _process(cluster: LocalCluster, place: str) -> Process:
 @pytest.mark.long
 @pytest.mark.parametrize(("call", "number"), [(SYNC, errno.EIO), (WRITE, errno.ENOSPC)])
 @pytest.mark.parametrize("place", ["head", "tail", "leader", "follower"])
-async def test_process_whose_disk_fails_is_not_missed_and_comes_back(
+async def test_cluster_survives_a_process_whose_disk_fails_and_it_rejoins(
     tmp_path: Path, figures: Figures, place: str, call: str, number: int
 ) -> None:
     require_failing_calls()
@@ -84,7 +84,7 @@ async def test_process_whose_disk_fails_is_not_missed_and_comes_back(
 
 
 @pytest.mark.long
-async def test_unit_that_cannot_read_goes_on_and_readers_get_the_other_copies(
+async def test_unit_with_read_errors_keeps_running_and_readers_use_other_copies(
     tmp_path: Path, figures: Figures
 ) -> None:
     require_failing_calls()

@@ -36,7 +36,7 @@ def _lossy(network: OwnNetwork) -> None:
     network.duplicate(DUPLICATES_PERCENT)
 
 
-async def test_network_that_loses_and_doubles_datagrams_does_no_harm(
+async def test_network_that_loses_and_duplicates_datagrams_does_no_harm(
     tmp_path: Path, network: OwnNetwork, figures: Figures
 ) -> None:
     _lossy(network)
@@ -66,7 +66,7 @@ async def test_lossy_network_with_three_replicas_and_two_chains_does_no_harm(
 
 
 @pytest.mark.long
-async def test_datagrams_longer_than_the_mtu_are_fragmented_and_all_goes_on(
+async def test_datagrams_longer_than_the_mtu_are_fragmented_and_delivered(
     tmp_path: Path, network: OwnNetwork, figures: Figures
 ) -> None:
     """The kernel cuts what is too long for the link itself: no send fails (EMSGSIZE)."""
@@ -108,7 +108,7 @@ async def test_socket_on_a_link_with_low_mtu_sends_long_datagrams_whole(
 
 
 @pytest.mark.long
-async def test_black_hole_for_long_datagrams_does_not_touch_those_of_the_default_length(
+async def test_mtu_black_hole_does_not_affect_datagrams_of_the_default_length(
     tmp_path: Path, network: OwnNetwork, figures: Figures
 ) -> None:
     """Off loopback datagrams have 1,200 bytes unless asked otherwise: that passes."""
@@ -128,7 +128,7 @@ async def test_black_hole_for_long_datagrams_does_not_touch_those_of_the_default
 
 
 @pytest.mark.long
-async def test_black_hole_for_long_datagrams_ends_in_time_and_loses_nothing(
+async def test_mtu_black_hole_causes_timeouts_and_loses_nothing(
     tmp_path: Path, network: OwnNetwork, figures: Figures
 ) -> None:
     """Configured too long, datagrams vanish: short entries go, long ones end without a verdict

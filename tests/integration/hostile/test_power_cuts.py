@@ -109,7 +109,7 @@ _VICTIMS: tuple[Callable[[LocalCluster, random.Random], list[Process]], ...] = (
 
 @pytest.mark.long
 @pytest.mark.parametrize("cause", ["--sync os", "the disk syncs nothing"])
-async def test_power_cut_where_nothing_was_synced_is_found_out(tmp_path: Path, cause: str) -> None:
+async def test_data_loss_on_disks_that_ignore_syncs_is_detected(tmp_path: Path, cause: str) -> None:
     """The proof that the cuts bite: `--sync os` does not promise to survive them, and a disk that
     lies cannot."""
     sync = SyncMode.OS if cause == "--sync os" else SyncMode.ALWAYS

@@ -144,7 +144,7 @@ async def test_traffic_shows_everything_without_keys_and_nothing_with_them(
         figures.note(keys=keys, datagrams=len(datagrams), percent_to_silent=round(100 * gain))
 
 
-async def test_secrets_stand_in_their_files_and_nowhere_else(tmp_path, recorded):
+async def test_secrets_appear_only_in_their_own_files(tmp_path, recorded):
     folder, own, bundle = tmp_path / "log", tmp_path / "own.key", tmp_path / "bundle.tar.gz"
     async with small_cluster(folder, keys=True) as cluster:
 
