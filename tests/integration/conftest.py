@@ -12,23 +12,23 @@ from tests.integration.running import remove_journals
 from tests.size import SIZE
 
 FIRST = {
-    "test_append_of_a_pipe_appends_each_line_as_it_comes",
+    "test_append_from_a_pipe_appends_each_line_as_it_arrives",
     "test_append_then_read_gives_the_same_lines",
     "test_append_through_a_stateful_firewall_is_acknowledged",
-    "test_bit_flipped_in_a_stopped_units_journal_is_told_and_healed",
-    "test_cluster_stopped_in_order_continues",
-    "test_commands_without_a_running_cluster_end_in_time",
-    "test_dev_with_a_command_ends_with_its_status_and_leaves_nobody",
-    "test_dev_with_keys_lets_in_only_who_has_one",
+    "test_bit_flip_in_a_stopped_units_journal_is_reported_and_repaired",
+    "test_cluster_continues_after_a_clean_shutdown",
+    "test_commands_without_a_running_cluster_time_out",
+    "test_dev_with_a_command_exits_with_its_status_and_leaves_no_process",
+    "test_dev_with_keys_admits_only_clients_with_a_key",
     "test_leader_killed_during_appends_loses_nothing",
     "test_librdkafka_produces_and_a_group_and_corfu_read_get_it",
-    "test_network_that_loses_and_doubles_datagrams_does_no_harm",
+    "test_network_that_loses_and_duplicates_datagrams_does_no_harm",
     "test_output_that_cannot_be_written_is_one_line_and_status_5",
-    "test_reader_who_pauses_for_longer_than_the_timeout_gets_all",
-    "test_status_of_a_healthy_cluster_says_so",
+    "test_reader_that_pauses_beyond_the_timeout_gets_all_records",
+    "test_status_reports_a_healthy_cluster",
     "test_text_has_a_table_of_figures_and_one_of_processes",
-    "test_unit_killed_for_good_is_replaced_by_a_spare",
-    "test_what_a_program_submitted_last_is_appended",
+    "test_permanently_killed_unit_is_replaced_by_a_spare",
+    "test_records_submitted_just_before_exit_are_appended",
 }
 """One of each kind, for `make test`. All others are `more`."""
 
