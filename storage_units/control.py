@@ -33,7 +33,7 @@ from .context import UnitContext
 from .records import layout_record, seal_record
 
 _BLOCKS_MAX = 6000
-"""Most blocks in one Sealed: some 6 M offsets above closed_until, and it still fits a message."""
+"""Maximum blocks that fit in a Sealed reply: about 6 M offsets above closed_until."""
 
 INSPECT_OFFSET_US = 4
 """Estimated cost of inspecting one offset, in microseconds."""

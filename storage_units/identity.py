@@ -27,7 +27,7 @@ from corfu.types import (
 IDENTITY_NAME = "identity"
 FORMAT_VERSION = 1
 WITH_KEYS_VERSION = 2
-"""Of a folder that has key rules: programs that would ignore them refuse to start."""
+"""Version of a folder with access key rules. Programs that would ignore them refuse to start."""
 OWNER_KIND = 1
 """Distinguishes a unit's journal files from a replica's."""
 

@@ -101,7 +101,7 @@ class RebuildHandler:
         return [Send(sender, Refused(message.request, sealed, Offset(0), reason))]
 
     def _needs_disk_read(self, item: RebuildItem) -> bool:
-        """Tell whether the name of what is held must be read from disk, to compare it."""
+        """Return True if the stored entry's id and digest must first be read from disk."""
         store = self._context.store
         held = item.state is State.DATA and store.state(item.offset) is State.DATA
         return held and store.entry_name(item.offset) is None

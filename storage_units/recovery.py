@@ -361,7 +361,7 @@ class Replayer:
         self._damage.add(offset, self._suspect_name(header))
 
     def _record_doubt(self, recovered: Recovered) -> None:
-        """Take what was never marked and is not whole: it may have been durable, or not."""
+        """Record missing files, and bad records after the last mark, which are in doubt."""
         damage = self._damage
         damage.unknown = damage.unknown or recovered.doubt.unknown or bool(recovered.missing)
         damage.missing = recovered.missing

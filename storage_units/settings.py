@@ -20,7 +20,7 @@ class UnitSettings(Struct, frozen=True, kw_only=True):
     """Configuration of one storage unit. All limits are per process."""
 
     journal_file_bytes: int = JOURNAL_MB_DEFAULT << 20
-    """Length of one journal file, at most 128 MiB; also the reserve that writes leave untouched."""
+    """Size of a journal file, at most 128 MiB, and of the reserve that writes cannot use."""
 
     spares_wanted: int = 2
     """Empty journal files kept ready. One is the reserve, so writes need at least 2."""
@@ -29,7 +29,7 @@ class UnitSettings(Struct, frozen=True, kw_only=True):
     """Size of the cache of the newest entries, which serves tailing readers."""
 
     backlog_bytes_max: int = 64 << 20
-    """Entries admitted and not yet durable; above it Writes and Forwards are answered BUSY."""
+    """Limit on admitted entries that are not yet durable. Further Writes and Forwards get BUSY."""
 
     names_loaded_max: int = 65536
     """Size of the cache of entry ids and digests that were read from disk for old offsets.

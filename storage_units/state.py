@@ -166,7 +166,7 @@ class UnitState(Struct):
 
     @property
     def restarted(self) -> bool:
-        """It was sealed before this process began, and serves nothing before a newer epoch."""
+        """Whether the unit was sealed before this process started and awaits a newer epoch."""
         return self.recovered_epoch > 0 and not self.served
 
     def install_layout(self, layout: Layout) -> None:

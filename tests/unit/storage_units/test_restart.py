@@ -218,7 +218,7 @@ def test_everything_trimmed_keeps_the_local_tail_after_restart() -> None:
 
 
 def damaged(*, mark: bool) -> Bench:
-    """A chain of one whose entry at 3 went bad on disk; with `mark`, before the last mark."""
+    """Return a one-unit chain with a corrupt entry at offset 3; with `mark`, a mark follows it."""
     bench = serving()
     bench.give(write(3, 1, entry=b"precious" * 20))
     if mark:
