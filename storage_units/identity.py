@@ -120,12 +120,12 @@ def read_identity(disk: Disk) -> UnitIdentity:
         raise FolderError("no storage unit was formatted in this folder")
     data = disk.read(IDENTITY_NAME, 0, disk.size(IDENTITY_NAME))
     if len(data) < _HEADER.size or not data.startswith(_MAGIC):
-        raise CorruptionError(IDENTITY_NAME, "byte 0 on: not the identity of a storage unit")
+        raise CorruptionError(IDENTITY_NAME, "byte 0: not a storage unit's identity file")
     _, version, digest = _HEADER.unpack_from(data)
     if version not in (FORMAT_VERSION, WITH_KEYS_VERSION):
         raise FolderError(
-            f"{IDENTITY_NAME}: byte 8 on: format version {version}; this program knows "
-            f"up to {WITH_KEYS_VERSION}"
+            f"{IDENTITY_NAME}: byte 8: format version {version} is not supported; "
+            f"this program reads versions up to {WITH_KEYS_VERSION}"
         )
     body = data[_HEADER.size :]
     if digest != xxh3_64_intdigest(body):

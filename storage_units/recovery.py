@@ -116,8 +116,8 @@ def recover_store(
     except JournalLostError as error:
         raise CorruptionError(
             "journal",
-            f"{error}: format the unit anew (corfu-storage format --force), and the others of its "
-            "chains give back what it held",
+            f"{error}: reformat the unit (corfu-storage format --force); its data is then rebuilt "
+            "from the other units of its chains",
         ) from error
     except JournalError as error:
         raise CorruptionError("journal", str(error)) from error
@@ -191,7 +191,7 @@ class Replayer:
             case RecordKind.SEAL | RecordKind.TRIM | RecordKind.CLOSED | RecordKind.FROZEN:
                 self._replay_header_only(header)
             case RecordKind.DATA:
-                raise AssertionError("taken above")
+                raise AssertionError("DATA is handled above")
 
     def opening(self) -> list[JournalRecord]:
         """Return the opening records for a new journal file, from the state replayed so far."""

@@ -119,14 +119,32 @@ class UnitSettings(Struct, frozen=True, kw_only=True):
 
     def __post_init__(self) -> None:
         if self.spares_wanted < 2:
-            raise ValueError("spares_wanted must be at least 2: one of them is the reserve")
+            raise ValueError(
+                f"spares_wanted is {self.spares_wanted}: it must be at least 2, "
+                "because one spare file is the reserve"
+            )
         if self.journal_file_bytes > FILE_BYTES_MAX:
-            raise ValueError(f"journal_file_bytes must be at most {FILE_BYTES_MAX}")
+            raise ValueError(
+                f"journal_file_bytes is {self.journal_file_bytes}: "
+                f"it must be at most {FILE_BYTES_MAX}"
+            )
         if min(self.turn_us, self.queued_max, self.loads_max) < 1:
-            raise ValueError("turn_us, queued_max and loads_max must be at least 1")
+            raise ValueError(
+                f"turn_us is {self.turn_us}, queued_max {self.queued_max} and "
+                f"loads_max {self.loads_max}: each must be at least 1"
+            )
         if self.names_loaded_max < HELD_MAX:
-            raise ValueError(f"names_loaded_max must be at least {HELD_MAX}")
+            raise ValueError(
+                f"names_loaded_max is {self.names_loaded_max}: it must be at least {HELD_MAX}"
+            )
         if not 0 < self.scrub_bytes_s <= self.scrub_asked_bytes_s or self.scrub_rest_s <= 0:
-            raise ValueError("0 < scrub_bytes_s <= scrub_asked_bytes_s, 0 < scrub_rest_s must hold")
+            raise ValueError(
+                f"scrub_bytes_s is {self.scrub_bytes_s}, scrub_asked_bytes_s "
+                f"{self.scrub_asked_bytes_s} and scrub_rest_s {self.scrub_rest_s}: "
+                "each must be positive, and scrub_bytes_s must not exceed scrub_asked_bytes_s"
+            )
         if not 1 <= self.fill_offsets_max <= 65536 or self.read_offsets_max < 1:
-            raise ValueError("fill_offsets_max must be in [1, 65536], read_offsets_max at least 1")
+            raise ValueError(
+                f"fill_offsets_max is {self.fill_offsets_max} and read_offsets_max "
+                f"{self.read_offsets_max}: the first must be in [1, 65536], the second at least 1"
+            )
