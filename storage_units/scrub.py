@@ -22,7 +22,7 @@ from corfu.types import Address, Offset, RequestId, State
 
 from .context import UnitContext
 from .file_book import FileContents
-from .fills import Runs
+from .fills import RangeBuilder
 from .index import (
     INDEX_BLOCK_OFFSETS,
     SERIAL_AT,
@@ -303,7 +303,7 @@ class Scrubber:
             f"the record of junk from offset {offsets[0]} on; it is written again"
         )
         step = offsets[1] - offsets[0] if len(offsets) > 1 else 1
-        runs = Runs(step)
+        runs = RangeBuilder(step)
         for each in offsets:
             runs.add(each)
         ranges = runs.ranges()

@@ -357,7 +357,7 @@ class WriteHandler:
             to = message.client if isinstance(message, Forward) else sender
             return context.refuse(message, Reason.BUSY, to)
 
-        def then(_: Mapping[Offset, StoredEntry], later: float) -> list[Effect]:
+        def resume(_: Mapping[Offset, StoredEntry], later: float) -> list[Effect]:
             match message:
                 case Forward():
                     return self.forward(message, sender, later)
@@ -366,7 +366,7 @@ class WriteHandler:
                 case _:
                     return self.write(message, sender, later)
 
-        return context.loads.start([message.offset], then)
+        return context.loads.start([message.offset], resume)
 
 
 def _within_limits(offset: Offset, entry: bytes) -> bool:
