@@ -377,12 +377,12 @@ class FillHandler:
         if context.loads.full:
             return context.refuse(message, Reason.BUSY, client)
 
-        def then(_: Mapping[Offset, StoredEntry], later: float) -> list[Effect]:
+        def resume(_: Mapping[Offset, StoredEntry], later: float) -> list[Effect]:
             if isinstance(message, Fill):
                 return self.fill(message, sender, later)
             return self.fill_list(message, sender, later)
 
-        return context.loads.start(offsets, _then)
+        return context.loads.start(offsets, resume)
 
 
 def _forward_list_or_reply(
