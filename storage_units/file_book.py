@@ -1,4 +1,4 @@
-"""Which journal files still count, and which of them have an index file."""
+"""Tracking of finished journal files: when to release them and when to index them."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ from .state import ChainPosition, UnitState
 # What a unit may have held and cannot read.
 
 _LOG_LINES_MAX = 50
-"""Most lines about damage told at once."""
+"""Maximum number of log lines about damage that are buffered at a time."""
 
 
 class DamageTracker(Struct):
@@ -55,24 +55,24 @@ class DamageTracker(Struct):
     log_lines: list[str] = field(default_factory=list)
 
     def add(self, offset: Offset, name: EntryName | None) -> None:
-        """Suspect an offset that surely had a record."""
+        """Mark an offset that is known to have had a record as damaged."""
         if offset not in self.offsets:
             self.found += 1
         self.offsets[offset] = name
 
     def log(self, line: str) -> None:
-        """Keep a line for the operator; of very many, the first ones say enough."""
+        """Buffer a line for the server log. Lines beyond the limit are dropped."""
         if len(self.log_lines) < _LOG_LINES_MAX:
             self.log_lines.append(line)
         elif len(self.log_lines) == _LOG_LINES_MAX:
             self.log_lines.append("... and more damage than is listed here")
 
     def may_be_at(self, offset: Offset) -> bool:
-        """Tell whether a record that cannot be named may have stood at an EMPTY offset."""
+        """Return True if an unidentified damaged record may belong to this EMPTY offset."""
         return self.unknown and (self.bound is None or offset < self.bound)
 
     def drop(self, offset: Offset) -> bool:
-        """Forget one offset, which is settled; False if it was not suspected."""
+        """Remove a settled offset. Return False if it was not marked as damaged."""
         if offset not in self.offsets:
             return False
         del self.offsets[offset]
@@ -80,28 +80,28 @@ class DamageTracker(Struct):
         return True
 
     def drop_range(self, start: Offset, end: Offset) -> bool:
-        """Forget the offsets in `[start, end)`; False if none was suspected."""
+        """Remove the offsets in `[start, end)`. Return False if none was marked as damaged."""
         dropped = [offset for offset in self.offsets if start <= offset < end]
         for offset in dropped:
             self.drop(offset)
         return bool(dropped)
 
     def unknown_is_closed(self, closed_until: Offset) -> bool:
-        """Tell whether the unnamed doubt is moot: every offset it may be about is decided.
+        """Return True if all offsets that unidentified damage may affect are closed.
 
-        Below closed_until nothing is answered EMPTY anyway, so it hides nothing more.
+        Such damage can then be forgotten, because no closed offset is ever reported as EMPTY.
         """
         return self.unknown and self.bound is not None and self.bound <= closed_until
 
     def pins_file(self, serial: int) -> bool:
-        """Tell whether a journal file is needed as it is until the doubt is settled."""
+        """Return True if a journal file must be kept unchanged until the doubt is settled."""
         return serial in self.serials or serial in self.missing
 
 
 class FileContents(Struct):
-    """What was put into one journal file that has no index file yet.
+    """The contents of a journal file that has no index file yet.
 
-    Of entries only the blocks of the index that they lie in: the index has the rest.
+    For entries it keeps only the numbers of their `OffsetIndex` blocks; the index has the details.
     """
 
     blocks: set[int] = field(default_factory=set)
@@ -109,7 +109,7 @@ class FileContents(Struct):
 
 
 class JournalFiles:
-    """Keeps the account of finished journal files: frees them, and has them indexed."""
+    """Tracks finished journal files, releases unused ones and builds their index files."""
 
     def __init__(
         self,
@@ -123,7 +123,7 @@ class JournalFiles:
         indexed: set[int],
     ) -> None:
         self.indexed = indexed
-        """Serials that have an index file."""
+        """Serials of the journal files that have an index file."""
         self._journal = journal
         self._index = index
         self._damage = damage
@@ -131,36 +131,36 @@ class JournalFiles:
         self._tentative = tentative
         self._unindexed = unindexed
         self._finished: set[int] = set(journal.live)
-        # Looked at some times a second, so neither is searched for among all files.
+        # These sets are checked several times a second, so they are maintained incrementally.
         self._empty = set(self._finished)
         self._stale = indexed - self._finished
         self._replaced_commit = -1
 
     def put(self, serial: int, offset: Offset) -> None:
-        """Note that a record of `offset` went to the file `serial`."""
+        """Record that the entry at `offset` was appended to the file `serial`."""
         self.put_block(serial, offset // INDEX_BLOCK_OFFSETS)
 
     def put_block(self, serial: int, number: int) -> None:
-        """Note that records of offsets in a block of the index went to the file `serial`."""
+        """Record that entries of the index block `number` were appended to the file `serial`."""
         contents = self._unindexed.get(serial) or self._contents_of(serial)
         contents.blocks.add(number)
 
     def put_run(self, serial: int, run: JunkRun) -> None:
-        """Note that a junk record went to the file `serial`."""
+        """Record that a junk record was appended to the file `serial`."""
         self._contents_of(serial).runs.append(run)
 
     def replaced(self) -> None:
-        """Note that a record just appended takes the place of older ones, or trims them."""
+        """Record that the record just appended replaces or trims older records."""
         self._replaced_commit = self._journal.commits_begun
 
     def release_dead(self) -> int:
-        """Release every finished journal file in which no record counts any more.
+        """Release the finished journal files without live records, and return their number.
 
-        The trim mark, or the record that took the place of a damaged one, was appended before;
-        the journal frees a file only after both are committed.
+        The trim mark or replacement record that made a file unused was appended earlier. The
+        journal frees the file only after both that record and the release are committed.
         """
         self._empty.update(self._index.take_emptied())
-        # Those that wait for their end, or for a doubt to be settled, are looked at again.
+        # Files that are unfinished or pinned by a doubt stay in the set for the next call.
         self._empty = {serial for serial in self._empty if not self._index.live_in(serial)}
         dead = sorted(
             serial for serial in self._empty & self._finished if not self._damage.pins_file(serial)
@@ -171,32 +171,34 @@ class JournalFiles:
         return len(dead)
 
     def release(self, serial: int) -> None:
-        """Release one finished journal file."""
+        """Release a finished journal file."""
         self._finished.discard(serial)
         self._empty.discard(serial)
         if serial in self.indexed:
             self._stale.add(serial)
-        # Recovery may have released it: then the journal held it for a doubt that is settled now.
+        # Recovery may have released it already, while the journal kept it for a doubt that is now
+        # settled.
         if self._journal.is_live(serial):
             self._journal.release(serial)
 
     def drain_finished(self) -> None:
-        """Take note of journal files that were finished since the last call."""
+        """Collect the journal files that were finished since the last call."""
         finished = self._journal.drain_finished()
         if finished:
-            # One that recovery reports may have been released since.
+            # A file reported by recovery may have been released since then.
             finished_live = set(finished) & set(self._journal.live)
             self._finished |= finished_live
             self._empty |= finished_live
 
     def next_to_index(self) -> int | None:
-        """Return the serial of a finished journal file that should have an index file.
+        """Return the serial of the next finished journal file to index, or None.
 
-        Not one that holds damage nobody can name: with an index file a restart would not read
-        it, and the doubt would be forgotten before it is settled. And none while a record that
-        took an older one's place, or a trim mark, is not durable: the index would leave the older
-        one out, and after a crash neither would be found. Nor a file that holds a tentative entry:
-        an index file lists what is held, so that its reader need no later record.
+        - A file with unidentified damage is skipped. A restart does not read an indexed file, so it
+          would forget the doubt before it is settled.
+        - A file with a tentative entry is skipped. An index file lists only confirmed values, so
+          that it can be used without any later record.
+        - No file is indexed until all replacement records and trim marks are durable. The index
+          would omit the older record, and a crash could then lose both.
         """
         if self._replaced_commit >= self._journal.commits_done:
             return None
@@ -207,7 +209,7 @@ class JournalFiles:
         return self._damage.pins_file(serial) or self._tentative.has_entries_in(serial)
 
     def file_index(self, serial: int, closed_until: Offset) -> FileIndex:
-        """Return what of one finished journal file still counts."""
+        """Build the index of the live records in a finished journal file."""
         contents = self._unindexed[serial]
         index = FileIndex(serial, closed_until)
         for number in sorted(contents.blocks):
@@ -226,11 +228,11 @@ class JournalFiles:
         return index
 
     def _add_block(self, index: FileIndex, number: int, *, junk: bool) -> None:
-        """Add the entries of one block that lie in the journal file; `junk`: it has junk, too."""
+        """Add a block's entries that are in `index`'s journal file; `junk` if the file has any."""
         offsets, cells = self._index.block(number) or (range(0), array("Q"))
         lowest, highest = index.serial << SERIAL_AT, (index.serial + 1 << SERIAL_AT) - 1
         if cells and not junk and lowest <= min(cells) and max(cells) <= highest:
-            # As under load: a file of small entries fills whole blocks.
+            # Common case under load: a file of small entries covers whole blocks.
             index.offsets.extend(offsets)
             index.cells.extend(cells)
             return
@@ -240,22 +242,22 @@ class JournalFiles:
                 index.cells.append(cell)
 
     def index_written(self, serial: int) -> None:
-        """Note that the index file of `serial` is durable."""
+        """Record that the index file of `serial` is durable."""
         self.indexed.add(serial)
         if serial not in self._finished:
             self._stale.add(serial)
         self._unindexed.pop(serial, None)
 
     def give_up_index(self, serial: int) -> None:
-        """Do without an index file of `serial`: a restart reads the journal file itself."""
+        """Stop trying to index `serial`. A restart will read the journal file instead."""
         self._unindexed.pop(serial, None)
 
     def is_finished(self, serial: int) -> bool:
-        """Tell whether nothing is written to a journal file any more, and it still counts."""
+        """Return True if a journal file is no longer written to and has not been released."""
         return serial in self._finished
 
     def without_index(self) -> list[int]:
-        """Return the serials of finished files that have no index file and will get none."""
+        """Return the serials of finished files that have no index file and none pending."""
         return sorted(
             serial
             for serial in self._finished - self.indexed - self._unindexed.keys()
@@ -263,13 +265,13 @@ class JournalFiles:
         )
 
     def renew_index(self, serial: int, contents: FileContents) -> None:
-        """Have the index file of `serial` written again; `contents` is what the index has of it."""
+        """Schedule the index file of `serial` to be rewritten, given the file's live contents."""
         if serial in self._finished:
             self.indexed.discard(serial)
             self._unindexed[serial] = contents
 
     def stale_indexes(self) -> list[int]:
-        """Return the serials of released files that still have an index file."""
+        """Return the serials of released journal files that still have an index file."""
         self._stale &= self.indexed
         return sorted(self._stale)
 
@@ -283,23 +285,23 @@ class JournalFiles:
 # The search for gaps: what a unit should hold below closed_until and does not.
 
 _DAMAGED_MAX = 4096
-"""The search waits while so many offsets are suspected: each probe and report looks at them all."""
+"""The search pauses at this many damaged offsets, because each probe and report visits all."""
 
 _GAPS_STEP = 2048
 _SPAN_STEP = 1 << 18
-"""Gaps, and offsets of which most have cells, looked at in one step: 1 or 2 ms of work."""
+"""Gaps found and offsets scanned per step, at most: 1 or 2 ms of work."""
 
 
 class GapSearch:
-    """Suspects what the unit's seats say that it holds, and its index does not know.
+    """Finds closed offsets of this unit's chains that are missing from its index.
 
-    Damage that cannot name its offsets (a missing file, a bad header) is not repaired by what the
-    chain does later: nothing is written below closed_until any more. Named, it is copied from the
-    units that hold it, while one does. What is not named yet is answered DAMAGED all the same
-    (`Store.state`), so only its repair waits for the search.
+    Damage with unknown offsets (a missing file, a bad header) is not repaired by later traffic,
+    because nothing is written below `closed_until`. Once the search has marked an offset as
+    damaged, its value is copied from another unit, if one still has it. An offset that is not yet
+    marked is reported as DAMAGED anyway (`Store.state`), so only its repair waits for the search.
 
-    Rule `closed-until-too-high`: it may be wrong, so neither the work of a step nor what is named
-    at a time may depend on it.
+    Rule `closed-until-too-high`: `closed_until` may be wrong, so neither the work per step nor the
+    number of marked offsets may depend on it.
     """
 
     def __init__(
@@ -319,13 +321,14 @@ class GapSearch:
 
     @property
     def can_continue(self) -> bool:
-        """Something is left to search, and there is room for what it may name."""
+        """True if the search is unfinished and the limit on damaged offsets is not reached."""
         return not self._ended and len(self._damage.offsets) < _DAMAGED_MAX
 
     def begin(self) -> None:
-        """Search below closed_until as it is now, in the seats as they are; takes the first step.
+        """Start a search of the current chains up to `closed_until`, and run its first step.
 
-        Below closed_until nothing is forgotten without a name: no need to search twice.
+        Ranges that were searched before are skipped, because any later loss of a closed offset is
+        marked when it happens.
         """
         self._searched = {
             position: self._searched.get(position, position.start)
@@ -333,8 +336,8 @@ class GapSearch:
         }
         self._until = self._unit_state.closed_until
         self._ended = False
-        # What was decided below closed_until this unit knew before it restarted: its head says it
-        # again.
+        # A closed offset is tentative only if a restart lost its confirmation. Marking it as
+        # damaged makes the head confirm it again.
         mark = self._unit_state.trim_mark
         for offset in self._tentative.in_range(mark, self._until):
             in_chain = self._unit_state.chain_position_of(offset) is not None
@@ -343,7 +346,7 @@ class GapSearch:
         self.step()
 
     def step(self) -> None:
-        """Search on, up to a bound of work; does nothing unless it `can_continue`."""
+        """Run one bounded step of the search, if it `can_continue`."""
         if not self.can_continue:
             return
         unit_state, damaged = self._unit_state, self._damage.offsets
@@ -363,13 +366,17 @@ class GapSearch:
     def _mark_gaps(
         self, position: ChainPosition, start: Offset, end: Offset, gaps: int
     ) -> tuple[Offset, int]:
-        """Name up to `gaps` gaps, up to a lost range; returns where to go on, and how many more."""
+        """Mark up to `gaps` missing offsets as damaged, stopping after the first LOST range.
+
+        Returns:
+            The offset at which to continue, and the number of gaps that may still be marked.
+        """
         damaged = self._damage.offsets
         for offset in self._index.without_cell(position.offsets(start, end)):
             if not gaps:
                 return offset, 0
             gaps -= 1
-            # A lost range has no end of offsets either: past all of it at once.
+            # A LOST range can be arbitrarily long, so skip all of it at once.
             after = self._unit_state.lost_until(offset)
             if after > offset:
                 return after, gaps

@@ -1,4 +1,4 @@
-"""Fill at the head and FillList after it: settling offsets for ever."""
+"""Settling offsets permanently: Fill at the head, and FillList downstream."""
 
 from __future__ import annotations
 
@@ -24,18 +24,18 @@ from .writes import NoticeHandler
 # Pure: looks at the store, changes nothing.
 
 LIST_OFFSETS_MAX = 65536
-"""Most offsets of junk in one list: bounds the work that one message can ask for."""
+"""Maximum number of junk offsets in a fill list; it bounds the work that one message causes."""
 
 
 class RangeBuilder:
-    """Joins offsets that follow each other in a chain into ranges."""
+    """Merges consecutive offsets of a chain, which are `step` apart, into ranges."""
 
     def __init__(self, step: int) -> None:
         self._step = step
         self._runs: list[Range] = []
 
     def add(self, offset: Offset) -> None:
-        """Add an offset above all before it."""
+        """Add an offset that is higher than all earlier ones."""
         runs = self._runs
         if runs and runs[-1].end - 1 + self._step == offset:
             runs[-1] = Range(runs[-1].start, Offset(offset + 1))
@@ -43,25 +43,26 @@ class RangeBuilder:
             runs.append(Range(offset, Offset(offset + 1)))
 
     def add_all(self, offsets: range) -> None:
-        """Add all of these, above all before them."""
+        """Add consecutive offsets of the chain that are higher than all earlier ones."""
         if offsets:
             self.add(Offset(offsets[0]))
             self._runs[-1] = Range(self._runs[-1].start, Offset(offsets[-1] + 1))
 
     def ranges(self) -> tuple[Range, ...]:
-        """Return the ranges; each starts at, and ends right after, an offset of the chain."""
+        """Return the ranges. Each starts at an added offset and ends right after one."""
         return tuple(self._runs)
 
 
 class FillPlan(Struct, frozen=True):
-    """The head's decision for `[start, end)`.
+    """The head's decision for a fill of `[start, end)`.
 
     Attributes:
-        end: Where it ends; not past what a list may hold, nor past damage.
-        junk: Ranges in which each offset of the chain is, or becomes, junk.
-        empty: Those parts of them where junk has yet to be stored.
-        held: All else that is not trimmed.
-        unnamed: Offsets whose id must be read first; then the plan is not complete.
+        end: End of the decided range. It stops early at a fill list's size limit or at damage.
+        junk: Ranges in which every offset of the chain is or becomes junk.
+        empty: The parts of `junk` in which junk has yet to be stored.
+        held: All other untrimmed offsets: entries and LOST offsets.
+        unnamed: Offsets whose entry id must first be read from disk. If there are any, the plan is
+            incomplete.
     """
 
     end: Offset
@@ -74,13 +75,13 @@ class FillPlan(Struct, frozen=True):
 def plan_at_head(
     store: Store, position: ChainPosition, start: Offset, end: Offset, offsets_max: int
 ) -> FillPlan:
-    """Decide a fill of `[start, end)`.
+    """Decide the outcome of a fill of `[start, end)`.
 
-    Rule `fill-is-a-list`: what is junk is said for each offset, here and nowhere else. "Junk where
-    EMPTY", applied by each unit for itself, would make junk on a later unit of a value that only
-    the head holds yet.
+    Rule `fill-is-a-list`: only the head decides which offsets become junk, and it lists them
+    explicitly. If each unit filled its own EMPTY offsets, an entry that has so far reached only the
+    head would become junk downstream.
 
-    A record that waits for its fsync counts as held; the list waits with it.
+    A record that is waiting for its fsync counts as held, and the list waits for that fsync too.
     """
     junk, empty = RangeBuilder(position.step), RangeBuilder(position.step)
     held: list[HeldOffset] = []
@@ -91,7 +92,7 @@ def plan_at_head(
     for examined, number in enumerate(chain_offsets):
         offset = Offset(number)
         if offset >= horizon and examined < offsets_max and len(held) + len(unnamed) < HELD_MAX:
-            # What a window has left, most likely: long, and the same in all of it.
+            # Everything from here on is EMPTY, typically the long unused rest of a window.
             rest = chain_offsets[examined:offsets_max]
             junk.add_all(rest)
             empty.add_all(rest)
@@ -115,8 +116,8 @@ def plan_at_head(
             case State.LOST:
                 held.append(HeldOffset(offset, State.LOST, JUNK_ID, Digest(0)))
             case State.DAMAGED:
-                # The range ends before a damaged offset: that must not be filled, since an
-                # acknowledged entry may have stood there.
+                # End the range before a damaged offset. It must not be filled, because it may have
+                # held an acknowledged entry.
                 return FillPlan(offset, junk.ranges(), empty.ranges(), tuple(held), tuple(unnamed))
             case State.TRIMMED:
                 raise AssertionError("the walk begins at the trim mark")
@@ -124,15 +125,15 @@ def plan_at_head(
 
 
 class FillListWork(Struct):
-    """What a unit after the head still has to do for a list.
+    """The work that a downstream unit must do to apply a fill list.
 
     Attributes:
-        lacking: Values it must copy from the unit before it.
+        missing: Entries to copy from the previous unit.
         empty: Ranges in which junk has yet to be stored.
-        lost: Offsets it has not heard to be lost.
-        unnamed: Offsets whose id must be read before they can be compared.
-        tentative: Offsets where what the head names is tentative here: the list confirms it.
-        conflict: Says what differs from the head's decision; None if nothing does.
+        lost: LOST offsets that this unit has not yet recorded as such.
+        unnamed: Offsets whose entry id must be read from disk before it can be compared.
+        tentative: Offsets of the tentative entries that the list confirms.
+        conflict: Description of a value that differs from the head's decision, or None.
     """
 
     missing: list[HeldOffset] = field(default_factory=list)
@@ -144,7 +145,7 @@ class FillListWork(Struct):
 
 
 def compare_fill_list(store: Store, position: ChainPosition, message: FillList) -> FillListWork:
-    """Compare a list with what is held here."""
+    """Compare a fill list with the local store, and return the work needed to apply it."""
     work = FillListWork()
     for held in message.held:
         _compare_held(store, held, message.epoch, work)
@@ -154,8 +155,8 @@ def compare_fill_list(store: Store, position: ChainPosition, message: FillList) 
             offset = Offset(number)
             match store.state(offset):
                 case State.EMPTY | State.DAMAGED:
-                    # What the head says repairs damage, junk as well. Rule `tentative-gives-way`:
-                    # the head lost a tentative entry of an older epoch, and nobody was shown it.
+                    # The head's junk repairs damage too. Rule `tentative-gives-way`: the head has
+                    # lost a tentative entry of an older epoch, which no reader has seen.
                     tentative = store.tentative.get(offset)
                     if tentative is not None and _was_decided(tentative, message.epoch):
                         work.conflict = f"{offset} was forwarded in this epoch, now it is junk"
@@ -169,9 +170,9 @@ def compare_fill_list(store: Store, position: ChainPosition, message: FillList) 
 
 
 def _was_decided(tentative: TentativeEntry, epoch: Epoch) -> bool:
-    """Tell whether the head of this epoch has forwarded an entry, so that it stays.
+    """Return True if the head forwarded this entry in `epoch`, so that it cannot be replaced.
 
-    Rule `offered-gives-way`: of what the client alone has sent it may know nothing.
+    Rule `offered-gives-way`: the head may never have seen an entry that was only offered.
     """
     return tentative.epoch == epoch and not tentative.offered
 
@@ -189,7 +190,7 @@ def _compare_held(store: Store, held: HeldOffset, epoch: Epoch, work: FillListWo
             if tentative is None:
                 work.missing.append(held)
             elif tentative.name[:2] == (held.entry_id, held.digest):
-                # Every unit above has journalled what the list names.
+                # Every upstream unit has journalled the entries in the list.
                 work.tentative.append(held.offset)
             elif _was_decided(tentative, epoch):
                 work.conflict = f"{held.offset} was forwarded in this epoch as another entry"
@@ -206,7 +207,7 @@ def _compare_held(store: Store, held: HeldOffset, epoch: Epoch, work: FillListWo
 
 
 def is_valid_fill_list(position: ChainPosition, message: FillList) -> bool:
-    """Tell whether a list is well formed: within the range and the chain, ascending, disjoint."""
+    """Return True if a list's offsets are ascending, disjoint, and within its range and chain."""
     if len(message.held) > HELD_MAX or not message.offset < message.end <= OFFSET_MAX:
         return False
     at = message.offset
@@ -230,7 +231,7 @@ def is_valid_fill_list(position: ChainPosition, message: FillList) -> bool:
 
 
 class FillHandler:
-    """Settles offsets: with what the head holds, else with junk."""
+    """Handles Fill and FillList: settles each offset with the head's value, or else with junk."""
 
     def __init__(self, context: UnitContext, copies: EntryCopier, notices: NoticeHandler) -> None:
         self._context = context
@@ -238,7 +239,7 @@ class FillHandler:
         self._notices = notices
 
     def fill(self, message: Fill, sender: Address, now: float) -> list[Effect]:
-        """Handle a Fill at the head: turn it into a list, store its junk, pass it on."""
+        """Handle a Fill at the head: build the fill list, store its junk and forward it."""
         context = self._context
         refused = context.check_epoch(message, sender)
         if refused is not None:
@@ -249,8 +250,8 @@ class FillHandler:
         position = self._chain_position(message)
         if isinstance(position, Reason):
             return context.refuse(message, position, sender)
-        # Rule `window-end`: an offset nobody could have been granted yet must not be filled, or
-        # every append would find junk.
+        # Rule `window-end`: offsets that cannot have been granted yet must not be filled, or every
+        # later append would find junk.
         if end > context.unit_state.window_end:
             return context.refuse(message, Reason.ABOVE_WINDOW, sender)
         if message.only_if_written and not position.holds(start):
@@ -258,7 +259,7 @@ class FillHandler:
         return self._fill_at(message, position, sender, now)
 
     def _chain_position(self, message: Fill) -> ChainPosition | Reason:
-        """Return the head's seat for the range, or why there is none."""
+        """Return this unit's position as head of the range's chain, or the reason to refuse."""
         unit_state = self._context.unit_state
         position = unit_state.chain_position_of_range(message.offset, message.end)
         if position is not None:
@@ -274,8 +275,8 @@ class FillHandler:
         context = self._context
         store = context.store
         if message.only_if_written and store.state_at_head(message.offset) is State.EMPTY:
-            # A fact about the head at this moment; a write may come right after. It settles
-            # nothing, so it is not called Filled.
+            # This is true only of the head at this moment, and a write may follow. It settles
+            # nothing, so the reply is not Filled.
             reply = NotWritten(message.request, message.epoch, message.offset)
             return [Send(sender, reply)]
         offsets_max = context.settings.fill_offsets_max
@@ -283,7 +284,7 @@ class FillHandler:
         if plan.unnamed:
             return self._load_first(message, plan.unnamed, sender, sender)
         if plan.end < message.end and plan.end <= position.first(message.offset):
-            # Damage at the very first offset: there is no shorter range to answer for.
+            # The first offset is damaged, so there is no shorter range to reply for.
             return context.refuse(message, Reason.DAMAGED, sender)
         if plan.empty:
             reason = self._cannot_store_junk(len(plan.empty))
@@ -293,11 +294,11 @@ class FillHandler:
         return _forward_list_or_reply(message, position, plan, sender)
 
     def fill_list(self, message: FillList, sender: Address, now: float) -> list[Effect]:
-        """Handle a FillList: apply exactly the head's decision, then pass it on.
+        """Handle a FillList: apply exactly the head's decision, then forward it.
 
-        First it copies the values that it lacks and journals them, then the junk, and only then it
-        forwards or replies: a list alone would claim values that a crash, or a lost Forward, left
-        out.
+        The unit first copies and journals any missing entries, then stores the junk, and only then
+        forwards or replies. Otherwise it would confirm entries that a crash or a lost Forward has
+        left missing.
         """
         context, client = self._context, message.client
         refused = context.check_epoch(message, client)
@@ -342,7 +343,7 @@ class FillHandler:
                 sender,
                 message.epoch,
                 wanted,
-                # Anew, from the epoch on: a seal in between has dropped it.
+                # Repeat all checks, including the epoch: the unit may have been sealed meanwhile.
                 lambda later: self.fill_list(message, sender, later),
                 now,
                 reserve=False,
@@ -356,7 +357,7 @@ class FillHandler:
         context = self._context
         if context.unit_state.frozen:
             return Reason.CONFLICT
-        # Junk may use the reserve: settling must go on when a full unit takes no entries.
+        # Junk may use the reserve, because a full unit must still settle offsets.
         if not context.store.has_junk_room(runs):
             return context.no_room_reason()
         return None
@@ -372,7 +373,7 @@ class FillHandler:
         sender: Address,
         client: Address,
     ) -> list[Effect]:
-        """Read the names of old entries, then handle the message anew."""
+        """Load the names of existing entries from disk, then handle the message again."""
         context = self._context
         if context.loads.full:
             return context.refuse(message, Reason.BUSY, client)
@@ -388,12 +389,15 @@ class FillHandler:
 def _forward_list_or_reply(
     message: Fill | FillList, position: ChainPosition, decided: FillPlan | FillList, client: Address
 ) -> list[Effect]:
-    """Send the list to the next unit, or the answer to the asker; ordered, in its own epoch."""
+    """Forward the fill list to the next unit or, at the tail unit, reply to the requester.
+
+    The message is ordered, and carries the request's epoch.
+    """
     request, epoch, offset = message.request, message.epoch, message.offset
     end, junk, held = decided.end, decided.junk, decided.held
     if position.next is None:
         if client == position.chain[position.index].address:
-            # This unit had it asked for, to be mended; nobody waits for the answer.
+            # This unit requested the fill to repair itself, and does not wait for a reply.
             return []
         return [Send(client, Filled(request, epoch, offset, end, junk, held))]
     return [Send(position.next, FillList(request, epoch, offset, end, client, junk, held))]

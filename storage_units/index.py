@@ -1,8 +1,10 @@
-"""Where each offset's record lies: 8 bytes an entry, in blocks of 8,192 offsets.
+"""In-memory index from offsets to journal records: 8 bytes each, in blocks of 8,192 offsets.
 
-A unit that holds one of n chains holds every n-th offset: its blocks have cells for those alone.
-A cell packs the state, a rounded-up length, the position in the journal file, and that file's
-serial number; 0 means that no record is known.
+Each offset has a 64-bit *cell*, which packs the state, the record's rounded-up length, its position
+in the journal file, and that file's serial number. A cell of 0 means that no record is known. A
+unit in one of n chains stores every n-th offset, and its blocks have cells only for those.
+
+This module also defines an entry's *name*: its id, digest and length.
 """
 
 from __future__ import annotations
@@ -35,20 +37,22 @@ _LENGTH_MASK = 2**_LENGTH_BITS - 1
 _POSITION_MASK = 2**_POSITION_BITS - 1
 
 TENTATIVE = 6
-"""In a cell, instead of a state: an entry that is not known to be durable above (see `tentative`).
-To all but that module's book the offset is as if it had no cell."""
+"""Cell state of an entry that is not known to be durable upstream (see `tentative.py`).
+
+Only the table of tentative entries sees it; all other code treats the offset as having no cell.
+"""
 
 _ALIGNMENT = 8
-"""Records lie at, and take, whole multiples of this."""
+"""Record positions and lengths are multiples of this many bytes."""
 
 _CODE_MIN = 8
-"""Code of the shortest record, a header alone: codes are counted from it."""
+"""Raw length code of the shortest record (only a header). Stored codes are relative to it."""
 
 FILE_BYTES_MAX = _ALIGNMENT << _POSITION_BITS
-"""Journal files of a unit are at most so long; 2^31 serials of 32 MiB files outlast any disk."""
+"""Maximum size of a unit's journal file. 2^31 serials of 32 MiB files outlast any disk."""
 
 INDEX_BLOCK_OFFSETS = 8192
-"""What a block costs beside its cells, some 300 bytes, counts little even with many chains."""
+"""Large enough that a block's overhead of about 300 bytes is small, even with many chains."""
 
 _BLOCK_BITS = 13
 _BLOCK_MASK = INDEX_BLOCK_OFFSETS - 1
@@ -58,7 +62,7 @@ assert RECORD_HEADER_BYTES // _ALIGNMENT == _CODE_MIN
 
 
 def length_code(length: int) -> int:
-    """Return a code of 6 bits for a record's length; lengths are rounded up by at most 25 %."""
+    """Return a 6-bit code for a record length, which rounds it up by at most 25 %."""
     units = length // _ALIGNMENT
     exponent = units.bit_length() - 1
     step = exponent - 2
@@ -73,7 +77,7 @@ def length_bound(code: int) -> int:
 
 
 def pack_cell(state: int, location: Location) -> int:
-    """Return the cell of a record at `location`; `state` is a State, or `TENTATIVE`."""
+    """Return the cell for a record at `location`. `state` is a `State` or `TENTATIVE`."""
     assert 0 < location.serial <= SERIAL_MAX
     assert location.position < FILE_BYTES_MAX
     return (
@@ -85,7 +89,7 @@ def pack_cell(state: int, location: Location) -> int:
 
 
 def cell_location(cell: int) -> Location:
-    """Return the place in a cell; its length is an upper bound."""
+    """Return the journal location in a cell. Its length is an upper bound."""
     return Location(
         cell >> SERIAL_AT,
         (cell >> _POSITION_AT & _POSITION_MASK) * _ALIGNMENT,
@@ -94,25 +98,26 @@ def cell_location(cell: int) -> Location:
 
 
 def cell_length(cell: int) -> int:
-    """Return the upper bound of the record's length."""
+    """Return an upper bound on the length of a cell's record."""
     return length_bound(cell >> _LENGTH_AT & _LENGTH_MASK)
 
 
 def cell_limit(cell: int, length: int) -> int:
-    """Return a number above the cells of the records that begin within so many bytes behind.
+    """Return an exclusive upper bound on cells whose records start within `length` bytes.
 
-    Of one journal file, cells rise with the positions in it.
+    The bytes count from `cell`'s record, and end with its journal file. Within one file, cells
+    increase with the position.
     """
     reach = cell + (length // _ALIGNMENT << _POSITION_AT)
     return min(reach, (cell >> SERIAL_AT) + 1 << SERIAL_AT)
 
 
 _Block = tuple[int, int, "array[int]"]
-"""(first, step, cells): cell i is of the offset `first + i * step` of the block."""
+"""(first, step, cells): cell i belongs to the block-relative offset `first + i * step`."""
 
 
 class OffsetIndex:
-    """Offset -> cell, and how many cells point into each journal file."""
+    """Maps offsets to cells, and counts the cells that point into each journal file."""
 
     def __init__(self) -> None:
         self._blocks: dict[int, _Block] = {}
@@ -120,31 +125,31 @@ class OffsetIndex:
         self._step = 1
         self.live: Counter[int] = Counter()
         self.emptied: set[int] = set()
-        """Serials of files whose count in `live` fell to 0 since this was last emptied."""
+        """Serials of the files whose count in `live` fell to 0 since the last `take_emptied`."""
         self.end = Offset(0)
-        """1 + the highest offset that ever had a cell."""
+        """One more than the highest offset that ever had a cell."""
 
     def expect_step(self, step: int) -> None:
-        """Make new blocks for every `step`-th offset, from the first one set in each.
+        """Give new blocks a cell for every `step`-th offset, aligned with the first one set.
 
-        Only a hint: a block that gets any other offset becomes one of all its offsets.
+        This is only a hint: setting any other offset widens the block to one cell per offset.
         """
         self._step = max(1, min(step, INDEX_BLOCK_OFFSETS))
 
     def get(self, offset: int) -> int:
-        """Return the cell of `offset`; 0 if there is none."""
+        """Return the cell of `offset`, or 0 if there is none."""
         block = self._blocks.get(offset >> _BLOCK_BITS)
         if block is None:
             return 0
         first, step, cells = block
         if step == 1:
             return cells[offset & _BLOCK_MASK]
-        # What lies before `first` lies less than a step before it, so it leaves a rest.
+        # An offset before `first` is less than a step before it, so it leaves a remainder.
         at, rest = divmod((offset & _BLOCK_MASK) - first, step)
         return 0 if rest else cells[at]
 
     def set(self, offset: int, cell: int) -> int:
-        """Replace the cell of `offset` (0: forget it); returns what was there."""
+        """Set the cell of `offset` (0 removes it), and return the previous cell."""
         number, within = offset >> _BLOCK_BITS, offset & _BLOCK_MASK
         block = self._blocks.get(number)
         if block is None:
@@ -174,22 +179,22 @@ class OffsetIndex:
         return Offset(next(others, end))
 
     def live_in(self, serial: int) -> int:
-        """Return how many cells point into a journal file."""
+        """Return the number of cells that point into a journal file."""
         return self.live[serial]
 
     def take_emptied(self) -> list[int]:
-        """Return the files into which the last cell has ceased to point since the last call."""
+        """Return the serials of the files that lost their last cell since the last call."""
         emptied = sorted(self.emptied)
         self.emptied.clear()
         return emptied
 
     def load(self, serial: int, offsets: array[int], cells: array[int]) -> None:
-        """Set many cells, none of them 0, all of one journal file; quick if they ascend evenly."""
+        """Set many non-zero cells of one journal file. Evenly spaced offsets load fastest."""
         start, count = 0, len(offsets)
         while start < count:
             number = offsets[start] >> _BLOCK_BITS
             end = bisect_left(offsets, (number + 1) << _BLOCK_BITS, start)
-            # Only ascending offsets are cut right; any others are taken one by one.
+            # Bisection is correct only for ascending offsets; others are set one by one.
             end = max(end, start + 1)
             part = offsets[start:end]
             if not self._load_evenly(serial, part, cells[start:end]):
@@ -201,7 +206,7 @@ class OffsetIndex:
             start = end
 
     def _load_evenly(self, serial: int, offsets: array[int], cells: array[int]) -> bool:
-        """Set the cells of evenly spaced, new offsets of one block; False: nothing was done."""
+        """Set the cells of evenly spaced, unset offsets in one block, or return False."""
         count = len(offsets)
         low, high = offsets[0], offsets[-1]
         spacing = (high - low) // (count - 1) if count > 1 else self._step
@@ -225,11 +230,11 @@ class OffsetIndex:
         return True
 
     def numbers(self) -> list[int]:
-        """Return the number of each block, ascending, for `block`."""
+        """Return the numbers of all blocks in ascending order, for use with `block`."""
         return self._numbers.copy()
 
     def block(self, number: int) -> tuple[range, array[int]] | None:
-        """Return the offsets of a block and their cells, None if there is none (any more)."""
+        """Return a block's offsets and their cells, or None if the block does not exist."""
         block = self._blocks.get(number)
         if block is None:
             return None
@@ -238,7 +243,7 @@ class OffsetIndex:
         return range(start + first, start + INDEX_BLOCK_OFFSETS, step), cells
 
     def items(self, start: Offset) -> Iterator[tuple[Offset, int]]:
-        """Return (offset, cell) of each offset from `start` on that has a cell, ascending."""
+        """Yield (offset, cell) for each offset from `start` on that has a cell, in order."""
         for number in self._numbers[bisect_left(self._numbers, start >> _BLOCK_BITS) :]:
             offsets, cells = self.block(number) or (range(0), array("Q"))
             for offset, cell in zip(offsets, cells, strict=True):
@@ -246,7 +251,7 @@ class OffsetIndex:
                     yield Offset(offset), cell
 
     def without_cell(self, offsets: range) -> Iterator[Offset]:
-        """Return which of the offsets have no cell; quick where all of them have one."""
+        """Yield those of `offsets` that have no cell. This is fast if all have one."""
         at = offsets.start
         while at < offsets.stop:
             number = at >> _BLOCK_BITS
@@ -271,7 +276,7 @@ class OffsetIndex:
             yield from (Offset(o) for o, c in zip(part, held, strict=True) if not c)
 
     def drop_below(self, mark: Offset, blocks_max: int) -> bool:
-        """Forget cells below `mark`, of at most so many blocks; tells whether all are done."""
+        """Drop up to `blocks_max` blocks of cells below `mark`; return True if none remain."""
         number, rest = mark >> _BLOCK_BITS, mark & _BLOCK_MASK
         below = bisect_left(self._numbers, number)
         dropped = self._numbers[:blocks_max] if below > blocks_max else self._numbers[:below]
@@ -297,7 +302,7 @@ class OffsetIndex:
             self.emptied.add(serial)
 
     def _add_block(self, number: int, within: int, step: int) -> _Block:
-        """Add a block for every `step`-th offset of it, `within` being one of them."""
+        """Add a block with a cell for every `step`-th offset, including the offset `within`."""
         first = within % step
         cells = array("Q", bytes(8 * -(-(INDEX_BLOCK_OFFSETS - first) // step)))
         block = self._blocks[number] = (first, step, cells)
@@ -308,7 +313,7 @@ class OffsetIndex:
         return block
 
     def _widen(self, number: int) -> array[int]:
-        """Give every offset of a block a cell; returns all of them."""
+        """Widen a block to one cell per offset, and return its new cells."""
         first, step, cells = self._blocks[number]
         wide = array("Q", bytes(8 * INDEX_BLOCK_OFFSETS))
         wide[first::step] = cells
@@ -317,9 +322,10 @@ class OffsetIndex:
 
 
 def min_entry_bytes(index: OffsetIndex, offsets: range) -> int:
-    """Return a lower bound of the bytes of the entries at `offsets`, within the block of the first.
+    """Return a lower bound on the total size of the entries at `offsets`.
 
-    A cell tells only that its record is too long for the next lower code.
+    Only the block of the first offset is counted. A cell shows only that its record is longer than
+    the next lower length code allows.
     """
     held, cells = index.block(offsets.start >> _BLOCK_BITS) or (range(0), array("Q"))
     low, high = bisect_left(held, offsets.start), bisect_left(held, offsets.stop)
@@ -334,11 +340,11 @@ def min_entry_bytes(index: OffsetIndex, offsets: range) -> int:
     )
 
 
-# What entries are known by.
+# Entry identity.
 
 
 class EntryName(NamedTuple):
-    """What an entry is known by: same id and same digest means same entry."""
+    """The identity of an entry. Two entries are the same if their ids and digests are equal."""
 
     entry_id: EntryId
     digest: Digest
@@ -346,23 +352,23 @@ class EntryName(NamedTuple):
 
 
 class StoredEntry(NamedTuple):
-    """An entry and its name."""
+    """An entry's bytes together with its name."""
 
     name: EntryName
     entry: bytes
 
 
 JUNK_NAME = EntryName(JUNK_ID, Digest(0), 0)
-"""The name of junk; also stands where there is none."""
+"""The name of junk, also used as a placeholder for an unknown name."""
 
 
 def entry_digest(entry: bytes) -> Digest:
-    """Return what tells an entry's bytes from any other's."""
+    """Return the 64-bit digest of an entry's bytes."""
     return Digest(xxh3_64_intdigest(entry))
 
 
 def held_digest(offset: Offset, entry_id: EntryId) -> int:
-    """Return what one held offset adds (by xor) to the digest of its block."""
+    """Return the value that a held offset contributes, by XOR, to its block's digest."""
     return xxh3_64_intdigest(offset.to_bytes(8, "big") + entry_id)
 
 
@@ -384,7 +390,7 @@ assert sys.byteorder == "little", "index files hold arrays as they lie in memory
 
 
 class JunkRun(Struct, frozen=True):
-    """Every `step`-th offset of `[start, end)`, from `start`, is junk by one record at `cell`."""
+    """A junk record at `cell` that covers every `step`-th offset of `[start, end)`."""
 
     start: int
     end: int
@@ -393,10 +399,10 @@ class JunkRun(Struct, frozen=True):
 
 
 class FileIndex(Struct):
-    """What one journal file holds.
+    """The contents of an index file: the live records of one journal file.
 
-    `offsets` ascend. `names` has those of the entries at and above `closed_until`, which others
-    may ask for, and of every damaged offset (`JUNK_NAME` where it cannot be told).
+    `offsets` is ascending. `names` covers the entries at and above `closed_until`, which other
+    processes may ask about, and every damaged offset (with `JUNK_NAME` if the name is unknown).
     """
 
     serial: int
@@ -408,12 +414,12 @@ class FileIndex(Struct):
 
 
 def index_name(serial: int) -> str:
-    """Return the name of the index file of a journal file."""
+    """Return the file name of the index of the journal file `serial`."""
     return f"{_PREFIX}{serial:016x}"
 
 
 def index_serial(name: str) -> int | None:
-    """Return the serial in an index file's name, None for any other name."""
+    """Return the serial in an index file's name, or None for any other name."""
     digits = name.removeprefix(_PREFIX)
     if digits == name or len(digits) != 16 or set(digits) - set("0123456789abcdef"):
         return None
@@ -421,7 +427,7 @@ def index_serial(name: str) -> int | None:
 
 
 def encode_index(index: FileIndex, unit: UnitId, incarnation: Incarnation) -> bytes:
-    """Return the bytes of an index file."""
+    """Encode an index file."""
     header = _HEADER.pack(
         _MAGIC,
         _VERSION,
@@ -450,7 +456,7 @@ def encode_index(index: FileIndex, unit: UnitId, incarnation: Incarnation) -> by
 
 
 def is_intact(data: bytes) -> bool:
-    """Tell whether an index file is as somebody wrote it."""
+    """Return True if an index file has the right magic number and digest."""
     if len(data) < _HEADER.size + _DIGEST.size or not data.startswith(_MAGIC):
         return False
     body = memoryview(data)[: -_DIGEST.size]
@@ -458,7 +464,7 @@ def is_intact(data: bytes) -> bool:
 
 
 def is_valid_index(data: bytes, serial: int, unit: UnitId, incarnation: Incarnation) -> bool:
-    """Tell whether an index file is whole, and of this journal file and writer."""
+    """Return True if an index file is intact and has this version, serial and writer."""
     if not is_intact(data):
         return False
     _, version, _, owner, writer, file_serial, _, _, _ = _HEADER.unpack_from(data)
@@ -468,7 +474,7 @@ def is_valid_index(data: bytes, serial: int, unit: UnitId, incarnation: Incarnat
 def decode_index(
     data: bytes, serial: int, unit: UnitId, incarnation: Incarnation
 ) -> FileIndex | None:
-    """Return what an index file says; None if it cannot be used for any reason."""
+    """Decode an index file, or return None if it is unusable for any reason."""
     if not is_valid_index(data, serial, unit, incarnation):
         return None
     _, _, name_count, *_, closed, count, runs = _HEADER.unpack_from(data)

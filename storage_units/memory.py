@@ -17,23 +17,23 @@ from corfu.types import Address, EntryId, Epoch, Offset, Range, RequestId
 from .index import EntryName, OffsetIndex, StoredEntry
 
 _CACHED_OVERHEAD_BYTES = 400
-"""What one entry in the cache costs beside its bytes: objects and dictionary slots."""
+"""Memory overhead of one cached entry, for its objects and dictionary slots."""
 
 
 class Memory:
-    """Recent entries, bounded in bytes; all names at and above closed_until, some below.
+    """Cache of recent entries, bounded in bytes, and of entry names (id, digest, length).
 
-    An entry whose record is not committed stays, whatever the bound says: it can be read from
-    nowhere else.
+    It keeps all names at and above `closed_until`, and a bounded number below. An uncommitted entry
+    is never evicted, even above the limit, because it cannot be read from disk yet.
     """
 
     def __init__(
         self, names: dict[Offset, EntryName], *, cache_bytes_max: int, names_loaded_max: int
     ) -> None:
         self.uncommitted_bytes = 0
-        """Entries that wait for their commit."""
+        """Total size of the entries that are waiting for their commit."""
         self._names = names
-        # Ordered: the oldest key of a plain dict is found behind all that were deleted before it.
+        # Not a plain dict: finding its oldest key would scan all slots deleted before it.
         self._loaded: OrderedDict[Offset, EntryName] = OrderedDict()
         self._loaded_max = names_loaded_max
         self._cache: OrderedDict[Offset, StoredEntry] = OrderedDict()
@@ -43,16 +43,16 @@ class Memory:
         self._commits: deque[tuple[int, Offset, int]] = deque()
 
     def put(self, offset: Offset, held: StoredEntry, commit: int, *, closed: bool) -> None:
-        """Take an entry that goes to disk with the commit after number `commit`.
+        """Add an entry that will be written to disk by the next commit.
 
         Args:
-            offset: Its place.
-            held: The entry.
-            commit: How many commits were begun before.
-            closed: It lies below closed_until: its name need not stay.
+            offset: The entry's offset.
+            stored: The entry and its name.
+            commit: The number of commits begun so far.
+            closed: True if the offset is below `closed_until`, so that its name need not be kept.
         """
         size = len(held.entry)
-        # In a rebuild an entry takes the place of another one, whose name must not come back.
+        # A rebuild may replace an entry, and the old name must not reappear.
         self._loaded.pop(offset, None)
         if not closed:
             self._names[offset] = held.name
@@ -68,11 +68,11 @@ class Memory:
             self._evict()
 
     def committed(self, done: int) -> None:
-        """Note that so many commits are durable."""
+        """Record that the first `done` commits are durable."""
         commits = self._commits
         while commits and commits[0][0] < done:
             commit, offset, size = commits.popleft()
-            # Another entry may have taken its place, and wait for a later commit.
+            # The entry may have been replaced by one that waits for a later commit.
             if self._pending.get(offset) == commit:
                 del self._pending[offset]
             self.uncommitted_bytes -= size
@@ -80,38 +80,38 @@ class Memory:
             self._evict()
 
     def pending(self, offset: Offset) -> bool:
-        """Tell whether the entry here waits for its commit."""
+        """Return True if the entry at `offset` is waiting for its commit."""
         return offset in self._pending
 
     def entry(self, offset: Offset) -> StoredEntry | None:
-        """Return the entry if it is here."""
+        """Return the entry at `offset`, if it is cached."""
         return self._cache.get(offset)
 
     def length(self, offset: Offset) -> int | None:
-        """Return the length of the entry if it is here."""
+        """Return the length of the entry at `offset`, if it is cached."""
         held = self._cache.get(offset)
         return None if held is None else held.name.length
 
     def name(self, offset: Offset) -> EntryName | None:
-        """Return the name of the entry if it is here."""
+        """Return the name of the entry at `offset`, if it is known."""
         name = self._names.get(offset)
         if name is None and (held := self._cache.get(offset)) is not None:
             return held.name
         return name or self._loaded.get(offset)
 
     def remember(self, offset: Offset, name: EntryName) -> None:
-        """Keep the name of an old entry for a while; the oldest of them gives way."""
+        """Cache a name that was loaded from disk, evicting the oldest such name if necessary."""
         self._loaded[offset] = name
         if len(self._loaded) > self._loaded_max:
             self._loaded.popitem(last=False)
 
     def forget_name(self, offset: Offset) -> None:
-        """Drop the name of an entry that turned out to be damaged."""
+        """Drop the name of an entry that was found to be damaged."""
         self._names.pop(offset, None)
         self._loaded.pop(offset, None)
 
     def closed(self, start: Offset, end: Offset) -> None:
-        """Drop the names in `[start, end)`: closed_until has risen from `start` to `end`."""
+        """Drop the names in `[start, end)`, after `closed_until` rose from `start` to `end`."""
         if end - start > len(self._names):
             self._names = {known: self._names[known] for known in self._names if known >= end}
         else:
@@ -148,12 +148,12 @@ def _cached_bytes(held: StoredEntry) -> int:
 
 
 class ConfirmTo(Struct, frozen=True):
-    """Whom to tell when an entry is no longer tentative.
+    """The recipient of the confirmation for a tentative entry.
 
     Attributes:
-        request: That brought it.
-        client: Who asked.
-        next: The next unit of the chain, which is told; None: the client is.
+        request: Id of the request that carried the entry.
+        client: Address of the client that sent the request.
+        next: The next unit of the chain, which gets a notice. If None, the client gets Written.
     """
 
     request: RequestId
@@ -162,16 +162,16 @@ class ConfirmTo(Struct, frozen=True):
 
 
 class TentativeEntry(Struct):
-    """One of them.
+    """A stored entry that is not known to be durable upstream.
 
     Attributes:
-        name: Which entry.
-        epoch: That stored it.
-        serial: The journal file that its record lies in.
-        commit: The record is durable once more commits than this are done.
-        confirm_to: Of the last Forward that brought it; None after a seal or a restart.
-        offered: Only its client has brought it: the unit above has not said a word of it, and may
-            have something else.
+        name: The entry's id, digest and length.
+        epoch: The epoch in which it was stored.
+        serial: The journal file that contains its record.
+        commit: The record is durable once more than this many commits have completed.
+        confirm_to: The recipient given by its latest Forward; None after a seal or a restart.
+        offered: True if it came only from its client. The upstream unit has not forwarded it, and
+            may have a different value.
     """
 
     name: EntryName
@@ -183,74 +183,75 @@ class TentativeEntry(Struct):
 
 
 class Tentatives:
-    """The book of them, and of those that are none any more but whose journal still says so."""
+    """Table of tentative entries, and of confirmations that are not yet journalled."""
 
     def __init__(self, recovered: dict[Offset, TentativeEntry]) -> None:
         self.entries = recovered
         self._serials = Counter(entry.serial for entry in recovered.values())
         self._confirmed: set[Offset] = set()
         self.flushed_commit = -1
-        """The commit that the last confirmations went with."""
+        """The commit with which confirmations were last journalled."""
 
     def __contains__(self, offset: Offset) -> bool:
         return offset in self.entries
 
     def get(self, offset: Offset) -> TentativeEntry | None:
-        """Return what is tentative at an offset."""
+        """Return the tentative entry at `offset`, if there is one."""
         return self.entries.get(offset)
 
     def has_entries_in(self, serial: int) -> bool:
-        """Tell whether a journal file holds the record of one of them."""
+        """Return True if a journal file contains the record of a tentative entry."""
         return self._serials[serial] > 0
 
     def add(self, offset: Offset, entry: TentativeEntry) -> None:
-        """Take one."""
+        """Add a tentative entry at an offset that has none."""
         assert offset not in self.entries
         self.entries[offset] = entry
         self._serials[entry.serial] += 1
 
     def wait(self, offset: Offset, confirm_to: ConfirmTo) -> None:
-        """Note whom to tell of one that the unit above has forwarded, again or for the first time.
+        """Set the recipient for an entry that the upstream unit has forwarded.
 
-        Whoever waited before has asked again, or is gone.
+        The entry no longer counts as offered. Any previous recipient has either retransmitted or
+        gone away.
         """
         entry = self.entries[offset]
         entry.confirm_to, entry.offered = confirm_to, False
 
     def drop(self, offset: Offset) -> TentativeEntry | None:
-        """Forget one, if there is one: another value took its place, or it is not asked for."""
+        """Remove and return the entry at `offset`, if any, when it is replaced or obsolete."""
         entry = self.entries.pop(offset, None)
         if entry is not None:
             self._serials[entry.serial] -= 1
         return entry
 
     def confirm(self, offset: Offset) -> TentativeEntry:
-        """Take one out that is durable above; the journal has yet to say so."""
+        """Remove and return an entry that is durable upstream; queue it for journalling."""
         entry = self.drop(offset)
         assert entry is not None
         self._confirmed.add(offset)
         return entry
 
     def offsets(self) -> list[Offset]:
-        """Return the offsets of all of them, ascending."""
+        """Return the offsets of all tentative entries, in ascending order."""
         return sorted(self.entries)
 
     def in_range(self, start: Offset, end: Offset) -> list[Offset]:
-        """Return those in `[start, end)`, ascending."""
+        """Return the tentative offsets in `[start, end)`, in ascending order."""
         return sorted(offset for offset in self.entries if start <= offset < end)
 
     def end_waiting(self) -> None:
-        """Forget whom to tell: an epoch ends. The entries stay."""
+        """Clear all recipients at the end of an epoch. The entries stay tentative."""
         for entry in self.entries.values():
             entry.confirm_to = None
 
     @property
     def unjournalled(self) -> bool:
-        """Some are confirmed, and the journal does not say so."""
+        """True if some confirmations are not yet in the journal."""
         return bool(self._confirmed)
 
     def take_confirmed(self, runs_max: int) -> list[tuple[Range, int]]:
-        """Take out up to so many (range, step) of what the journal has yet to say."""
+        """Remove and return up to `runs_max` (range, step) pairs of confirmations to journal."""
         found = list(islice(_runs(sorted(self._confirmed)), runs_max))
         for run, step in found:
             self._confirmed.difference_update(range(run.start, run.end, step))
@@ -258,7 +259,7 @@ class Tentatives:
 
 
 def _runs(offsets: list[Offset]) -> Iterable[tuple[Range, int]]:
-    """Join ascending offsets into ranges with a step; each stands for exactly its members."""
+    """Merge ascending offsets into (range, step) pairs that cover exactly those offsets."""
     at = 0
     while at < len(offsets):
         last = at
@@ -272,30 +273,30 @@ def _runs(offsets: list[Offset]) -> Iterable[tuple[Range, int]]:
 # Notices that came before their entries.
 
 _EARLY_NOTICES_MAX = 4096
-"""So many are kept; the oldest gives way."""
+"""Maximum number of early notices; the oldest is evicted first."""
 
 
 class EarlyNotices:
-    """Which entries are durable above, though they have yet to arrive."""
+    """Durability notices that arrived before their entries."""
 
     def __init__(self) -> None:
         self._notices: OrderedDict[Offset, EntryId] = OrderedDict()
 
     def put(self, offset: Offset, entry_id: EntryId) -> None:
-        """Note that the entry of this id at an offset is durable above."""
+        """Record that the entry with this id at `offset` is durable upstream."""
         self._notices[offset] = entry_id
         if len(self._notices) > _EARLY_NOTICES_MAX:
             self._notices.popitem(last=False)
 
     def take(self, offset: Offset, entry_id: EntryId) -> bool:
-        """Tell, once, whether the notice of an entry came before it."""
+        """Remove the notice for this entry, and return True if there was one."""
         if self._notices.get(offset) != entry_id:
             return False
         del self._notices[offset]
         return True
 
     def clear(self) -> None:
-        """Forget all of them."""
+        """Remove all notices."""
         self._notices.clear()
 
 
@@ -303,9 +304,10 @@ class EarlyNotices:
 
 
 class Confirmation(NamedTuple):
-    """That an entry is durable at a unit and at all above it.
+    """A pending message that reports an entry as durable at this unit and all upstream units.
 
-    `request`: of the client that is told, by the tail unit; None: the next unit is told.
+    If `request` is set, it is the tail unit's Written reply to that request. Otherwise it is a
+    notice to the next unit.
     """
 
     to: Address
@@ -316,17 +318,17 @@ class Confirmation(NamedTuple):
 
 
 class Confirmations:
-    """What waits to be said, by the commit that it waits for."""
+    """Pending confirmations, grouped by the commit that they wait for."""
 
     def __init__(self) -> None:
         self.waiting: dict[int, list[Confirmation]] = {}
 
     def put(self, commit: int, confirmation: Confirmation) -> None:
-        """Owe something until more commits than `commit` are done."""
+        """Queue a confirmation until more than `commit` commits have completed."""
         self.waiting.setdefault(commit, []).append(confirmation)
 
     def take(self, done: int) -> list[Confirmation]:
-        """Take out what waits for commits that are done, in their order."""
+        """Remove and return the confirmations of the first `done` commits, in commit order."""
         if not self.waiting:
             return []
         due = sorted(commit for commit in self.waiting if commit < done)
@@ -337,9 +339,9 @@ class Confirmations:
 
 
 class ParkedRead(NamedTuple):
-    """One of them, who asked, and until when it waits.
+    """A waiting Read, with its sender and expiry time.
 
-    `answered`: a part of its answer has left, and it is held for what comes next.
+    `answered` is True if part of the reply has been sent, and the Read waits for further values.
     """
 
     message: Read
@@ -421,7 +423,7 @@ class ParkedReads:
         return None
 
     def sleep(self) -> None:
-        """Let the Read that was woken first continue to wait."""
+        """Put the Read that was woken first back to sleep."""
         if self._woken:
             self._woken.popitem(last=False)
 
@@ -432,13 +434,13 @@ class ParkedReads:
 # share a key if the entry may be of one of the reader's streams.
 
 _UNKNOWN_STREAMS = 2**32
-"""Entries that do not tell their streams."""
+"""Key of the entries whose header does not list their streams."""
 
 _ANY_STREAM = _UNKNOWN_STREAMS + 1
-"""All entries of streams."""
+"""Key of all entries that contain stream records."""
 
 _EVICT_DIVISOR = 64
-"""When there are too many, one in so many is forgotten."""
+"""When the index is full, the number of entries to evict is their count divided by this."""
 
 
 def _reader_keys(only: Filter) -> tuple[int, ...]:
@@ -446,14 +448,16 @@ def _reader_keys(only: Filter) -> tuple[int, ...]:
 
 
 class RecentStreams:
-    """Finds what a filter passes, and whom an entry concerns, without a look at the others.
+    """Index of recent entries and waiting readers by stream.
 
-    It knows what was stored, not what became of it: an entry may be tentative, damaged or gone.
+    It finds the entries that match a filter, and the readers that an entry should wake, without
+    scanning the others. It is not updated after an entry is stored, so an indexed entry may be
+    tentative, damaged or deleted.
     """
 
     def __init__(self, start: Offset, keys_max: int) -> None:
         self.start = start
-        """It knows every entry of a stream at or above this offset."""
+        """Every stream entry at or above this offset is indexed."""
         self._room = keys_max
         self._entries: dict[Offset, tuple[tuple[int, ...], int]] = {}
         self._offsets: dict[int, list[Offset]] = {}
@@ -463,11 +467,11 @@ class RecentStreams:
         self._woken: set[RequestId] = set()
 
     def put(self, offset: Offset, entry: bytes) -> None:
-        """Note an entry that is being stored; those at the lowest offsets give way."""
+        """Index an entry that is being stored, evicting the lowest offsets if necessary."""
         streams, slots, _ = streams_in(entry)
         if not slots or offset < self.start:
             return
-        # One that takes another's place is found as both: too much does no harm.
+        # A replacement entry keeps the old entry's keys too; false positives are harmless.
         keys, before = self._entries.get(offset, ((), 0))
         more = [key for key in (*(streams or (_UNKNOWN_STREAMS,)), _ANY_STREAM) if key not in keys]
         self._entries[offset] = (*keys, *more), slots | before
@@ -478,7 +482,7 @@ class RecentStreams:
             self._evict_oldest()
 
     def matching(self, only: Filter, start: Offset, end: Offset, most: int) -> list[Offset]:
-        """Return the first `most` offsets in `[start, end)` whose entries pass a filter."""
+        """Return the first `most` offsets in `[start, end)` whose entries match a filter."""
         found: set[Offset] = set()
         for key in _reader_keys(only):
             passing = (
@@ -488,7 +492,7 @@ class RecentStreams:
         return sorted(found)[:most]
 
     def watch(self, request: RequestId, only: Filter, offset: Offset | None) -> None:
-        """Have a request woken by entries that pass a filter, and by any value at `offset`."""
+        """Register a request to be woken by matching entries, and by any value at `offset`."""
         self.unwatch(request)
         self._watches[request] = only, offset
         for key in _reader_keys(only):
@@ -497,11 +501,11 @@ class RecentStreams:
             insort(self._by_offset, (offset, request))
 
     def filter_of(self, request: RequestId) -> Filter:
-        """Return what a request that is here waits for."""
+        """Return the filter of a registered request."""
         return self._watches[request][0]
 
     def unwatch(self, request: RequestId) -> None:
-        """Forget a request, if it is here."""
+        """Unregister a request, if it is registered."""
         if request not in self._watches:
             return
         only, offset = self._watches.pop(request)
@@ -514,7 +518,7 @@ class RecentStreams:
             del self._by_offset[bisect_left(self._by_offset, (offset, request))]
 
     def wake(self, start: Offset, end: Offset) -> None:
-        """Wake the requests that values in `[start, end)` concern."""
+        """Wake the requests that are waiting for the new values in `[start, end)`."""
         first, last = (bisect_left(self._by_offset, (edge,)) for edge in (start, end))
         self._woken.update(request for _, request in self._by_offset[first:last])
         for offset in self._offsets_of(_ANY_STREAM, start, end):
@@ -524,7 +528,7 @@ class RecentStreams:
                 self._woken.update(request for request in readers if readers[request] & slots)
 
     def take_woken(self) -> list[RequestId]:
-        """Return the requests that were woken since the last call, ascending."""
+        """Return the requests that were woken since the last call, in ascending order."""
         woken, self._woken = self._woken, set()
         return sorted(woken)
 

@@ -1,7 +1,8 @@
-"""The write-once store of one unit: what it holds at each offset, and where.
+"""The write-once store of a unit: the value at each offset, and its place in the journal.
 
-Decides nothing about epochs, roles or chains. Memory runs ahead of the disk: what `put_*` notes is
-durable only with a later commit of the journal, and the driver holds every reply until then.
+The store makes no decisions about epochs, roles or chains. Its state in memory is ahead of the
+disk: a `put_*` becomes durable only with a later journal commit, and the driver delays replies
+until then.
 """
 
 from __future__ import annotations
@@ -51,22 +52,25 @@ from .records import (
 from .state import UnitState
 
 _RECLAIM_BLOCKS = 8
-"""Index blocks dropped in one step after a trim: about 6 ms of work in Python."""
+"""Index blocks dropped per step after a trim: about 6 ms of work in Python."""
 
 _CLOSED_EVERY = 4096
-"""closed_until is journalled each time it has risen by so much, along with other records."""
+"""`closed_until` is journalled, along with other records, whenever it has risen by this much."""
 
 _CONFIRMED_RUNS_MAX = 32
-"""Most records of confirmations that go with one commit; one is usual."""
+"""Maximum number of confirmation records per commit; usually there is one."""
 
 _STREAM_KEYS_MAX = 1 << 17
-"""Bounds `RecentStreams`: 65,536 entries of one stream each, fewer that have several."""
+"""Size limit of `RecentStreams`: 65,536 entries with one stream each, or fewer with several."""
 
 _STATES = (State.EMPTY, State.DATA, State.JUNK, State.TRIMMED, State.DAMAGED, State.LOST)
 
 
 class Store:
-    """What a unit holds. Single-threaded; made by recovery."""
+    """The values of a unit, with their journal, index and cache.
+
+    Recovery creates the store. It is not thread-safe.
+    """
 
     def __init__(
         self,
@@ -104,39 +108,39 @@ class Store:
             indexed=indexed,
         )
         self.appended = False
-        """Something was appended since this was last set to False."""
+        """True if a record was appended since the owner last reset this flag."""
         self.fresh: list[Range] = []
-        """What was put since this was last emptied, for those who wait for values."""
+        """Ranges stored since the owner last cleared this list, used to wake parked reads."""
         self.other_commit = -1
-        """The commit that the last record went with that was no entry."""
+        """Commit number of the latest junk, seal, trim or other control record."""
         self._closed_recorded = unit_state.closed_until
         self._reclaiming = False
 
-    # What is held.
+    # Queries.
 
     def state(self, offset: Offset) -> State:
-        """Return what the unit says of an offset that it is not the head for."""
+        """Return the state of an offset for which this unit is not the head."""
         unit_state = self.unit_state
         if offset < unit_state.trim_mark:
             return State.TRIMMED
         if unit_state.lost and unit_state.is_lost(offset):
             return State.LOST
         cell = self.index.get(offset)
-        # Rule `tentative-hidden`: the offset is as EMPTY as without them.
+        # Rule `tentative-hidden`: a tentative entry is treated as if it were absent.
         if cell and cell & STATE_MASK != TENTATIVE:
             return _STATES[cell & STATE_MASK]
-        # Rule `no-empty-below-closed`: every offset there is decided on the whole chain, so a
-        # record that is not here was here and is gone.
+        # Rule `no-empty-below-closed`: closed offsets are decided on the whole chain, so a missing
+        # record was stored here once and has been lost.
         if offset < unit_state.closed_until or offset in self.damage.offsets:
             return State.DAMAGED
         return State.EMPTY
 
     def state_at_head(self, offset: Offset) -> State:
-        """Return what the unit says of an offset that it is the head for.
+        """Return the state of an offset for which this unit is the head.
 
-        Rule `bad-never-empty`: a head's EMPTY is acted upon (it is filled with junk), so where an
-        acknowledged record may have stood it must not say so. If its offset cannot be told it may
-        be any, but not one of a newer epoch.
+        Rule `bad-never-empty`: an offset that is EMPTY at the head gets filled with junk, so the
+        head must not report EMPTY where an acknowledged record may have been. An unidentified
+        damaged record may belong to any offset, except those of a newer epoch.
         """
         state = self.state(offset)
         if state is State.EMPTY and self.damage.may_be_at(offset):
@@ -144,39 +148,40 @@ class Store:
         return state
 
     def entry_name(self, offset: Offset) -> EntryName | None:
-        """Return the name of what is held or was damaged here; None if it must be read first.
+        """Return the id, digest and length of the entry at an offset.
 
-        Names of entries at and above closed_until are always known.
+        The result is `JUNK_NAME` if the offset has no intact, confirmed entry, and None if the
+        entry must first be read from disk. That never happens at or above `closed_until`.
         """
         if self.index.get(offset) & STATE_MASK != State.DATA:
             return JUNK_NAME
         return self.memory.name(offset)
 
     def damaged_name(self, offset: Offset) -> EntryName | None:
-        """Return the name of a damaged or doubtful record; None if it cannot be named."""
+        """Return the name of a damaged or doubtful entry, or None if it is unknown."""
         return self.damage.offsets.get(offset)
 
     def length_bound(self, offset: Offset) -> int:
-        """Return at least the length of the entry held at `offset`."""
+        """Return an upper bound on the length of the entry at `offset`."""
         length = self.memory.length(offset)
         return cell_length(self.index.get(offset)) if length is None else length
 
     def durable(self, offset: Offset) -> bool:
-        """Tell whether the value here, and all that is not an entry, is durable."""
+        """Return True if the value at `offset` and all control records are durable."""
         return self.others_durable and not self.memory.pending(offset)
 
     @property
     def others_durable(self) -> bool:
-        """Junk, seals, marks: nothing of the kind waits for a commit."""
+        """True if no junk, seal, trim or other control record is waiting for a commit."""
         return self.other_commit < self.journal.commits_done
 
     @property
     def local_tail(self) -> Offset:
-        """1 + the highest offset held, at least the trim mark."""
+        """One more than the highest stored offset, but at least the trim mark."""
         return max(self.index.end, self.unit_state.trim_mark)
 
     def horizon(self, *, is_head: bool) -> Offset:
-        """Return above which offset nothing is held, or in doubt: all is EMPTY there."""
+        """Return the offset from which everything is EMPTY: not stored, lost or in doubt."""
         unit_state, damage = self.unit_state, self.damage
         horizon = max(self.local_tail, unit_state.closed_until)
         if unit_state.lost:
@@ -188,49 +193,53 @@ class Store:
         return Offset(horizon)
 
     def has_room(self, body_bytes: int, *, reserve: bool) -> bool:
-        """Tell whether a record with such a body fits; `reserve`: it may use the last file."""
+        """Return True if a record with a body of this size fits on the disk.
+
+        With `reserve`, the record may use the last journal file.
+        """
         return self.journal.fits(record_bytes(body_bytes), reserve=reserve)
 
     def has_completion_room(self, body_bytes: int) -> bool:
-        """Tell whether a value fits that the head holds already; it may use some of the reserve.
+        """Return True if a value that the head has already accepted fits on the disk.
 
-        Heads stop taking entries one file early; if later units stopped at the same mark, what a
-        head took last would stay half written, and every reader would stop there.
+        Such a value may use part of the reserve. Heads stop accepting entries one file early. If
+        downstream units stopped at the same point, the head's last entries would stay partly
+        written and block every reader.
         """
         needed = record_bytes(body_bytes)
         keep_free = 3 * self.journal.record_bytes_max() // 4
         return needed + keep_free <= self.journal.room(reserve=True)
 
     def has_junk_room(self, count: int) -> bool:
-        """Tell whether so many records of junk fit, and much of the last file stays.
+        """Return True if `count` junk records fit, leaving half of the last file free.
 
-        On a full disk each refused append ends as junk, so clients that try again would use up
-        whatever junk may use, and then no trim could make the unit less full.
+        On a full disk every refused append becomes junk, so retrying clients use up all the space
+        that junk is allowed. The rest is kept so that a trim can still free space.
         """
         return self._has_records_room(count, keep_free=self.journal.record_bytes_max() // 2)
 
     def has_order_room(self, count: int) -> bool:
-        """Tell whether so many records of a seal, layout or verdict fit, and a trim still does."""
+        """Return True if `count` seal, layout or repair records fit, with room for a trim."""
         return self._has_records_room(count, keep_free=self.journal.record_bytes_max() // 8)
 
     def has_trim_room(self) -> bool:
-        """Tell whether a trim mark fits: it alone may use all, for it makes room."""
+        """Return True if a trim record fits. Only a trim may use all space, as it frees some."""
         return self._has_records_room(1, keep_free=0)
 
     def _has_records_room(self, count: int, *, keep_free: int) -> bool:
-        # Twice as many: the end of a file may be too short for a record that would fit in all.
+        # Double the size, because a record may not fit in what remains of the current file.
         return 2 * count * record_bytes(0) + keep_free <= self.journal.room(reserve=True)
 
     def fits(self, body_bytes: int) -> bool:
-        """Tell whether a record with such a body can ever fit a journal file."""
+        """Return True if a record with a body of this size fits in an empty journal file."""
         return record_bytes(body_bytes) <= self.journal.record_bytes_max()
 
-    # What changes it.
+    # Updates.
 
     def put_data(
         self, offset: Offset, epoch: Epoch, entry_id: EntryId, digest: Digest, entry: bytes
     ) -> None:
-        """Store an entry; the caller has decided that it belongs here."""
+        """Store an entry. The caller has checked that it may be stored at this offset."""
         location = self._append(data_record(offset, epoch, entry_id, entry, digest))
         self._set_cell(offset, pack_cell(State.DATA, location))
         self.files.put(location.serial, offset)
@@ -254,7 +263,7 @@ class Store:
         *,
         offered: bool = False,
     ) -> None:
-        """Store an entry that is not known to be durable above; the offset stays EMPTY."""
+        """Store an entry that is not known to be durable upstream. The offset stays EMPTY."""
         record = data_record(offset, epoch, name.entry_id, entry, name.digest, tentative=True)
         location = self._append(record)
         self._set_cell(offset, pack_cell(TENTATIVE, location))
@@ -268,11 +277,11 @@ class Store:
         self._record_lazily()
 
     def confirm(self, offset: Offset) -> TentativeEntry:
-        """Hold what was tentative: it is durable at every unit above.
+        """Make a tentative entry visible, now that it is durable at every upstream unit.
 
-        Which of them are held goes into the journal with the next commit, not with one of its
-        own: after a crash before that they are tentative again, which takes nothing back that
-        was said, and the unit above says it again.
+        The confirmation is journalled with the next commit instead of causing its own. After a
+        crash before that commit the entry is tentative again. That contradicts no earlier reply,
+        and the upstream unit repeats the confirmation.
         """
         entry = self.tentative.confirm(offset)
         self.index.set(offset, self.index.get(offset) & ~STATE_MASK | State.DATA)
@@ -282,7 +291,7 @@ class Store:
         return entry
 
     def record_confirmed(self) -> None:
-        """Append what the journal does not say yet of entries that are tentative no more."""
+        """Append records for the confirmations that are not yet in the journal."""
         tentative = self.tentative
         if not tentative.unjournalled or not self.has_room(0, reserve=False):
             return
@@ -293,7 +302,7 @@ class Store:
             self._append(confirmed_record(run, step, self.unit_state.sealed))
 
     def put_junk(self, run: Range, step: int, epoch: Epoch) -> None:
-        """Make every `step`-th offset of `run`, from its start, junk, by one record."""
+        """Store junk at every `step`-th offset of `run`, from its start, with one record."""
         location = self._append(junk_record(run, step, epoch))
         self.other_commit = self.journal.commits_begun
         cell = pack_cell(State.JUNK, location)
@@ -304,12 +313,12 @@ class Store:
         self._record_lazily()
 
     def put_other(self, record: JournalRecord) -> None:
-        """Append a record that is about no single offset."""
+        """Append a control record, which belongs to no single offset."""
         self._append(record)
         self.other_commit = self.journal.commits_begun
 
     def put_lost(self, lost: Iterable[Range]) -> None:
-        """Note ranges that the sequencer declared lost; final, whatever is held there."""
+        """Record ranges that the sequencer declared LOST. This overrides any value for good."""
         for each in lost:
             if self.unit_state.add_lost(each):
                 self.put_other(lost_record(each, self.unit_state.sealed))
@@ -318,10 +327,10 @@ class Store:
                 self.fresh.append(each)
 
     def raise_marks(self, trim_mark: Offset, closed_until: Offset) -> bool:
-        """Raise the own trim mark and closed_until; tells whether the trim mark rose.
+        """Raise the trim mark and `closed_until`, and return True if the trim mark rose.
 
-        The mark never rises above closed_until. Below that every offset is decided, so a trim never
-        hides one that could still get another value.
+        The trim mark is capped at `closed_until`. All offsets below that are decided, so a trim
+        never hides an offset whose value could still change.
         """
         unit_state = self.unit_state
         if closed_until > unit_state.closed_until:
@@ -334,17 +343,17 @@ class Store:
         unit_state.trim_mark = mark
         self.put_other(trim_record(mark))
         self._forget_tentative(Offset(0), mark)
-        # An index file written before the mark is durable would leave out what is trimmed; after a
-        # crash that took the mark, neither would be found.
+        # An index file omits trimmed entries, so none may be written until the mark is durable.
+        # Otherwise a crash could lose both the mark and those entries.
         self.files.replaced()
         self._reclaiming = True
         self._clear_doubt_if_settled(dropped=self.damage.drop_range(Offset(0), mark))
         return True
 
     def mark_damaged(self, offset: Offset, cell: int, header: RecordHeader | None) -> None:
-        """Note that the record at `cell` fails its digest, if it still is what counts.
+        """Record that the record at `cell` fails its digest, unless it has been replaced.
 
-        It becomes DAMAGED, never EMPTY: an EMPTY here could be filled with junk.
+        The offset becomes DAMAGED, never EMPTY, because an EMPTY offset could be filled with junk.
         """
         if self.index.get(offset) != cell:
             return
@@ -355,7 +364,8 @@ class Store:
         )
         name = None
         if self.tentative.drop(offset) is not None:
-            # Nameless: with a name a reader would take another unit's copy for a held value.
+            # Rule `bad-tentative-unnamed`: given the id and digest, a reader would mistake another
+            # unit's tentative copy for a confirmed value.
             header = None
         else:
             name = self.memory.name(offset)
@@ -368,13 +378,13 @@ class Store:
         self.memory.forget_name(offset)
 
     def settle_empty(self, offset: Offset) -> None:
-        """Forget a damaged or doubtful record: it was never acknowledged."""
+        """Make a damaged or doubtful offset EMPTY, because its record was never acknowledged."""
         if self.index.get(offset) & STATE_MASK == State.DAMAGED:
             self.index.set(offset, 0)
         self._clear_doubt_if_settled(dropped=self.damage.drop(offset))
 
     def settle_unknown(self) -> None:
-        """End the doubt that could not name its offsets."""
+        """End the doubt about damaged records whose offsets are unknown."""
         damage = self.damage
         if not damage.unknown:
             return
@@ -387,31 +397,31 @@ class Store:
         self._clear_doubt_if_settled(dropped=True)
 
     def bound_doubt(self, first_offset: Offset) -> None:
-        """Note T of the epoch that is installed now: newer offsets cannot be in doubt."""
+        """Limit unidentified damage to the offsets below T of the newly installed epoch."""
         if self.damage.unknown and self.damage.bound is None:
             self.damage.bound = first_offset
             self._end_unknown_if_closed()
 
-    # What is read back.
+    # Reading records.
 
     def parse(self, cell: int, data: memoryview) -> tuple[RecordHeader, memoryview]:
-        """Return header and body of the record at `cell` from bytes that begin there.
+        """Return the header and body of the record at `cell`, given bytes that start with it.
 
-        A cell keeps only a bound of the length, so there may be bytes of other records behind.
-        The body's digest is checked; it is the one in the header.
+        A cell stores only an upper bound on the length, so `data` may continue with other records.
+        The body is verified against the digest in the header.
 
         Raises:
-            DamagedRecordError: It fails its digest.
+            DamagedRecordError: The record fails its digest.
         """
         location = cell_location(cell)
         return self.journal.parse_prefix(
             location.serial, location.position, data[: location.length]
         )
 
-    # What is reported.
+    # Reporting to the leader.
 
     def blocks(self, blocks_max: int) -> tuple[Block, ...]:
-        """Return what is soundly held at and above closed_until, lowest first."""
+        """Return a summary of the intact values from `closed_until` on, in ascending blocks."""
         start = max(self.unit_state.closed_until, self.unit_state.trim_mark)
         held: dict[int, tuple[bytearray, int, list[Offset]]] = {}
 
@@ -428,7 +438,8 @@ class Store:
             bitmap, digest, doubtful = block_of(number)
             bitmap[index // 8] |= 1 << index % 8
             held[number] = (bitmap, digest ^ held_digest(offset, name.entry_id), doubtful)
-        # A tentative entry may have been held before a restart, so it is neither held nor lacking.
+        # A tentative entry may have been visible before a restart, so report it as doubtful instead
+        # of present or absent.
         for offset in sorted({*self.damage.offsets, *self.tentative.offsets()}):
             if offset >= start:
                 block_of(offset // BLOCK_OFFSETS)[2].append(offset)
@@ -437,43 +448,43 @@ class Store:
             for number, (bitmap, digest, doubtful) in sorted(held.items())[:blocks_max]
         )
 
-    # Housekeeping.
+    # Background work.
 
     def release_committed(self) -> None:
-        """Note what has become durable since the last call."""
+        """Let the cache evict the entries that have become durable since the last call."""
         self.memory.committed(self.journal.commits_done)
 
     @property
     def closed_due(self) -> bool:
-        """The next record that is appended takes closed_until with it."""
+        """True if `closed_until` will be journalled along with the next value."""
         return self.unit_state.closed_until - self._closed_recorded >= _CLOSED_EVERY
 
     @property
     def reclaiming(self) -> bool:
-        """Cells below the trim mark are still in memory, and their files not yet released."""
+        """True while trimmed offsets are still in the index, and their files not yet released."""
         return self._reclaiming
 
     @property
     def freeing(self) -> bool:
-        """Journal files will be freed for what was trimmed so far."""
+        """True while journal files of trimmed offsets are waiting to be freed."""
         return self._reclaiming or self.journal.freeing
 
     def reclaim(self) -> int:
-        """Forget what was trimmed, up to a bound of work; returns how many files it released."""
+        """Drop a bounded number of trimmed index blocks; return the number of files released."""
         if self._reclaiming:
             self._reclaiming = not self.index.drop_below(self.unit_state.trim_mark, _RECLAIM_BLOCKS)
         return self.release_dead()
 
     def release_dead(self) -> int:
-        """Release every finished journal file in which no record counts; returns how many."""
+        """Release the finished journal files without live records, and return their number."""
         released = self.files.release_dead()
         self.appended = self.appended or released > 0
         return released
 
     def next_index(self) -> tuple[int, Sequence[DiskOperation]] | None:
-        """Return (serial, operations) of background work on index files; None if there is none.
+        """Return (serial, operations) that write or remove an index file, or None if idle.
 
-        Call `index_done` when it is done, and only then this again.
+        Call `index_done` when the operations have finished, before calling this again.
         """
         stale = self.files.stale_indexes()
         if stale:
@@ -487,7 +498,7 @@ class Store:
         return serial, replace_file(index_name(serial), data)
 
     def index_done(self, serial: int, error: OSError | None) -> None:
-        """Note how the work of `next_index` ended; a failure costs the next start some time."""
+        """Record the result of `next_index`'s operations. A failure only slows the next start."""
         if serial in self.files.indexed:
             self.files.indexed.discard(serial)
         elif error is None:
@@ -495,7 +506,7 @@ class Store:
         else:
             self.files.give_up_index(serial)
 
-    # Inside.
+    # Helpers.
 
     def _append(self, record: JournalRecord) -> Location:
         self.appended = True
@@ -516,7 +527,7 @@ class Store:
             self.index.set(offset, 0)
 
     def _record_lazily(self) -> None:
-        """Let what spares work at the next restart ride along with what is appended anyway."""
+        """Add optional records that shorten recovery to a commit that is needed anyway."""
         if self.tentative.flushed_commit != self.journal.commits_begun:
             self.record_confirmed()
         if self.closed_due and self.has_room(0, reserve=False):
@@ -528,7 +539,7 @@ class Store:
             self.settle_unknown()
 
     def _clear_doubt_if_settled(self, *, dropped: bool) -> None:
-        """Tell the journal when nothing of its doubt is left."""
+        """End the journal's doubt if `dropped` and no doubtful or unidentified record remains."""
         damage = self.damage
         if dropped and self.journal.doubt and not (damage.unknown or damage.doubtful):
             self.journal.doubt_settled()

@@ -1,8 +1,8 @@
-"""Write at the head and Forward after it: one entry, stored and passed down the chain.
+"""Chain replication of single entries: Write at the head, and Forward downstream.
 
-CORFU (NSDI 2012, section 3) lets clients walk the chain; here units forward, as in chain
-replication (OSDI 2004), and the tail unit answers the client. `WriteHandler` stores and forwards,
-`NoticeHandler` says what follows once entries are durable here.
+In CORFU (NSDI 2012, section 3) the client writes to each unit in turn. Here the units forward, as
+in chain replication (OSDI 2004), and the tail unit replies to the client. `WriteHandler` stores and
+forwards entries; `NoticeHandler` sends the messages that are due once they are durable.
 """
 
 from __future__ import annotations
@@ -32,14 +32,14 @@ from .state import ChainPosition
 
 
 class WriteHandler:
-    """Stores entries that arrive by Write or Forward."""
+    """Stores and replicates the entries of Write, FanOutWrite, Offer, Deliver and Forward."""
 
     def __init__(self, context: UnitContext, notices: NoticeHandler) -> None:
         self._context = context
         self._notices = notices
 
     def write(self, message: Write | FanOutWrite, sender: Address, now: float) -> list[Effect]:
-        """Handle a Write or a Spread: the head decides."""
+        """Handle a Write or FanOutWrite at the head, which decides the offset's value."""
         position = self._admit(message, sender)
         return (
             self._write_at(message, position, sender, now)
@@ -50,7 +50,7 @@ class WriteHandler:
     def _admit(
         self, message: Write | FanOutWrite | Offer, sender: Address
     ) -> ChainPosition | list[Effect]:
-        """Return the seat for what a client sends, or the refusal."""
+        """Validate a client's request; return this unit's chain position, or a refusal."""
         context = self._context
         refused = context.check_epoch(message, sender)
         if refused is not None:
@@ -62,14 +62,14 @@ class WriteHandler:
         if position is None or (position.previous is None) is isinstance(message, Offer):
             return context.refuse(message, Reason.WRONG_UNIT, sender)
         assert unit_state.layout is not None
-        # Rule `no-write-below-t`: a token is used in its own epoch only, so an older offset here is
-        # a client's mistake. Older offsets change by fills alone; a writer that settles by fill
-        # could otherwise be told junk first and find its entry stored later.
+        # Rule `no-write-below-t`: a token is valid only in its own epoch, so an older offset is a
+        # client error. Only fills change older offsets. Otherwise a writer that settles by fill
+        # could get junk as the result, and have its entry stored later.
         if offset < unit_state.layout.first_offset:
             return context.refuse(message, Reason.BELOW_FIRST_OFFSET, sender)
         context.raise_window_end(message.window_end)
-        # Rule `window-end`: one stray offset would count as the local tail and look as if the
-        # sequencer had lost its state.
+        # Rule `window-end`: one stray offset would become the local tail, and make it look as if
+        # the sequencer had lost its state.
         if offset >= unit_state.window_end:
             return context.refuse(message, Reason.ABOVE_WINDOW, sender)
         return position
@@ -94,30 +94,30 @@ class WriteHandler:
                 if name is None:
                     return self._load_first(message, sender, now)
                 if name.entry_id != message.entry_id:
-                    # Rule `head-decides`: the first value it makes durable is the only one.
+                    # Rule `head-decides`: the head's first durable value is the only value.
                     return context.already_written(message, sender, name.entry_id, State.DATA)
                 if name.digest != entry_digest(message.entry):
                     context.log(
                         f"ALARM: entry {name.entry_id.hex()} at {offset} came with two contents"
                     )
                     return context.refuse(message, Reason.CONFLICT, sender)
-                # The same entry again is a retransmission: what was lost on the way down is sent
-                # again. If the record still waits for its fsync, so does this (ordered).
+                # This is a retransmission, so resend whatever may have been lost downstream. The
+                # sends are ordered: they wait if the record is not yet durable.
                 if isinstance(message, FanOutWrite):
                     return self._confirm_fan_out(message, position, sender)
                 return _forward_or_reply(message, position, sender)
             case State.JUNK | State.TRIMMED | State.LOST as state:
                 return context.already_written(message, sender, JUNK_ID, state)
             case State.DAMAGED:
-                # Whatever stood here may have been acknowledged: nothing is stored or forwarded
-                # before the damage is repaired or settled.
+                # The damaged record may have been acknowledged, so nothing is stored or forwarded
+                # until it is repaired or settled.
                 return context.refuse(message, Reason.DAMAGED, sender)
 
     def offer(self, message: Offer, sender: Address, now: float) -> list[Effect]:
-        """Handle an Offer: a later unit takes an entry from its client, ahead of the head's word.
+        """Handle an Offer: an entry sent directly by its client, before the head has decided.
 
-        Rule `offer-where-empty`: it is a stranger's word. Where anything else stands nothing is
-        changed, and nothing said: the head tells what it is.
+        Rule `offer-where-empty`: an offer has no authority. If the offset has any other value,
+        nothing changes and there is no reply; the head reports the outcome.
         """
         position = self._admit(message, sender)
         if not isinstance(position, ChainPosition):
@@ -133,7 +133,7 @@ class WriteHandler:
             )
         match store.state(offset):
             case State.EMPTY:
-                # What later units keep free is for entries that a head has taken.
+                # Use the head's limit: the remaining space is for entries that a head accepted.
                 reason = self._cannot_store(message.entry, at_head=True)
                 if reason is not None:
                     return context.refuse(message, reason, sender)
@@ -148,13 +148,13 @@ class WriteHandler:
                     else []
                 )
             case State.DAMAGED:
-                # It may have been junk. What is certain repairs it: a Forward, or a list.
+                # The record may have been junk. Only a flagged Forward or a fill list repairs it.
                 return context.refuse(message, Reason.DAMAGED, sender)
             case State.JUNK | State.TRIMMED | State.LOST:
                 return []
 
     def deliver(self, message: Deliver, now: float) -> list[Effect]:
-        """Handle an entry that the leader sends in its client's name, as if that had sent it."""
+        """Handle an entry relayed by the leader as its client's FanOutWrite or Offer."""
         position = self._context.unit_state.chain_position_of(message.offset)
         is_head = position is None or position.previous is None
         sent = (FanOutWrite if is_head else Offer)(
@@ -172,13 +172,13 @@ class WriteHandler:
     def _store_offer(
         self, message: Offer, position: ChainPosition, client: Address
     ) -> list[Effect]:
-        """Store an entry that its client has sent: held, if the word from above came before it."""
+        """Store an offered entry as tentative, or as confirmed if its notice arrived first."""
         store, offset, entry_id = self._context.store, message.offset, message.entry_id
         digest = entry_digest(message.entry)
         if self._notices.early_notices.take(offset, entry_id):
             store.put_data(offset, message.epoch, entry_id, digest, message.entry)
             return self._confirm_fan_out(message, position, client)
-        # Whoever waits for the word is the next unit alone: the client is told here and now.
+        # Only the next unit needs the confirmation; the client gets its reply below.
         confirm_to = (
             None if position.next is None else ConfirmTo(message.request, client, position.next)
         )
@@ -189,9 +189,10 @@ class WriteHandler:
     def _confirm_fan_out(
         self, message: FanOutWrite | Offer, position: ChainPosition, client: Address
     ) -> list[Effect]:
-        """Say that an entry held here is durable: to its client, and to the next unit.
+        """Send Stored for a confirmed entry to the client, and a notice to the next unit.
 
-        That one has the entry from the client. Ordered, as in `_forward_or_reply`.
+        The next unit gets the entry itself from the client. Both sends are ordered, as in
+        `_forward_or_reply`.
         """
         stored = _stored_reply(message, position, client)
         return (
@@ -201,9 +202,9 @@ class WriteHandler:
         )
 
     def forward(self, message: Forward, sender: Address, now: float) -> list[Effect]:
-        """Handle a Forward: store what the head decided.
+        """Handle a Forward: store the entry that the head accepted.
 
-        Refusals go to the client, who owns every retry.
+        Refusals are sent to the client, which is responsible for all retries.
         """
         context, client = self._context, message.client
         refused = context.check_epoch(message, client)
@@ -213,7 +214,7 @@ class WriteHandler:
         if message.entry_id == JUNK_ID or not _within_limits(offset, message.entry):
             return context.refuse(message, Reason.MALFORMED, client)
         position = unit_state.chain_position_of(offset)
-        # Only the unit before it in the chain of this very layout speaks for the head.
+        # Rule `forwarded-only`: accept entries only from the predecessor in this layout.
         if position is None or position.previous is None:
             return context.refuse(message, Reason.WRONG_UNIT, client)
         if position.previous != sender:
@@ -233,7 +234,8 @@ class WriteHandler:
         context, offset, client = self._context, message.offset, message.client
         store = context.store
         tentative = store.tentative.get(offset)
-        # Rule `offered-gives-way`: the head knows nothing of another entry that a client has sent.
+        # Rule `offered-gives-way`: a forwarded entry replaces a different offered entry, which the
+        # head has not accepted.
         if tentative is not None and not (
             tentative.offered and not _is_same_entry(tentative.name, message)
         ):
@@ -245,8 +247,8 @@ class WriteHandler:
             return self._store_tentative(message, position)
         match store.state(offset):
             case State.EMPTY | State.DAMAGED:
-                # The forwarded value repairs damage. Rule `held-above-first`: whatever this unit
-                # held and cannot read was the same value, or was never acknowledged.
+                # The forwarded value repairs damage. Rule `held-above-first`: the unreadable record
+                # either had the same value or was never acknowledged.
                 reason = self._cannot_store(message.entry, at_head=False)
                 if reason is not None:
                     return context.refuse(message, reason, client)
@@ -260,7 +262,7 @@ class WriteHandler:
                 if _is_same_entry(name, message):
                     return _forward_or_reply(message, position, client)
                 if not durable_above:
-                    # Rule `unflagged-claims-nothing`: it comes late.
+                    # Rule `unflagged-claims-nothing`: this is a late Forward.
                     return []
                 context.freeze(f"{offset} holds {name.entry_id.hex()}, forwarded was another")
                 return context.refuse(message, Reason.CONFLICT, client)
@@ -268,15 +270,15 @@ class WriteHandler:
                 context.freeze(f"{offset} holds junk, forwarded was {message.entry_id.hex()}")
                 return context.refuse(message, Reason.CONFLICT, client)
             case State.TRIMMED | State.LOST as state:
-                # Decided since the head sent it: for the client its fate is no longer told.
+                # Trimmed or lost since the head sent it, so the write's outcome is unknown.
                 return context.already_written(message, client, JUNK_ID, state)
 
     def _store_tentative(self, message: Forward, position: ChainPosition) -> list[Effect]:
-        """Store an entry that a unit above may still lose; pass it on as such.
+        """Store an entry that an upstream unit may still lose, and forward it unflagged.
 
-        Rule `tentative-hidden`: it shows nowhere and answers nobody before the notice has come.
-        Where anything but EMPTY stands it is no use: damage is repaired by what is certain, and
-        what is settled stays.
+        Rule `tentative-hidden`: the entry is invisible and unacknowledged until its notice arrives.
+        It is ignored unless the offset is EMPTY: only a confirmed value repairs damage, and a
+        settled offset never changes.
         """
         context, offset, client = self._context, message.offset, message.client
         if context.store.state(offset) is not State.EMPTY:
@@ -297,17 +299,17 @@ class WriteHandler:
     def _repeated_forward(
         self, message: Forward, tentative: TentativeEntry, position: ChainPosition
     ) -> list[Effect]:
-        """Take the Forward of what is tentative here: sent again, and perhaps certain by now."""
+        """Handle a Forward for a tentative entry. If it is flagged, it confirms the entry."""
         context, offset, client = self._context, message.offset, message.client
         if not _is_same_entry(tentative.name, message):
-            # Writes to an offset are of one epoch, in which the head decides once.
+            # All writes to an offset belong to one epoch, in which the head decides once.
             context.freeze(f"{offset} holds {tentative.name.entry_id.hex()}, forwarded was another")
             return context.refuse(message, Reason.CONFLICT, client)
         confirm_to = ConfirmTo(message.request, client, position.next)
         context.store.tentative.wait(offset, confirm_to)
         if message.durable_above:
             effects = self._notices.confirm([offset])
-            # Further down the first Forward may be missing: it goes again, once durable here.
+            # The first Forward may have been lost downstream: resend it once durable here.
             return (
                 effects
                 if position.next is None
@@ -322,14 +324,17 @@ class WriteHandler:
     def _forward_new(
         self, message: Write | Forward, position: ChainPosition, client: Address
     ) -> list[Effect]:
-        """Pass on what was stored just now and is durable above, at once if that is wanted."""
+        """Replicate a just-stored entry that is durable upstream.
+
+        With parallel persistence, it is forwarded before the local fsync.
+        """
         if position.next is None or not self._context.settings.parallel_persist:
             return _forward_or_reply(message, position, client)
         self._notices.confirm_later(message, position)
         return [self._notices.forward_early(message, position, client)]
 
     def _cannot_store(self, entry: bytes, *, at_head: bool) -> Reason | None:
-        """Return why a new entry cannot be stored, None if it can."""
+        """Return the reason why a new entry cannot be stored, or None if it can."""
         context = self._context
         store = context.store
         if context.unit_state.frozen:
@@ -337,8 +342,8 @@ class WriteHandler:
         backlog = store.memory.uncommitted_bytes
         if backlog and backlog + len(entry) > context.settings.backlog_bytes_max:
             return Reason.BUSY
-        # Rule `reserve-to-settle`: junk, seals, installs and trim marks must still fit when entries
-        # do not, or a full unit could never be made less full.
+        # Rule `reserve-to-settle`: junk, seals, layouts and trim marks must still fit when entries
+        # do not. Otherwise a full unit could never free space.
         size = len(entry)
         fits = store.has_room(size, reserve=False)
         if not (fits or (not at_head and store.has_completion_room(size))):
@@ -348,9 +353,9 @@ class WriteHandler:
     def _load_first(
         self, message: Write | FanOutWrite | Offer | Forward, sender: Address, now: float
     ) -> list[Effect]:
-        """Read the name of the old entry at the message's offset, then handle it anew.
+        """Load the name of the existing entry from disk, then handle the message again.
 
-        Anew, from the epoch on: as if it had only come now.
+        All checks are repeated, including the epoch, as if the message had just arrived.
         """
         context = self._context
         if context.loads.full:
@@ -378,9 +383,9 @@ def _is_same_entry(name: EntryName, message: Forward | Offer) -> bool:
 
 
 def _stored_reply(message: FanOutWrite | Offer, position: ChainPosition, client: Address) -> Send:
-    """Tell a client that its entry is here.
+    """Return the Stored reply to a fan-out write.
 
-    Rule `stored-is-durable`: ordered, so it leaves when exactly this entry is durable here.
+    Rule `stored-is-durable`: the send is ordered, so it waits until this entry is durable here.
     """
     unit = position.chain[position.index].id
     stored = Stored(message.request, message.epoch, message.offset, message.entry_id, unit)
@@ -390,11 +395,12 @@ def _stored_reply(message: FanOutWrite | Offer, position: ChainPosition, client:
 def _forward_or_reply(
     message: Write | Forward, position: ChainPosition, client: Address
 ) -> list[Effect]:
-    """Send the entry to the next unit, or the answer to the client.
+    """Forward the entry to the next unit or, at the tail unit, reply to the client.
 
-    Rule `request-keeps-epoch`: both carry the message's epoch and follow the seat of that epoch's
-    layout. Ordered: they leave when the record is durable here, so what a unit holds, every unit
-    before it holds durably, and the Forward may say so.
+    Rule `request-keeps-epoch`: both messages carry the request's epoch and use the chain position
+    of that epoch's layout. They are ordered, so they wait until the record is durable here.
+    Whatever a unit holds is thus durable at every upstream unit, and the Forward can be flagged as
+    such.
     """
     request, epoch, offset, entry_id = (
         message.request,
@@ -416,7 +422,7 @@ def _forward_or_reply(
 
 
 class NoticeHandler:
-    """Takes the notices of the unit above, and owes those that follow from them."""
+    """Handles durability notices from upstream, and sends the resulting notices and replies."""
 
     def __init__(
         self,
@@ -433,7 +439,7 @@ class NoticeHandler:
     def forward_early(
         self, message: Write | Forward, position: ChainPosition, client: Address
     ) -> Send:
-        """Return the Forward of an entry that is not known to be durable here and above."""
+        """Return an unflagged Forward, to be sent before the entry is known to be durable."""
         assert position.next is not None
         forward = Forward(
             message.request,
@@ -444,11 +450,11 @@ class NoticeHandler:
             message.entry,
             durable_above=False,
         )
-        # It says nothing that a crash could take back: the receiver counts on it for nothing.
+        # It need not wait for the fsync: it promises nothing that a crash could invalidate.
         return Send(position.next, forward, ordered=False)
 
     def confirm_later(self, message: Write | Forward, position: ChainPosition) -> None:
-        """Tell the next unit when the entry stored just now, durable above, is durable here."""
+        """Queue a notice for a just-stored entry that is durable upstream, due at its commit."""
         assert position.next is not None
         commit = self._context.store.journal.commits_begun
         confirmation = Confirmation(
@@ -457,17 +463,17 @@ class NoticeHandler:
         self.confirmations.put(commit, confirmation)
 
     def notice_for(self, message: FanOutWrite | Offer, to: Address) -> Send:
-        """Return the notice of an entry that its client sends to all units.
+        """Return the notice for the entry of a fan-out write.
 
-        Ordered: it leaves when the entry is durable here, whether it came just now or before.
+        The send is ordered: it waits until the entry is durable here, whenever it was stored.
         """
         request, entries = self._copier.new_request(), ((message.offset, message.entry_id),)
         return Send(to, Durable(request, message.epoch, message.offset, entries))
 
     def handle_durable(self, message: Durable, sender: Address) -> list[Effect]:
-        """Handle a notice of the unit above.
+        """Handle a notice from the upstream unit.
 
-        One of another epoch, or from elsewhere, is nobody's word; there is nobody to answer.
+        A notice from another epoch or another sender is ignored without a reply.
         """
         context = self._context
         unit_state, store = context.unit_state, context.store
@@ -486,29 +492,29 @@ class NoticeHandler:
         return self._queue_confirmations(confirmed)
 
     def confirm(self, offsets: Iterable[Offset]) -> list[Effect]:
-        """Make tentative entries held because a fill list or a flagged Forward confirmed them."""
+        """Confirm tentative entries because of a fill list or a flagged Forward."""
         store = self._context.store
         return self._queue_confirmations([(offset, store.confirm(offset)) for offset in offsets])
 
     def due_messages(self) -> list[Effect]:
-        """Return what is owed for the commits that are done."""
+        """Return the notices and replies whose commits have completed."""
         due = self.confirmations.take(self._context.store.journal.commits_done)
         return self._messages_for(due) if due else []
 
     def on_seal(self) -> None:
-        """Forget what belongs to the epoch that ends; what is tentative stays so.
+        """Drop the early notices and pending recipients of the sealed epoch.
 
-        What is owed goes out all the same: a request ends in the epoch that admitted it, and a
-        unit that is sealed does not listen to it.
+        Tentative entries stay tentative. Queued confirmations are still sent: a request finishes in
+        the epoch that admitted it, and a sealed unit ignores them.
         """
         self.early_notices.clear()
         self._context.store.tentative.end_waiting()
 
     def on_install(self) -> None:
-        """Hold what is tentative where the new layout makes this unit the head.
+        """Confirm the tentative entries of the chains that this unit heads in the new layout.
 
-        It has no unit above: what it holds of the old chain is what the chain holds. Nobody was
-        shown another value, for that one would be here, too.
+        Rule `new-head-holds`: a head has no upstream unit, so its values are the chain's values. No
+        reader has seen another value, because that value would be stored here too.
         """
         context = self._context
         unit_state, store = context.unit_state, context.store
@@ -523,14 +529,14 @@ class NoticeHandler:
     def _queue_confirmations(
         self, confirmed: Iterable[tuple[Offset, TentativeEntry]]
     ) -> list[Effect]:
-        """Say further down what is durable here already; owe the rest."""
+        """Queue a confirmation for each entry, and return the messages that are already due."""
         for offset, entry in confirmed:
             if entry.confirm_to is not None:
                 self.confirmations.put(entry.commit, _confirmation(offset, entry, entry.confirm_to))
         return self.due_messages()
 
     def _messages_for(self, due: list[Confirmation]) -> list[Effect]:
-        """Return the notices, those to one unit together, and the answers to clients."""
+        """Return the notices, batched by unit and epoch, followed by the replies to clients."""
         grouped: dict[tuple[Address, Epoch], list[tuple[Offset, EntryId]]] = {}
         replies: list[Effect] = []
         for to, epoch, offset, entry_id, request in due:
@@ -549,9 +555,9 @@ class NoticeHandler:
 
 
 def _confirmation(offset: Offset, entry: TentativeEntry, confirm_to: ConfirmTo) -> Confirmation:
-    """Return what follows once an entry is durable at a unit and at all above it."""
+    """Return the confirmation to send once an entry is durable here and upstream."""
     entry_id = entry.name.entry_id
     if confirm_to.next is not None:
         return Confirmation(confirm_to.next, entry.epoch, offset, entry_id, None)
-    # The rule of every acknowledgement: durable on every unit of the chain.
+    # At the tail unit the entry is durable on the whole chain, so it can be acknowledged.
     return Confirmation(confirm_to.client, entry.epoch, offset, entry_id, confirm_to.request)
