@@ -1,8 +1,14 @@
 """The link: reliable requests over unreliable datagrams, without I/O.
 
-`core` holds the requests and large bodies in flight, and is what a driver uses. `peers` tracks each
-peer's round-trip time, window and address validation. `transfer` fragments and reassembles bodies,
-and has the timers and counters.
+A driver uses `core.Link`, which combines these parts:
+
+- Sending: `sender` retransmits pending requests and runs transfers, whose state is in `transfer`
+  and whose timers are in `deadlines`. `peers` has each peer's round-trip estimate and congestion
+  window. `outbox` packs frames into datagrams, and `keepalive` keeps firewalls open.
+- Receiving: `reassembly` joins fragments, and `foreign_clusters` detects other clusters.
+- Server protection: `address_validation` prevents traffic amplification, and `transfer_quota`
+  limits the memory of large replies.
+- Shared: `control` encodes acknowledgements and probes, and `counters` has the statistics.
 
 When keys are used, `cipher` and `handshake` sit between the link and the socket. `access` defines
 their policy and error messages.

@@ -1,8 +1,8 @@
-"""Nobody is flooded: long answers leave only to an address that has shown that it hears us.
+"""Address validation, which prevents traffic amplification with forged source addresses.
 
-A datagram names its own sender, and can name anybody. So who is not known to hear us gets a probe
-with a number that nobody can guess. It proves itself by returning that number, as every program
-does with the serial of a probe; meanwhile its answer waits.
+Long replies are sent only to addresses that have proved that they receive our datagrams. Any other
+address first gets a probe with an unpredictable serial, and its reply is deferred. The address is
+validated when it echoes the serial, as every link does for any probe.
 """
 
 from __future__ import annotations
@@ -27,44 +27,47 @@ from corfu.messages import (
 from corfu.types import Address, RequestId
 
 UNVALIDATED_BYTES_MAX = 3 * HEADER_BYTES
-"""An answer up to this length leaves to anybody: a request has a header at least, and three times
-what came in its name is what QUIC, too, sends to an address without proof (RFC 9000, 8.1)."""
+"""The largest reply that is sent to an unvalidated address.
+
+A request is at least one header long, so this limits amplification to a factor of three, as QUIC
+does (RFC 9000, section 8.1).
+"""
 
 VALID_S = 120.0
-"""So long a proof counts."""
+"""How long a validation lasts."""
 
 RENEW_S = 60.0
-"""Who proved itself so long ago is probed again while its answers leave."""
+"""The age at which a validation is renewed. Replies are still sent during the renewal."""
 
 DEFERRED_BYTES_MAX = 1 << 20
-"""Answers that wait for a proof, of all addresses. What finds no room is asked for again."""
+"""The limit on deferred replies for all addresses. A dropped reply is requested again."""
 
 DEFERRED_S = 1.0
 """After this time an answer gives up its place: the request has been repeated, or given up."""
 
 _REPLY_OVERHEAD_BYTES = 512
-"""What a waiting answer costs beside its bytes."""
+"""The overhead charged for each deferred reply, besides its length."""
 
 _ADDRESSES_MAX = 16_384
-"""Addresses whose proofs are remembered; the one whose is oldest is forgotten first."""
+"""The number of validated addresses remembered. The oldest validation is evicted first."""
 
 _SERIAL_PERIOD_S = 60.0
-"""Each such time has numbers of its own; those of the time before still count."""
+"""Serials change with this period. Those of the previous period are still accepted."""
 
 _ENTRIES = KIND_OF[Entries]
 _PROBED = KIND_OF[Probed]
 _HEARTBEAT_REPLY, _HEARTBEAT_WANTED = KIND_OF[GroupHeartbeatReply], KIND_OF[GroupHeartbeatWanted]
 
 _UNVALIDATED_BYTES_MAX_BY_KIND = {
-    _ENTRIES: HEADER_BYTES + 20,  # lists nothing
+    _ENTRIES: HEADER_BYTES + 20,  # a reply without entries
     _HEARTBEAT_REPLY: UNVALIDATED_BYTES_MAX - HEADER_BYTES - PROBE_BYTES,
     _HEARTBEAT_WANTED: 0,
 }
-"""In place of `UNVALIDATED_BYTES_MAX`, where one request may get any number of answers."""
+"""Lower limits than `UNVALIDATED_BYTES_MAX`, where one request may get any number of replies."""
 
 
 class _DeferredReplies(Struct):
-    """Answers to one address, in their order, by what tells them apart."""
+    """The deferred replies to one address, in order, keyed by kind, request, epoch and offset."""
 
     since: float
     size: int = 0
@@ -73,34 +76,35 @@ class _DeferredReplies(Struct):
 
 
 class AddressValidator:
-    """Who has proven itself, and what waits for a proof."""
+    """Tracks validated addresses, and defers long replies to all others."""
 
     def __init__(self, rng: random.Random, outbox: FrameOutbox) -> None:
-        """Make one that knows nobody.
+        """Start without validated addresses.
 
         Args:
-            rng: Gives, when it is first needed, a secret that nobody may guess.
-            outbox: Takes the probes.
+            rng: The source of the secret, which is drawn on first use. It must be unpredictable.
+            outbox: The outbox in which probes are queued.
         """
         self.on_validated: Callable[[Address, float, float], None] = lambda _to, _until, _now: None
-        """Is called with who has proven itself, until when that needs no renewal, and the time."""
+        """Called with the address, its renewal time and the current time after each validation."""
         self._rng = rng
         self._secret = b""
         self._outbox = outbox
         self._validated_at: dict[Address, float] = {}
         self._deferred: dict[Address, _DeferredReplies] = {}
         self._first_deferred_offset: dict[tuple[Address, RequestId], int] = {}
-        """Where the first answer to a Read began that was held back."""
+        """For each Read, the start offset of its first deferred reply."""
         self.deferred_bytes = 0
-        """What waiting answers take."""
+        """The bytes of all deferred replies, including overhead."""
 
     def admit(self, to: Address, reply: Encoded, now: float) -> bool:
-        """Tell whether an answer may leave now; else it waits, or is dropped for lack of room."""
+        """Return True if a reply may be sent now. Otherwise defer it, or drop it if out of room."""
         deferred = self._deferred.get(to) if self._deferred else None
         if reply.kind in (_PROBED, _HEARTBEAT_REPLY):
-            # A replica asks for long answers when a unit has died, and then every trip counts. A
-            # Probe is so long that this and its answer are less than three times of it.
-            # A member is asked now, so that it can be called later.
+            # Validate these addresses in advance. A replica requests long replies after a unit has
+            # died, when every round trip matters. A Probe is long enough that its reply and the
+            # validation probe together stay below three times its size. A group member must be
+            # validated before the leader can ask it for a heartbeat.
             self.challenge(to, reply.request, now)
         if deferred is None or reply.request not in deferred.requests:
             limit = _UNVALIDATED_BYTES_MAX_BY_KIND.get(reply.kind, UNVALIDATED_BYTES_MAX)
@@ -115,7 +119,7 @@ class AddressValidator:
         return False
 
     def _is_follow_up(self, to: Address, reply: Encoded) -> bool:
-        """Tell whether this is a later answer to a request, which has had its probe."""
+        """Return True if this is a further reply to a request that has already caused a probe."""
         if reply.kind != _ENTRIES:
             return reply.kind == _HEARTBEAT_WANTED
         if len(self._first_deferred_offset) >= _ADDRESSES_MAX:
@@ -125,7 +129,7 @@ class AddressValidator:
         )
 
     def challenge(self, to: Address, trigger: RequestId, now: float) -> None:
-        """Probe an address that has no fresh proof; once for all that leaves together."""
+        """Probe an address unless it was validated recently; at most once per outbox flush."""
         challenged = self._outbox.challenged
         if to not in challenged and self._validation_age(to, now) >= RENEW_S:
             challenged.add(to)
@@ -133,7 +137,7 @@ class AddressValidator:
             self._outbox.put_probe(to, FragmentProbe(VALIDATION_PROBE, serial), trigger)
 
     def on_response(self, sender: Address, serial: int, now: float) -> list[Encoded]:
-        """Take what an address returned; if that proves it, return what waited for it."""
+        """Check an echoed serial. If it validates the sender, return the deferred replies."""
         period = int(now // _SERIAL_PERIOD_S)
         if serial not in (self._serial_for(sender, period), self._serial_for(sender, period - 1)):
             return []
@@ -145,11 +149,11 @@ class AddressValidator:
         return self._pop_deferred(sender)
 
     def _validation_age(self, to: Address, now: float) -> float:
-        """Return how old a proof is."""
+        """Return the seconds since an address was validated; infinity if it was not."""
         return now - self._validated_at.get(to, -math.inf)
 
     def _serial_for(self, to: Address, period: int) -> int:
-        """Return the number that this address is to return, never 0."""
+        """Return the serial that this address must echo in this period. It is never 0."""
         self._secret = self._secret or self._rng.randbytes(16)
         name = f"{period} {to.port} {to.host}".encode()
         digest = hashlib.blake2b(name, key=self._secret, digest_size=8).digest()

@@ -1,7 +1,7 @@
-"""What links say to each other about the fragments of a transfer.
+"""Control frames of the link: fragment acknowledgements and probes, and their encoding.
 
-Both frames carry the request id, epoch, offset and flags of the transfer they speak of in their
-headers, so nothing is looked up by anything a sender could choose freely.
+The header of both frames repeats the request id, epoch, offset and flags of the transfer that they
+refer to, so a lookup never depends on an identifier that a sender could choose freely.
 """
 
 from __future__ import annotations
@@ -19,20 +19,20 @@ REFUSAL = 242
 """A plain frame without payload: a server takes nothing of this sender. Its epoch says why."""
 
 FLAG_TRANSFER = 0x8000
-"""The receiver acknowledges the fragments. The low byte of the flags numbers the attempt."""
+"""Frame flag: the receiver acknowledges the fragments. The low byte is the attempt number."""
 
 ATTEMPT_MASK = 0x00FF
 
 UNKNOWN, PARTIAL, COMPLETE = 0, 1, 2
 
 KEEPALIVE_PROBE = 0
-"""Stands for the kind in a probe about no transfer at all, which is answered as any other."""
+"""The `kind` of a keepalive probe. It refers to no transfer, but is answered like any probe."""
 
 DIAGNOSTIC_PROBE = 254
-"""Stands for the kind in a plain probe that asks why a key gets no answer."""
+"""The `kind` of a plaintext probe that asks why a handshake gets no reply."""
 
 VALIDATION_PROBE = 255
-"""Stands for the kind in a probe whose serial proves that whoever returns it was reached."""
+"""The `kind` of an address validation probe. Echoing its serial proves that it was received."""
 
 _PROBE = struct.Struct(">BI")
 PROBE_BYTES = _PROBE.size
@@ -41,18 +41,18 @@ ACK_BYTES_MIN = _ACK.size
 
 
 class FragmentProbe(NamedTuple):
-    """Sender: which fragments have you? `serial` (from 1) is repeated in the answer."""
+    """Sender's request for a `FragmentAck`, which echoes `serial` (at least 1)."""
 
     kind: int
     serial: int
 
 
 class FragmentAck(NamedTuple):
-    """Receiver: of the transfer of a `kind`, these fragments are here.
+    """Receiver's report of the fragments that have arrived of a message of type `kind`.
 
-    All below `base` are; of the `covered` from `base` on, those whose bit is set in `bits`
-    (bit 0 is `base`); of those above nothing is said. `serial` is that of the probe it
-    answers, or 0; then `trigger` is the fragment whose arrival caused it.
+    All fragments below `base` have arrived. `bits` is a bitmap of the next `covered` fragments, in
+    which bit 0 is fragment `base`. Later fragments are not reported. `serial` is the serial of the
+    answered probe. If it is 0, `trigger` is the fragment whose arrival caused the ack.
     """
 
     kind: int
@@ -65,7 +65,7 @@ class FragmentAck(NamedTuple):
 
 
 def gaps_in(ack: FragmentAck) -> list[int]:
-    """Return the fragments that are missing below others that have arrived."""
+    """Return the numbers of the fragments that the ack's bitmap reports as missing."""
     return [ack.base + bit for bit in range(ack.covered) if not ack.bits >> bit & 1]
 
 
@@ -108,5 +108,5 @@ def decode_ack(payload: bytes | memoryview) -> FragmentAck:
 
 
 def is_transfer(flags: int) -> bool:
-    """Tell whether these are flags of a transfer that we know how to acknowledge."""
+    """Return True if the flags mark a transfer and contain no unknown bits."""
     return bool(flags & FLAG_TRANSFER) and not flags & ~(FLAG_TRANSFER | ATTEMPT_MASK)

@@ -1,9 +1,9 @@
-"""The link core: what a driver hands datagrams, messages and the time to.
+"""`Link`: the interface through which a driver sends and receives messages.
 
-Two promises. A request that is asked is repeated until it is answered, cancelled or expired. A
-message that is sent leaves once; only if its body is larger than one burst it is moved fragment by
-fragment, resending what is missing, for a bounded time. Everything may arrive twice, late or out
-of order; what arrives was checked by digest.
+A request sent with `ask` is retransmitted until it is answered, is cancelled or expires. A message
+sent with `send` is transmitted once. If its body is larger than one burst, it becomes a transfer,
+whose missing fragments are retransmitted for a bounded time. Any message may arrive twice, late or
+out of order. Every delivered message has passed its digest check.
 """
 
 from __future__ import annotations
@@ -47,12 +47,12 @@ _DISCOVERY_KINDS = codec.OPEN_KINDS | {FRAGMENT_ACK, FRAGMENT_PROBE, REFUSAL}
 
 
 def _is_discovery(frame: Frame) -> bool:
-    """Tell whether this may be asked by who does not know the cluster yet."""
+    """Return True if this is a frame that a sender may use before it knows the cluster id."""
     return frame.cluster == NO_CLUSTER and frame.kind in _DISCOVERY_KINDS
 
 
 class Delivery(NamedTuple):
-    """A received message and where it came from."""
+    """A received message and its sender's address."""
 
     message: Message
     sender: Address
@@ -77,15 +77,15 @@ class Link:
         settings: LinkSettings,
         rng: random.Random,
     ) -> None:
-        """Make a link.
+        """Create a link.
 
         Args:
-            cluster: The cluster id. None: to be learned; until `cluster` is set, frames of any
-                cluster are taken, and servers answer only what `codec.OPEN_KINDS` lists.
-            session: A fresh incarnation: all request ids of this link start with it.
-            settings: Sizes, windows and times.
-            rng: For jitter, and for what proves that a peer hears us: in a server nobody may be
-                able to guess it.
+            cluster: The cluster id, or None if it is not yet known. Until `cluster` is set, frames
+                of any cluster are accepted, and servers answer only `codec.OPEN_KINDS`.
+            session: A new incarnation, which is the prefix of all request ids of this link.
+            settings: Size limits, window sizes and timeouts.
+            rng: The source of jitter and of the address validation secret. In a server it must be
+                unpredictable.
         """
         self.counters = LinkCounters()
         self.foreign_peers = ForeignPeers()
@@ -95,7 +95,7 @@ class Link:
         self._sequence = 0
         self._outbox = FrameOutbox(cluster, settings.datagram_bytes_max, self.counters)
         self.outgoing: Callable[[], list[tuple[bytes, Address]]] = self._outbox.take
-        """Returns and forgets the datagrams to send."""
+        """Returns the datagrams to send, and removes them from the outbox."""
         self._sender = Sender(settings, rng, self._outbox, self.counters)
         self._keepalives = Keepalives()
         self._validator = AddressValidator(rng, self._outbox)
@@ -110,7 +110,7 @@ class Link:
 
     @property
     def cluster(self) -> ClusterId | None:
-        """The cluster this link belongs to; None: not known yet."""
+        """The id of this link's cluster, or None if it is not yet known."""
         return self._cluster
 
     @cluster.setter
@@ -120,52 +120,53 @@ class Link:
 
     @property
     def pending_count(self) -> int:
-        """How many requests wait for their answer."""
+        """The number of requests that are waiting for a reply."""
         return self._sender.pending_count
 
     @property
     def reassembly_bytes(self) -> int:
-        """Bytes held for bodies that are not complete."""
+        """The bytes buffered for incomplete incoming bodies."""
         return self._reassembly.bytes_held
 
     @property
     def transfer_bytes(self) -> int:
-        """Bytes held of large messages that were sent, until they have arrived."""
+        """The bytes buffered for large one-way messages that are not yet acknowledged."""
         return self._sender.quota.bytes_used
 
     @property
     def deferred_bytes(self) -> int:
-        """Bytes of answers that wait until their receivers have shown that they hear us."""
+        """The bytes of replies that are waiting for address validation."""
         return self._validator.deferred_bytes
 
     def window_usage(self, to: Address, now: float) -> tuple[int, int]:
-        """Return (bytes in flight, window in bytes) towards a peer."""
+        """Return the bytes in flight to a peer, and its congestion window in bytes."""
         peer = self._sender.peer(to, now)
         return peer.in_flight, peer.window
 
     def round_trip(self, to: Address, now: float) -> float | None:
-        """Return the smoothed round trip to a peer in seconds; None if none was measured."""
+        """Return the smoothed round-trip time to a peer in seconds, or None without a sample."""
         return self._sender.peer(to, now).mean
 
     def large_reply_at(self, sender: Address, now: float) -> float:
-        """Return when a part of a long answer came from a peer last; -inf: never."""
+        """Return when a fragment of a large reply last arrived from a peer, or -inf if never."""
         return self._sender.peer(sender, now).large_reply_at
 
     def new_request(self, count: int = 1) -> RequestId:
-        """Return a request id never used before, or the first of so many in a row."""
+        """Allocate `count` consecutive unused request ids, and return the first."""
         first = self._sequence + 1
         self._sequence += count
         return RequestId(self._session, first)
 
     def send(self, to: Address, message: Message, now: float) -> None:
-        """Send once. A body above `BURST_BYTES_MAX` becomes a transfer, given up after a time.
+        """Send a message once, without waiting for a reply.
 
-        While the same message (peer, kind, request id, epoch and offset) is being transferred,
-        sending it again does nothing. A long answer waits until its receiver has shown that it
-        hears us; see `corfu.link.peers`.
+        A body above `BURST_BYTES_MAX` becomes a transfer, which is abandoned after `transfer_s_max`
+        without progress. While a message (identified by peer, kind, request id, epoch and offset)
+        is being transferred, sending it again has no effect. A long reply is deferred until its
+        destination is validated; see `corfu.link.address_validation`.
 
         Raises:
-            ValueError: The message is larger than any may be.
+            ValueError: The message exceeds the maximum message size.
         """
         wire = codec.encode(message)
         if type(message) not in REPLIES or self._validator.admit(to, wire, now):
@@ -181,46 +182,48 @@ class Link:
         self._sender.on_read_delayed(notice, sender, now)
 
     def ask(self, to: Address, message: Message, now: float, budget_s: float) -> bool:
-        """Send a request and repeat it until `complete` or `cancel`, or for `budget_s` seconds.
+        """Send a request, and retransmit it until `complete`, `cancel` or its timeout.
 
-        It waits its turn if the peer's window is full. Its time runs from when it leaves; that of a
-        large one begins again with all that arrives of it, and that of a read with all that comes
-        of long answers from there. Before, it is given up if the peer answers nothing to anybody
-        for so long. Returns False, and does nothing, if too many
-        requests wait already.
+        The request is queued while the peer's congestion window is full. The timeout of `budget_s`
+        seconds starts when the request is transmitted. For a large request it restarts whenever
+        more fragments are acknowledged, and for a read whenever a fragment of any large reply
+        arrives from that peer. A queued request expires only if the peer answers no request for
+        `budget_s` seconds.
+
+        Returns False, and sends nothing, if `asks_max` requests are already pending.
 
         Raises:
-            ValueError: The message is larger than any may be.
+            ValueError: The message exceeds the maximum message size.
         """
         return self._sender.ask(to, message, now, budget_s)
 
     def complete(self, request: RequestId, now: float) -> bool:
-        """Note that a request was answered; False if it is not waiting (any more)."""
+        """Record the reply to a request. Return False if the request is not pending."""
         return self._sender.complete(request, now)
 
     def cancel(self, request: RequestId, now: float) -> None:
-        """Stop repeating a request; nothing happens if it is not waiting."""
+        """Stop retransmitting a request. Does nothing if the request is not pending."""
         self._sender.cancel(request, now)
 
     def keep_alive(self, addresses: Iterable[Address], now: float) -> None:
-        """Send a small datagram to each of these now, and again before firewalls forget it.
+        """Send periodic keepalives to these addresses, replacing the previous set.
 
-        So from now on, and to no others than these. What they answer without being asked, as a
-        chain's tail unit does, then comes through.
+        New addresses get one immediately. Stateful firewalls then admit replies from servers that
+        did not receive the request themselves, such as a chain's tail unit.
         """
         self._keepalives.set_targets(addresses, now)
         self._send_keepalives(now)
 
     def key_of_request(self, request: RequestId) -> KeyName | None:
-        """Return under which key a program's request came; None: plainly, or from a server."""
+        """Return the name of a request's access key; None for plaintext or a server's request."""
         return self._outbox.key_of_request(request)
 
     def set_key_lookup(self, lookup: Callable[[RequestId], KeyName | None]) -> None:
-        """Have `key_of_request` answered by who checks the keys."""
+        """Set the function that implements `key_of_request`. The handshaker provides it."""
         self._outbox.key_of_request = lookup
 
     def take_denials(self) -> list[tuple[Denial, list[RequestId]]]:
-        """Return and forget the denials, each with the waiting requests that it is about."""
+        """Return and clear the denials, each with the pending requests that it applies to."""
         denials, self.denials = self.denials, []
         pending_to = self._sender.pending_to
         return [
@@ -232,17 +235,17 @@ class Link:
         ]
 
     def watch_validations(self, callback: Callable[[Address, float, float], None]) -> None:
-        """Have `callback` called with who hears us, until when that is certain, and the time."""
+        """Call `callback(address, renew_at, now)` whenever an address is validated."""
         self._validator.on_validated = callback
 
     @property
     def has_outgoing(self) -> bool:
-        """Something is to leave."""
+        """True if there are datagrams to send."""
         return not self._outbox.is_empty
 
     @property
     def deadline(self) -> float | None:
-        """When `tick` has something to do; None: never."""
+        """The time at which `tick` must next be called, or None if no timer is set."""
         deadline = self._keepalives.deadline
         sender_deadline = self._sender.timers.deadline
         if sender_deadline is not None and sender_deadline < deadline:
@@ -252,13 +255,13 @@ class Link:
         return None if deadline == math.inf else deadline
 
     def tick(self, now: float) -> list[RequestId]:
-        """Do what is due; returns the requests whose time is over. They are forgotten."""
+        """Run the timers that are due. Return the expired requests, which are no longer pending."""
         self._reassembly.expire(now)
         self._send_keepalives(now)
         return self._sender.tick(now)
 
     def receive(self, datagram: bytes, sender: Address, now: float) -> list[Delivery]:
-        """Take a datagram; returns the messages that are whole now. Never raises for its bytes."""
+        """Process a datagram, and return the messages it completes. Invalid bytes are dropped."""
         counters = self.counters
         counters.datagrams_in += 1
         counters.bytes_in += len(datagram)
@@ -271,7 +274,7 @@ class Link:
                 and frame.cluster != self._cluster
                 and not _is_discovery(frame)
             ):
-                # The rest came in the same datagram, so from the same stranger.
+                # Drop the datagram's remaining frames too: they have the same sender.
                 counters.drops["cluster"] += 1
                 rejection = self.foreign_peers.on_frame(frame, sender, now)
                 if rejection is not None:
@@ -286,7 +289,7 @@ class Link:
         return deliveries
 
     def _handle_frame(self, frame: Frame, sender: Address, now: float) -> Message | None:
-        """Return the message that a frame completes, if it does."""
+        """Process a frame, and return the message that it completes, if any."""
         gap_report = self._reassembly.report_gaps(frame, sender)
         if gap_report is not None:
             key, gaps = gap_report

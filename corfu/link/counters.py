@@ -1,4 +1,4 @@
-"""What a link counts: for operators and for tests, never for a decision."""
+"""Link statistics for operators and tests. They never affect behaviour."""
 
 from __future__ import annotations
 
@@ -8,17 +8,17 @@ from msgspec import Struct, field
 
 
 class LinkCounters(Struct):
-    """Totals since the link was made.
+    """Totals since the link was created.
 
     Attributes:
-        retransmits: Requests and fragments sent again.
-        probes: Questions about what of a transfer has arrived.
-        deferred: Repetitions put off because the retry budget was used up.
-        expired: Requests that ended without a reply.
-        refused: Requests not taken because the table was full.
-        abandoned: One-way transfers given up, or not begun for want of room.
-        drops: Received bytes that were no use, by reason: short, foreign, malformed, digest,
-            cluster, kind, body, fragment, evicted, late.
+        retransmits: Retransmitted frames, of requests and of fragments.
+        probes: Probes that asked for the state of a transfer.
+        deferred: Retransmissions postponed because the retry budget was exhausted.
+        expired: Requests that timed out without a reply.
+        refused: Requests refused because too many were pending.
+        abandoned: One-way transfers that timed out, or did not fit in the transfer quota.
+        drops: Discarded input, by reason: short, foreign, malformed, digest, cluster, kind, body,
+            fragment, evicted, late.
     """
 
     datagrams_in: int = 0

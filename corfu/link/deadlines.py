@@ -1,4 +1,4 @@
-"""A heap of things that are due some time, cheap where most of them are done before."""
+"""A deadline heap with lazy deletion, which is cheap if most items finish before they are due."""
 
 from __future__ import annotations
 
@@ -7,10 +7,11 @@ from typing import Generic, TypeVar
 
 
 class Scheduled:
-    """Something with a time at which it is looked at.
+    """Base class of the items in a `DeadlineHeap`.
 
-    `scheduled` is the time under which it stands in the heap, if it does; `due` may have moved
-    further since. What is `done` is dropped when its time comes.
+    `due` is the item's deadline. `scheduled` is the time of its heap entry, which may be earlier,
+    or None if it has no entry. An item that is `done` is dropped when it reaches the top of the
+    heap.
     """
 
     __slots__ = ("done", "due", "scheduled")
@@ -25,7 +26,7 @@ T = TypeVar("T", bound=Scheduled)
 
 
 class DeadlineHeap(Generic[T]):
-    """Each item has at most one time; a later one replaces it without touching the heap."""
+    """Min-heap of items with one deadline each. Postponing a deadline needs no heap operation."""
 
     __slots__ = ("_heap", "_pushes")
 
@@ -34,17 +35,17 @@ class DeadlineHeap(Generic[T]):
         self._pushes = 0
 
     def set(self, item: T, due: float) -> None:
-        """Look at `item` at `due`, and no earlier."""
+        """Set the deadline of `item` to `due`, replacing its previous deadline."""
         item.due = due
         if item.scheduled is None or due < item.scheduled:
             item.scheduled = due
-            # The number keeps ties in the order in which they were made.
+            # The counter breaks ties in insertion order.
             self._pushes += 1
             heapq.heappush(self._heap, (due, self._pushes, item))
 
     @property
     def deadline(self) -> float | None:
-        """When the next item is due; None if there is none."""
+        """The earliest deadline, or None if there is none."""
         heap = self._heap
         while heap:
             when, _, item = heap[0]
@@ -57,7 +58,7 @@ class DeadlineHeap(Generic[T]):
         return None
 
     def pop(self, now: float) -> T | None:
-        """Take the next item that is due at `now`; None if there is none."""
+        """Remove and return the next item that is due at `now`, or None if there is none."""
         deadline = self.deadline
         if deadline is None or deadline > now:
             return None

@@ -1,7 +1,7 @@
-"""Processes of another cluster at an address where one of the own was expected.
+"""Detects and rejects processes that belong to another cluster. Does no I/O.
 
-Pure. A server refuses what they ask, so that they hear at once why nobody answers them; and who
-gets such a refusal can tell which cluster is there instead.
+A server rejects their requests, so that they learn immediately why they get no reply. The rejection
+also tells its receiver which cluster is at that address.
 """
 
 from __future__ import annotations
@@ -19,10 +19,10 @@ from corfu.messages import (
 from corfu.types import Address, ClusterId, Epoch, RequestId
 
 REJECTION_INTERVAL_S = 0.01
-"""At most one refusal in this time: whoever floods a server with wrong requests gets no flood."""
+"""The minimum time between rejections, so that a flood of requests causes no flood of replies."""
 
 _SEEN_MAX = 100
-"""So many are told of; a process that met more has said enough."""
+"""The maximum number of (host, cluster) pairs that are reported as new."""
 
 _REQUEST_KINDS = frozenset(
     number
@@ -32,13 +32,13 @@ _REQUEST_KINDS = frozenset(
 
 
 class ForeignPeer(NamedTuple):
-    """Somebody of another cluster.
+    """A process of another cluster from which a frame has arrived.
 
     Attributes:
-        address: From where it spoke.
-        cluster: Its cluster.
-        request: What it answered.
-        new: Nobody of that cluster was met at that host before.
+        address: The frame's source address.
+        cluster: The id of its cluster.
+        request: The frame's request id. For a reply, this is the request that it answers.
+        new: True if this is the first frame of that cluster from that host.
     """
 
     address: Address
@@ -48,7 +48,7 @@ class ForeignPeer(NamedTuple):
 
 
 class ForeignPeers:
-    """Those that one link has met; `unreported` are to be told of, with `take`."""
+    """The foreign peers that a link has seen. The driver collects `unreported` with `take`."""
 
     def __init__(self) -> None:
         self._seen: set[tuple[str, ClusterId]] = set()
@@ -56,7 +56,7 @@ class ForeignPeers:
         self._next_rejection_at = 0.0
 
     def on_frame(self, frame: Frame, sender: Address, now: float) -> Rejected | None:
-        """Note whose frame this is; return what to answer, if anything."""
+        """Record a frame of another cluster, and return the rejection to send, if any."""
         if frame.cluster == NO_CLUSTER or frame.kind not in KINDS:
             return None
         origin = sender.host, frame.cluster
@@ -72,6 +72,6 @@ class ForeignPeers:
         return Rejected(frame.request, Epoch(0), Rejection.FOREIGN, "")
 
     def take(self) -> list[ForeignPeer]:
-        """Return and forget those met since the last call."""
+        """Return and clear the foreign peers recorded since the last call."""
         unreported, self.unreported = self.unreported, []
         return unreported

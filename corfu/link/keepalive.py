@@ -1,7 +1,7 @@
-"""Greetings: a small datagram now and then to each address that may have to answer unasked.
+"""Keepalives, which keep stateful firewalls open for replies from servers.
 
-A chain's tail unit answers what its head was asked. A firewall that remembers who spoke to whom
-lets that answer through only if the client has sent something to the tail unit lately.
+A chain's tail unit answers requests that were sent to the head. A stateful firewall admits that
+reply only if the client has recently sent something to the tail unit.
 """
 
 from __future__ import annotations
@@ -17,29 +17,29 @@ KEEPALIVE_S = 25.0
 """Linux forgets who spoke to whom after 30 s of silence (nf_conntrack_udp_timeout)."""
 
 KEEPALIVE_RETRY_S = 0.25
-"""A greeting that nobody answers is repeated after this time, then after twice that, and so on."""
+"""The delay before an unanswered keepalive is retried. It doubles with each retry."""
 
 _COALESCE_S = 5.0
-"""What is due so soon leaves with what is due now: an idle program wakes up once for all."""
+"""Keepalives due within this time are sent early, so that an idle process wakes up once for all."""
 
 
 class _Target(Struct):
-    """An address: when its next greeting is due, and how long the pause after that one is."""
+    """The keepalive state of one address: the next send time, and the interval after that."""
 
     due: float
     interval: float = KEEPALIVE_RETRY_S
     sent_at: float | None = None
-    """When the greeting left that nobody has answered yet."""
+    """The send time of the unanswered keepalive, if any."""
 
 
 class Keepalives:
-    """Whom to greet, and when next."""
+    """The keepalive schedule for a set of addresses."""
 
     __slots__ = ("_targets", "deadline")
 
     def __init__(self) -> None:
         self.deadline = math.inf
-        """When the next greeting is due."""
+        """The time at which the next keepalive is due."""
         self._targets: dict[Address, _Target] = {}
 
     def set_targets(self, addresses: Iterable[Address], now: float) -> None:
@@ -49,7 +49,7 @@ class Keepalives:
         self._update_deadline()
 
     def take_due(self, now: float) -> list[Address]:
-        """Return whom to greet now."""
+        """Return the addresses that are due for a keepalive, and schedule their next one."""
         if now < self.deadline:
             return []
         found = []
@@ -63,7 +63,7 @@ class Keepalives:
         return found
 
     def on_ack(self, sender: Address) -> None:
-        """Note that a greeting has arrived: its answer has come back."""
+        """Record the acknowledgement of a keepalive, which ends its retries."""
         target = self._targets.get(sender)
         if target is not None and target.sent_at is not None:
             target.due = target.sent_at + KEEPALIVE_S

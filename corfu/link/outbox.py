@@ -1,4 +1,4 @@
-"""Frames on their way out, packed into datagrams."""
+"""Queues outgoing frames and packs them into datagrams."""
 
 from __future__ import annotations
 
@@ -20,12 +20,15 @@ _NO_TRANSFER = Frame(
 
 
 RESEND_BUFFER_BYTES_MAX = 4 << 20
-"""Bursts of several fragments that are kept, the newest ones: what is lost of them is sent again
-when the receiver says so, and nobody has to wait until the whole message is."""
+"""The limit on the bytes of recently sent bursts that are kept for selective retransmission.
+
+When a receiver reports gaps, only those fragments are resent, without waiting for the whole message
+to time out.
+"""
 
 
 class MessageKey(NamedTuple):
-    """What a receiver names when it says what it lacks."""
+    """Identifies a sent message by the fields that the receiver's acknowledgements repeat."""
 
     to: Address
     kind: int
@@ -35,7 +38,7 @@ class MessageKey(NamedTuple):
 
 
 class _SentBurst(Struct):
-    """A burst, and how many of its frames may be sent again: as many as it has."""
+    """The frames of a sent burst. In total, at most as many frames are resent as it has."""
 
     frames: list[bytes]
     size: int
@@ -43,7 +46,7 @@ class _SentBurst(Struct):
 
 
 class FrameOutbox:
-    """Frames per peer, in order. `cluster` is stamped on every frame made from now on."""
+    """Outgoing frames, queued in order for each peer. New frames carry the id in `cluster`."""
 
     __slots__ = (
         "_counters",
@@ -67,10 +70,10 @@ class FrameOutbox:
         self._sent_burst_bytes = 0
         self.key_of_request: Callable[[RequestId], KeyName | None] = lambda _request: None
         self.challenged: set[Address] = set()
-        """Who is asked to prove that it hears us, with what is to leave now."""
+        """The addresses for which an address validation probe is already queued."""
 
     def burst(self, wire: Encoded) -> list[bytes]:
-        """Return all frames of a message."""
+        """Encode a message as one frame, or as a burst of fragments."""
         size = wire.size
         if HEADER_BYTES + size <= self._datagram_bytes_max:
             return [encode_whole(wire, self.cluster)]
@@ -80,7 +83,7 @@ class FrameOutbox:
         return [fragment_frame(wire, body, cluster, 0, n, layout) for n in range(layout[0])]
 
     def put(self, to: Address, frame: bytes) -> None:
-        """Let a frame leave with the next datagrams."""
+        """Queue a frame for sending."""
         frames = self._frames.get(to)
         if frames is None:
             self._frames[to] = [frame]
@@ -88,7 +91,7 @@ class FrameOutbox:
             frames.append(frame)
 
     def put_burst(self, to: Address, wire: Encoded, frames: list[bytes]) -> None:
-        """Let all frames of a message leave with the next datagrams."""
+        """Queue all frames of a message, and keep them for retransmission if there are several."""
         self._frames.setdefault(to, []).extend(frames)
         if len(frames) > 1:
             self._remember_burst(
@@ -96,7 +99,7 @@ class FrameOutbox:
             )
 
     def put_missing(self, key: MessageKey, gaps: list[int]) -> int:
-        """Let leave again what a receiver lacks of a burst; returns its bytes."""
+        """Queue the fragments of a burst that a receiver reported missing. Return their bytes."""
         burst = self._sent_bursts.get(key)
         if burst is None:
             return 0
@@ -119,13 +122,13 @@ class FrameOutbox:
             self._sent_burst_bytes -= self._sent_bursts.pop(next(iter(self._sent_bursts))).size
 
     def put_control(self, to: Address, kind: int, header: Frame, payload: bytes) -> None:
-        """Let a link's own frame leave, about the transfer that `header` belongs to."""
+        """Queue a control frame with the flags, request id, epoch and offset of `header`."""
         head = (kind, header.flags, 0, 1, len(payload), self.cluster)
         frame = Frame(*head, header.request, header.epoch, header.offset, payload)
         self.put(to, encode_frame(frame))
 
     def put_probe(self, to: Address, probe: FragmentProbe, trigger: RequestId) -> None:
-        """Let a probe about no transfer leave, under the key of a request, if that names one."""
+        """Queue a probe that refers to no transfer, under the access key of `trigger`, if any."""
         header = _NO_TRANSFER
         if (name := self.key_of_request(trigger)) is not None:
             header = header._replace(request=RequestId(Incarnation(name.ljust(16, b"\0")), 0))
@@ -133,11 +136,11 @@ class FrameOutbox:
 
     @property
     def is_empty(self) -> bool:
-        """Nothing is to leave."""
+        """True if no frame is queued."""
         return not self._frames
 
     def take(self) -> list[tuple[bytes, Address]]:
-        """Return and forget the datagrams to send: per peer in order, frames packed together."""
+        """Empty the outbox, and return its frames packed into datagrams, in order for each peer."""
         if not self._frames:
             return []
         self.challenged.clear()

@@ -1,12 +1,8 @@
-"""What a link knows of those at the other end, and what it may send them.
+"""Round-trip estimation, congestion control and the retry budget for one peer.
 
-`Peer` has round trips, the window and the budget for repetitions; `FrameOutbox` what is to leave;
-`AddressValidator` who has shown that it hears us; `Keepalives` who may have to answer unasked; `TransferQuota` what
-large answers take; `ForeignPeers` who came from another cluster.
-
-Sources: RFC 6298 (retransmission timer), RFC 8085 section 3.1 (a window even for UDP), RFC 5681
-section 3.1 (how it grows), Bronson et al., Metastable Failures in Distributed Systems, HotOS 2021
-(why repetitions need a budget).
+Sources: RFC 6298 (retransmission timer), RFC 8085 section 3.1 (congestion control for UDP), RFC
+5681 section 3.1 (window growth), and Bronson et al., Metastable Failures in Distributed Systems,
+HotOS 2021 (why retries need a budget).
 """
 
 from __future__ import annotations
@@ -19,40 +15,49 @@ from corfu.config import LinkSettings
 from corfu.link.transfer import BodyTransfer, PendingRequest
 
 WINDOW_STEP_BYTES = 64 << 10
-"""What the window grows by while one window of bytes is answered. To a peer that is far away it
-doubles until it has once been halved."""
+"""Growth of the congestion window per window of acknowledged bytes.
+
+For a far peer the window doubles instead (slow start), until it is first halved.
+"""
 
 QUEUE_S_MAX = 0.1
-"""A window stays as it is while round trips are so much longer than the shortest one. What is sent
-waits in some queue then: more of it would wait longer, and keep others waiting. Only for peers that
-are far away: on one machine each would stop at another size, and the least one would be slow."""
+"""The window stops growing while the mean round trip exceeds the shortest by this much.
+
+That indicates queueing, and sending more would delay this and other traffic. It applies only to far
+peers: on one machine each window would stop at a different size, and the smallest would be slow.
+"""
 
 SHORTEST_S = 10.0
-"""So long the shortest round trip counts: the path may have become a longer one."""
+"""How long the shortest round trip stays valid, since the route may become longer."""
 
 FAR_S = 0.005
-"""A peer is far away if no round trip was ever shorter. Nearer ones are on the same machine or
-beside it: what takes longer there is not lost but late, and sent again would make them later."""
+"""A peer is far if all its round trips were longer than this.
+
+Near peers are on the same machine or network. There a slow reply is late rather than lost, and
+retransmitting would delay it further.
+"""
 
 FAR_TIMEOUT_S_MIN = 0.01
-"""The least timeout for peers that are far away; for others it is a setting."""
+"""The minimum retransmission timeout for far peers. For near peers it is a setting."""
 
 LOST_SHARE = 50
-"""One lost byte for so many that were answered does not halve the window: a path that is full drops
-more, and one that is only bad would never be used."""
+"""One lost byte per this many acknowledged bytes does not halve the window.
+
+A congested path loses more than that, and a merely lossy path would otherwise be unusable.
+"""
 
 SPARE_BYTES_MAX = 16 << 10
-"""So much may be lost at once without that."""
+"""The maximum bytes that may be lost at once without halving the window."""
 
 RETRIES_PER_S = 20.0
-"""Allowance beside the ratio, so that a peer that answers nothing is still asked again."""
+"""Time-based refill of the retry budget, so that requests to a silent peer are still retried."""
 
 BACKOFF_MAX = 8
 JITTER = 0.25
 
 
 class Peer:
-    """State towards one address."""
+    """The round-trip estimate, congestion window, send queue and retry budget for one address."""
 
     __slots__ = (
         "_backed_off_at",
@@ -83,19 +88,19 @@ class Peer:
     def __init__(
         self, settings: LinkSettings, rng: random.Random, now: float, *, local: bool = False
     ) -> None:
-        """Make one of which nothing is known, but perhaps that it is on this machine (`local`)."""
+        """Start without round-trip samples. `local` means that the peer is on this machine."""
         self._settings = settings
         self._rng = rng
         self._timeout = settings.retransmit_s_initial
         self._variance = 0.0
         self._backoff = 0
         self.send_count = 0
-        """How many requests have left for the first time."""
+        """The number of requests sent, excluding retransmissions."""
         self._highest_replied = 0
         self._replied_at = -1.0
         self._backed_off_at = self._halved_at = -1.0
         self._shortest = math.inf
-        # A machine that has much to do makes its own processes look far away.
+        # On a busy machine, round trips alone would make local processes look far.
         self._shortest_ever = 0.0 if local else math.inf
         self._shortest_at = now
         self._loss_allowance = SPARE_BYTES_MAX
@@ -103,33 +108,33 @@ class Peer:
         self._retry_budget = float(settings.retry_budget_burst)
         self._retry_budget_at = now
         self.heard_at = -math.inf
-        """When it has answered or acknowledged anything last."""
+        """The time of the peer's last reply or acknowledgement."""
         self.large_reply_at = -math.inf
-        """When a part of a long answer came from it last."""
+        """The time at which a fragment of a large reply last arrived from the peer."""
         self.mean: float | None = None
-        """Smoothed round trip in seconds; None before the first sample."""
+        """The smoothed round-trip time in seconds; None before the first sample."""
         self.window = settings.window_bytes_initial
         self.in_flight = 0
         self.send_queue: deque[PendingRequest | BodyTransfer] = deque()
 
     @property
     def idle(self) -> bool:
-        """Nothing is under way to this peer: it can be forgotten."""
+        """True if nothing is in flight or queued, so that the peer may be evicted."""
         return not self.in_flight and not self.send_queue
 
     def fits(self, size: int) -> bool:
-        """Tell whether `size` more bytes may be in flight; something always may."""
+        """Return True if the window has room for `size` bytes. An empty window admits any size."""
         return not self.in_flight or self.in_flight + size <= self.window
 
     def on_send(self, size: int) -> None:
-        """Count bytes as in flight."""
+        """Count `size` bytes as in flight."""
         self.in_flight += size
 
     def release(self, size: int, *, answered: bool) -> None:
-        """Count bytes as out of flight; `answered` lets the window grow."""
+        """Remove `size` bytes from flight. If they were `answered`, the window may grow."""
         if answered:
             self._loss_allowance = min(SPARE_BYTES_MAX, self._loss_allowance + size // LOST_SHARE)
-            # A window that is not used proves nothing and does not grow (RFC 7661).
+            # An underused window does not grow, because its size is untested (RFC 7661).
             if 2 * self.in_flight > self.window and not self._is_queueing:
                 slow_start = self._is_far and self.window < self._slow_start_threshold
                 step = size if slow_start else max(1, WINDOW_STEP_BYTES * size // self.window)
@@ -147,28 +152,28 @@ class Peer:
         return self._shortest_ever > FAR_S
 
     def on_reply(self, number: int, now: float) -> None:
-        """Note that the request which left as that many-th was answered."""
+        """Record the reply to the request with send number `number`."""
         self._replied_at = now
         self._highest_replied = max(self._highest_replied, number)
 
     def replied_within(self, seconds: float, now: float) -> bool:
-        """Tell whether it has answered or acknowledged anything for so long.
+        """Return True if the peer has sent a reply or acknowledgement in the last `seconds`.
 
-        Only then what waits for the window has more time: else all that waits for a peer that is
-        gone would be given up one window after the other.
+        Only then are the deadlines of queued requests extended. Otherwise the requests to a dead
+        peer would expire one window at a time.
         """
         return now < self.heard_at + seconds
 
     def is_behind(self, number: int, now: float) -> bool:
-        """Tell whether the peer works on what was sent before the request of that number.
+        """Return True if the peer is still working on requests sent before send number `number`.
 
-        It has answered something lately, and nothing that was sent later: then it has yet to come
-        to this one, most likely, and to send that again would make it slower still.
+        It has replied recently, but to no later request. So it has probably not reached this one
+        yet, and a retransmission would only slow it further.
         """
         return number > self._highest_replied and now - self._replied_at < self._timeout
 
     def sample(self, round_trip_s: float, now: float) -> None:
-        """Take a measured round trip. Karn: never one of something that was sent twice."""
+        """Update the timeout from a round-trip sample, never one of a retransmission (Karn)."""
         settings = self._settings
         if round_trip_s <= self._shortest or now > self._shortest_at + SHORTEST_S:
             self._shortest, self._shortest_at = round_trip_s, now
@@ -177,7 +182,7 @@ class Peer:
         else:
             self._variance += (abs(round_trip_s - self.mean) - self._variance) / 4
             self.mean += (round_trip_s - self.mean) / 8
-        # However even round trips are, the next one may take a little longer.
+        # Keep a margin of a quarter of the mean, even if round trips have not varied so far.
         timeout = self.mean + max(4 * self._variance, self.mean / 4)
         self._shortest_ever = min(self._shortest_ever, round_trip_s)
         minimum = settings.retransmit_s_min
@@ -187,23 +192,23 @@ class Peer:
         self._backoff = 0
 
     def interval(self, retries: int) -> float:
-        """Return how long to wait for an answer after so many repetitions, with jitter.
+        """Return the retransmission timeout after `retries` retries, with backoff and jitter.
 
-        The peer's own backoff counts too and lasts until the next sample (RFC 6298, 5.5 to
-        5.7): else, after round trips have grown, everything would be sent twice for ever
-        and nothing could be sampled. One timeout of a peer far away does not tell that:
-        something was lost.
+        The peer's own backoff also applies, and lasts until the next sample (RFC 6298, 5.5 to 5.7).
+        Otherwise, after round trips have grown, every request would be retransmitted and no sample
+        could ever be taken. A far peer's first timeout causes no backoff, because it most likely
+        means a lost packet.
         """
         doublings = min(max(retries, self._backoff - self._is_far), BACKOFF_MAX)
         timeout = min(self._timeout * (1 << doublings), self._settings.retransmit_s_max)
         return timeout * (1 + JITTER * self._rng.random())
 
     def timed_out(self, size: int, now: float) -> None:
-        """Note that the answer to so many bytes did not come in time."""
+        """Record the timeout of a request of `size` bytes."""
         if now >= self._backed_off_at + self._timeout:
             self._backed_off_at = now
             self._backoff = min(self._backoff + 1, BACKOFF_MAX)
-        # The first timeout is only a guess: all that it can tell is that the path is longer.
+        # The initial timeout is only a guess. Its expiry indicates a longer path, not a loss.
         if self.mean is not None:
             self.on_loss(size, now)
 
@@ -213,7 +218,7 @@ class Peer:
         self.on_loss(size, now)
 
     def on_loss(self, size: int, now: float) -> None:
-        """Note bytes that did not arrive; if they are many, the window halves, once for all."""
+        """Record lost bytes. Heavy loss halves the window, at most once per timeout."""
         heavy = size > self._loss_allowance
         self._loss_allowance = max(0, self._loss_allowance - size)
         if heavy and now >= self._halved_at + self._timeout:
@@ -222,12 +227,12 @@ class Peer:
             self._slow_start_threshold = self.window
 
     def earn_retry(self) -> None:
-        """Note a first send."""
+        """Credit the retry budget for one new request."""
         allowance = self._settings.retry_budget_burst
         self._retry_budget = min(allowance, self._retry_budget + self._settings.retry_budget_ratio)
 
     def spend_retry(self, now: float) -> bool:
-        """Take one repetition from the budget; False if there is none."""
+        """Charge one retransmission to the retry budget. Return False if it is exhausted."""
         earned = max(0.0, now - self._retry_budget_at) * RETRIES_PER_S
         self._retry_budget = min(self._settings.retry_budget_burst, self._retry_budget + earned)
         self._retry_budget_at = now

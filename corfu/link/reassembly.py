@@ -1,4 +1,4 @@
-"""The receiving side: fragments put together, within bounds of bytes and time."""
+"""The receiving side of a link: reassembly of fragments, with memory and time limits."""
 
 from __future__ import annotations
 
@@ -12,20 +12,23 @@ from corfu.types import Address, Epoch, Offset, RequestId
 
 ACK_FRAGMENTS = 8
 ACK_BYTES = 16 << 10
-"""A transfer is acknowledged after so many fragments or bytes, whichever comes first."""
+"""A transfer is acknowledged after this many fragments or bytes, whichever comes first."""
 
 COMPLETED_MAX = 1024
-"""Completed transfers remembered, so that late fragments deliver nothing a second time."""
+"""The number of completed transfers remembered, so that late fragments cause no second delivery."""
 
 JOINED_MAX = 16
-"""Bursts remembered that were whole lately: of one that was sent twice a rest comes later."""
+"""The number of completed bursts remembered, to recognise late fragments of a duplicate."""
 
 PARTIAL_BYTES_MIN = 512
-"""What an incomplete body costs beside its bytes, for the bound on all of them."""
+"""The overhead charged for each incomplete body against the memory limit, besides its length."""
 
 
 class ReassemblyKey(NamedTuple):
-    """What a fragment belongs to. Never an entry id: attempts at two offsets must not mix."""
+    """Identifies the body to which a fragment belongs.
+
+    It never uses the entry id, because attempts to write one entry at two offsets must not mix.
+    """
 
     sender: Address
     kind: int
@@ -36,7 +39,7 @@ class ReassemblyKey(NamedTuple):
 
 
 class _PartialBody:
-    """A body of which not all fragments are here."""
+    """The reassembly buffer of one incomplete body."""
 
     __slots__ = (
         "buffer",
@@ -56,24 +59,24 @@ class _PartialBody:
         self.fragments = fragments
         self.missing = fragments
         self.received = 0
-        """The fragments that are here, as bits."""
+        """Bitmap of the received fragments."""
         self.chunk = 0
         self.last_length = 0
         self.updated_at = 0.0
         self.unacked = [0, 0]
         self.gaps_reported = False
-        """Its sender was told what it lacks: what comes from now on is not in order."""
+        """True once gaps were reported to the sender. Later fragments are then out of order."""
         self.reordered = False
-        """It came out of order before: what it lacks may still be on its way."""
+        """True if fragments arrived out of order, so that missing ones may still be in flight."""
 
     def add(self, frame: Frame) -> bool | None:
-        """Store a fragment; False if it is here already, None if it contradicts the others."""
+        """Store a fragment. Return False for a duplicate, and None if it is inconsistent."""
         length, total, final = len(frame.payload), len(self.buffer), self.fragments - 1
         if frame.fragments != self.fragments or frame.total != total or not length:
             return None
         chunk = self.chunk
         if frame.fragment < final:
-            # Every fragment but the last has one length; the last has what is left.
+            # All fragments have the same length, except that the last has the remainder.
             if (chunk and chunk != length) or not 0 < total - final * length <= length:
                 return None
             if self.last_length and total - final * length != self.last_length:
@@ -97,46 +100,47 @@ class _PartialBody:
 
 
 class Reassembly:
-    """Bodies under way from all senders."""
+    """Reassembles fragmented bodies from all senders, and produces their acknowledgements."""
 
     def __init__(
         self, *, bytes_max: int, s_max: float, ack_room: int, counters: LinkCounters
     ) -> None:
-        """Start empty.
+        """Set the limits.
 
         Args:
-            bytes_max: Bound on the bodies held; the one untouched for longest goes first.
-            s_max: How long a body may go without a new fragment.
-            ack_room: Bytes of bitmap that fit an ack.
-            counters: Where drops are counted.
+            bytes_max: The limit on buffered bytes. The least recently updated body is evicted
+                first.
+            s_max: Seconds without a new fragment after which a body is evicted.
+            ack_room: The maximum size of an ack's bitmap, in bytes.
+            counters: The statistics in which drops are counted.
         """
         self._bytes_max = bytes_max
         self._s_max = s_max
         self._ack_bits = 8 * ack_room
         self._counters = counters
         self.bytes_held = 0
-        """Bytes of bodies that are not complete."""
-        # In the order of their last fragment: the first one is the next to go.
+        """The bytes buffered for incomplete bodies, including overhead."""
+        # Ordered by the time of the last new fragment, so the first is the next to be evicted.
         self._partials: dict[ReassemblyKey, _PartialBody] = {}
         self._unreported_burst: dict[Address, ReassemblyKey] = {}
-        """The burst of each sender's last fragment, if it lacks something and nobody was told."""
+        """For each sender, the burst of its last fragment, if that burst has unreported gaps."""
         self._completed: dict[ReassemblyKey, None] = {}
         self._joined: deque[ReassemblyKey] = deque(maxlen=JOINED_MAX)
 
     @property
     def deadline(self) -> float:
-        """When the oldest incomplete body is dropped; there is one."""
+        """The time at which the oldest incomplete body expires. At least one must exist."""
         return next(iter(self._partials.values())).updated_at + self._s_max
 
     def expire(self, now: float) -> None:
-        """Drop what has had no new fragment for too long."""
+        """Evict the bodies that have received no new fragment for `s_max` seconds."""
         while self._partials and self.deadline <= now:
             self._evict()
 
     def add(
         self, frame: Frame, sender: Address, now: float
     ) -> tuple[bytearray | None, FragmentAck | None]:
-        """Take a fragment; returns the whole body if it was the last one, and an ack to send."""
+        """Store a fragment. Return the body if it is now complete, and the ack to send, if any."""
         key = ReassemblyKey(
             sender, frame.kind, frame.flags, frame.request, frame.epoch, frame.offset
         )
@@ -154,7 +158,7 @@ class Reassembly:
                 self._remove(key)
             return None, None
         if is_new:
-            # Only what is new keeps a body alive.
+            # Only a new fragment postpones eviction; a duplicate does not.
             del self._partials[key]
             self._partials[key] = partial
             partial.updated_at = now
@@ -172,9 +176,10 @@ class Reassembly:
     def report_gaps(
         self, frame: Frame, sender: Address
     ) -> tuple[ReassemblyKey, FragmentAck] | None:
-        """Return what the sender's last burst lacks, if this frame is of another message.
+        """Return a gap report for the sender's last burst, if `frame` is of another message.
 
-        It was sent later: what has not arrived by now is lost, most likely.
+        That message was sent after the burst, so fragments that are still missing are probably
+        lost.
         """
         key = self._unreported_burst.get(sender)
         if key is None or key[1:] == (
@@ -190,13 +195,13 @@ class Reassembly:
         if partial.reordered:
             return None
         partial.gaps_reported = True
-        # All of it was sent, so all that is not here is missing, up to the end.
+        # The whole burst was sent, so report missing fragments up to its end.
         ack = self._ack_partial(partial, key.kind, 0, 0)
         covered = min(partial.fragments - ack.base, self._ack_bits)
         return key, ack._replace(covered=covered)
 
     def ack_probe(self, key: ReassemblyKey, kind: int, serial: int) -> FragmentAck:
-        """Return the answer to a probe about the transfer `key`."""
+        """Return the ack that answers a probe about the transfer `key`."""
         if key in self._completed:
             return self._ack_complete(kind, serial)
         partial = self._partials.get(key)
@@ -209,7 +214,8 @@ class Reassembly:
         while self._partials and self.bytes_held > self._bytes_max:
             self._evict()
         partial = self._partials[key] = _PartialBody(frame.fragments, frame.total)
-        # Nobody waits for more of it. What is sent again as a whole begins with its first fragment.
+        # This is a late fragment of a burst that was already delivered, so report no gaps. A full
+        # retransmission would begin with fragment 0.
         partial.reordered = frame.fragment > 0 and key in self._joined
         return partial
 
@@ -231,8 +237,8 @@ class Reassembly:
         unacked = partial.unacked
         unacked[0] += 1
         unacked[1] += len(frame.payload)
-        # The last one, and one that fills a gap, are acknowledged at once: nothing may follow that
-        # would tell the sender what is missing (RFC 5681, section 4.2).
+        # Acknowledge the last fragment, or one that fills a gap, immediately: no further fragment
+        # may arrive to trigger an ack that shows what is missing (RFC 5681, section 4.2).
         more_expected = frame.fragment + 1 == partial.received.bit_length() < partial.fragments
         if more_expected and unacked[0] < ACK_FRAGMENTS and unacked[1] < ACK_BYTES:
             return None
@@ -247,7 +253,7 @@ class Reassembly:
         if partial.reordered:
             return None
         rest = frame.fragments - frame.fragment
-        # What is here already comes again with all of the burst, and the others follow.
+        # A duplicate means that the whole burst is being resent, so more fragments follow.
         more_expected = not fresh and rest > 1
         if more_expected or partial.received >> frame.fragment != (1 << rest) - 1:
             self._unreported_burst[key.sender] = key
@@ -259,11 +265,11 @@ class Reassembly:
         self, partial: _PartialBody, kind: int, serial: int, trigger: int
     ) -> FragmentAck:
         received = partial.received
-        # The lowest clear bit: all fragments below it are here.
+        # The lowest clear bit: all fragments below it have arrived.
         base = ((received + 1) & ~received).bit_length() - 1
         covered = min(partial.fragments - base, self._ack_bits)
         if not serial:
-            # Only the answer to a probe speaks of what has not arrived.
+            # Only the answer to a probe reports fragments beyond the highest one received.
             covered = min(covered, (received >> base).bit_length())
         bits = (received >> base) & ((1 << covered) - 1)
         return FragmentAck(kind, PARTIAL, serial, base, covered, trigger, bits)

@@ -1,4 +1,4 @@
-"""The sending side: requests until they are answered, large bodies until they have arrived."""
+"""The sending side of a link: retransmission of requests and of large bodies."""
 
 from __future__ import annotations
 
@@ -20,17 +20,17 @@ from corfu.messages import KIND_OF, Copy, Message, Read, ReadDelayed, ReadFilter
 from corfu.types import Address, RequestId
 
 PEERS_MAX = 4096
-"""Peers remembered; beyond it, those with nothing under way are forgotten."""
+"""The number of tracked peers above which idle ones are evicted."""
 
 DELAY_S_MAX = 30.0
 """A Read times out after this long even if its unit keeps reporting it as queued."""
 
 _READ_KINDS = {KIND_OF[Read], KIND_OF[ReadFiltered], KIND_OF[Copy]}
-"""What is answered with entries, of up to 1 MiB together."""
+"""Requests whose reply contains entries, up to 1 MiB in total."""
 
 
 class Sender:
-    """Asks and transfers, their timers, and what is known of each peer."""
+    """Sends requests and transfers within each peer's congestion window, and retransmits them."""
 
     def __init__(
         self,
@@ -45,24 +45,24 @@ class Sender:
         self._counters = counters
         self._attempts = rng.randrange(ATTEMPT_MASK + 1)
         self._pending: dict[RequestId, PendingRequest] = {}
-        # While a body is on its way, the same message sent again changes nothing.
+        # Keyed by message, so that a message is never transferred twice concurrently.
         self._transfers: dict[MessageKey, BodyTransfer] = {}
         self._peers: dict[Address, Peer] = {}
         self.timers: DeadlineHeap[PendingRequest | BodyTransfer] = DeadlineHeap()
         self.quota = TransferQuota(settings.transfers_bytes_max)
-        """What large one-way messages take."""
+        """The memory used by large one-way messages."""
 
     @property
     def pending_count(self) -> int:
-        """How many requests wait for their answer."""
+        """The number of requests that are waiting for a reply."""
         return len(self._pending)
 
     def pending_to(self, to: Address) -> list[RequestId]:
-        """Return the requests to a peer that wait for their answer."""
+        """Return the ids of the pending requests to a peer."""
         return [request for request, pending in self._pending.items() if pending.to == to]
 
     def peer(self, to: Address, now: float) -> Peer:
-        """Return what is known of a peer."""
+        """Return the state of a peer, creating it if necessary."""
         peer = self._peers.get(to)
         if peer is None:
             if len(self._peers) >= PEERS_MAX:
@@ -92,8 +92,8 @@ class Sender:
             self._counters.refused += 1
             return False
         wire = codec.encode(message)
-        # A parked read is rightly silent for so long; to ask again sooner would be a waste, and
-        # its round trip says nothing about the network.
+        # The unit may hold a parked Read for `wait_ms`. Retransmitting it sooner would be wasteful,
+        # and its reply time is not a round-trip sample.
         park_s = message.wait_ms / 1000 if isinstance(message, Read) else 0.0
         large = wire.size > BURST_BYTES_MAX
         frames = [] if large else self._outbox.burst(wire)
@@ -117,9 +117,10 @@ class Sender:
             return False
         peer = self.peer(pending.to, now)
         peer.heard_at = now
-        # Karn: the answer to a repeated request measures nothing. Nor does that to a large body,
-        # whose transfer has measured already. Who answers does not matter: a chain's tail unit
-        # answers what its head was asked, and that is the time to wait for.
+        # Karn's algorithm: the reply to a retransmitted request is not a round-trip sample. Nor is
+        # the reply to a large body, whose transfer has already taken samples. The reply may come
+        # from any address: a chain's tail unit answers requests sent to the head, and the timeout
+        # must cover that whole path.
         if pending.frames and not (
             pending.queued or pending.retries or pending.park_s or pending.delayed
         ):
@@ -136,7 +137,7 @@ class Sender:
             self._finish(pending, self.peer(pending.to, now), now, answered=False)
 
     def tick(self, now: float) -> list[RequestId]:
-        """Repeat and probe what is due; returns the requests whose time is over."""
+        """Send the retransmissions and probes that are due, and return the expired requests."""
         expired: list[RequestId] = []
         while (item := self.timers.pop(now)) is not None:
             peer = self.peer(item.to, now)
@@ -145,12 +146,13 @@ class Sender:
             elif now < item.expires:
                 self._retransmit(item, peer, now)
             elif item.queued and peer.replied_within(item.budget_s, now):
-                # The peer answers others that were first: the time of this one has not begun.
+                # The peer is answering earlier requests, so this one's timeout has not started.
                 item.expires = peer.heard_at + item.budget_s
                 self.timers.set(item, item.expires)
             elif item.wire.kind in _READ_KINDS and now < peer.large_reply_at + item.budget_s:
-                # Its answer is on its way, or waits behind others that are long. Who gave it up
-                # would ask anew: a slow path would carry all of it again and again.
+                # The reply is in flight, or queued behind other large replies. After a timeout the
+                # caller would request it again, and a slow path would carry the same data
+                # repeatedly.
                 item.expires = peer.large_reply_at + item.budget_s
                 self._retransmit(item, peer, now)
             else:
@@ -162,7 +164,7 @@ class Sender:
         return expired
 
     def on_reply_fragment(self, request: RequestId, sender: Address, now: float) -> None:
-        """Note that a part of a long answer has come."""
+        """Record a fragment of a large reply, and postpone the request's retransmission."""
         peer = self.peer(sender, now)
         peer.large_reply_at = now
         pending = self._pending.get(request)
@@ -217,7 +219,7 @@ class Sender:
         self._send_queued(peer, now)
 
     def _send_missing(self, key: MessageKey, ack: FragmentAck, now: float) -> None:
-        """Send again what was lost of a burst; if it is a request, its answer takes longer."""
+        """Resend the missing fragments of a burst. For a request, also restart its timer."""
         size = self._outbox.put_missing(key, gaps_in(ack))
         if not size:
             return
@@ -225,7 +227,7 @@ class Sender:
         peer.on_nack(size, now)
         pending = self._pending.get(key.request)
         if pending is not None and (pending.to, pending.wire.kind) == (key.to, key.kind):
-            # The answer needs what was missing, and cannot come before.
+            # The peer cannot reply before the resent fragments arrive.
             pending.sent_at = now
             wait = pending.park_s + peer.interval(pending.retries)
             self.timers.set(pending, min(pending.expires, now + wait))
@@ -233,15 +235,15 @@ class Sender:
     # Requests.
 
     def _retransmit(self, pending: PendingRequest, peer: Peer, now: float) -> None:
-        """The answer is overdue: send the request again, if the budget allows."""
+        """Retransmit a request whose reply is overdue, if the retry budget allows."""
         if peer.is_behind(pending.send_number, now) and not pending.delayed:
             self.timers.set(pending, min(pending.expires, now + peer.interval(0)))
             return
-        # The first repetition is waited for no longer than the request was: that one datagram was
-        # lost says nothing of the next.
+        # The first retransmission uses the same timeout as the original, because one lost datagram
+        # does not predict the loss of the next.
         wait = peer.interval(pending.retries)
         if pending.retries:
-            # Its own waits grow already.
+            # This request already backs off by its own retry count.
             peer.on_loss(pending.size, now)
         elif not pending.delayed:
             peer.timed_out(pending.size, now)
@@ -253,8 +255,8 @@ class Sender:
             self._counters.retransmits += len(pending.frames)
             self._outbox.put_burst(pending.to, pending.wire, pending.frames)
         else:
-            # The receiver had it all, so the answer was lost or is late: only the whole request,
-            # as a new attempt, makes it answer again.
+            # The receiver acknowledged the whole body, so the reply is lost or late. Only a new
+            # attempt of the whole request makes the receiver reply again.
             pending.retries += 1
             self._begin_request_transfer(pending, now)
             return
@@ -263,9 +265,9 @@ class Sender:
     def _await_reply(
         self, pending: PendingRequest, peer: Peer, transfer_s: float, now: float
     ) -> None:
-        """A large body has arrived: wait for the answer.
+        """Start the reply timer of a request whose large body is fully acknowledged.
 
-        What took so long to get there takes as long again at each further unit of the chain.
+        The timer allows for the transfer time again at each further unit of the chain.
         """
         pending.transfer = None
         pending.expires = now + pending.budget_s
@@ -287,7 +289,7 @@ class Sender:
         wire = pending.wire
         key = MessageKey(pending.to, wire.kind, wire.request, wire.epoch, wire.offset)
         pending.queued = False
-        # The transfer has its own timer; until it is done nothing else is to be repeated.
+        # The transfer has its own timer, so suspend the request's timer until it ends.
         pending.expires = math.inf
         self.timers.set(pending, pending.expires)
         pending.transfer = self._begin_transfer(key, wire, now, pending.budget_s, pending)
@@ -328,10 +330,10 @@ class Sender:
             self.quota.remove(transfer.to, wire)
 
     def _on_transfer_timer(self, transfer: BodyTransfer, peer: Peer, now: float) -> None:
-        """Give up a transfer, or send again what is lost, or ask what has arrived."""
+        """Expire a transfer, resend its lost fragments or probe the receiver, whichever is due."""
         blocked = transfer.queued and not transfer.in_flight
         if now >= transfer.expires and blocked and peer.replied_within(transfer.budget_s, now):
-            # As with a request: what waits for the window has time while the peer answers others.
+            # Like a request, a queued transfer does not expire while the peer answers others.
             transfer.expires = peer.heard_at + transfer.budget_s
         if now >= transfer.expires:
             pending = transfer.pending
@@ -351,8 +353,8 @@ class Sender:
             return
         retries = transfer.retries
         if not transfer.queued or transfer.in_flight:
-            # Not from the retry budget: a probe is small, and what it makes us send again is
-            # known to be missing.
+            # Probes are not charged to the retry budget. They are small, and cause only the
+            # retransmission of fragments that are known to be missing.
             peer.timed_out(0, now)
             transfer.retries += 1
             self._counters.probes += 1
@@ -361,17 +363,17 @@ class Sender:
         self._set_timer(transfer)
 
     def _requeue_lost(self, transfer: BodyTransfer, lost: int, peer: Peer, now: float) -> None:
-        """Queue what is to be sent again, `lost` bytes of which were still counted as in flight."""
+        """Queue a transfer's retransmissions, and release `lost` bytes from the window."""
         if lost:
             peer.release(lost, answered=False)
             peer.on_loss(lost, now)
         if transfer.next_size and not transfer.queued:
             transfer.queued = True
-            # Before what others wait to send: most of it is there already.
+            # Put it first in the queue, because most of its body has already arrived.
             peer.send_queue.appendleft(transfer)
 
     def _schedule_probe(self, transfer: BodyTransfer, peer: Peer, now: float) -> None:
-        """Ask what has arrived, should nothing be heard for a while from now on."""
+        """Schedule a probe in case no acknowledgement arrives within the timeout."""
         transfer.probe_at = now + peer.interval(transfer.retries)
         self._set_timer(transfer)
 
@@ -379,10 +381,10 @@ class Sender:
         due = min(transfer.probe_at, transfer.loss_check_at, transfer.expires)
         self.timers.set(transfer, due)
 
-    # The window.
+    # The congestion window.
 
     def _send_queued(self, peer: Peer, now: float) -> None:
-        """Send what the window has room for, in the order in which it was asked for."""
+        """Send queued requests and fragments in order, until the congestion window is full."""
         queue = peer.send_queue
         while queue:
             item = queue[0]
@@ -406,7 +408,7 @@ class Sender:
             queue.popleft()
 
     def _send_fragments(self, transfer: BodyTransfer, peer: Peer, now: float) -> bool:
-        """Send fragments as the window allows; False if some have to wait for it."""
+        """Send fragments while the window has room. Return False if the window stopped any."""
         sent, sent_new, has_room = False, False, True
         while transfer.probe_sent_at is None and has_room and (size := transfer.next_size):
             has_room = peer.fits(size)
@@ -417,7 +419,8 @@ class Sender:
                 self._outbox.put(transfer.to, frame)
                 sent, sent_new = True, sent_new or not resent
         if sent:
-            # Repeating gains no time: a path may carry the probes and lose every fragment.
+            # Retransmissions do not extend the deadline, because a path may deliver the probes but
+            # lose every fragment.
             if sent_new and peer.replied_within(transfer.budget_s, now):
                 transfer.expires = now + transfer.budget_s
             self._schedule_probe(transfer, peer, now)

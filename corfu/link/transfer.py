@@ -1,4 +1,4 @@
-"""A request that waits for its answer, and the sending side of a body too large for one burst."""
+"""Sender-side state of a pending request, and of the transfer of a body larger than one burst."""
 
 from __future__ import annotations
 
@@ -13,7 +13,11 @@ from corfu.types import Address, ClusterId
 
 
 class PendingRequest(Scheduled):
-    """A request and how often it was sent. `transfer` is set while its body is on the way."""
+    """A request that is waiting for its reply, with its retransmission state.
+
+    `queued` is True while it waits for room in the congestion window. `transfer` is set while its
+    body is being transferred.
+    """
 
     __slots__ = (
         "budget_s",
@@ -38,25 +42,25 @@ class PendingRequest(Scheduled):
         self.to = to
         self.wire = wire
         self.budget_s = budget_s
-        """How long it may be unanswered, from when it has left."""
+        """The timeout in seconds, counted from the first transmission."""
         self.expires = 0.0
         self.park_s = park_s
-        """Seconds for which the peer may rightly be silent (a parked read)."""
+        """Seconds for which the peer may hold the request before it replies (a parked Read)."""
         self.delayed = False
         """True once the peer has reported that it queued the request."""
         self.frames = frames
-        """The whole request; empty if its body goes by transfers."""
+        """The encoded frames of the request; empty if its body is sent as a transfer."""
         self.size = sum(map(len, frames))
         self.sent_at = 0.0
         self.send_number = 0
-        """Its place among those that have left to this peer; 0: it has not, or by transfers."""
+        """Its position in the order of sends to this peer; 0 if it is unsent or a transfer."""
         self.retries = 0
         self.queued = True
         self.transfer: BodyTransfer | None = None
 
 
 def fragments_of(size: int, datagram_bytes_max: int) -> tuple[int, int]:
-    """Return how many fragments a body of `size` bytes is cut into, and their length."""
+    """Return the number of fragments for a body of `size` bytes, and the fragment length."""
     chunk = datagram_bytes_max - HEADER_BYTES
     return max(1, -(-size // chunk)), chunk
 
@@ -69,7 +73,7 @@ def fragment_frame(
     number: int,
     layout: tuple[int, int],
 ) -> bytes:
-    """Return the frame of one fragment of `body`; `layout` is (fragments, their length)."""
+    """Encode fragment `number` of `body`. `layout` is the result of `fragments_of`."""
     fragments, chunk = layout
     payload = body[number * chunk : (number + 1) * chunk]
     frame = Frame(
@@ -88,11 +92,11 @@ def fragment_frame(
 
 
 REORDER_S_MIN = 0.001
-"""A fragment that later ones have overtaken may still be on its way for so long, at least."""
+"""The minimum reordering window: the extra time before an overtaken fragment counts as lost."""
 
 
 class BodyTransfer(Scheduled):
-    """Which fragments of a body have been sent, and which the receiver holds."""
+    """Sender-side state of one transfer: the fragments that are sent, acknowledged and lost."""
 
     __slots__ = (
         "_acked",
@@ -140,50 +144,51 @@ class BodyTransfer(Scheduled):
         self.wire = wire
         self.pending = pending
         self.flags = flags
-        """Flags of its frames: that it is a transfer, and which attempt."""
+        """The flags of its frames: `FLAG_TRANSFER` and the attempt number."""
         self.started = 0.0
         self.budget_s = budget_s
-        """How long it may go on without anything new arriving."""
+        """Seconds without progress after which the transfer expires."""
         self.expires = 0.0
         self.retries = 0
-        """Probes since anything was heard of the receiver."""
+        """The number of probes sent since the last acknowledgement."""
         self.probe_at = 0.0
-        """When to ask what has arrived, if nothing is heard before."""
+        """The time at which to probe the receiver, unless an acknowledgement arrives first."""
         self.loss_check_at = math.inf
-        """When something that has been overtaken counts as lost."""
+        """The time at which the next overtaken fragment counts as lost."""
         self.queued = False
         self.in_flight = 0
         """Bytes sent and not acknowledged."""
         self.probe_sent_at: float | None = None
-        """When the probe left whose answer is awaited; meanwhile no fragment is sent."""
+        """The send time of the unanswered probe, if any. No fragment is sent until its answer."""
         self._body = memoryview(wire.body)
         self._layout = fragments_of(len(self._body), datagram_bytes_max)
         fragments = self._layout[0]
         self._sent_at = [0.0] * fragments
         self._send_numbers = [0] * fragments
         self._send_count = 0
-        """Fragments sent so far, each as often as it was; `_send_numbers` has the last one of each."""
-        # The last sending that has arrived, how long it took, and what may have left before it.
+        """Transmissions so far, including repeats. `_send_numbers` has each fragment's latest."""
+        # The send number of the latest acknowledged transmission, its round-trip time, and the
+        # fragments that may have been sent before it.
         self._latest_acked = 0
         self._latest_round_trip = math.inf
         self._loss_candidates = 0
         self._probed_at: list[float] = []
-        # In the order of sending; those that turn out to have arrived are skipped.
+        # The send queue. Fragments that are acknowledged while queued are skipped.
         self._unsent = deque(range(fragments))
-        # Sets of fragments, as bits of integers. `queued` is what `unsent` names.
+        # Sets of fragments, as bitmaps. `_queued` has the fragments that are in `_unsent`.
         self._queued = (1 << fragments) - 1
         self._sent = self._resent = self._outstanding = self._acked = 0
 
     @property
     def next_size(self) -> int:
-        """Length of the next frame to send; 0 if all that is known to be missing is under way."""
+        """The length of the next frame to send, or 0 if no fragment is waiting to be sent."""
         unsent = self._unsent
         while unsent and self._acked >> unsent[0] & 1:
             self._queued ^= 1 << unsent.popleft()
         return self._size(unsent[0]) if unsent else 0
 
     def next_frame(self, cluster: ClusterId, now: float) -> tuple[bytes, bool]:
-        """Return the next frame to send, and whether it was sent before. `next_size` is not 0."""
+        """Return the next frame, and whether it is a retransmission. Requires `next_size > 0`."""
         number = self._unsent.popleft()
         bit = 1 << number
         self._queued ^= bit
@@ -199,7 +204,7 @@ class BodyTransfer(Scheduled):
         return frame, resent
 
     def probe(self, cluster: ClusterId, now: float) -> bytes:
-        """Return a frame that asks what has arrived."""
+        """Return a probe frame, which asks the receiver which fragments have arrived."""
         self._probed_at.append(now)
         self.probe_sent_at = now
         wire = self.wire
@@ -208,14 +213,14 @@ class BodyTransfer(Scheduled):
         return encode_frame(Frame(*head, wire.request, wire.epoch, wire.offset, payload))
 
     def answers_probe(self, ack: FragmentAck) -> bool:
-        """Tell whether `ack` answers the newest probe, for the first time."""
+        """Return True if `ack` is the first answer to the latest probe."""
         return self.probe_sent_at is not None and ack.serial == len(self._probed_at)
 
     def round_trip(self, ack: FragmentAck, now: float) -> float | None:
-        """Return the round trip that `ack` measures; None if it measures none (Karn)."""
+        """Return the round-trip sample from `ack`, or None if there is none (Karn's algorithm)."""
         if ack.serial:
-            # Serials are never repeated, so a probe's answer is always its own. Not only the newest
-            # one's counts: after round trips have grown, no other would ever come in time.
+            # Serials are unique, so the answer to a probe is unambiguous. Answers to older probes
+            # count too: after round trips have grown, no answer would arrive before the next probe.
             known = ack.serial <= len(self._probed_at)
             return now - self._probed_at[ack.serial - 1] if known else None
         if self._sent & ~self._resent & self._outstanding & (1 << ack.trigger):
@@ -223,11 +228,11 @@ class BodyTransfer(Scheduled):
         return None
 
     def acknowledge(self, ack: FragmentAck, now: float) -> tuple[int, int]:
-        """Take over what the receiver says; returns how many bytes have arrived, and are lost.
+        """Apply an ack, and return the bytes newly acknowledged and the bytes declared lost.
 
-        Any ack proves what arrived. Only the answer to the newest probe proves what is missing:
-        nothing was sent after that probe. It also takes back older acks, for the receiver may
-        have evicted what it had.
+        Any ack proves which fragments arrived. Only the answer to the latest probe proves which are
+        missing, because nothing was sent after that probe. It also overrides older acks, because
+        the receiver may have evicted its fragments.
         """
         before = self.in_flight
         all_fragments = (1 << self._layout[0]) - 1
@@ -244,9 +249,9 @@ class BodyTransfer(Scheduled):
             return acked, self.detect_losses(now)
         self.probe_sent_at = None
         self.loss_check_at = math.inf
-        # All was sent a timeout ago or more. What the ack has no room for will be settled by a
-        # later one; in flight it is not, and must not keep what is known to be missing out of
-        # the window.
+        # Every outstanding fragment was sent at least one timeout ago, so none is still in flight.
+        # A later ack reports those beyond this ack's bitmap. Until then they must not occupy the
+        # window, which the fragments known to be missing need.
         lost = self.in_flight
         self._remove_from_flight(self._outstanding)
         missing = reported & ~arrived
@@ -255,10 +260,11 @@ class BodyTransfer(Scheduled):
         return acked, lost
 
     def detect_losses(self, now: float) -> int:
-        """Send again what has not arrived though something sent later has; returns its bytes.
+        """Requeue the fragments that later ones have overtaken, and return their bytes.
 
-        It may take a quarter longer than that took: networks change the order a little (RFC 8985,
-        section 6.2). Until then, `loss_check_at` says when to look again.
+        Networks reorder packets slightly, so a fragment counts as lost only after 1.25 times the
+        round trip of the later one (RFC 8985, section 6.2). `loss_check_at` is set to the time of
+        the next check.
         """
         if now < self.loss_check_at < math.inf:
             return 0
@@ -279,16 +285,17 @@ class BodyTransfer(Scheduled):
     def _update_latest_acked(self, acked: int, now: float) -> None:
         for number in _set_bits(acked):
             elapsed, resent = now - self._sent_at[number], self._resent >> number & 1
-            # What was sent twice and is here sooner than anything can be was late, not lost.
+            # If a resent fragment is acknowledged in under half a round trip, the ack is for the
+            # original, which was late rather than lost.
             if self._send_numbers[number] > self._latest_acked and not (
                 resent and elapsed < self._latest_round_trip / 2
             ):
                 self._latest_acked, self._latest_round_trip = self._send_numbers[number], elapsed
-                # First sendings are in the order of the numbers.
+                # First transmissions are in the order of the fragment numbers.
                 self._loss_candidates = self._sent if resent else (1 << number) - 1 | self._resent
 
     def _requeue(self, numbers: int) -> None:
-        """Send these before all that waits: the whole body waits for them."""
+        """Put these fragments at the front of the send queue, since they delay the whole body."""
         added = numbers & ~self._queued
         self._queued |= added
         self._unsent.extendleft(reversed(list(_set_bits(added))))
@@ -307,7 +314,7 @@ class BodyTransfer(Scheduled):
 
 
 def _set_bits(bits: int) -> Iterator[int]:
-    """Yield the numbers of the set bits, ascending."""
+    """Yield the positions of the set bits, in ascending order."""
     while bits:
         low = bits & -bits
         yield low.bit_length() - 1

@@ -1,7 +1,7 @@
-"""How many bytes of large one-way messages are held until they have arrived: a bound for a server.
+"""A server's memory limit for large one-way messages, which are buffered until acknowledged.
 
-Whoever asks for many large entries and then falls silent must not fill its memory, nor keep out
-the answers to others, nor what units send each other.
+A client that requests many large entries and then goes silent must not exhaust the server's memory,
+or block replies to other clients, or block messages between units.
 """
 
 from __future__ import annotations
@@ -17,23 +17,23 @@ _REPLY_KINDS = frozenset(KIND_OF[message] for message in REPLIES)
 
 
 class TransferQuota:
-    """Counts them: all, those of answers, and those of answers to each address."""
+    """Limits buffered bytes: replies may use half the limit, and those to one address an eighth."""
 
     __slots__ = ("_limit", "_reply_bytes", "_reply_bytes_to", "bytes_used")
 
     def __init__(self, limit: int) -> None:
         self._limit = limit
         self.bytes_used = 0
-        """All of them."""
+        """The total bytes of all buffered messages."""
         self._reply_bytes = 0
         self._reply_bytes_to: dict[Address, int] = {}
 
     def has_room(self, to: Address, wire: Encoded) -> bool:
-        """Tell whether another message may be held."""
+        """Return True if the quota has room for this message."""
         size, limit = wire.size, self._limit
         if wire.kind in _REPLY_KINDS:
             to_address = self._reply_bytes_to.get(to, 0)
-            # One alone always may.
+            # The per-address limit always admits one reply.
             if self._reply_bytes + size > limit // 2 or (
                 to_address and to_address + size > limit // 8
             ):
@@ -41,11 +41,11 @@ class TransferQuota:
         return self.bytes_used + size <= limit
 
     def add(self, to: Address, wire: Encoded) -> None:
-        """Count a message as held."""
+        """Charge a message to the quota."""
         self._count(to, wire, wire.size)
 
     def remove(self, to: Address, wire: Encoded) -> None:
-        """Count it no more."""
+        """Release a message from the quota."""
         self._count(to, wire, -wire.size)
 
     def _count(self, to: Address, wire: Encoded, size: int) -> None:

@@ -1,4 +1,4 @@
-"""Links over a network that loses, repeats, delays and damages: pure, in virtual time, seeded."""
+"""A seeded, virtual-time network of links that drops, duplicates, delays and corrupts datagrams."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ class Faults:
 
 @dataclass(slots=True)
 class Host:
-    """A link, what it received, and what it does with that."""
+    """A link with its message handler and a record of the messages that it received."""
 
     address: Address
     link: Link
@@ -107,7 +107,7 @@ class World:
             heapq.heappush(self._queue, (self.now + delay, self._count, sender, to, datagram))
 
     def run(self, until: Callable[[], bool], limit_s: float = 600.0) -> None:
-        """Run until the condition holds; nothing left to happen, or the limit, is a failure."""
+        """Run until the condition holds. Fail if no event is left, or at the time limit."""
         while not until():
             assert self.step(limit_s), "nothing can happen any more"
 

@@ -1,4 +1,4 @@
-"""Nobody is flooded: what a server sends to an address that has not shown that it hears it."""
+"""Tests of address validation and of the memory limits for replies."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ from tests.unit.corfu.link_world import A, B, C, Host, World
 ID = EntryId(b"e" * 16)
 MIB = 1 << 20
 KIND_AT = 3
-"""Where a frame says its kind."""
+"""The position of the kind byte in a frame."""
 
 
 def entry(offset: int, size: int) -> Entry:
@@ -60,10 +60,10 @@ def entries(read: Read, start: int, end: int, *sizes: int) -> Entries:
 
 
 def answer(host: Host, message: Message, sender: Address) -> None:
-    """Answer with as much as was asked for; a range that may be answered in parts, in parts."""
+    """Reply with the requested number of bytes, in several parts for a large Read."""
     match message:
         case Read() if message.bytes_max > PART_BYTES_MAX:
-            # A short entry before a long one is a part by itself, and so is the end.
+            # A short entry before a long one is a separate part, and so is the empty final part.
             host.link.send(sender, entries(message, 0, 1, 14), host.world.now)
             host.link.send(sender, entries(message, 1, 2, PART_BYTES_MAX), host.world.now)
             host.link.send(sender, entries(message, 2, 2), host.world.now)
@@ -131,7 +131,7 @@ def test_parked_read_costs_a_silent_address_one_probe_however_much_is_pushed(siz
     probe = pushed(0)
     assert 0 < probe < 2 * HEADER_BYTES
     assert not any(pushed(offset) for offset in range(1, 20))
-    # The Read came again: its probe may have been lost.
+    # A retransmitted Read gets another probe, because the first may have been lost.
     assert pushed(0) == probe
 
 
@@ -160,7 +160,7 @@ def test_large_reply_is_deferred_until_validation_and_then_sent_in_full() -> Non
     parts = [(part.offset, part.end) for part in a.received if isinstance(part, Entries)]
     assert sorted(parts) == [(0, 1), (1, 2), (2, 2)]
     world.datagrams = 0
-    # From now on nothing waits.
+    # The address is now validated, so replies are not deferred.
     a.ask(B, read(a, 1000))
     world.run(lambda: bool(a.answered))
     assert world.datagrams == 2
@@ -185,7 +185,7 @@ def test_validation_lasts_two_minutes_and_is_renewed_while_in_use() -> None:
     b.link.watch_validations(lambda _, end, __: until.append(end))
 
     def datagrams_per_read() -> int:
-        """Return how many datagrams a long answer costs."""
+        """Return the number of datagrams that one Read with a long reply takes."""
         before = world.datagrams
         a.ask(B, read(a, 100))
         world.run(lambda: not a.link.pending_count)
@@ -195,7 +195,7 @@ def test_validation_lasts_two_minutes_and_is_renewed_while_in_use() -> None:
     assert [datagrams_per_read(), datagrams_per_read()] == [4, 2]
     assert until == [pytest.approx(RENEW_S, abs=0.1)]
     world.run_for(RENEW_S)
-    # The answer does not wait for the new proof: the probe for that leaves with it.
+    # The reply does not wait for the renewal, whose probe shares its datagram.
     assert [datagrams_per_read(), datagrams_per_read()] == [3, 2]
     world.run_for(VALID_S)
     assert [datagrams_per_read(), datagrams_per_read()] == [4, 2]
@@ -243,7 +243,7 @@ def test_serial_validates_only_its_own_address_and_expires() -> None:
     world.transmit(response, C, B)
     world.run_for(0.1)
     assert validated == [A]
-    # Nor does it, later, the one that it was sent to.
+    # After it expires, the serial does not validate the original address either.
     world.run_for(VALID_S)
     world.transmit(response, A, B)
     world.run_for(0.1)
@@ -294,7 +294,7 @@ def test_unacknowledged_large_replies_stay_within_the_quota() -> None:
     for n in range(8):
         request_and_disappear(Address("10.9.9.9", 1 + n))
     assert b.link.transfer_bytes <= settings.transfers_bytes_max // 2
-    # Units still pass on what they must.
+    # The quota still has room for messages between units.
     c = world.host(C)
     forward = Forward(b.link.new_request(), Epoch(1), Offset(0), ID, A, bytes(MIB))
     b.send(C, forward)

@@ -45,7 +45,7 @@ def test_rejections_are_rate_limited_and_about_as_short_as_the_request() -> None
 
 
 def taken_over(*replicas: Address) -> FakeCluster:
-    """Return a cluster where another one answers at some of the replicas' addresses."""
+    """Return a fake cluster in which another cluster answers at the given replica addresses."""
     cluster = FakeCluster()
 
     async def script(to: Address, message: Message) -> None:

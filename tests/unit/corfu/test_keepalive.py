@@ -1,4 +1,4 @@
-"""Greetings: whoever may answer a client unasked hears from it before a firewall forgets it."""
+"""Tests of keepalives, which keep firewalls open for every server that may reply to a client."""
 
 from __future__ import annotations
 
@@ -14,14 +14,14 @@ from tests.unit.corfu.client_world import REPLICAS, FakeCluster, address_of, mak
 from tests.unit.corfu.link_world import A, B, C, World
 
 KIND_AT = 3
-"""Where a frame says its kind."""
+"""The position of the kind byte in a frame."""
 
 CONNTRACK_TIMEOUT_S = 30.0
-"""Linux forgets who spoke to whom after so long without an answer."""
+"""Linux drops an unanswered UDP flow after this time."""
 
 
 def record_keepalives(world: World) -> dict[Address, list[float]]:
-    """Note from now on when A greets whom."""
+    """Return a dict that collects the times of A's keepalives, by destination."""
     times: dict[Address, list[float]] = {}
 
     def tap(datagram: bytes, sender: Address, to: Address) -> None:
@@ -43,7 +43,7 @@ def test_keepalives_are_sent_immediately_and_before_each_firewall_timeout() -> N
     world.run_for(100.0)
     for at in times.values():
         assert max(after - before for before, after in itertools.pairwise(at)) < CONNTRACK_TIMEOUT_S
-        # An idle program sends no more than that, and wakes up once for all.
+        # An idle client sends no extra keepalives, and wakes up once for all destinations.
         assert len(at) == 1 + int(100 / KEEPALIVE_S)
     assert times[B] == times[C]
     assert world.longest < 200
@@ -59,7 +59,7 @@ def test_unanswered_keepalive_is_retried_with_backoff() -> None:
     assert times[B] == [0.0, KEEPALIVE_RETRY_S]
     world.run_for(100.0)
     assert len(times[B]) < 14
-    # It is there again, and is greeted as all others are.
+    # Once the server is back, it gets keepalives at the normal interval.
     world.host(B)
     world.run_for(KEEPALIVE_S + 1)
     times.clear()

@@ -1,4 +1,4 @@
-"""The link: requests are answered, large bodies arrive, and nothing grows without bound."""
+"""Tests of the link: retransmission, transfers of large bodies, and memory bounds."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def write(host: Host, entry: bytes, offset: int = 7) -> Write:
 
 
 def answer(host: Host, message: Message, sender: Address) -> None:
-    """Answer as a unit would, from memory, every time it is asked."""
+    """Reply to every request as a unit would, including duplicates."""
     match message:
         case Ping():
             host.send(sender, Pong(message.request, message.unit))
@@ -86,7 +86,7 @@ def test_requests_are_answered_despite_loss_duplication_and_corruption(seed: int
         a.ask(B, message, 500)
     world.run(lambda: len(a.answered) == len(requests))
     assert not a.expired
-    # No damaged or mixed body came through.
+    # No corrupt or mixed body was delivered.
     for received in b.received:
         assert received == requests[received.request]
 
@@ -111,7 +111,7 @@ def test_large_requests_under_loss_arrive_with_little_overhead() -> None:
     [pytest.param(256, marks=pytest.mark.more), 1200, 8900, 32 << 10],
 )
 def test_large_forward_under_loss_is_delivered_once(datagram_bytes_max: int) -> None:
-    """One way: nobody answers, so the fragments alone are acknowledged."""
+    """A one-way message has no reply, so only its fragments are acknowledged."""
     world = World(5, Faults(loss=0.05, duplicate=0.05, delay_s=(0.0001, 0.003)))
     settings = LinkSettings(datagram_bytes_max=datagram_bytes_max)
     a, b = world.host(A, settings), world.host(B, settings)
@@ -135,7 +135,7 @@ def test_large_forward_to_unreachable_peer_is_abandoned() -> None:
     assert a.link.counters.abandoned == 1
     assert a.link.deadline is None
     assert a.link.window_usage(B, world.now)[0] == 0
-    # Not one window more than the first was sent into the void.
+    # Nothing but probes was sent beyond the initial window.
     assert world.bytes_sent < settings.window_bytes_initial + 20_000
 
 
@@ -195,7 +195,7 @@ def test_large_reply_under_loss_arrives() -> None:
 
 
 def test_transfer_restarts_after_the_receiver_evicts_its_fragments() -> None:
-    """The receiver forgets what it acknowledged: the sender must believe the newest answer."""
+    """The answer to the latest probe overrides earlier acknowledgements."""
     world = World(11, Faults(loss=0.2))
     small = LinkSettings(reassembly_bytes_max=450_000, retransmit_s_initial=0.2)
     a, b = world.host(A), world.host(B, small, answer)
@@ -238,7 +238,7 @@ def test_request_to_silent_peer_backs_off_and_expires() -> None:
     world.run(lambda: bool(a.expired))
     assert a.expired == [message.request]
     assert 10.0 <= world.now < 10.1
-    # 0.1, 0.2, ... 2 s with jitter: a repetition each, not one every 0.1 s.
+    # Exponential backoff from 0.1 s to 2 s with jitter, not one retransmission every 0.1 s.
     assert 5 <= a.link.counters.retransmits <= 9
     assert a.link.pending_count == 0
 
@@ -299,7 +299,7 @@ def test_requests_beyond_the_pending_limit_are_refused() -> None:
 
 
 def send_two_requests(host: Host, second: Message) -> Ping:
-    """Ask B for a Ping, which is returned, and 20 ms later for `second`."""
+    """Send B a Ping, and `second` 20 ms later. Return the Ping."""
     first = ping(host)
     assert host.link.ask(B, first, 0.0, 5.0)
     assert host.link.ask(B, second, 0.02, 5.0)
@@ -307,14 +307,14 @@ def send_two_requests(host: Host, second: Message) -> Ping:
 
 
 def test_retransmission_is_postponed_while_the_peer_answers_earlier_requests() -> None:
-    """Under load answers take long: to send everything again would make them take longer."""
+    """Replies are slow under load, and retransmitting every request would slow them further."""
     host = World(1).host(A)
     link, first = host.link, send_two_requests(host, ping(host))
     assert link.complete(first.request, 0.09)
     link.outgoing()
     link.tick(0.15)
     assert (link.outgoing(), link.counters.retransmits) == ([], 0)
-    # Nothing more was answered for longer than an answer takes.
+    # No further reply has arrived for longer than the timeout.
     link.tick(0.6)
     assert (len(link.outgoing()), link.counters.retransmits) == (1, 1)
 
@@ -330,7 +330,7 @@ def test_reply_to_a_later_request_does_not_postpone_retransmission() -> None:
 
 
 def test_reply_to_a_large_request_does_not_postpone_retransmission() -> None:
-    """A large body has no place in the row: its answer says nothing of what else was sent."""
+    """A large request has no send number, so its reply implies nothing about other requests."""
     host = World(1).host(A)
     link, large = host.link, write(host, bytes(MIB))
     send_two_requests(host, large)
@@ -357,13 +357,13 @@ def test_retransmitted_requests_give_no_round_trip_sample() -> None:
     a.ask(B, ping(a))
     world.run(lambda: len(a.answered) == 1)
     assert a.link.round_trip(B, world.now) == pytest.approx(0.020)
-    # Now slower than the timeout: repeated, so the answer measures nothing.
+    # The round trip now exceeds the timeout, so the request is retransmitted and not sampled.
     world.faults.delay_s = (0.3, 0.3)
     a.ask(B, ping(a))
     world.run(lambda: len(a.answered) == 2)
     assert a.link.counters.retransmits > 0
     assert a.link.round_trip(B, world.now) == pytest.approx(0.020)
-    # The timeout stays backed off until one comes through unrepeated, which then counts.
+    # The backoff lasts until a request is answered without retransmission, which gives a sample.
     for n in range(6):
         a.ask(B, ping(a))
         world.run(lambda n=n: len(a.answered) == 3 + n)  # type: ignore[misc]
@@ -446,7 +446,7 @@ def test_link_without_a_cluster_id_may_request_only_the_layout() -> None:
 
 @pytest.mark.rule("fragments-unmixed")
 def test_fragments_of_two_attempts_at_different_offsets_never_mix() -> None:
-    """RFC 4963's fault, one level up: same entry id, same request id even, other offset."""
+    """The misassembly of RFC 4963: the entry id and request id match, but the offsets differ."""
     world = World(25)
     a, b = world.host(A), world.host(B)
     request = a.link.new_request()

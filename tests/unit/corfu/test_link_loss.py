@@ -1,4 +1,7 @@
-"""What a lost datagram costs: about one more trip, and neither a timeout nor the whole message."""
+"""Tests of loss recovery and congestion control.
+
+A lost datagram should cost about one round trip, not a timeout or a full retransmission.
+"""
 
 from __future__ import annotations
 
@@ -19,7 +22,7 @@ ROUND_TRIP_S = 2 * ONE_WAY_S
 
 
 def distant_world(*, lost: Callable[[int], bool] = lambda _: False) -> World:
-    """Return two hosts, one trip apart; `lost` tells which of A's datagrams are, counted from 0."""
+    """Return a world with two distant hosts. `lost(n)` drops A's datagram n, counted from 0."""
     world = World(1, Faults(delay_s=(ONE_WAY_S, ONE_WAY_S)))
     world.host(A)
     world.host(B, handler=answer)
@@ -37,7 +40,7 @@ def distant_world(*, lost: Callable[[int], bool] = lambda _: False) -> World:
 
 
 def timed_write(world: World, size: int) -> float:
-    """Ask for one Write; return how long it took."""
+    """Send one Write, and return the seconds until its reply."""
     a, began = world.hosts[A], world.now
     before = len(a.answered)
     a.ask(B, write(a, random.Random(size).randbytes(size)))
@@ -90,7 +93,7 @@ def test_late_fragments_of_a_duplicated_burst_cause_no_gap_report() -> None:
 
 @pytest.mark.rule("missing-named")
 def test_gap_reports_resend_at_most_as_many_fragments_as_the_burst_has() -> None:
-    """Who names somebody else as the sender of an ack gets him no flood."""
+    """Acks with a forged source address must not cause a flood of retransmissions."""
     world = distant_world()
     a, b = world.hosts[A], world.hosts[B]
     sent: list[bytes] = []
@@ -172,7 +175,7 @@ def test_large_replies_over_a_slow_path_are_sent_once_and_do_not_expire() -> Non
     world.run(lambda: len(a.answered) + len(a.expired) == count)
     assert not a.expired
     assert sent < 1.2 * count * size
-    # Once nothing comes any more, the next one is given up in its usual time.
+    # Once replies stop arriving, the next request expires after its normal timeout.
     b.handler, began = None, world.now
     a.ask(B, Read(a.link.new_request(), Epoch(1), Offset(0), Offset(1), size, 0), 0.5)
     world.run(lambda: bool(a.expired))
@@ -186,11 +189,11 @@ def test_queued_request_to_a_silent_peer_expires() -> None:
     for number in range(30):
         a.ask(B, write(a, bytes(60_000 + 2_000 * number), number), 0.5)
     world.run(lambda: len(a.expired) == 30)
-    # Not one window after the other.
+    # The requests expire together, not one window at a time.
     assert world.now < 1.5 * 0.5
 
 
-# The window. `corfu/fastpath/src/link/peer.rs` has the same tests.
+# The congestion window. `corfu/fastpath/src/link/peer.rs` has the same tests.
 
 
 def peer_with(window: int) -> Peer:
@@ -231,7 +234,7 @@ def test_window_does_not_grow_while_round_trips_indicate_queueing() -> None:
     window = peer.window
     round_trip(peer, 10_000, 0.14, 3.0)
     assert peer.window == window
-    # The path has become a longer one.
+    # The shortest round trip has expired, so the route now counts as longer.
     round_trip(peer, 10_000, 0.14, 3.0 + SHORTEST_S)
     assert peer.window == window + 10_000
 
@@ -261,7 +264,7 @@ def test_only_a_far_peer_gets_the_lower_minimum_timeout(usual_s: float, least_s:
     for number in range(50):
         round_trip(peer, 10, usual_s, float(number))
     assert least_s <= peer.interval(0) <= 1.25 * least_s
-    # What is near was late, and gets more time.
+    # A near peer's reply is late rather than lost, so its timeout doubles.
     peer.timed_out(10, 100.0)
     least_s *= 2 if usual_s < FAR_S else 1
     assert least_s <= peer.interval(0) <= 1.25 * least_s
