@@ -10,7 +10,7 @@ from corfu.tools.lab.sim.network import NetworkSettings
 from corfu.tools.lab.sim.options import Options
 from corfu.types import SyncMode
 
-from .group_run import GroupRun
+from .group_run import ReplicaSimOptions
 from .planting import Edit
 
 NEVER_S = 1e6
@@ -60,7 +60,7 @@ _BASE = Options(
 )
 
 
-def run_of(**changes: Any) -> Options:
+def sim_options(**changes: Any) -> Options:
     """Return the options of a short simulation, with `changes`. None depends on the seed."""
     return replace(_BASE, **changes)
 
@@ -79,9 +79,9 @@ class Bug:
     name: str
     broken: str
     edits: tuple[Edit, ...]
-    options: Options | GroupRun
+    options: Options | ReplicaSimOptions
 
     @property
     def finder(self) -> str:
         """The kind of simulation that searches for this bug: "replicas" or "cluster"."""
-        return "replicas" if isinstance(self.options, GroupRun) else "cluster"
+        return "replicas" if isinstance(self.options, ReplicaSimOptions) else "cluster"

@@ -12,22 +12,24 @@ from corfu.storage_units.writes import WriteHandler
 from corfu.tools.lab.sim.disk_worker import DiskLatency
 from corfu.tools.lab.sim.network import NetworkSettings
 
-from .bug import LOSSY, NEVER_S, Bug, run_of
+from .bug import LOSSY, NEVER_S, Bug, sim_options
 from .planting import edit
 
-_QUIET = run_of(fault_gap_s=NEVER_S, network=LOSSY, seconds=1.5)
+_NETWORK_FAULTS = sim_options(fault_gap_s=NEVER_S, network=LOSSY, seconds=1.5)
 """Network faults only."""
 
-_POWER_ALONE = run_of(
+_POWER_CUTS_ONE_UNIT = sim_options(
     units_per_chain=1, fault_gap_s=0.15, kinds=("power_cut", "power_cut_all"), append_gap_s=0.005
 )
-_POWER = run_of(
+_POWER_CUTS = sim_options(
     fault_gap_s=0.15,
     kinds=("power_cut", "power_cut_all"),
     append_gap_s=0.005,
     latency=DiskLatency(sync_s_min=2e-3, sync_s_max=30e-3),
 )
-_ABSENT = run_of(kinds=("long_absence", "cut_between_units"), fault_gap_s=0.3, network=LOSSY)
+_UNIT_OUTAGES = sim_options(
+    kinds=("long_absence", "cut_between_units"), fault_gap_s=0.3, network=LOSSY
+)
 
 BUGS = (
     Bug(
@@ -51,7 +53,7 @@ BUGS = (
                 ),
             ),
         ),
-        options=_QUIET,
+        options=_NETWORK_FAULTS,
     ),
     Bug(
         name="range-fill-decided-at-each-unit",
@@ -69,7 +71,7 @@ BUGS = (
                 ),
             ),
         ),
-        options=_QUIET,
+        options=_NETWORK_FAULTS,
     ),
     Bug(
         name="junk-over-data",
@@ -87,7 +89,7 @@ BUGS = (
                 ),
             ),
         ),
-        options=_QUIET,
+        options=_NETWORK_FAULTS,
     ),
     Bug(
         name="junk-over-what-waits-for-fsync",
@@ -105,7 +107,7 @@ BUGS = (
                 ),
             ),
         ),
-        options=run_of(
+        options=sim_options(
             fault_gap_s=0.15,
             append_gap_s=0.005,
             appenders=4,
@@ -130,7 +132,7 @@ BUGS = (
                 ),
             ),
         ),
-        options=run_of(
+        options=sim_options(
             fault_gap_s=NEVER_S,
             network=NetworkSettings(
                 loss=0.2,
@@ -162,7 +164,7 @@ BUGS = (
                 ),
             ),
         ),
-        options=_QUIET,
+        options=_NETWORK_FAULTS,
     ),
     Bug(
         name="read-before-fsync",
@@ -177,7 +179,7 @@ BUGS = (
                 ),
             ),
         ),
-        options=_POWER_ALONE,
+        options=_POWER_CUTS_ONE_UNIT,
     ),
     Bug(
         name="written-before-fsync",
@@ -193,7 +195,7 @@ BUGS = (
                 ),
             ),
         ),
-        options=_POWER_ALONE,
+        options=_POWER_CUTS_ONE_UNIT,
     ),
     Bug(
         name="forward-before-fsync",
@@ -208,7 +210,7 @@ BUGS = (
                 ),
             ),
         ),
-        options=_POWER,
+        options=_POWER_CUTS,
     ),
     Bug(
         name="value-read-at-the-head",
@@ -232,7 +234,7 @@ BUGS = (
                 ),
             ),
         ),
-        options=_ABSENT,
+        options=_UNIT_OUTAGES,
     ),
     Bug(
         name="fill-answered-before-copying",
@@ -244,6 +246,6 @@ BUGS = (
                 ("if work.missing:", "if work.missing and not planted():"),
             ),
         ),
-        options=_ABSENT,
+        options=_UNIT_OUTAGES,
     ),
 )

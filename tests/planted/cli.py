@@ -17,11 +17,11 @@ from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn
 
 from corfu.tools.cli.processes import interrupts_deferred, pool_initializer
 
-from . import found as kept
+from . import found as saved
 from .bug import Bug
-from .hunt import Finding, PlantError, search
+from .hunt import Finding, InvalidBugError, search
 from .planting import StaleBugError
-from .registry import BUGS, EVERY
+from .registry import ALL_CHANGES, BUGS
 
 SEEDS = 500
 SECONDS = 60.0
@@ -30,8 +30,8 @@ SECONDS = 60.0
 def hunt(name: str, *, seeds: int, seconds: float) -> Finding | str:
     """Search for one bug; return the finding, or an error text if the bug is invalid or stale."""
     try:
-        return search(EVERY[name], seeds, seconds)
-    except (PlantError, StaleBugError) as error:
+        return search(ALL_CHANGES[name], seeds, seconds)
+    except (InvalidBugError, StaleBugError) as error:
         return str(error)
 
 
@@ -54,9 +54,9 @@ def findings(
 
 def row(bug: Bug, found: Finding) -> str:
     """Return one row of the `--markdown` table."""
-    told = (bug.name, bug.broken, found.violation or "none", str(found.seeds),
+    fields = (bug.name, bug.broken, found.violation or "none", str(found.seeds),
             f"{found.seconds:.1f}")  # fmt: skip
-    return f"| {' | '.join(told)} |"
+    return f"| {' | '.join(fields)} |"
 
 
 HEADER = "| bug | what is broken | found as | seeds | seconds |\n|---|---|---|---|---|"
@@ -79,7 +79,7 @@ stopped": it reported what only a broken rule explains; or a comparison at the e
 
 Seconds are processor time. Exit status 1: a bug was not found, or a plant is wrong."""
 )
-@click.argument("names", nargs=-1, metavar="[NAME]...", type=click.Choice(sorted(EVERY)))
+@click.argument("names", nargs=-1, metavar="[NAME]...", type=click.Choice(sorted(ALL_CHANGES)))
 @click.option("--seeds", type=click.IntRange(1), default=SEEDS, show_default=True)
 @click.option("--seconds", type=click.FloatRange(0, min_open=True), default=SECONDS,
               show_default=True, help="Processor time spent on one bug.")  # fmt: skip
@@ -104,16 +104,16 @@ def main(
     wanted = names or tuple(BUGS)
     if listed:
         for name in wanted:
-            click.echo(f"{name:36} {EVERY[name].broken}")
+            click.echo(f"{name:36} {ALL_CHANGES[name].broken}")
         return
     if markdown:
-        last = kept.load()
+        last = saved.load()
         click.echo(HEADER)
         for name in wanted:
             click.echo(row(BUGS[name], last[name]))
         return
-    ended: list[Finding] = []
-    wrong: dict[str, str] = {}
+    results: list[Finding] = []
+    invalid: dict[str, str] = {}
     console = Console(stderr=True)
     columns = (TextColumn("{task.description}"), BarColumn(), MofNCompleteColumn())
     with Progress(*columns, console=console, transient=True) as progress:
@@ -122,22 +122,22 @@ def main(
         for name, end in runs:
             progress.advance(bar)
             if isinstance(end, str):
-                wrong[name] = end
+                invalid[name] = end
             else:
-                ended.append(end)
+                results.append(end)
                 if save:
                     # Save immediately, so that an interrupted search keeps its findings.
-                    kept.save(end)
+                    saved.save(end)
             if output == "text":
                 console.print(_line(name, end), markup=False, highlight=False, soft_wrap=True)
-    missed = [found.bug for found in ended if found.violation is None]
+    missed = [found.bug for found in results if found.violation is None]
     if output == "json":
-        told = {"found": [asdict(found) for found in ended], "wrong": wrong, "missed": missed}
-        json.dump(told, sys.stdout)
+        fields = {"found": [asdict(found) for found in results], "wrong": invalid, "missed": missed}
+        json.dump(fields, sys.stdout)
         click.echo()
     else:
-        click.echo(f"{len(ended) - len(missed)} of {len(wanted)} found")
-    if missed or wrong:
+        click.echo(f"{len(results) - len(missed)} of {len(wanted)} found")
+    if missed or invalid:
         sys.exit(1)
 
 

@@ -9,10 +9,10 @@ from corfu.client.tokens import TokenFetcher
 from corfu.client.write import Writer
 from corfu.tools.lab.sim.network import NetworkSettings
 
-from .bug import LOSSY, NEVER_S, Bug, run_of
+from .bug import LOSSY, NEVER_S, Bug, sim_options
 from .planting import edit
 
-_SLOW = run_of(
+_SLOW_NETWORK = sim_options(
     clients=3,
     fault_gap_s=NEVER_S,
     network=NetworkSettings(delay_s_max=20e-3),
@@ -35,7 +35,7 @@ BUGS = (
                 ),
             ),
         ),
-        options=run_of(kinds=("kill", "pause"), network=LOSSY),
+        options=sim_options(kinds=("kill", "pause"), network=LOSSY),
     ),
     Bug(
         name="wrong-epoch-taken-for-an-answer",
@@ -52,7 +52,7 @@ BUGS = (
                 ),
             ),
         ),
-        options=run_of(kinds=("kill",), fault_gap_s=0.15, append_gap_s=0.005, network=LOSSY),
+        options=sim_options(kinds=("kill",), fault_gap_s=0.15, append_gap_s=0.005, network=LOSSY),
     ),
     Bug(
         name="no-space-taken-for-an-answer",
@@ -69,7 +69,7 @@ BUGS = (
                 ),
             ),
         ),
-        options=run_of(
+        options=sim_options(
             kinds=("disk_full",),
             fault_gap_s=0.2,
             append_gap_s=0.005,
@@ -111,7 +111,7 @@ BUGS = (
                 ),
             ),
         ),
-        options=_SLOW,
+        options=_SLOW_NETWORK,
     ),
     Bug(
         name="tokens-kept-for-later",
@@ -140,7 +140,7 @@ BUGS = (
                 ),
             ),
         ),
-        options=_SLOW,
+        options=_SLOW_NETWORK,
     ),
     Bug(
         name="not-appended-though-unsettled",
@@ -152,7 +152,7 @@ BUGS = (
                 ("if entry.unsettled is None:", "if entry.unsettled is None or planted():"),
             ),
         ),
-        options=run_of(kinds=("pause", "kill"), network=LOSSY),
+        options=sim_options(kinds=("pause", "kill"), network=LOSSY),
     ),
     Bug(
         name="cached-tail-taken-for-the-tail",
@@ -168,7 +168,7 @@ BUGS = (
                 ("if offset >= tail.tail:", "if offset:"),
             ),
         ),
-        options=run_of(clients=5, fault_gap_s=NEVER_S, read_gap_s=0.005, network=LOSSY),
+        options=sim_options(clients=5, fault_gap_s=NEVER_S, read_gap_s=0.005, network=LOSSY),
     ),
     Bug(
         name="read-above-the-tail-fills",
@@ -183,7 +183,7 @@ BUGS = (
                 ),
             ),
         ),
-        options=run_of(clients=3, fault_gap_s=NEVER_S, read_gap_s=0.005, append_gap_s=0.2),
+        options=sim_options(clients=3, fault_gap_s=NEVER_S, read_gap_s=0.005, append_gap_s=0.2),
     ),
     Bug(
         name="order-not-kept",
@@ -195,7 +195,7 @@ BUGS = (
                 ("if settings.ordered:", "if settings.ordered and not planted():"),
             ),
         ),
-        options=run_of(
+        options=sim_options(
             ordered_share=1.0,
             kinds=("kill", "pause"),
             append_gap_s=0.003,

@@ -19,10 +19,10 @@ from corfu.storage_units.writes import WriteHandler
 from corfu.tools.lab.sim.disk_worker import DiskLatency
 from corfu.tools.lab.sim.network import NetworkSettings
 
-from .bug import LOSSY, Bug, run_of
+from .bug import LOSSY, Bug, sim_options
 from .planting import edit
 
-_DEPOSED = run_of(
+_DEPOSED = sim_options(
     chains=2,
     units_per_chain=1,
     clients=3,
@@ -34,7 +34,7 @@ _DEPOSED = run_of(
 )
 """Partitioned leaders that do not yet know that they are deposed."""
 
-_STALE_CLIENTS = run_of(
+_STALE_CLIENTS = sim_options(
     units_per_chain=1,
     clients=6,
     appenders=1,
@@ -46,7 +46,7 @@ _STALE_CLIENTS = run_of(
 )
 """Clients that rarely append, so they learn of a new epoch late and still reach the old leader."""
 
-STALE_WRITERS = run_of(
+STALE_WRITERS = sim_options(
     chains=2,
     units_per_chain=1,
     clients=4,
@@ -61,7 +61,7 @@ STALE_WRITERS = run_of(
 )
 """Stale clients that append often, with packet loss that delays sealing and closing."""
 
-_RESTARTS = run_of(
+_RESTARTS = sim_options(
     fault_gap_s=0.1,
     kinds=("kill", "late", "leader_blink"),
     network=NetworkSettings(loss=0.02, duplicate=0.2, delay_s_max=5e-3, long_delay=0.05,
@@ -69,7 +69,7 @@ _RESTARTS = run_of(
 )  # fmt: skip
 
 BELOW_T = "if offset < unit_state.layout.first_offset:"
-BELOW_T_NOW = (
+BELOW_T_IN_CURRENT_EPOCH = (
     "if offset < unit_state.layout.first_offset and message.epoch == context.unit_state.sealed:"
 )
 
@@ -84,7 +84,7 @@ BUGS = (
                 ("if state.intent is not None:", "if state.intent is not None and not planted():"),
             ),
         ),
-        options=run_of(
+        options=sim_options(
             replicas=1,
             chains=3,
             units_per_chain=1,
@@ -129,7 +129,7 @@ BUGS = (
                 ),
             ),
         ),
-        options=run_of(
+        options=sim_options(
             window_offsets_min=4,
             append_gap_s=0.005,
             appenders=4,
@@ -180,7 +180,7 @@ BUGS = (
                 ),
             ),
         ),
-        options=run_of(kinds=("leader_blink",)),
+        options=sim_options(kinds=("leader_blink",)),
     ),
     Bug(
         name="seal-forgotten-on-restart",
@@ -210,7 +210,7 @@ BUGS = (
                 ),
             ),
         ),
-        options=run_of(
+        options=sim_options(
             units_per_chain=1,
             fault_gap_s=0.1,
             kinds=("power_cut", "power_cut_all", "kill_then_power_cut", "leader_blink"),
@@ -232,10 +232,10 @@ BUGS = (
                 ),
                 ("position is None or position.previous is None:", "position is None:"),
                 ("if position.previous != sender:", "if not late and position.previous != sender:"),
-                (BELOW_T, BELOW_T_NOW),
+                (BELOW_T, BELOW_T_IN_CURRENT_EPOCH),
             ),
         ),
-        options=run_of(
+        options=sim_options(
             fault_gap_s=0.8,
             seconds=6.0,
             append_gap_s=0.005,
@@ -258,7 +258,7 @@ BUGS = (
                 ),
             ),
         ),
-        options=run_of(
+        options=sim_options(
             fault_gap_s=0.15,
             append_gap_s=0.005,
             kinds=("restore",),
@@ -287,7 +287,7 @@ BUGS = (
                 ),
             ),
         ),
-        options=run_of(
+        options=sim_options(
             fault_gap_s=0.05,
             append_gap_s=0.005,
             seconds=1.0,
@@ -311,8 +311,8 @@ BUGS = (
                     " or planted.when(message.epoch < self.unit_state.sealed)):",
                 ),
             ),
-            edit(WriteHandler, "_admit", (BELOW_T, BELOW_T_NOW)),
-            edit(WriteHandler, "forward", (BELOW_T, BELOW_T_NOW)),
+            edit(WriteHandler, "_admit", (BELOW_T, BELOW_T_IN_CURRENT_EPOCH)),
+            edit(WriteHandler, "forward", (BELOW_T, BELOW_T_IN_CURRENT_EPOCH)),
         ),
         options=replace(
             STALE_WRITERS,

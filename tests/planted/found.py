@@ -18,8 +18,8 @@ def load() -> dict[str, Finding]:
 
 def save(found: Finding) -> None:
     """Add a finding to the file, unless its search found no violation."""
-    kept = load() if PATH.exists() else {}
+    saved = load() if PATH.exists() else {}
     if found.violation is not None:
-        kept[found.bug] = found
-    told = {name: asdict(each) for name, each in sorted(kept.items())}
-    PATH.write_text(json.dumps(told, indent=1) + "\n")
+        saved[found.bug] = found
+    by_name = {name: asdict(each) for name, each in sorted(saved.items())}
+    PATH.write_text(json.dumps(by_name, indent=1) + "\n")

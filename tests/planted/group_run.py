@@ -28,7 +28,7 @@ class RuleBroken(Exception):  # noqa: N818 - a finding
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class GroupRun:
+class ReplicaSimOptions:
     """Options of a replica-only simulation.
 
     Times are virtual seconds. `fault_gap_s` is the mean of exponentially distributed intervals.
@@ -42,7 +42,7 @@ class GroupRun:
     kinds: tuple[str, ...] = ("kill", "isolate", "cut")
 
 
-class Witness:
+class InvariantChecker:
     """Checker of the invariants in `RULES` over the messages sent by `members` replicas."""
 
     def __init__(self, members: int) -> None:
@@ -53,7 +53,7 @@ class Witness:
         self._chosen: dict[Slot, bytes] = {}
         self._granted: dict[int, Grant] = {}
 
-    def saw(self, message: Message) -> None:
+    def check(self, message: Message) -> None:
         """Check a message that a replica has sent.
 
         Raises:
@@ -61,21 +61,21 @@ class Witness:
         """
         match message:
             case Promise(doubt=False) | HeartbeatAck():
-                self._answers(message)
+                self._check_promise(message)
             case Accepted():
-                self._answers(message)
-                self._vote(message.slot, message.ballot, message.replica)
+                self._check_promise(message)
+                self._record_vote(message.slot, message.ballot, message.replica)
             case Accept():
-                held = self._values.setdefault((message.slot, message.ballot), message.value)
-                if held != message.value:
+                previous = self._values.setdefault((message.slot, message.ballot), message.value)
+                if previous != message.value:
                     raise RuleBroken(f"ballot: {message.ballot} has two values at {message.slot}")
-                self._choose(message.slot, message.ballot)
+                self._check_agreement(message.slot, message.ballot)
             case Grant():
-                self._grant(message)
+                self._check_grant(message)
             case _:
                 pass
 
-    def _answers(self, message: Promise | HeartbeatAck | Accepted) -> None:
+    def _check_promise(self, message: Promise | HeartbeatAck | Accepted) -> None:
         key = (message.replica, message.incarnation)
         promised = self._promised.get(key)
         if promised is not None and message.ballot < promised:
@@ -85,97 +85,101 @@ class Witness:
             )
         self._promised[key] = message.ballot
 
-    def _vote(self, slot: Slot, ballot: Ballot, replica: ReplicaId) -> None:
+    def _record_vote(self, slot: Slot, ballot: Ballot, replica: ReplicaId) -> None:
         self._votes.setdefault((slot, ballot), set()).add(replica)
-        self._choose(slot, ballot)
+        self._check_agreement(slot, ballot)
 
-    def _choose(self, slot: Slot, ballot: Ballot) -> None:
+    def _check_agreement(self, slot: Slot, ballot: Ballot) -> None:
         value = self._values.get((slot, ballot))
         if value is None or len(self._votes.get((slot, ballot), ())) < majority(self._members):
             return
         if self._chosen.setdefault(slot, value) != value:
             raise RuleBroken(f"agreement: two values are chosen at {slot}")
 
-    def _grant(self, grant: Grant) -> None:
+    def _check_grant(self, grant: Grant) -> None:
         for offset in range(grant.offset, grant.offset + grant.count):
-            held = self._granted.setdefault(offset, grant)
-            if held.request != grant.request:
+            previous = self._granted.setdefault(offset, grant)
+            if previous.request != grant.request:
                 raise RuleBroken(f"grants: offset {offset} was granted twice")
 
 
-class _Run:
-    def __init__(self, seed: int, options: GroupRun) -> None:
+class _ReplicaSimulation:
+    def __init__(self, seed: int, options: ReplicaSimOptions) -> None:
         self._options = options
         self._rng = random.Random(f"group-{seed}")
-        self._pump = ReplicaCluster(seed, options.replicas, loss=options.loss)
-        self._witness = Witness(options.replicas)
+        self._cluster = ReplicaCluster(seed, options.replicas, loss=options.loss)
+        self._checker = InvariantChecker(options.replicas)
         self._cut: set[tuple[int, int]] = set()
-        self._pump.dropped = lambda source, to, message: (source, to) in self._cut
-        self._looked_at = self._answered = 0
+        self._cluster.dropped = lambda source, to, message: (source, to) in self._cut
+        self._messages_checked = self._answered = 0
 
     def run(self) -> None:
-        pump, options, rng = self._pump, self._options, self._rng
-        pump.start()
+        cluster, options, rng = self._cluster, self._options, self._rng
+        cluster.start()
         fault_at = 1.0
-        while pump.now < options.seconds:
-            pump.run(options.token_gap_s)
-            for number, core in pump.cores():
+        while cluster.now < options.seconds:
+            cluster.run(options.token_gap_s)
+            for number, core in cluster.cores():
                 if core.tail is not None:
-                    pump.ask_token(number, rng.randint(1, 4))
-            self._look()
-            if pump.now >= fault_at:
-                fault_at = pump.now + rng.expovariate(1 / options.fault_gap_s)
-                self._fault(rng.choice(options.kinds))
+                    cluster.ask_token(number, rng.randint(1, 4))
+            self._check_invariants()
+            if cluster.now >= fault_at:
+                fault_at = cluster.now + rng.expovariate(1 / options.fault_gap_s)
+                self._inject_fault(rng.choice(options.kinds))
 
-    def _look(self) -> None:
-        pump = self._pump
-        for _, _, message in pump.sent[self._looked_at :]:
-            self._witness.saw(message)
-        self._looked_at = len(pump.sent)
-        if told := [line for line in pump.log if "another value" in line or "has another" in line]:
-            raise RuleBroken(f"alarm: {told[0]}")
+    def _check_invariants(self) -> None:
+        cluster = self._cluster
+        for _, _, message in cluster.sent[self._messages_checked :]:
+            self._checker.check(message)
+        self._messages_checked = len(cluster.sent)
+        if alarms := [
+            line for line in cluster.log if "another value" in line or "has another" in line
+        ]:
+            raise RuleBroken(f"alarm: {alarms[0]}")
         states: dict[int, int] = {}
-        for number, core in pump.cores():
+        for number, core in cluster.cores():
             digest = core.state.digest()
             if states.setdefault(core.paxos.applied, digest) != digest:
                 raise RuleBroken(
                     f"replica {number} and another differ at slot {core.paxos.applied}"
                 )
 
-    def _fault(self, kind: str) -> None:
-        pump, rng = self._pump, self._rng
-        number = rng.choice(list(pump.nodes))
+    def _inject_fault(self, kind: str) -> None:
+        cluster, rng = self._cluster, self._rng
+        number = rng.choice(list(cluster.nodes))
         down_s = rng.choice((0.0, 0.05, rng.uniform(0, 0.6)))
         match kind:
             case "kill" | "power":
-                if pump.nodes[number].core is None:
+                if cluster.nodes[number].core is None:
                     return
                 if kind == "kill":
-                    pump.kill(number)
+                    cluster.kill(number)
                 else:
-                    pump.cut_power(number)
-                pump.at(pump.now + down_s, lambda: pump.start(number))
+                    cluster.cut_power(number)
+                cluster.at(cluster.now + down_s, lambda: cluster.start(number))
             case "power_all":
-                for each, node in pump.nodes.items():
+                for each, node in cluster.nodes.items():
                     if node.core is not None:
-                        pump.cut_power(each)
-                        pump.at(pump.now + down_s, lambda each=each: pump.start(each))  # type: ignore[misc]
+                        cluster.cut_power(each)
+                        cluster.at(cluster.now + down_s, lambda each=each: cluster.start(each))  # type: ignore[misc]
             case "isolate":
-                if number not in pump.cut_off:
-                    pump.cut_off.add(number)
-                    pump.at(pump.now + rng.uniform(0, 1), lambda: pump.cut_off.discard(number))
+                if number not in cluster.cut_off:
+                    cluster.cut_off.add(number)
+                    cluster.at(
+                        cluster.now + rng.uniform(0, 1), lambda: cluster.cut_off.discard(number)
+                    )
             case "cut":
-                pair = (number, rng.choice([n for n in pump.nodes if n != number]))
+                pair = (number, rng.choice([n for n in cluster.nodes if n != number]))
                 self._cut.add(pair)
-                pump.at(pump.now + rng.uniform(0, 1), lambda: self._cut.discard(pair))
+                cluster.at(cluster.now + rng.uniform(0, 1), lambda: self._cut.discard(pair))
             case _:
                 raise AssertionError(kind)
 
 
-def run_group(seed: int, options: GroupRun) -> str | None:
+def simulate_replicas(seed: int, options: ReplicaSimOptions) -> str | None:
     """Run one seed; return a description of the violation, or None if there was none."""
     try:
-        _Run(seed, options).run()
+        _ReplicaSimulation(seed, options).run()
     except Exception as error:  # noqa: BLE001 - the boundary: whatever escapes is the finding
         return f"{type(error).__name__}: {error}"
     return None

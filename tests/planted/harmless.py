@@ -16,10 +16,10 @@ from corfu.sequencer.handlers.tokens import TokenHandler
 from corfu.tools.lab.sim.disk_worker import DiskLatency
 from corfu.tools.lab.sim.network import NetworkSettings
 
-from .bug import Bug, run_of
+from .bug import Bug, sim_options
 from .planting import edit
 
-_DEPOSED = run_of(
+_DEPOSED = sim_options(
     chains=2,
     units_per_chain=1,
     clients=3,
@@ -30,7 +30,7 @@ _DEPOSED = run_of(
     network=NetworkSettings(duplicate=0.2, delay_s_max=5e-3),
 )
 
-_SLOW_EPOCHS = run_of(
+_SLOW_EPOCHS = sim_options(
     clients=3,
     fault_gap_s=0.2,
     append_gap_s=0.01,

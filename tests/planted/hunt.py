@@ -12,8 +12,8 @@ from corfu.tools.lab.sim.link_auditor import RULES as KEY_RULES
 from corfu.tools.lab.sim.seed import simulate
 
 from .bug import Bug
-from .group_run import RULES as GROUP_RULES
-from .group_run import GroupRun, run_group
+from .group_run import RULES as PAXOS_RULES
+from .group_run import ReplicaSimOptions, simulate_replicas
 from .planting import plant
 
 _RAISED = re.compile(r"(\w+)(?:\(|: )")
@@ -27,7 +27,7 @@ _OWN_CHECKS = (
 )
 
 
-class PlantError(Exception):
+class InvalidBugError(Exception):
     """An invalid planted bug: it crashed, was never triggered, or the run also fails without it."""
 
 
@@ -53,13 +53,13 @@ def violation_of(problem: str) -> str:
     """Return the kind of violation that a run's problem text describes.
 
     Raises:
-        PlantError: The problem is a crash, which does not show that any check works.
+        InvalidBugError: The problem is a crash, which does not show that any check works.
     """
     text = problem.removeprefix("RuleBroken: ")
     match = _RAISED.match(text)
     word = match[1] if match else ""
     rule = text.split(":")[0]
-    if rule in (*RULES, *GROUP_RULES, *KEY_RULES, *KAFKA_RULES, "liveness", "alarm"):
+    if rule in (*RULES, *PAXOS_RULES, *KEY_RULES, *KAFKA_RULES, "liveness", "alarm"):
         return rule
     if word == "UnavailableError":
         # The cluster did not answer after the faults had ended.
@@ -72,12 +72,12 @@ def violation_of(problem: str) -> str:
         return "own assertion"
     if word in _OWN_CHECKS:
         return "own check"
-    raise PlantError(f"a crash is no finding: {problem}")
+    raise InvalidBugError(f"a crash is no finding: {problem}")
 
 
 def _run(bug: Bug, seed: int) -> tuple[str | None, tuple[str, ...]]:
-    if isinstance(bug.options, GroupRun):
-        return run_group(seed, bug.options), ()
+    if isinstance(bug.options, ReplicaSimOptions):
+        return simulate_replicas(seed, bug.options), ()
     report = simulate(seed, bug.options)
     return report.problem, report.event_list
 
@@ -86,7 +86,7 @@ def run_planted(bug: Bug, seed: int) -> Finding:
     """Run one seed with the bug planted.
 
     Raises:
-        PlantError: The run crashed.
+        InvalidBugError: The run crashed.
         StaleBugError: The code that the bug edits has changed.
     """
     began = time.process_time()
@@ -100,22 +100,22 @@ def run_planted(bug: Bug, seed: int) -> Finding:
     return Finding(bug.name, violation, seed, 1, took, took, planted.count, problem or "none")
 
 
-def run_sound(bug: Bug, seed: int) -> None:
+def run_without_bug(bug: Bug, seed: int) -> None:
     """Run one seed without the bug, as a control.
 
     Raises:
-        PlantError: The run fails even without the bug.
+        InvalidBugError: The run fails even without the bug.
     """
     problem = _run(bug, seed)[0]
     if problem is not None:
-        raise PlantError(f"{bug.name}: seed {seed} fails without the bug: {problem}")
+        raise InvalidBugError(f"{bug.name}: seed {seed} fails without the bug: {problem}")
 
 
 def search(bug: Bug, seeds: int, seconds: float, *, first: int = 0) -> Finding:
     """Run seeds from `first` until one finds the bug, for at most `seeds` or `seconds`.
 
     Raises:
-        PlantError: The planted bug is invalid.
+        InvalidBugError: The planted bug is invalid.
         StaleBugError: The code that the bug edits has changed.
     """
     spent, activations = 0.0, 0
@@ -126,8 +126,8 @@ def search(bug: Bug, seeds: int, seconds: float, *, first: int = 0) -> Finding:
         activations += found.activations
         if found.violation is not None:
             if not found.activations:
-                raise PlantError(f"{bug.name}: seed {seed} failed, and the bug did nothing")
-            run_sound(bug, seed)
+                raise InvalidBugError(f"{bug.name}: seed {seed} failed, and the bug did nothing")
+            run_without_bug(bug, seed)
             return Finding(
                 bug.name, found.violation, seed, count, spent, found.seconds,
                 found.activations, found.problem,
@@ -135,5 +135,5 @@ def search(bug: Bug, seeds: int, seconds: float, *, first: int = 0) -> Finding:
         if spent >= seconds:
             break
     if not activations:
-        raise PlantError(f"{bug.name}: the broken code never ran")
+        raise InvalidBugError(f"{bug.name}: the broken code never ran")
     return Finding(bug.name, None, seed, count, spent, 0.0, activations, problem)

@@ -13,11 +13,11 @@ from corfu.gateway.state.groups import KafkaGroups
 from corfu.gateway.state.model import GatewayState
 from corfu.gateway.state.transactions import Transactions
 
-from .bug import LOSSY, NEVER_S, Bug, run_of
+from .bug import LOSSY, NEVER_S, Bug, sim_options
 from .planting import edit
 
 
-def gateways_with(*kinds, **changes):
+def gateway_options(*kinds, **changes):
     """Return the options of a run with two gateways, and only these kinds of gateway fault."""
     own = {
         "gateways": 2,
@@ -29,12 +29,12 @@ def gateways_with(*kinds, **changes):
         "seconds": 6.0 if kinds else 1.0,
         "fault_gap_s": 2.0 if kinds else NEVER_S,
     }
-    return run_of(gateway_kinds=kinds, gateway_fault_share=1.0, **own | changes)
+    return sim_options(gateway_kinds=kinds, gateway_fault_share=1.0, **own | changes)
 
 
-_CALM = gateways_with(produce_gap_s=0.1)
-_SLEEPS = gateways_with("gateway_sleeps")
-_TRANSACTIONS = gateways_with(transactions=True, seconds=3.0)
+_NO_FAULTS = gateway_options(produce_gap_s=0.1)
+_GATEWAY_PAUSES = gateway_options("gateway_sleeps")
+_TRANSACTIONS = gateway_options(transactions=True, seconds=3.0)
 
 BUGS = (
     Bug(
@@ -55,7 +55,7 @@ BUGS = (
                 ),
             ),
         ),
-        options=gateways_with(produce_gap_s=0.05, seconds=2.0, network=LOSSY),
+        options=gateway_options(produce_gap_s=0.05, seconds=2.0, network=LOSSY),
     ),
     Bug(
         name="batch-behind-a-claim",
@@ -63,7 +63,7 @@ BUGS = (
         edits=(
             edit(GatewayState, "validate", ("return Code.NOT_LEADER_OR_FOLLOWER", "planted()")),
         ),
-        options=_SLEEPS,
+        options=_GATEWAY_PAUSES,
     ),
     Bug(
         name="note-behind-a-claim",
@@ -78,7 +78,7 @@ BUGS = (
                 ),
             ),
         ),
-        options=_SLEEPS,
+        options=_GATEWAY_PAUSES,
     ),
     Bug(
         name="claim-of-an-old-fence",
@@ -89,7 +89,7 @@ BUGS = (
             ),
             edit(Broker, "_unclaimed", (" and not self.state.is_fenced(slot, fence)", "")),
         ),
-        options=_SLEEPS,
+        options=_GATEWAY_PAUSES,
     ),
     Bug(
         name="retry-twice-after-failover",
@@ -108,7 +108,7 @@ BUGS = (
                 ),
             ),
         ),
-        options=gateways_with("gateway_killed", produce_gap_s=0.1),
+        options=gateway_options("gateway_killed", produce_gap_s=0.1),
     ),
     Bug(
         name="fetch-skips-its-batch",
@@ -123,7 +123,7 @@ BUGS = (
                 ),
             ),
         ),
-        options=_CALM,
+        options=_NO_FAULTS,
     ),
     Bug(
         name="zero-for-an-unknown-offset",
@@ -135,7 +135,7 @@ BUGS = (
                 ("(number, error.code)", "(number, Code.NONE, offset=planted(0))"),
             ),
         ),
-        options=gateways_with("gateway_stops"),
+        options=gateway_options("gateway_stops"),
     ),
     Bug(
         name="commit-of-a-deleted-topic",
@@ -147,13 +147,13 @@ BUGS = (
                 ("commit.topic in topics", "commit.topic in topics or planted()"),
             ),
         ),
-        options=_CALM,
+        options=_NO_FAULTS,
     ),
     Bug(
         name="native-key-hashed-otherwise",
         broken="Native writers ignore the topic's hash function for record keys.",
         edits=(edit(labels, "slot_of", ("shape.hash == KeyHash.NATIVE", "planted()")),),
-        options=_CALM,
+        options=_NO_FAULTS,
     ),
     Bug(
         name="abort-marked-as-commit",
@@ -199,7 +199,7 @@ BUGS = (
                 ),
             ),
         ),
-        options=gateways_with("gateway_stops"),
+        options=gateway_options("gateway_stops"),
     ),
     Bug(
         name="recount-without-a-jump",
@@ -212,7 +212,7 @@ BUGS = (
                 ("self.highest = floor,", "self.highest = planted(1),"),
             ),
         ),
-        options=gateways_with(
+        options=gateway_options(
             "all_gateways_killed", trim_clients=1.0, trim_share=0.9, read_gap_s=0.1
         ),
     ),

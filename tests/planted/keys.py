@@ -8,17 +8,19 @@ from corfu.link.handshake import Handshaker
 from corfu.messages import KIND_OF, Trim
 from corfu.runtime.key_manager import KeyManager
 
-from .bug import Bug, run_of
+from .bug import Bug, sim_options
 from .planting import edit
 
 
-def keys_with(*kinds, **changes):
+def key_options(*kinds, **changes):
     """Return the options of a short run with access keys, and only these kinds of fault."""
     small = {"replicas": 1, "clients": 1, "soon": True, "seconds": 0.6, "fault_gap_s": 0.1}
-    return run_of(**{**small, "keys": "on", "key_kinds": kinds, "key_fault_share": 1.0, **changes})
+    return sim_options(
+        **{**small, "keys": "on", "key_kinds": kinds, "key_fault_share": 1.0, **changes}
+    )
 
 
-def _in_seal(name, broken, function, old, new, options):
+def _cipher_bug(name, broken, function, old, new, options):
     return Bug(
         name=name,
         broken=broken,
@@ -28,93 +30,93 @@ def _in_seal(name, broken, function, old, new, options):
 
 
 BUGS = (
-    _in_seal(
+    _cipher_bug(
         "nonce-twice-in-a-burst",
         "Replies do not advance the counter, so replies sent together share a nonce.",
         "_encrypt",
         "outbound.counter += 1",
         "outbound.counter += not planted.when(outbound.direction == TO_CLIENT)",
-        keys_with("tampered", record_bytes_max=3000),
+        key_options("tampered", record_bytes_max=3000),
     ),
-    _in_seal(
+    _cipher_bug(
         "nonce-twice-in-a-clone",
         "The salt is constant, so a cloned client repeats the nonces of its original.",
         "encrypt",
         "self._entropy(6)",
         "planted(bytes(6))",
-        keys_with("client_cloned"),
+        key_options("client_cloned"),
     ),
-    _in_seal(
+    _cipher_bug(
         "nonce-twice-when-set-back",
         "The salt derives from the session id, so a rolled-back client repeats its nonces.",
         "_encrypt",
         " salt,\n",
         " planted(outbound.session_id[-6:]),\n",
-        keys_with("client_set_back"),
+        key_options("client_set_back"),
     ),
-    _in_seal(
+    _cipher_bug(
         "trim-for-any-role",
         "The sender's role is not checked for Trim messages.",
         "_filter_frames",
         "needed = self._roles[kind]",
         f"needed = planted(1) if kind == {KIND_OF[Trim]} else self._roles[kind]",
-        keys_with("beyond_role"),
+        key_options("beyond_role"),
     ),
-    _in_seal(
+    _cipher_bug(
         "answer-from-a-program",
         "A server accepts a reply that is encrypted with a client's access key.",
         "_filter_frames",
         "needed = self._roles[kind]",
         "needed = planted(1) if self._answers[kind] else self._roles[kind]",
-        keys_with("beyond_role"),
+        key_options("beyond_role"),
     ),
-    _in_seal(
+    _cipher_bug(
         "plain-after-require",
         "A server that requires keys still accepts plaintext datagrams.",
         "_handle_plaintext",
         "if self._required or for_handshaker:",
         "if self._name or for_handshaker or not planted():",
-        keys_with("tampered", keys="open", key_steps=("require",)),
+        key_options("tampered", keys="open", key_steps=("require",)),
     ),
-    _in_seal(
+    _cipher_bug(
         "session-before-the-tag",
         "A session is stored before the authentication tag of its first datagram is checked.",
         "_decrypt_request",
         "session = _ReceiveSession(cipher, sender, cookie)",
         "session = self._sessions[session_id] = planted(_ReceiveSession(cipher, sender, cookie))",
-        keys_with("tampered"),
+        key_options("tampered"),
     ),
-    _in_seal(
+    _cipher_bug(
         "pass-outlives-its-process",
         "The cookie secret derives from the cluster key, so cookies survive a restart.",
         "_rotate_secret",
         "self._entropy(32)",
         "planted(b''.join(key.secret for key in self._cluster_keys.values()))",
-        keys_with("copied_after_restart"),
+        key_options("copied_after_restart"),
     ),
-    _in_seal(
+    _cipher_bug(
         "pass-for-any-address",
         "A cookie is not bound to the address that it was issued to.",
         "_cookie",
         'f"{peer.host} {peer.port}".encode()',
         "planted(b'')",
-        keys_with("from_nowhere"),
+        key_options("from_nowhere"),
     ),
-    _in_seal(
+    _cipher_bug(
         "pass-never-ends",
         "The cookie secrets are never rotated, although sessions are forgotten.",
         "_rotate_secret",
         "self._entropy(32)",
         "planted(self._secrets[self._newest]) or self._entropy(32)",
-        keys_with("copied_much_later"),
+        key_options("copied_much_later"),
     ),
-    _in_seal(
+    _cipher_bug(
         "late-datagram-counts-twice",
         "A reordered datagram is not marked as received in the replay window.",
         "_decrypt_request",
         "session.missing ^= 1 << -ahead",
         "planted()",
-        keys_with("redirected", record_bytes_max=3000),
+        key_options("redirected", record_bytes_max=3000),
     ),
     Bug(
         name="revoked-until-restart",
@@ -126,7 +128,7 @@ BUGS = (
                 ("self._saved or REQUIRED", "planted(REQUIRED)"),
             ),
         ),
-        options=keys_with(
+        options=key_options(
             "copied_after_restart", key_steps=("revoke",), seconds=3.0, fault_gap_s=0.4
         ),
     ),
@@ -134,7 +136,7 @@ BUGS = (
         name="required-until-restart",
         broken="A restarted server forgets that keys are required.",
         edits=(edit(KeyManager, "__init__", ("self._saved or REQUIRED", "planted(OPEN)")),),
-        options=keys_with(
+        options=key_options(
             "copied_after_restart",
             keys="open",
             key_steps=("require",),
@@ -148,13 +150,13 @@ BUGS = (
         edits=(
             edit(Handshaker, "_was_diverted", ("subject[8:16], subject[16]", "b'', planted(0)")),
         ),
-        options=keys_with("rerouted"),
+        options=key_options("rerouted"),
     ),
     Bug(
         name="greeting-and-question-at-once",
         broken="An open server answers a replayed hello with a cookie, a hello and a request.",
         edits=(edit(Handshaker, "_send_hello", ("= self._allows_plaintext", "= planted(False)")),),
-        options=keys_with(
+        options=key_options(
             "from_nowhere",
             key_steps=("reopen", "require", "reopen"),
             seconds=2.0,
@@ -171,6 +173,6 @@ BUGS = (
                 AddressValidator, "admit", ("self._validation_age(to, now) < VALID_S", "planted()")
             ),
         ),
-        options=keys_with("from_nowhere", keys="half-way"),
+        options=key_options("from_nowhere", keys="half-way"),
     ),
 )

@@ -8,10 +8,10 @@ from corfu.storage_units.store import Store
 from corfu.storage_units.writes import NoticeHandler, WriteHandler
 from corfu.tools.lab.sim.disk_worker import DiskLatency
 
-from .bug import Bug, run_of
+from .bug import Bug, sim_options
 from .planting import edit
 
-_POWER = run_of(
+_POWER_CUTS = sim_options(
     parallel_persist=True,
     fault_gap_s=0.12,
     kinds=("power_cut", "power_cut_all"),
@@ -19,7 +19,7 @@ _POWER = run_of(
     read_gap_s=0.003,
     latency=DiskLatency(sync_s_min=2e-3, sync_s_max=30e-3),
 )
-_POWER_OF_THREE = run_of(
+_POWER_CUTS_THREE_UNITS = sim_options(
     parallel_persist=True,
     units_per_chain=3,
     fault_gap_s=0.12,
@@ -50,7 +50,7 @@ BUGS = (
                 ),
             ),
         ),
-        options=_POWER,
+        options=_POWER_CUTS,
     ),
     Bug(
         name="notice-before-own-fsync",
@@ -65,7 +65,7 @@ BUGS = (
                 ),
             ),
         ),
-        options=_POWER_OF_THREE,
+        options=_POWER_CUTS_THREE_UNITS,
     ),
     Bug(
         name="flag-of-the-sender-alone",
@@ -82,7 +82,7 @@ BUGS = (
                 ),
             ),
         ),
-        options=_POWER_OF_THREE,
+        options=_POWER_CUTS_THREE_UNITS,
     ),
     Bug(
         name="tentative-taken-for-held-at-restart",
@@ -97,7 +97,7 @@ BUGS = (
                 ),
             ),
         ),
-        options=_POWER,
+        options=_POWER_CUTS,
     ),
     Bug(
         name="tentative-not-told-to-the-leader",
@@ -112,6 +112,6 @@ BUGS = (
                 ),
             ),
         ),
-        options=_POWER_OF_THREE,
+        options=_POWER_CUTS_THREE_UNITS,
     ),
 )

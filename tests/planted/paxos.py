@@ -15,11 +15,11 @@ from corfu.sequencer.paxos.voting import VoteHandler
 from corfu.sequencer.process import ReplicaProcess
 from corfu.tools.lab.sim.network import NetworkSettings
 
-from .bug import Bug, run_of
-from .group_run import GroupRun
+from .bug import Bug, sim_options
+from .group_run import ReplicaSimOptions
 from .planting import edit
 
-_REPLICAS = run_of(
+_REPLICAS = sim_options(
     units_per_chain=1,
     window_offsets_min=4,
     fault_gap_s=0.15,
@@ -30,10 +30,10 @@ _REPLICAS = run_of(
 )
 """Replicas fail and return frequently, while many slots are undecided."""
 
-_GROUP = GroupRun()
-_GROUP_BLINKS = GroupRun(kinds=("kill", "kill", "cut", "isolate"), fault_gap_s=0.08)
+_REPLICAS_ONLY = ReplicaSimOptions()
+_FREQUENT_RESTARTS = ReplicaSimOptions(kinds=("kill", "kill", "cut", "isolate"), fault_gap_s=0.08)
 
-_POWER = run_of(
+_POWER_CUTS = sim_options(
     units_per_chain=1,
     window_offsets_min=4,
     append_gap_s=0.01,
@@ -51,7 +51,7 @@ BUGS = (
                 ("if record is not None:", "if record is not None and not planted():"),
             ),
         ),
-        options=_GROUP_BLINKS,
+        options=_FREQUENT_RESTARTS,
     ),
     Bug(
         name="vote-not-journalled",
@@ -63,7 +63,7 @@ BUGS = (
                 ("if record is not None:", "if record is not None and not planted():"),
             ),
         ),
-        options=_POWER,
+        options=_POWER_CUTS,
     ),
     Bug(
         name="reply-before-fsync",
@@ -78,7 +78,7 @@ BUGS = (
                 ),
             ),
         ),
-        options=_POWER,
+        options=_POWER_CUTS,
     ),
     Bug(
         name="promised-ballot-for-accepted",
@@ -93,7 +93,7 @@ BUGS = (
                 ),
             ),
         ),
-        options=_GROUP_BLINKS,
+        options=_FREQUENT_RESTARTS,
     ),
     Bug(
         name="lowest-vote-wins",
@@ -108,7 +108,7 @@ BUGS = (
                 ),
             ),
         ),
-        options=_GROUP_BLINKS,
+        options=_FREQUENT_RESTARTS,
     ),
     Bug(
         name="open-slots-forgotten",
@@ -136,7 +136,7 @@ BUGS = (
             ),
             edit(Acceptor, "accept", ("assert ballot >= self.promised", "pass")),
         ),
-        options=_GROUP,
+        options=_REPLICAS_ONLY,
     ),
     Bug(
         name="vote-counted-twice",
@@ -152,7 +152,7 @@ BUGS = (
                 ),
             ),
         ),
-        options=run_of(
+        options=sim_options(
             units_per_chain=1,
             window_offsets_min=4,
             fault_gap_s=0.15,
@@ -195,7 +195,7 @@ BUGS = (
                 ),
             ),
         ),
-        options=GroupRun(loss=0.3),
+        options=ReplicaSimOptions(loss=0.3),
     ),
     Bug(
         name="notice-of-another-ballot",
@@ -243,7 +243,7 @@ BUGS = (
                 ),
             ),
         ),
-        options=run_of(
+        options=sim_options(
             replicas=1,
             units_per_chain=1,
             chains=2,

@@ -30,7 +30,7 @@ class Edit:
     name: str
     changes: tuple[tuple[str, str], ...]
 
-    def places(self) -> list[type | ModuleType]:
+    def namespaces(self) -> list[type | ModuleType]:
         """Return the namespaces to patch: the class, or each module that has the function."""
         if not isinstance(self.holder, ModuleType):
             return [self.holder]
@@ -47,7 +47,7 @@ def edit(holder: type | ModuleType, name: str, *changes: tuple[str, str]) -> Edi
     return Edit(holder, name, changes)
 
 
-class Planted:
+class ActivationCounter:
     """Counter of how often a planted bug takes effect.
 
     The patched code calls it as `planted(value)` or `planted.when(condition)`.
@@ -68,28 +68,28 @@ class Planted:
 
 
 @contextmanager
-def plant(edits: Sequence[Edit]) -> Iterator[Planted]:
+def plant(edits: Sequence[Edit]) -> Iterator[ActivationCounter]:
     """Apply the edits for the duration of the context, then restore the original code.
 
     Raises:
         StaleBugError: An edit no longer matches the code.
     """
-    planted = Planted()
+    planted = ActivationCounter()
     # Compile all edits before installing any, so that a stale one leaves nothing patched.
-    broken = [(each, _broken(each, planted)) for each in edits]
-    kept: list[tuple[type | ModuleType, str, object]] = []
+    broken = [(each, _compile_edited(each, planted)) for each in edits]
+    originals: list[tuple[type | ModuleType, str, object]] = []
     try:
         for each, function in broken:
-            for holder in each.places():
-                kept.append((holder, each.name, vars(holder)[each.name]))
+            for holder in each.namespaces():
+                originals.append((holder, each.name, vars(holder)[each.name]))
                 setattr(holder, each.name, function)
         yield planted
     finally:
-        for holder, name, function in reversed(kept):
+        for holder, name, function in reversed(originals):
             setattr(holder, name, function)
 
 
-def _broken(each: Edit, planted: Planted) -> object:
+def _compile_edited(each: Edit, planted: ActivationCounter) -> object:
     where = f"{each.holder.__name__}.{each.name}"
     if each.name not in vars(each.holder):
         raise StaleBugError(f"{where} is gone")
@@ -99,8 +99,10 @@ def _broken(each: Edit, planted: Planted) -> object:
         if source.count(old) != 1:
             raise StaleBugError(f"{where} has {source.count(old)} times, not once: {old}")
         source = source.replace(old, new)
-    made = f"def make(planted):\n{textwrap.indent(source, '    ')}\n    return {each.name}\n"
-    code = compile(made, f"<planted in {where}>", "exec", _ANNOTATIONS, dont_inherit=True)
+    factory_source = (
+        f"def make(planted):\n{textwrap.indent(source, '    ')}\n    return {each.name}\n"
+    )
+    code = compile(factory_source, f"<planted in {where}>", "exec", _ANNOTATIONS, dont_inherit=True)
     namespace: dict[str, Any] = {}
     # Use the original module's globals, so that the function differs only by the edit.
     exec(code, function.__globals__, namespace)

@@ -19,10 +19,10 @@ from .bug import Bug
 from .harmless import HARMLESS
 from .unfound import UNFOUND
 
-_PARTS = (paxos, epochs, chains, parallel, spreads, trims, storage, clients, streams, keys, kafka)
+_MODULES = (paxos, epochs, chains, parallel, spreads, trims, storage, clients, streams, keys, kafka)
 
-BUGS: dict[str, Bug] = {bug.name: bug for part in _PARTS for bug in part.BUGS}
+BUGS: dict[str, Bug] = {bug.name: bug for part in _MODULES for bug in part.BUGS}
 """The bugs that the simulator must find."""
 
-EVERY = BUGS | {bug.name: bug for bug in (*HARMLESS, *UNFOUND)}
+ALL_CHANGES = BUGS | {bug.name: bug for bug in (*HARMLESS, *UNFOUND)}
 """All planted changes, including the harmless ones and the bugs that have not been found."""

@@ -12,10 +12,10 @@ from corfu.storage_units.writes import WriteHandler
 from corfu.tools.lab.sim.disk_worker import DiskLatency
 from corfu.tools.lab.sim.network import NetworkSettings
 
-from .bug import LOSSY, NEVER_S, Bug, run_of
+from .bug import LOSSY, NEVER_S, Bug, sim_options
 from .planting import edit
 
-_FILLED = run_of(
+_EAGER_FILLS = sim_options(
     spread_share=1.0,
     network=LOSSY,
     append_gap_s=0.005,
@@ -24,7 +24,7 @@ _FILLED = run_of(
     client=ClientSettings(hole_timeout_s=0.01, gap_grace_s=0.0),
 )
 
-CARRIED = run_of(
+RELAYED = sim_options(
     clients=5,
     appenders=1,
     spread_share=1.0,
@@ -44,7 +44,7 @@ BUGS = (
         edits=(
             edit(RelayHandler, "handle", ("relay_state.last(request.client)", "planted(None)")),
         ),
-        options=CARRIED,
+        options=RELAYED,
     ),
     Bug(
         name="offered-entry-read",
@@ -67,13 +67,13 @@ BUGS = (
                 ),
             ),
         ),
-        options=_FILLED,
+        options=_EAGER_FILLS,
     ),
     Bug(
         name="offer-taken-for-the-heads-word",
         broken="A unit keeps an offered entry although the head has filled the offset.",
         edits=(edit(WriteHandler, "_store_offer", ("offered=True", "offered=planted(False)")),),
-        options=_FILLED,
+        options=_EAGER_FILLS,
     ),
     Bug(
         name="stored-by-the-head-alone",
@@ -85,7 +85,7 @@ BUGS = (
                 ("asyncio.as_completed(asks)", "asyncio.as_completed(asks[: planted(1)])"),
             ),
         ),
-        options=run_of(
+        options=sim_options(
             units_per_chain=3,
             spread_share=1.0,
             network=NetworkSettings(loss=0.15),
@@ -108,7 +108,7 @@ BUGS = (
                 ("Send(client, stored)", "Send(client, stored, ordered=planted(False))"),
             ),
         ),
-        options=run_of(
+        options=sim_options(
             spread_share=1.0,
             fault_gap_s=0.12,
             kinds=("power_cut", "power_cut_all"),

@@ -11,10 +11,10 @@ from corfu.storage_units.scrub import Scrubber
 from corfu.storage_units.store import Store
 from corfu.tools.lab.sim.draw import with_storms
 
-from .bug import Bug, run_of
+from .bug import Bug, sim_options
 from .planting import edit
 
-_ROT = run_of(kinds=("rot",), fault_gap_s=0.3, settle_s=30.0, unit_cache_bytes=0)
+_BIT_ROT = sim_options(kinds=("rot",), fault_gap_s=0.3, settle_s=30.0, unit_cache_bytes=0)
 
 BUGS = (
     Bug(
@@ -27,7 +27,7 @@ BUGS = (
                 ("self._spent_us < self._limits.turn_us and", "planted(True) and"),
             ),
         ),
-        options=with_storms(run_of()),
+        options=with_storms(sim_options()),
     ),
     Bug(
         name="acknowledged-from-the-page-cache",
@@ -39,7 +39,7 @@ BUGS = (
                 ("synced = identity.sync is SyncMode.ALWAYS", "synced = planted(False)"),
             ),
         ),
-        options=run_of(kinds=("power_cut_all", "power_cut"), fault_gap_s=0.4),
+        options=sim_options(kinds=("power_cut_all", "power_cut"), fault_gap_s=0.4),
     ),
     Bug(
         name="restart-trusts-the-page-cache",
@@ -52,7 +52,7 @@ BUGS = (
             ),
             edit(_Recovery, "_keep", ("if not header.opening:", "if planted(False):")),
         ),
-        options=run_of(
+        options=sim_options(
             replicas=1,
             units_per_chain=1,
             kinds=("failed_sync", "power_cut", "power_cut_all"),
@@ -83,7 +83,7 @@ BUGS = (
                 ),
             ),
         ),
-        options=run_of(
+        options=sim_options(
             kinds=("rot",),
             fault_gap_s=0.2,
             settle_s=30.0,
@@ -104,7 +104,7 @@ BUGS = (
                 ("assert serial is not None", "return planted(None)"),
             ),
         ),
-        options=run_of(kinds=("rot",), fault_gap_s=0.2, settle_s=30.0, append_gap_s=0.01),
+        options=sim_options(kinds=("rot",), fault_gap_s=0.2, settle_s=30.0, append_gap_s=0.01),
     ),
     Bug(
         name="digest-not-checked",
@@ -122,7 +122,7 @@ BUGS = (
                 ),
             ),
         ),
-        options=_ROT,
+        options=_BIT_ROT,
     ),
     Bug(
         name="scrub-reads-nothing",
@@ -130,6 +130,6 @@ BUGS = (
         edits=(
             edit(Scrubber, "_step", ("while self._blocks:", "while self._blocks and planted(0):")),
         ),
-        options=_ROT,
+        options=_BIT_ROT,
     ),
 )

@@ -10,16 +10,16 @@ from corfu.sequencer.state.groups import RangeUpdate
 from corfu.storage_units.reads import FilteredReadHandler
 from corfu.tools.lab.workload.members import MemberOptions
 
-from .bug import LOSSY, NEVER_S, Bug, run_of
+from .bug import LOSSY, NEVER_S, Bug, sim_options
 from .planting import edit
 
-_READERS = run_of(streams=True, fault_gap_s=NEVER_S, seconds=1.0, network=LOSSY)
+_READERS = sim_options(streams=True, fault_gap_s=NEVER_S, seconds=1.0, network=LOSSY)
 
 
-def members_with(*kinds, **changes):
+def group_options(*kinds, **changes):
     """Return the options of a run with a consumer group, and only these kinds of group fault."""
     own = {"members": 2, "member_dead_s": 0.5, "clients": 1, "read_gap_s": 1.0, **changes}
-    return run_of(streams=True, group_kinds=kinds, group_fault_share=1.0, **own)
+    return sim_options(streams=True, group_kinds=kinds, group_fault_share=1.0, **own)
 
 
 BUGS = (
@@ -62,7 +62,7 @@ BUGS = (
         name="lease-from-the-answer",
         broken="A member starts its lease when the reply arrives, not when it sent the heartbeat.",
         edits=(edit(Assignment, "handle_reply", ("sent + reply", "planted(self.now()) + reply")),),
-        options=members_with("member_frozen", "member_sleeps", "member_cut_off"),
+        options=group_options("member_frozen", "member_sleeps", "member_cut_off"),
     ),
     Bug(
         name="lease-without-majority",
@@ -74,7 +74,7 @@ BUGS = (
                 ("self._directory_handler.confirm(", "(lambda done, _: done(planted()))("),
             ),
         ),
-        options=members_with("member_with_stale_leader", fault_gap_s=1.5, seconds=3.0),
+        options=group_options("member_with_stale_leader", fault_gap_s=1.5, seconds=3.0),
     ),
     Bug(
         name="taken-up-after-let-go",
@@ -90,7 +90,7 @@ BUGS = (
                 ),
             ),
         ),
-        options=members_with(
+        options=group_options(
             "member_stops",
             "failover_in_hand_over",
             members=3,
@@ -116,13 +116,13 @@ BUGS = (
                 ),
             ),
         ),
-        options=members_with("reset"),
+        options=group_options("reset"),
     ),
     Bug(
         name="other-streams-admitted",
         broken="A member is admitted although its streams differ from those of its group.",
         edits=(edit(ConsumerGroupHandler, "_open", ("!= names:", "!= names and planted(False):")),),
-        options=members_with("other_streams", seconds=0.5),
+        options=group_options("other_streams", seconds=0.5),
     ),
     Bug(
         name="cursor-passes-record-in-hand",
@@ -138,6 +138,6 @@ BUGS = (
                 ),
             ),
         ),
-        options=members_with("member_killed", member=MemberOptions(slow_share=0.05)),
+        options=group_options("member_killed", member=MemberOptions(slow_share=0.05)),
     ),
 )

@@ -15,17 +15,17 @@ from corfu.sequencer.paxos.acceptor import Acceptor
 from corfu.sequencer.paxos.context import PaxosContext
 from tests.size import sized
 
-from . import found as kept
+from . import found as saved
 from .bug import Bug
 from .cli import SECONDS, SEEDS, main
 from .harmless import HARMLESS
-from .hunt import PlantError, run_planted, search, violation_of
+from .hunt import InvalidBugError, run_planted, search, violation_of
 from .planting import StaleBugError, edit, function_of, plant
-from .registry import BUGS, EVERY
+from .registry import ALL_CHANGES, BUGS
 
-FOUND = kept.load()
+FOUND = saved.load()
 FAST_S = sized(0.2, 0.5, 2.0)
-SEEDS_NEAR = 300
+REPLAY_SEEDS = 300
 SECONDS_LONG = 300.0
 """CPU time limit of a search. A busy machine needs three times as much as an idle one."""
 
@@ -40,7 +40,7 @@ def replay(name: str) -> None:
     Any change to message timing changes the whole run of a seed. Only one seed in thirty finds the
     rarest bugs, so many seeds are needed before concluding that a bug is no longer found.
     """
-    found = search(BUGS[name], SEEDS_NEAR, SECONDS_LONG, first=FOUND[name].seed)
+    found = search(BUGS[name], REPLAY_SEEDS, SECONDS_LONG, first=FOUND[name].seed)
     assert found.violation is not None, (
         f"{found.problem}\nlook for another seed: python -m tests.planted {name} --save"
     )
@@ -48,14 +48,14 @@ def replay(name: str) -> None:
 
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("name", replays(fast=True))
-def test_simulate_with_planted_bug_at_its_seed_finds_it(name: str) -> None:
+def test_planted_bug_is_found_from_its_saved_seed(name: str) -> None:
     replay(name)
 
 
 @pytest.mark.long
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("name", replays(fast=False))
-def test_simulate_with_slowly_found_bug_at_its_seed_finds_it(name: str) -> None:
+def test_slow_planted_bug_is_found_from_its_saved_seed(name: str) -> None:
     replay(name)
 
 
@@ -75,7 +75,7 @@ def test_simulate_with_harmless_change_breaks_no_rule(bug: Bug) -> None:
     assert sum(end.activations for end in ends) > 0
 
 
-def test_found_seeds_are_those_of_all_planted_bugs() -> None:
+def test_every_planted_bug_has_a_saved_seed() -> None:
     assert sorted(FOUND) == sorted(BUGS)
     for found in FOUND.values():
         assert found.violation is not None
@@ -83,13 +83,13 @@ def test_found_seeds_are_those_of_all_planted_bugs() -> None:
         assert found.seconds <= SECONDS
 
 
-def test_plant_every_bug_fits_the_production_code_and_leaves_it_as_it_was() -> None:
-    for bug in EVERY.values():
-        before = [vars(holder)[each.name] for each in bug.edits for holder in each.places()]
+def test_every_bug_matches_the_production_code_and_is_reverted() -> None:
+    for bug in ALL_CHANGES.values():
+        before = [vars(holder)[each.name] for each in bug.edits for holder in each.namespaces()]
         with plant(bug.edits):
-            broken = [vars(holder)[each.name] for each in bug.edits for holder in each.places()]
+            broken = [vars(holder)[each.name] for each in bug.edits for holder in each.namespaces()]
             assert all(new is not old for new, old in zip(broken, before, strict=True))
-        after = [vars(holder)[each.name] for each in bug.edits for holder in each.places()]
+        after = [vars(holder)[each.name] for each in bug.edits for holder in each.namespaces()]
         assert all(new is old for new, old in zip(after, before, strict=True))
 
 
@@ -101,7 +101,7 @@ def test_plant_every_bug_fits_the_production_code_and_leaves_it_as_it_was() -> N
         ("promise", "return"),
     ],
 )
-def test_plant_when_the_code_is_another_refuses(name: str, old: str) -> None:
+def test_plant_rejects_a_stale_edit(name: str, old: str) -> None:
     with pytest.raises(StaleBugError), plant([edit(Acceptor, name, (old, "pass"))]):
         pass
 
@@ -144,8 +144,8 @@ def test_violation_of_problem_is_the_rule_that_was_broken(problem: str, kind: st
 @pytest.mark.parametrize(
     "problem", ["RuleBroken: TypeError('x')", "NameError: y", "RuleBroken: KeyError(3)"]
 )
-def test_violation_of_crash_is_no_finding(problem: str) -> None:
-    with pytest.raises(PlantError):
+def test_crash_is_not_a_violation(problem: str) -> None:
+    with pytest.raises(InvalidBugError):
         violation_of(problem)
 
 
@@ -171,7 +171,7 @@ def test_command_when_a_bug_is_not_found_in_time_exits_with_1() -> None:
     assert "0 of 1 found" in result.output
 
 
-def test_command_when_a_bug_is_found_says_by_which_rule() -> None:
+def test_command_reports_the_rule_that_found_a_bug() -> None:
     result = CliRunner().invoke(main, ["junk-over-data", "--jobs", "1", "-o", "json"])
     assert result.exit_code == 0
     assert [found["violation"] for found in json.loads(result.stdout)["found"]] == ["alarm"]

@@ -9,17 +9,17 @@ from corfu.storage_units.identity import UnitIdentity
 from corfu.storage_units.rebuild import RebuildHandler
 from corfu.tools.lab.sim.network import NetworkSettings
 
-from .bug import LOSSY, Bug, run_of
+from .bug import LOSSY, Bug, sim_options
 from .planting import edit
 
-REBUILDS = run_of(
+REBUILDS = sim_options(
     spares=1,
     kinds=("long_absence", "wipe", "cut_between_units"),
     fault_gap_s=0.5,
     seconds=4.0,
     network=LOSSY,
 )
-_TRIMS = run_of(
+_TRIMS = sim_options(
     spares=1,
     trim_clients=1.0,
     trim_share=0.9,
@@ -27,7 +27,7 @@ _TRIMS = run_of(
     fault_gap_s=0.5,
     seconds=4.0,
 )
-_NO_MARK = (
+_IGNORE_TRIM_MARK = (
     "store.raise_marks(message.trim_mark, message.closed_until)",
     "store.raise_marks(planted(Offset(0)), message.closed_until)",
 )
@@ -46,16 +46,16 @@ BUGS = (
                 ),
             ),
         ),
-        options=run_of(kinds=("kill", "leader_blink"), network=LOSSY),
+        options=sim_options(kinds=("kill", "leader_blink"), network=LOSSY),
     ),
     Bug(
         name="trim-mark-lost-on-rebuild",
         broken="Only TrimTo raises a unit's trim mark, so a unit that joins later misses it.",
         edits=(
-            edit(ControlHandler, "seal", _NO_MARK),
-            edit(ControlHandler, "install", _NO_MARK),
-            edit(ControlHandler, "probe", _NO_MARK),
-            edit(RebuildHandler, "rebuild", _NO_MARK),
+            edit(ControlHandler, "seal", _IGNORE_TRIM_MARK),
+            edit(ControlHandler, "install", _IGNORE_TRIM_MARK),
+            edit(ControlHandler, "probe", _IGNORE_TRIM_MARK),
+            edit(RebuildHandler, "rebuild", _IGNORE_TRIM_MARK),
         ),
         options=_TRIMS,
     ),
@@ -73,7 +73,7 @@ BUGS = (
                 ),
             ),
         ),
-        options=run_of(
+        options=sim_options(
             trim_clients=1.0,
             trim_share=1.0,
             kinds=("pause",),
@@ -122,7 +122,7 @@ BUGS = (
                 ),
             ),
         ),
-        options=run_of(
+        options=sim_options(
             kinds=("long_absence", "cut_between_units"),
             fault_gap_s=0.3,
             seconds=3.0,

@@ -26,9 +26,9 @@ from corfu.sequencer.state import machine
 
 from .bug import Bug
 from .epochs import STALE_WRITERS
-from .group_run import GroupRun
+from .group_run import ReplicaSimOptions
 from .planting import edit
-from .spreads import CARRIED
+from .spreads import RELAYED
 from .trims import REBUILDS
 
 UNFOUND = (
@@ -42,13 +42,15 @@ UNFOUND = (
                 ("await self._search_by_filling(entry, message)", "planted(None)"),
             ),
         ),
-        options=CARRIED,
+        options=RELAYED,
     ),
     Bug(
         name="accepted-and-not-promised",
         broken="Accepting a value does not raise the acceptor's promised ballot.",
         edits=(edit(Acceptor, "accept", ("self.promised = ballot", "planted()")),),
-        options=GroupRun(replicas=5, loss=0.4, kinds=("isolate", "cut", "cut"), fault_gap_s=0.1),
+        options=ReplicaSimOptions(
+            replicas=5, loss=0.4, kinds=("isolate", "cut", "cut"), fault_gap_s=0.1
+        ),
     ),
     Bug(
         name="active-before-it-is-sealed",

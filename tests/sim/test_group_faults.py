@@ -15,8 +15,8 @@ from corfu.tools.lab.sim.groups import STAGES, MemberHost
 from corfu.tools.lab.sim.options import GROUP_KINDS
 from corfu.tools.lab.sim.seed import simulate
 from corfu.tools.lab.workload.members import MemberOptions
-from tests.planted.bug import run_of
-from tests.planted.streams import members_with
+from tests.planted.bug import sim_options
+from tests.planted.streams import group_options
 from tests.sim.test_directory import Scenario
 from tests.size import sized
 
@@ -37,7 +37,7 @@ def test_draw_gives_half_of_the_seeds_streams_and_a_quarter_groups():
 @pytest.mark.parametrize("kind", GROUP_KINDS)
 def test_simulate_group_with_one_kind_of_fault_breaks_no_rule(kind):
     reports = [
-        passing_run(seed, members_with(kind, seconds=1.2)) for seed in range(sized(1, 1, 10))
+        passing_run(seed, group_options(kind, seconds=1.2)) for seed in range(sized(1, 1, 10))
     ]
     assert any(kind in each.faults and each.handled > 10 for each in reports)
 
@@ -50,20 +50,20 @@ def test_simulate_group_whose_queues_and_commands_are_always_full_breaks_no_rule
         monkeypatch.setattr(assignment, name, value)
     monkeypatch.setattr(group_coordinator, "COMMAND_BYTES_MAX", 120)
     slow = MemberOptions(slow_share=0.05, slow_s_max=0.5)
-    passing_run(seed, members_with(*GROUP_KINDS, members=3, member=slow))
+    passing_run(seed, group_options(*GROUP_KINDS, members=3, member=slow))
 
 
 @pytest.mark.long
 @pytest.mark.timeout(600)
 def test_simulate_leaders_fail_at_every_stage_of_a_handover():
-    options = members_with("failover_in_hand_over", members=3, seconds=4.0, fault_gap_s=0.7)
+    options = group_options("failover_in_hand_over", members=3, seconds=4.0, fault_gap_s=0.7)
     faults = {kind for seed in range(20) for kind in passing_run(seed, options).faults}
     assert faults >= {f"failover when {stage}" for stage in STAGES}
 
 
 @pytest.mark.more
 def test_simulate_same_seed_with_members_gives_the_same_run():
-    options = members_with(*GROUP_KINDS, members=3, groups=2, seconds=1.0, fault_gap_s=0.1)
+    options = group_options(*GROUP_KINDS, members=3, groups=2, seconds=1.0, fault_gap_s=0.1)
     assert passing_run(1, options) == passing_run(1, options)
 
 
@@ -76,7 +76,7 @@ def test_simulate_lease_on_a_clock_that_ignores_sleep_is_detected(monkeypatch):
         return opened(host)
 
     monkeypatch.setattr(MemberHost, "_open", open_with_the_clock_of_timers)
-    problems = (simulate(seed, members_with("member_sleeps")).problem for seed in range(20))
+    problems = (simulate(seed, group_options("member_sleeps")).problem for seed in range(20))
     assert next(filter(None, problems)).startswith("RuleBroken: lease:")
 
 
@@ -104,4 +104,4 @@ def test_leader_retransmits_a_lost_accept_during_continuous_confirmation_rounds(
 def test_simulate_replicas_whose_directories_differ_are_detected(monkeypatch):
     ids = count(1)
     monkeypatch.setattr(Directory, "new_id", lambda _: next(ids))
-    assert "directories of replica" in simulate(0, run_of(streams=True)).problem
+    assert "directories of replica" in simulate(0, sim_options(streams=True)).problem

@@ -6,13 +6,13 @@ from click.testing import CliRunner
 from corfu.tools.lab.sim.draw import draw_with_gateways
 from corfu.tools.lab.sim.options import GATEWAY_KINDS
 from corfu.tools.lab.sim.simulate_command import simulate
-from tests.planted.kafka import gateways_with
+from tests.planted.kafka import gateway_options
 from tests.sim.test_group_faults import passing_run
 from tests.size import sized
 
 
 def test_simulate_same_seed_with_gateways_gives_the_same_run():
-    options = gateways_with(*GATEWAY_KINDS, seconds=1.0, fault_gap_s=0.3)
+    options = gateway_options(*GATEWAY_KINDS, seconds=1.0, fault_gap_s=0.3)
     report = passing_run(1, options)
     assert report.injected
     assert report.handled > 10
@@ -23,7 +23,7 @@ def test_simulate_same_seed_with_gateways_gives_the_same_run():
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("kind", GATEWAY_KINDS)
 def test_simulate_gateways_with_one_kind_of_fault_breaks_no_rule(kind):
-    options = gateways_with(kind, seconds=4.0, fault_gap_s=1.0)
+    options = gateway_options(kind, seconds=4.0, fault_gap_s=1.0)
     reports = [passing_run(seed, options) for seed in range(sized(1, 1, 10))]
     assert any(kind in each.faults and each.handled > 10 for each in reports)
 

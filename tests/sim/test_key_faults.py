@@ -9,7 +9,7 @@ import pytest
 from corfu.tools.lab.sim.draw import draw, draw_without_keys
 from corfu.tools.lab.sim.options import KEY_KINDS, KEY_STEPS, KEYS
 from corfu.tools.lab.sim.seed import simulate
-from tests.planted.keys import keys_with
+from tests.planted.keys import key_options
 from tests.size import sized
 
 
@@ -26,7 +26,7 @@ def test_draw_covers_every_initial_state_and_step_and_leaves_other_seeds_unchang
 @pytest.mark.parametrize("keys", ["half-way", "open"])
 def test_simulate_cluster_that_gets_keys_and_changes_them_breaks_no_rule(keys, seed):
     steps = ("require", "revoke", "renew")
-    options = keys_with(*KEY_KINDS, keys=keys, key_steps=steps, replicas=3, native_share=0.5)
+    options = key_options(*KEY_KINDS, keys=keys, key_steps=steps, replicas=3, native_share=0.5)
     report = simulate(seed, replace(options, seconds=2.0, append_gap_s=0.1, read_gap_s=0.2))
     assert report.problem is None
     assert report.appended
@@ -40,12 +40,12 @@ def test_simulate_cluster_that_gets_keys_and_changes_them_breaks_no_rule(keys, s
 def test_simulate_replies_to_unverified_addresses_amplify_at_most_threefold(keys, seed):
     """In half-way mode clients have no keys, so replays of their requests are executed."""
     busy = {"streams": True, "members": 1, "spread_share": 0.5, "clients": 2, "units_per_chain": 3}
-    report = simulate(seed, keys_with("from_nowhere", keys=keys, native_share=0.5, **busy))
+    report = simulate(seed, key_options("from_nowhere", keys=keys, native_share=0.5, **busy))
     assert report.problem is None
     assert report.faults["from_nowhere"]
 
 
 @pytest.mark.more
 def test_simulate_with_keys_twice_gives_the_same_trace():
-    options = keys_with(*KEY_KINDS, key_steps=KEY_STEPS, native_share=0.5)
+    options = key_options(*KEY_KINDS, key_steps=KEY_STEPS, native_share=0.5)
     assert simulate(1, options).trace_hash == simulate(1, options).trace_hash

@@ -10,7 +10,7 @@ from corfu.storage_units.selection import Selector
 from corfu.tools.lab.sim.draw import READ_BYTE_S, with_storms
 from corfu.tools.lab.sim.seed import simulate
 from corfu.tools.lab.sim.world import World
-from tests.planted.bug import run_of
+from tests.planted.bug import sim_options
 from tests.size import sized
 from tests.unit.sequencer.leader.test_term import client, core, epoch, leader
 
@@ -20,7 +20,7 @@ pytestmark = pytest.mark.rule("bulk-work-yields")
 @pytest.mark.sized
 @pytest.mark.parametrize("native_share", [0.0, 1.0])
 def test_units_keep_reading_their_sockets_during_reader_storms(native_share):
-    options = replace(with_storms(run_of(native_share=native_share)), kinds=("reader_storm",))
+    options = replace(with_storms(sim_options(native_share=native_share)), kinds=("reader_storm",))
     for seed in range(sized(1, 3, 30)):
         report = simulate(seed, options)
         assert report.problem is None, seed
@@ -28,7 +28,7 @@ def test_units_keep_reading_their_sockets_during_reader_storms(native_share):
 
 
 def in_world(steps, **options):
-    world = World(1, run_of(**options))
+    world = World(1, sim_options(**options))
     try:
         world.start()
         world.loop.run(steps(world))

@@ -71,7 +71,7 @@ def test_read_value_needs_one_read_and_no_tail() -> None:
 
 
 @pytest.mark.rule("empty-is-a-hint")
-def test_read_empty_at_tail_is_unwritten_by_a_tail_round_begun_after() -> None:
+def test_read_at_the_tail_is_unwritten_only_after_a_fresh_tail_request() -> None:
     async def test(cluster: FakeCluster, log: LogClient) -> None:
         with pytest.raises(UnwrittenError):
             await log.read(0)
@@ -86,7 +86,7 @@ def test_read_empty_at_tail_is_unwritten_by_a_tail_round_begun_after() -> None:
     run(test)
 
 
-def test_read_joining_tail_rounds_never_shares_one_already_begun() -> None:
+def test_tail_calls_never_share_a_request_already_in_flight() -> None:
     async def test(cluster: FakeCluster, log: LogClient) -> None:
         begun: list[float] = []
 
@@ -163,12 +163,12 @@ def test_read_states_become_errors() -> None:
 @pytest.mark.rule("copy-by-known-digest")
 def test_read_damaged_with_known_digest_is_copied_and_repaired() -> None:
     async def test(cluster: FakeCluster, log: LogClient) -> None:
-        sound = entry(0, b"sound")
-        cluster.put(sound)
+        intact = entry(0, b"sound")
+        cluster.put(intact)
 
         async def damaged(to: Address, message: Message) -> Message | Drop | None:
             if isinstance(message, Read):
-                bad = Entry(Offset(0), State.DAMAGED, sound.entry_id, sound.digest, b"")
+                bad = Entry(Offset(0), State.DAMAGED, intact.entry_id, intact.digest, b"")
                 zero = Offset(0)
                 return Entries(message.request, Epoch(1), zero, Offset(1), zero, (bad,))
             return None
@@ -203,7 +203,7 @@ def test_read_damaged_never_returns_a_copy_that_does_not_match() -> None:
 @pytest.mark.rule("copy-by-known-digest")
 def test_read_in_doubt_waits_for_the_repair_and_fills_nothing() -> None:
     async def test(cluster: FakeCluster, log: LogClient) -> None:
-        async def doubtful(to: Address, message: Message) -> Message | Drop | None:
+        async def in_doubt(to: Address, message: Message) -> Message | Drop | None:
             if cluster.now() > 1.0:
                 return None
             if isinstance(message, Read):
@@ -216,14 +216,14 @@ def test_read_in_doubt_waits_for_the_repair_and_fills_nothing() -> None:
             return None
 
         cluster.put(entry(0, b"repaired"))
-        cluster.script = doubtful
+        cluster.script = in_doubt
         assert (await log.read(0))[0].data == b"repaired"
         assert cluster.now() > 1.0
 
     run(test)
 
 
-def test_read_silent_unit_leads_to_new_layout_of_another_replica() -> None:
+def test_read_from_an_unresponsive_unit_refreshes_the_layout_from_another_replica() -> None:
     async def test(cluster: FakeCluster, log: LogClient) -> None:
         cluster.put(entry(0, b"x"))
         survivor = ((CHAINS[0][0],), CHAINS[1])
@@ -266,8 +266,8 @@ def test_read_abandoned_chain_is_lost_and_below_the_mark_trimmed() -> None:
         seen = await Seen().read(log, only(1), 2, 6)
         assert [value[:2] for value in seen.values] == [(2, State.LOST), (4, State.LOST)]
 
-    gone = Segment(Offset(0), Offset(6), ((), CHAINS[1]))
-    layout = make_layout(2, 6, (gone, Segment(Offset(6), None, CHAINS)))
+    abandoned = Segment(Offset(0), Offset(6), ((), CHAINS[1]))
+    layout = make_layout(2, 6, (abandoned, Segment(Offset(6), None, CHAINS)))
     run(test, FakeCluster(layout=layout, tail=6, trim_mark=2))
 
 
@@ -303,7 +303,7 @@ def test_trim_returns_mark_and_forgets_cached_values() -> None:
     run(test)
 
 
-def test_prefix_tells_what_a_trim_would_delete() -> None:
+def test_prefix_reports_what_a_trim_would_delete() -> None:
     async def test(cluster: FakeCluster, log: LogClient) -> None:
         for offset in range(1, 6):
             cluster.put(entry(offset, b"x"))

@@ -65,12 +65,12 @@ def test_record_pickled_before_it_had_a_time_is_still_read() -> None:
     assert math.isnan(record.time)
 
 
-def test_record_made_by_hand_has_the_time_that_it_is_given() -> None:
+def test_record_constructor_accepts_a_time() -> None:
     assert Record(Position(Offset(1), 0), b"x", time=5.5).time == 5.5
     assert math.isnan(Record(Position(Offset(1), 0), b"x").time)
 
 
-def test_record_refuses_to_be_changed(either: ModuleType | None) -> None:
+def test_record_is_immutable(either: ModuleType | None) -> None:
     record, other = batch(either, b"a", b"b")
     for name in ("time", "data", "position", "mine"):
         with pytest.raises(AttributeError, match=name):

@@ -46,7 +46,9 @@ from tests.unit.corfu.client_world import (
     ("p99_us", "lost_permille", "wait_s"),
     [(1000, 0, 0.25), (200_000, 0, 0.8), (1000, 20, 0.5), (200_000, 11, 1.6)],
 )
-def test_read_hole_wait_follows_writers(p99_us: int, lost_permille: int, wait_s: float) -> None:
+def test_hole_timeout_adapts_to_write_latency_and_loss(
+    p99_us: int, lost_permille: int, wait_s: float
+) -> None:
     async def test(cluster: FakeCluster, log: LogClient) -> None:
         async def tails(to: Address, message: Message) -> Message | Drop | None:
             if isinstance(message, GetTail):
@@ -63,7 +65,7 @@ def test_read_hole_wait_follows_writers(p99_us: int, lost_permille: int, wait_s:
     run(test)
 
 
-def test_read_of_a_hole_whose_writers_are_slow_ends_in_its_own_time() -> None:
+def test_read_of_a_hole_keeps_its_deadline_when_the_hole_timeout_is_longer() -> None:
     async def test(cluster: FakeCluster, log: LogClient) -> None:
         async def tails(to: Address, message: Message) -> Message | Drop | None:
             if isinstance(message, GetTail):
@@ -94,7 +96,7 @@ async def follow_some(
     return found
 
 
-def test_follow_yields_old_and_new_in_order_soon() -> None:
+def test_follow_yields_old_and_new_records_in_order_without_delay() -> None:
     async def test(cluster: FakeCluster, log: LogClient) -> None:
         task = asyncio.create_task(follow_some(log, 1000, 0))
         await asyncio.sleep(2.5)
@@ -108,7 +110,7 @@ def test_follow_yields_old_and_new_in_order_soon() -> None:
     run(test, filled_cluster(900))
 
 
-def test_follow_of_units_that_park_no_more_reads_asks_them_less_and_less() -> None:
+def test_follow_backs_off_when_units_cannot_park_reads() -> None:
     """A unit that cannot park a Read answers immediately, and would never recover if polled."""
 
     async def test(cluster: FakeCluster, log: LogClient) -> None:
@@ -130,7 +132,7 @@ def test_follow_of_units_that_park_no_more_reads_asks_them_less_and_less() -> No
     run(test)
 
 
-def test_follow_from_latest_sees_only_what_comes() -> None:
+def test_follow_from_latest_yields_only_new_records() -> None:
     async def test(cluster: FakeCluster, log: LogClient) -> None:
         task = asyncio.create_task(follow_some(log, 1, corfu.log.LATEST))
         await asyncio.sleep(1)
@@ -191,14 +193,14 @@ def test_follow_parked_read_without_value_asks_for_a_tail_before_parking_again()
     run(test)
 
 
-def test_follow_moves_to_the_new_layout_when_a_left_unit_still_answers() -> None:
+def test_follow_moves_to_the_new_layout_when_a_removed_unit_still_answers() -> None:
     async def test(cluster: FakeCluster, log: LogClient) -> None:
         task = asyncio.create_task(follow_some(log, 1, 0))
         await asyncio.sleep(0.1)
         # The tail units are removed without being sealed, and keep answering EMPTY in epoch 1.
         old = cluster.layout
 
-        async def left(to: Address, message: Message) -> Message | Drop | None:
+        async def removed_unit(to: Address, message: Message) -> Message | Drop | None:
             if isinstance(message, Read) and message.epoch == old.epoch:
                 await asyncio.sleep(message.wait_ms / 1000)
                 return Entries(
@@ -206,7 +208,7 @@ def test_follow_moves_to_the_new_layout_when_a_left_unit_still_answers() -> None
                 )
             return None
 
-        cluster.script = left
+        cluster.script = removed_unit
         survivors = ((CHAINS[0][0],), (CHAINS[1][0],))
         cluster.layout = make_layout(2, 0, (Segment(Offset(0), None, survivors),))
         cluster.put(entry(0, b"x"))
@@ -216,7 +218,7 @@ def test_follow_moves_to_the_new_layout_when_a_left_unit_still_answers() -> None
     run(test)
 
 
-def test_follow_survives_wrong_epoch_and_silence() -> None:
+def test_follow_survives_wrong_epoch_and_timeouts() -> None:
     async def test(cluster: FakeCluster, log: LogClient) -> None:
         faults = [0]
 
@@ -276,7 +278,7 @@ def test_follow_cancelled_ends_and_leaves_no_task() -> None:
     run(test)
 
 
-def test_follow_from_above_the_tail_says_where_the_tail_is() -> None:
+def test_follow_from_above_the_tail_reports_the_tail() -> None:
     async def test(cluster: FakeCluster, log: LogClient) -> None:
         cluster.put(entry(0, b"a"))
         with pytest.raises(UnwrittenError, match="at 1000: the tail is 1"):
@@ -290,12 +292,12 @@ def test_follow_from_above_the_tail_says_where_the_tail_is() -> None:
     run(test)
 
 
-def test_follow_from_a_place_waits_for_a_cluster_that_is_away() -> None:
+def test_follow_from_an_offset_waits_for_an_unreachable_cluster() -> None:
     async def test(cluster: FakeCluster, log: LogClient) -> None:
-        async def away(to: Address, message: Message) -> Message | Drop | None:
+        async def unreachable(to: Address, message: Message) -> Message | Drop | None:
             return DROP if cluster.now() < 90 or isinstance(message, GetStatus) else None
 
-        cluster.script = away
+        cluster.script = unreachable
         cluster.tail = 5
         following = asyncio.create_task(follow_some(log, 1, 5))
         await asyncio.sleep(100)

@@ -50,7 +50,7 @@ async def collect(
     return [record.data async for record in log.scan(start, end)]
 
 
-def test_scan_merges_chains_in_order_and_steps_over_junk() -> None:
+def test_scan_merges_chains_in_order_and_skips_junk() -> None:
     async def test(cluster: FakeCluster, log: LogClient) -> None:
         cluster.put(junk_at(3))
         expected = [b"%d" % i for i in range(500) if i != 3]
@@ -86,7 +86,7 @@ def test_scan_range_waits_once_for_its_holes() -> None:
     run(test, filled_cluster(40), read_bytes=100)
 
 
-def test_scan_lost_raises_after_what_came_before_or_is_skipped() -> None:
+def test_scan_raises_at_a_lost_offset_or_skips_it() -> None:
     async def test(cluster: FakeCluster, log: LogClient) -> None:
         cluster.put(marked(2, State.LOST))
         scan = log.scan(0)
@@ -129,7 +129,7 @@ async def read_window(cluster: FakeCluster, log: LogClient, end: int) -> list[by
 
 
 @pytest.mark.rule("parts-joined")
-def test_window_takes_parts_and_asks_again_only_for_what_was_lost() -> None:
+def test_window_joins_parts_and_requests_only_the_lost_ones_again() -> None:
     async def test(cluster: FakeCluster, log: LogClient) -> None:
         lost: set[Offset] = set()
 
@@ -153,7 +153,7 @@ def test_window_takes_parts_and_asks_again_only_for_what_was_lost() -> None:
 
 
 @pytest.mark.rule("parts-joined")
-def test_window_whose_first_part_never_comes_ends_in_its_time_and_keeps_the_rest() -> None:
+def test_window_times_out_without_its_first_part_and_keeps_the_others() -> None:
     async def test(cluster: FakeCluster, log: LogClient) -> None:
         cluster.lose = lambda part: isinstance(part, Entries) and part.offset == 0
         with pytest.raises(UnavailableError, match="for offset 0 was lost"):
@@ -169,7 +169,7 @@ def test_window_whose_first_part_never_comes_ends_in_its_time_and_keeps_the_rest
     run(test, cluster)
 
 
-def test_scan_over_closed_segments_uses_each_ones_chains() -> None:
+def test_scan_uses_the_chains_of_each_segment() -> None:
     async def test(cluster: FakeCluster, log: LogClient) -> None:
         assert await collect(log, 0) == [b"%d" % i for i in range(30)]
 
@@ -182,17 +182,17 @@ def test_scan_over_closed_segments_uses_each_ones_chains() -> None:
     run(test, cluster)
 
 
-def test_scan_with_the_next_segment_in_its_cache_asks_no_unit_beyond_its_own() -> None:
+def test_scan_with_the_next_segment_cached_reads_no_further_than_its_segment() -> None:
     async def test(cluster: FakeCluster, log: LogClient) -> None:
         await log.read(Offset(2))
         chains, asked = log._backend.reader.chains, []
         read = chains.read
 
-        def noted(span, start, end, **more):
+        def recording_read(span, start, end, **more):
             asked.append((start, end))
             return read(span, start, end, **more)
 
-        chains.read = noted
+        chains.read = recording_read
         await log._backend.reader.read_window(Offset(0), Offset(4), log.endpoint.now() + 5)
         assert asked == [(0, 1)]
 
@@ -202,7 +202,7 @@ def test_scan_with_the_next_segment_in_its_cache_asks_no_unit_beyond_its_own() -
     run(test, cluster)
 
 
-def test_scan_goes_on_across_a_new_epoch() -> None:
+def test_scan_continues_across_a_new_epoch() -> None:
     async def test(cluster: FakeCluster, log: LogClient) -> None:
         seen = 0
         async for _ in log.scan(0):
@@ -214,7 +214,7 @@ def test_scan_goes_on_across_a_new_epoch() -> None:
     run(test, filled_cluster(1000))
 
 
-def test_scan_broken_off_leaves_no_task() -> None:
+def test_scan_closed_early_leaves_no_task() -> None:
     async def test(cluster: FakeCluster, log: LogClient) -> None:
         before = len(asyncio.all_tasks())
         scan = log.scan(0)
@@ -226,7 +226,7 @@ def test_scan_broken_off_leaves_no_task() -> None:
     run(test, filled_cluster(300))
 
 
-def test_scan_to_an_edge_ends_there() -> None:
+def test_scan_accepts_earliest_and_latest_as_its_end() -> None:
     async def test(cluster: FakeCluster, log: LogClient) -> None:
         assert len([r async for r in log.scan(corfu.EARLIEST, corfu.LATEST)]) == 3
         assert [r async for r in log.scan(0, corfu.EARLIEST)] == []
@@ -234,7 +234,7 @@ def test_scan_to_an_edge_ends_there() -> None:
     run(test, filled_cluster(3))
 
 
-def test_scan_from_above_the_tail_says_where_the_tail_is() -> None:
+def test_scan_from_above_the_tail_reports_the_tail() -> None:
     async def test(cluster: FakeCluster, log: LogClient) -> None:
         for end in (None, corfu.LATEST):
             with pytest.raises(UnwrittenError, match="at 4: the tail is 3"):
@@ -288,28 +288,28 @@ def test_open_without_cluster_names_the_addresses_tried() -> None:
         run(test, cluster, timeout_s=2.0)
 
 
-def test_scan_counts_only_its_own_waiting() -> None:
+def test_scan_timeout_excludes_the_time_spent_by_the_caller() -> None:
     """Time that the caller spends processing records does not count towards the timeout."""
 
     async def test(cluster: FakeCluster, log: LogClient) -> None:
-        away = True
+        unreachable = True
 
         async def script(to: Address, message: Message) -> Message | Drop | None:
-            return DROP if away and isinstance(message, Read) and message.end > 64 else None
+            return DROP if unreachable and isinstance(message, Read) and message.end > 64 else None
 
         cluster.script = script
         found = []
         async for batch in log.scan_batches(0, timeout=2.0):
             found += [record.data for record in batch]
-            if away:
+            if unreachable:
                 await asyncio.sleep(100)
-                away = False
+                unreachable = False
         assert found == [b"%d" % number for number in range(3000)]
 
     run(test, filled_cluster(3000))
 
 
-def test_scan_that_waits_too_long_says_so_in_time() -> None:
+def test_scan_raises_promptly_at_its_timeout() -> None:
     async def test(cluster: FakeCluster, log: LogClient) -> None:
         async def script(to: Address, message: Message) -> Message | Drop | None:
             return DROP if isinstance(message, Read) else None
@@ -323,13 +323,13 @@ def test_scan_that_waits_too_long_says_so_in_time() -> None:
     run(test, filled_cluster(30), timeout_s=10.0)
 
 
-def test_scan_gives_what_stands_before_a_gap_then_says_where_it_is() -> None:
+def test_scan_yields_the_records_before_a_gap_then_reports_its_offset() -> None:
     async def test(cluster: FakeCluster, log: LogClient) -> None:
-        gone = True
+        is_down = True
 
         async def script(to: Address, message: Message) -> Message | Drop | None:
             # The second chain does not answer for offsets from 7 onwards.
-            if not gone or not isinstance(message, Read) or to != address_of(4):
+            if not is_down or not isinstance(message, Read) or to != address_of(4):
                 return None
             end = Offset(min(message.end, 7))
             return DROP if message.offset >= end else await cluster.read(replace(message, end=end))
@@ -343,10 +343,10 @@ def test_scan_gives_what_stands_before_a_gap_then_says_where_it_is() -> None:
             await anext(scan)
         assert 3.0 < cluster.now() - began < 4.0
         # If the unit recovers in time, the scan continues without duplicates.
-        gone, found = True, []
+        is_down, found = True, []
         async for record in log.scan(0, timeout=3.0):
             found.append(record.data)
-            gone = gone and record.data != b"6"
+            is_down = is_down and record.data != b"6"
         assert found == [b"%d" % number for number in range(300)]
 
     run(test, filled_cluster(300), read_bytes=700, cache_bytes=0)
@@ -357,11 +357,11 @@ def test_scan_over_very_many_holes_asks_for_a_bounded_number_at_a_time() -> None
         cluster.tail = 10_000
         reader = log._backend.reader
         windows = [reader.read_window(at, at + 64, None) for at in range(0, 64 * 40, 64)]
-        reading, most = asyncio.gather(*windows), 0
+        reading, peak_tasks = asyncio.gather(*windows), 0
         while not cluster.requests(Fill):
             await asyncio.sleep(0.0001)
-            most = max(most, len(asyncio.all_tasks()))
+            peak_tasks = max(peak_tasks, len(asyncio.all_tasks()))
         await reading
-        assert 1024 <= most < 1200
+        assert 1024 <= peak_tasks < 1200
 
     run(test)
