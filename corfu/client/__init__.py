@@ -7,6 +7,7 @@ Appending: `packing` batches records into entries, `append` schedules them, `tok
 offsets and `write` stores them. `fast_path` handles the common case in Rust. `fan_out` and `relay`
 save round trips between distant hosts.
 
-Reading: `read` and `filtered` merge the chains, each of which is read by `chain_reader`. Consumer
-groups use `assignment` and `heartbeat`.
+Reading: `read`, `follow` and `filtered` merge the chains, each of which is read by `chain_reader`.
+`read_ahead` sizes a scan's requests, and `cache` keeps final values. Consumer groups use
+`assignment` and `heartbeat`.
 """

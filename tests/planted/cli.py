@@ -27,7 +27,7 @@ SEEDS = 500
 SECONDS = 60.0
 
 
-def hunt(name: str, *, seeds: int, seconds: float) -> Finding | str:
+def search_by_name(name: str, *, seeds: int, seconds: float) -> Finding | str:
     """Search for one bug; return the finding, or an error text if the bug is invalid or stale."""
     try:
         return search(ALL_CHANGES[name], seeds, seconds)
@@ -39,7 +39,7 @@ def findings(
     names: Sequence[str], *, seeds: int, seconds: float, jobs: int
 ) -> Iterator[tuple[str, Finding | str]]:
     """Yield each bug's name and search result, in order of completion."""
-    work = partial(hunt, seeds=seeds, seconds=seconds)
+    work = partial(search_by_name, seeds=seeds, seconds=seconds)
     if jobs == 1:
         for name in names:
             yield name, work(name)
@@ -66,11 +66,11 @@ HEADER = "| bug | what is broken | found as | seeds | seconds |\n|---|---|---|--
     epilog="""\
 \b
 Examples:
-  python -m tests.planted                                   every bug, on all processors
+  python -m tests.planted                                   search for every bug, on all CPUs
   python -m tests.planted blind-retry junk-over-data --seeds 50
   python -m tests.planted --list
-  python -m tests.planted --save                            keep the seeds for the tests
-  python -m tests.planted --markdown                        all bugs, and what found them last
+  python -m tests.planted --save                            save the seeds for the tests
+  python -m tests.planted --markdown                        list the saved findings
 
 It counts as found if a check fails, the same seed passes without the bug, and the broken code has
 run. "Found as" names a rule of the history checker or of Paxos (agreement, promise, ballot,
@@ -82,12 +82,12 @@ Seconds are processor time. Exit status 1: a bug was not found, or a plant is wr
 @click.argument("names", nargs=-1, metavar="[NAME]...", type=click.Choice(sorted(ALL_CHANGES)))
 @click.option("--seeds", type=click.IntRange(1), default=SEEDS, show_default=True)
 @click.option("--seconds", type=click.FloatRange(0, min_open=True), default=SECONDS,
-              show_default=True, help="Processor time spent on one bug.")  # fmt: skip
-@click.option("--jobs", type=click.IntRange(1), help="Processes (default: one a processor).")
-@click.option("--list", "listed", is_flag=True, help="Say what each bug breaks; run nothing.")
-@click.option("--save", is_flag=True, help="Write what was found to tests/planted/found.json.")
+              show_default=True, help="Limit the CPU time spent on each bug.")  # fmt: skip
+@click.option("--jobs", type=click.IntRange(1), help="Run N processes (default: one per CPU).")
+@click.option("--list", "listed", is_flag=True, help="Describe each bug, and run nothing.")
+@click.option("--save", is_flag=True, help="Write the findings to tests/planted/found.json.")
 @click.option(
-    "--markdown", is_flag=True, help="Print what was found last, as a table; run nothing."
+    "--markdown", is_flag=True, help="Print the saved findings as a table, and run nothing."
 )
 @click.option("-o", "--output", type=click.Choice(["text", "json"]), default="text")
 def main(
@@ -148,5 +148,5 @@ def _line(name: str, end: Finding | str) -> str:
         return f"{name:36} NOT FOUND in {end.seeds} seeds, {end.seconds:.1f} s"
     return (
         f"{name:36} {end.violation:16} seed {end.seed}, {end.seeds} seeds,"
-        f" {end.seconds:.1f} s, wrong {end.activations} times"
+        f" {end.seconds:.1f} s, activations: {end.activations}"
     )

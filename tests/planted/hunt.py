@@ -72,7 +72,7 @@ def violation_of(problem: str) -> str:
         return "own assertion"
     if word in _OWN_CHECKS:
         return "own check"
-    raise InvalidBugError(f"a crash is no finding: {problem}")
+    raise InvalidBugError(f"the run crashed instead of violating a rule: {problem}")
 
 
 def _run(bug: Bug, seed: int) -> tuple[str | None, tuple[str, ...]]:
@@ -126,7 +126,9 @@ def search(bug: Bug, seeds: int, seconds: float, *, first: int = 0) -> Finding:
         activations += found.activations
         if found.violation is not None:
             if not found.activations:
-                raise InvalidBugError(f"{bug.name}: seed {seed} failed, and the bug did nothing")
+                raise InvalidBugError(
+                    f"{bug.name}: seed {seed} failed, but never triggered the bug"
+                )
             run_without_bug(bug, seed)
             return Finding(
                 bug.name, found.violation, seed, count, spent, found.seconds,
@@ -135,5 +137,5 @@ def search(bug: Bug, seeds: int, seconds: float, *, first: int = 0) -> Finding:
         if spent >= seconds:
             break
     if not activations:
-        raise InvalidBugError(f"{bug.name}: the broken code never ran")
+        raise InvalidBugError(f"{bug.name}: no seed triggered the bug")
     return Finding(bug.name, None, seed, count, spent, 0.0, activations, problem)

@@ -92,12 +92,12 @@ def plant(edits: Sequence[Edit]) -> Iterator[ActivationCounter]:
 def _compile_edited(each: Edit, planted: ActivationCounter) -> object:
     where = f"{each.holder.__name__}.{each.name}"
     if each.name not in vars(each.holder):
-        raise StaleBugError(f"{where} is gone")
+        raise StaleBugError(f"{where} no longer exists: update the planted bug")
     function = function_of(vars(each.holder)[each.name])
     source = textwrap.dedent(inspect.getsource(function))
     for old, new in each.changes:
         if source.count(old) != 1:
-            raise StaleBugError(f"{where} has {source.count(old)} times, not once: {old}")
+            raise StaleBugError(f"{where}: expected 1 match, found {source.count(old)}: {old}")
         source = source.replace(old, new)
     factory_source = (
         f"def make(planted):\n{textwrap.indent(source, '    ')}\n    return {each.name}\n"

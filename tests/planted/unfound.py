@@ -34,7 +34,7 @@ from .trims import REBUILDS
 UNFOUND = (
     Bug(
         name="lost-leader-has-carried-nothing",
-        broken="After a leader crash, a client takes a new token without seeking its entry.",
+        broken="After a leader crash, a client appends again without settling its relayed entry.",
         edits=(
             edit(
                 RelayWriter,
