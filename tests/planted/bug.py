@@ -10,8 +10,8 @@ from corfu.tools.lab.sim.network import NetworkSettings
 from corfu.tools.lab.sim.options import Options
 from corfu.types import SyncMode
 
-from .group_run import ReplicaSimOptions
 from .planting import Edit
+from .replica_sim import ReplicaSimOptions
 
 NEVER_S = 1e6
 """Mean time between faults that effectively disables them."""

@@ -19,9 +19,9 @@ from corfu.tools.cli.processes import interrupts_deferred, pool_initializer
 
 from . import found as saved
 from .bug import Bug
-from .hunt import Finding, InvalidBugError, search
 from .planting import StaleBugError
 from .registry import ALL_CHANGES, BUGS
+from .search import Finding, InvalidBugError, search
 
 SEEDS = 500
 SECONDS = 60.0

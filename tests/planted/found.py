@@ -6,7 +6,7 @@ import json
 from dataclasses import asdict
 from pathlib import Path
 
-from .hunt import Finding
+from .search import Finding
 
 PATH = Path(__file__).with_name("found.json")
 

@@ -16,8 +16,8 @@ from corfu.sequencer.process import ReplicaProcess
 from corfu.tools.lab.sim.network import NetworkSettings
 
 from .bug import Bug, sim_options
-from .group_run import ReplicaSimOptions
 from .planting import edit
+from .replica_sim import ReplicaSimOptions
 
 _REPLICAS = sim_options(
     units_per_chain=1,

@@ -6,11 +6,11 @@ from . import (
     chains,
     clients,
     epochs,
+    fan_out,
     kafka,
     keys,
     parallel,
     paxos,
-    spreads,
     storage,
     streams,
     trims,
@@ -19,7 +19,7 @@ from .bug import Bug
 from .harmless import HARMLESS
 from .unfound import UNFOUND
 
-_MODULES = (paxos, epochs, chains, parallel, spreads, trims, storage, clients, streams, keys, kafka)
+_MODULES = (paxos, epochs, chains, parallel, fan_out, trims, storage, clients, streams, keys, kafka)
 
 BUGS: dict[str, Bug] = {bug.name: bug for part in _MODULES for bug in part.BUGS}
 """The bugs that the simulator must find."""

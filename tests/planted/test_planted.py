@@ -19,9 +19,9 @@ from . import found as saved
 from .bug import Bug
 from .cli import SECONDS, SEEDS, main
 from .harmless import HARMLESS
-from .hunt import InvalidBugError, run_planted, search, violation_of
 from .planting import StaleBugError, edit, function_of, plant
 from .registry import ALL_CHANGES, BUGS
+from .search import InvalidBugError, run_planted, search, violation_of
 
 FOUND = saved.load()
 FAST_S = sized(0.2, 0.5, 2.0)

@@ -26,9 +26,9 @@ from corfu.sequencer.state import machine
 
 from .bug import Bug
 from .epochs import STALE_WRITERS
-from .group_run import ReplicaSimOptions
+from .fan_out import RELAYED
 from .planting import edit
-from .spreads import RELAYED
+from .replica_sim import ReplicaSimOptions
 from .trims import REBUILDS
 
 UNFOUND = (

@@ -12,9 +12,9 @@ from corfu.tools.lab.sim.link_auditor import RULES as KEY_RULES
 from corfu.tools.lab.sim.seed import simulate
 
 from .bug import Bug
-from .group_run import RULES as PAXOS_RULES
-from .group_run import ReplicaSimOptions, simulate_replicas
 from .planting import plant
+from .replica_sim import RULES as PAXOS_RULES
+from .replica_sim import ReplicaSimOptions, simulate_replicas
 
 _RAISED = re.compile(r"(\w+)(?:\(|: )")
 
