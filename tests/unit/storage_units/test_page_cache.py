@@ -113,14 +113,14 @@ def test_os_mode_waiting_unit_comes_back_as_a_new_incarnation_once_dropped() -> 
     run_waiting(machine, 0.0)
     machine.worker.stop()
     assert machine.failures == []
-    (new_identities,) = machine.new_identities
-    assert [(e.incarnation, e.bound) for e in new_identities.earlier] == [(OWN.incarnation, 1)]
+    (renewed,) = machine.new_identities
+    assert [(e.incarnation, e.bound) for e in renewed.earlier] == [(OWN.incarnation, 1)]
     again = Machine(disk, "boot-2")
 
     async def look() -> None:
         again.process.start()
         assert again.process.core.store.state(Offset(0)) is State.DATA
-        assert again.process.core.store.unit_state.incarnation == new_identities.incarnation
+        assert again.process.core.store.unit_state.incarnation == renewed.incarnation
         again.process.kill()
 
     again.loop.run(look())
@@ -132,8 +132,8 @@ def test_os_mode_waiting_spare_comes_back_with_nothing_once_a_majority_does_not_
     machine = Machine(disk, "boot-2")
     machine.fake.member = False
     run_waiting(machine, 0.0)
-    (new_identities,) = machine.new_identities
-    assert [(e.incarnation, e.bound) for e in new_identities.earlier] == [(OWN.incarnation, 0)]
+    (renewed,) = machine.new_identities
+    assert [(e.incarnation, e.bound) for e in renewed.earlier] == [(OWN.incarnation, 0)]
 
 
 def test_os_mode_waiting_unit_that_left_without_a_bound_ends() -> None:

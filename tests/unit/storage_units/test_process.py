@@ -162,9 +162,9 @@ def test_process_left_out_while_it_was_stopped_becomes_a_new_incarnation() -> No
     machine.loop.run(serve())
     machine.worker.stop()
     assert machine.failures == []
-    (new_identities,) = machine.new_identities
-    assert new_identities.incarnation != OWN.incarnation
-    assert [(e.incarnation, e.bound) for e in new_identities.earlier] == [(OWN.incarnation, 2)]
+    (renewed,) = machine.new_identities
+    assert renewed.incarnation != OWN.incarnation
+    assert [(e.incarnation, e.bound) for e in renewed.earlier] == [(OWN.incarnation, 2)]
     again = Machine(disk)
 
     async def check() -> None:
