@@ -74,7 +74,7 @@ def format_unit(
         OSError: A disk operation failed.
     """
     if IDENTITY_NAME in disk.names():
-        raise FolderError("the folder holds a storage unit already")
+        raise FolderError("the folder already holds a storage unit")
     identity = UnitIdentity(cluster, unit, incarnation, (), sync, "", clean=True)
     try:
         create_journal(disk, identity, settings)
@@ -168,8 +168,9 @@ class UnitProcess:
             boot_id: Identifies the machine's current boot.
             log: Logs one line for the operator.
             on_fatal: Receives an error that stops the process. If None, it is raised in the loop.
-            on_new_incarnation: Called when the unit was dropped from the layout. The process has stopped and
-                the folder has a new incarnation, for which the caller starts a new `UnitProcess`.
+            on_new_incarnation: Called when the unit was dropped from the layout. The process has
+                stopped and the folder has a new incarnation, for which the caller starts a new
+                `UnitProcess`.
             native: The Rust extension for the fast path, or None to use only Python.
             source_towards: Returns the IP address from which this machine sends to an address. None
                 if the machine has only one address.
@@ -291,8 +292,8 @@ class UnitProcess:
         identity = self.identity
         if not self._settings.sequencers:
             raise FolderError(
-                "with --sync os the machine's stop may have lost acknowledged entries, and only "
-                "the sequencer can tell when the cluster has dropped the unit: name --sequencers"
+                "with --sync os, the reboot may have lost acknowledged entries, so the unit must "
+                "wait until the sequencer reports that it was dropped: pass --sequencers"
             )
         self._log(
             f"with --sync os the machine's stop may have lost acknowledged entries: unit "
@@ -473,8 +474,8 @@ class UnitProcess:
         identity = self.identity
         if bound is None:
             raise UnitRemovedError(
-                f"unit {identity.unit} left the cluster, and nothing that it holds counts any "
-                "more: format it anew (corfu-storage format --force)"
+                f"unit {identity.unit} has left the cluster, and its data is obsolete: "
+                "format it again (corfu-storage format --force)"
             )
         validity = (
             f"what it holds below {bound} need not be copied again"

@@ -52,14 +52,14 @@ STATUS_DISK_FAILED = 75
 _BOOT_ID = Path("/proc/sys/kernel/random/boot_id")
 
 _EPILOG = f"""exit status:
-  {STATUS_CLEAN}   stopped cleanly (SIGTERM, SIGINT), or formatted
+  {STATUS_CLEAN}   success, or a clean shutdown (SIGTERM, SIGINT)
   {STATUS_REFUSED}   refused: the address is in use, or the process failed
-  {STATUS_USAGE}   wrong arguments, or a key that is missing or wrong
+  {STATUS_USAGE}   invalid arguments, or a missing or wrong key
   {STATUS_FOLDER}   the data folder cannot be used: not formatted, in use, damaged, foreign,
       of a newer format, or not writable
-  {STATUS_LEFT}   the unit left the cluster and nothing that the folder holds counts any more:
-      format it anew; the new one registers itself as a spare
-  {STATUS_DISK_FAILED}  a write or fsync failed; nothing that waited for it was acknowledged
+  {STATUS_LEFT}   the unit has left the cluster, and its data folder is obsolete:
+      format it again, and the new unit will register as a spare
+  {STATUS_DISK_FAILED}  a write or fsync failed; no request that depended on it was acknowledged
 
 examples:
   corfu-storage format /data/unit-1 --id 1 --cluster 8f3a6c11d2e94b07
@@ -101,22 +101,22 @@ def _exit_status(
 def _parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(
         prog="corfu-storage",
-        description="One storage unit: holds entries, each at its offset, write-once.",
+        description="Run one storage unit, which stores log entries at write-once offsets.",
         epilog=_EPILOG,
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
     commands = parser.add_subparsers(dest="command", required=True)
     make = commands.add_parser(
         "format",
-        help="make a data folder for a new unit",
+        help="create the data folder of a new unit",
         epilog="example: corfu-storage format /data/unit-1 --id 1 --cluster 8f3a6c11d2e94b07",
     )
     make.add_argument("folder", type=Path, metavar="DIR")
-    make.add_argument("--id", type=_unit_id, required=True, help="the unit's number, from 1")
+    make.add_argument("--id", type=_unit_id, required=True, help="set the unit id, from 1")
     make.add_argument(
         "--cluster",
         type=_cluster_id,
-        help="the cluster id, 16 hex digits; by default that of the key",
+        help="set the cluster id, 16 hex digits (default: the id in the cluster key)",
     )
     add_key_argument(make.add_argument, "the unit requires keys from its first start")
     make.set_defaults(usage_error=make.error)
@@ -124,14 +124,15 @@ def _parser() -> argparse.ArgumentParser:
         "--sync",
         choices=[mode.value for mode in SyncMode],
         default=SyncMode.ALWAYS.value,
-        help="what an acknowledged entry has reached: the disk (always, the default) or the "
-        "system's page cache (os: a power cut may lose it)",
+        help="acknowledge an entry once it is on disk (always, the default), or once it is in "
+        "the page cache (os: a power failure may lose it)",
     )
     _add_journal_argument(
-        make, "length of the first journal file, in MiB; name it at each start, too, for the others"
+        make,
+        "set the size of the first journal file, in MiB; pass it to `start` too, for later files",
     )
     make.add_argument(
-        "--force", action="store_true", help="move what is in DIR aside instead of refusing"
+        "--force", action="store_true", help="rename a non-empty DIR instead of refusing to format"
     )
     _add_start(
         commands.add_parser(
@@ -152,47 +153,47 @@ def _add_start(command: argparse.ArgumentParser) -> None:
         type=_listen,
         required=True,
         metavar="HOST:PORT",
-        help="where to listen; 0.0.0.0 and [::] stand for all addresses of this machine",
+        help="listen on this address; 0.0.0.0 and [::] mean all addresses of this machine",
     )
     command.add_argument(
         "--advertise",
         type=_reachable,
         metavar="HOST:PORT",
-        help="where others find the unit, if that is not where it listens: an address, or a name "
-        "that is looked up again when nobody answers there",
+        help="advertise this address instead of the listening one; a host name is resolved "
+        "again whenever it stops replying",
     )
     command.add_argument(
         "--sequencers",
         type=_addresses,
         default=(),
         metavar="A,B,C",
-        help="replicas to register with before the first layout names them",
+        help="register with these replicas until a layout lists the current ones",
     )
     command.add_argument(
         "--datagram-bytes",
         type=int,
         default=None,
-        help="largest UDP payload; by default 1200, and 65000 on loopback",
+        help="set the largest UDP payload (default: 1200, or 65000 on loopback)",
     )
     _add_journal_argument(
         command,
-        "length of each new journal file, in MiB: an empty unit takes three, a trim frees one at a "
-        "time, and a quick disk wants longer ones",
+        "set the size of each new journal file, in MiB; an empty unit uses three files, a trim "
+        "frees whole files, and fast disks need larger ones",
     )
     command.add_argument(
         "--scrub-mb-s",
         type=_rate,
         default=UnitSettings().scrub_bytes_s / 1e6,
         metavar="MB",
-        help="how fast all that is held is read again and checked in the background, in MB a "
-        "second (default %(default)g)",
+        help="set the rate of the background scrub, which rereads and verifies all stored data, "
+        "in MB/s (default: %(default)g)",
     )
     command.add_argument(
         "--parallel-persist",
         action=argparse.BooleanOptionalAction,
         default=UnitSettings().parallel_persist,
-        help="pass an entry on before its own fsync, so that a chain costs one fsync time; units "
-        "of one chain may differ, and --sync os has no fsync to wait for",
+        help="forward an entry while syncing it, so that a chain waits for only one fsync; the "
+        "units of a chain may differ, and this has no effect with --sync os",
     )
 
 
@@ -202,7 +203,7 @@ def _add_journal_argument(parser: argparse.ArgumentParser, description: str) -> 
         type=int,
         choices=JOURNAL_MB,
         default=JOURNAL_MB_DEFAULT,
-        help=f"{description} (default %(default)s)",
+        help=f"{description} (default: %(default)s)",
     )
 
 
@@ -225,13 +226,13 @@ def _rate(text: str) -> float:
     except ValueError:
         rate = 0.0
     if not 0 < rate < math.inf:
-        raise argparse.ArgumentTypeError(f"{text!r} is no rate above 0")
+        raise argparse.ArgumentTypeError(f"invalid rate {text!r}: expected a finite number above 0")
     return rate
 
 
 def _unit_id(text: str) -> UnitId:
     if not text.isdecimal() or not 0 < int(text) < 2**32:
-        raise argparse.ArgumentTypeError(f"{text!r} is no unit id (1 or more)")
+        raise argparse.ArgumentTypeError(f"invalid unit id {text!r}: expected 1 to {2**32 - 1}")
     return UnitId(int(text))
 
 
@@ -241,7 +242,7 @@ def _cluster_id(text: str) -> ClusterId:
     except ValueError:
         cluster = b""
     if len(cluster) != 8:
-        raise argparse.ArgumentTypeError(f"{text!r} is no cluster id (16 hex digits)")
+        raise argparse.ArgumentTypeError(f"invalid cluster id {text!r}: expected 16 hex digits")
     return ClusterId(cluster)
 
 
@@ -279,11 +280,11 @@ def _format(options: argparse.Namespace) -> int:
     cluster = cluster_to_make(options, keys)
     if folder.is_dir() and any(folder.iterdir()):
         if not options.force:
-            raise FolderError("the folder is not empty (--force moves it aside)")
+            raise FolderError("the folder is not empty: pass --force to move it aside")
         aside = folder.with_name(f"{folder.name}.{time.strftime('%Y%m%d-%H%M%S')}")
         with _locked(folder):
             folder.rename(aside)
-        print_result(f"what was in {folder} is now in {aside}")
+        print_result(f"moved the contents of {folder} to {aside}")
     incarnation = Incarnation(secrets.token_bytes(16))
     with formatting(folder, FolderError("in use by another process")) as disk:
         format_unit(
@@ -303,7 +304,7 @@ def _format(options: argparse.Namespace) -> int:
 def _locked(folder: Path) -> Iterator[None]:
     """Lock a unit's data folder against other processes."""
     if not folder.is_dir():
-        raise FolderError("no such folder; `corfu-storage format` makes one")
+        raise FolderError("no such folder: create it with `corfu-storage format`")
     with locked(folder, FolderError("in use by another process")):
         yield
 

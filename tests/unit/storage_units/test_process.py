@@ -206,7 +206,7 @@ def test_process_that_left_without_a_bound_ends_and_says_what_to_do() -> None:
     machine.loop.run(serve())
     (error,) = machine.failures
     assert isinstance(error, UnitRemovedError)
-    assert "format it anew" in str(error)
+    assert "format it again" in str(error)
     assert machine.new_identities == []
 
 
