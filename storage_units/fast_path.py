@@ -63,7 +63,7 @@ class UnitFastPath:
         self._configured = False
         self._open = False
 
-    def now(self) -> FastPathHandler | None:
+    def active_handler(self) -> FastPathHandler | None:
         """Return the Rust handler, or None if Python must handle all messages now."""
         if not self._configured:
             self._configured = True
@@ -95,7 +95,7 @@ class UnitFastPath:
     @property
     def is_waking(self) -> bool:
         """True if woken Reads remain that the fast path will serve in the next turn."""
-        return self._unit.waking and self.now() is not None
+        return self._unit.waking and self.active_handler() is not None
 
     def catch_up(self) -> None:
         """Apply the fast path's changes to the Python state. Call before each Python handler."""

@@ -70,9 +70,9 @@ class BaseReadHandler:
 
     def _is_scan(self, message: Read) -> bool:
         """Return True if a Read belongs to a reader that is catching up."""
-        match_after_hole = self._context.store.index.end - message.offset
+        lag = self._context.store.index.end - message.offset
         step = self._context.unit_state.step
-        return message.end - message.offset > 1 and match_after_hole > _SCAN_OFFSETS_MIN * step
+        return message.end - message.offset > 1 and lag > _SCAN_OFFSETS_MIN * step
 
     def _admit(self, message: Read, sender: Address) -> ChainPosition | list[Effect]:
         """Return the unit's chain position for a Read, or a refusal if it may not be served.

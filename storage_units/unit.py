@@ -228,7 +228,7 @@ class StorageUnit:
 
     def active_handler(self) -> FastPathHandler | None:
         """Return `fast_handler` if the fast path may handle messages now, otherwise None."""
-        return None if self._fast_path is None else self._fast_path.now()
+        return None if self._fast_path is None else self._fast_path.active_handler()
 
     def commit_directly(
         self, descriptor: Callable[[str], int] | None, thread: DiskThread | None = None
@@ -294,7 +294,7 @@ class StorageUnit:
         if self.idle and self._store.journal.commits_done != self._commits_at_maintenance:
             self._successor_monitor.set_idle(False)
         if self._fast_path is None and not self._notices.confirmations.waiting:
-            # This is always the case without `parallel_persist`.
+            # This is always the case if units forward only entries that they hold.
             return []
         self._begin_event()
         return self._finish_event(self._notices.due_messages(), now)
@@ -336,7 +336,7 @@ class StorageUnit:
             self._step_at = now + _STEP_PAUSE_S
 
     def _begin_event(self) -> None:
-        """Apply the changes that the fast path and the journal made since the last event."""
+        """Apply the fast path's changes and the commits that finished since the last event."""
         if self._fast_path is not None:
             self._fast_path.catch_up()
         self._store.release_committed()

@@ -358,7 +358,7 @@ _CANONICAL = Canonical(
     left_out={
         UnitContext: frozenset({"log", "logged_sender"}),
         StorageUnit: frozenset(
-            {"_commits_at_rest", "_damaged", "_step_at", "_takers", "probed_at"}
+            {"_commits_at_maintenance", "_had_damage", "_step_at", "_handlers", "probed_at"}
         ),
     },
 )
