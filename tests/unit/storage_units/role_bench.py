@@ -40,11 +40,11 @@ class FastPathBench:
         datagram = codec.encode_whole(codec.encode(message), self._cluster)
         if len(datagram) > 60_000:
             return False
-        left = self.arrive(unit, datagram, sender, now)
-        assert left in ([], [(datagram, sender)], [(message, sender)])
+        unhandled = self.arrive(unit, datagram, sender, now)
+        assert unhandled in ([], [(datagram, sender)], [(message, sender)])
         self.offered += 1
-        self.taken += not left
-        return not left
+        self.taken += not unhandled
+        return not unhandled
 
     def arrive(
         self, unit: StorageUnit, datagram: bytes, sender: Address, now: float
@@ -53,14 +53,14 @@ class FastPathBench:
         self._endpoint.receive(datagram, sender)
         self._endpoint.handler = unit.active_handler
         self._fast_handler = unit.fast_handler
-        left: list[tuple[bytes | Entries, Address]] = []
+        unhandled: list[tuple[bytes | Entries, Address]] = []
 
         def leave(rest: bytes | Entries, sender: Address, _now: float) -> bool:
-            left.append((rest, sender))
+            unhandled.append((rest, sender))
             return True
 
         self._endpoint.process(now, leave)
-        return left
+        return unhandled
 
     def turn(self, unit, now):
         """Run an event-loop turn without input, and return what the fast path sends."""

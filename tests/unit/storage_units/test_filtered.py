@@ -89,7 +89,7 @@ def store(bench, offset, entry):
         ({"slots": slot_bits([1007])}, [6]),
     ],
 )
-def test_entries_pass_by_stream_and_slot_and_in_doubt(where, changes, offsets):
+def test_entries_match_by_stream_and_slot_or_if_labels_are_unknown(where, changes, offsets):
     of_many, of_later_form = entry_of(*range(10, 75)), encode_entry([b""], 0, b"\2" * 30)
     entries = MINE, OTHER, b"", entry_of(), entry_of(3, 1, slot=1023), of_many, of_later_form
     bench = unit_with(*entries, where=where)
@@ -98,7 +98,7 @@ def test_entries_pass_by_stream_and_slot_and_in_doubt(where, changes, offsets):
 
 @WHERE
 @pytest.mark.rule("filter-stops-at-empty")
-def test_answer_ends_before_a_hole(where):
+def test_reply_ends_before_a_hole(where):
     bench = unit_with(MINE, OTHER, None, MINE, where=where)
     assert reply_summary(bench.give(filtered_read(0, 9))) == ({0: DATA}, 2)
     assert reply_summary(bench.give(filtered_read(2, 9))) == ({}, 2)
@@ -107,7 +107,7 @@ def test_answer_ends_before_a_hole(where):
 
 @pytest.mark.rule("filter-stops-at-empty")
 @pytest.mark.parametrize(("entry", "listed"), [(MINE, {1: DATA}), (OTHER, {})])
-def test_tentative_entry_is_neither_listed_nor_passed(entry, listed):
+def test_tentative_entry_is_neither_listed_nor_skipped(entry, listed):
     bench, head = Bench.fresh(2, SETTINGS), unit_value(1).address
     bench.epoch(layout(2, [3], [1, 2]))
     assert not bench.give(filtered_read(1, 2, wait_ms=50))
@@ -120,20 +120,20 @@ def test_tentative_entry_is_neither_listed_nor_passed(entry, listed):
 
 
 @pytest.mark.parametrize("message", [filtered_read(0, 1), read(0, 1, 2)], ids=["filtered", "plain"])
-def test_read_that_comes_again_during_its_load_starts_no_other(message):
+def test_read_retransmitted_during_its_load_starts_no_second_load(message):
     bench = unit_with(MINE, where="disk")
     fetches = bench.effects(message)
     assert [type(send.message) for send in bench.effects(message)] == [ReadDelayed]
     assert reply_summary(bench.run(fetches)) == reply_summary(bench.give(message)) == ({0: DATA}, 1)
 
 
-def test_recent_entries_of_others_are_not_read_from_disk():
+def test_recent_entries_of_other_streams_are_not_read_from_disk():
     (send,) = unit_with(OTHER, OTHER, where="disk").effects(filtered_read(0, 2))
     assert reply_summary([send]) == ({}, 2)
 
 
 @pytest.mark.parametrize("where", ["disk", "restarted"])
-def test_damage_is_named_whoever_asks(where):
+def test_damage_is_reported_under_any_filter(where):
     bench = unit_with(entry_of(2, size=200), where=where)
     (fetch,) = bench.effects(filtered_read(streams=(2,)))
     assert isinstance(fetch, Fetch)
@@ -143,7 +143,7 @@ def test_damage_is_named_whoever_asks(where):
 
 
 @WHERE
-def test_lost_and_trimmed_offsets_are_named_whoever_asks(where):
+def test_lost_and_trimmed_offsets_are_reported_under_any_filter(where):
     bench = unit_with(MINE, OTHER, OTHER, OTHER, where=where)
     bench.give(bench.trim_message(1, 1), LEADER)
     bench.unit.store.put_lost([Range(2, 3)])
@@ -153,7 +153,7 @@ def test_lost_and_trimmed_offsets_are_named_whoever_asks(where):
 
 @WHERE
 @pytest.mark.parametrize("bytes_max", [1, 70_000, 1 << 20])
-def test_limits_end_an_answer_and_lose_nothing(where, bytes_max):
+def test_limits_end_a_reply_without_losing_entries(where, bytes_max):
     entries = [entry_of(1, size=30_000), *[OTHER] * 9] * 5
     bench, at, found = unit_with(*entries, where=where, read_offsets_max=2), 0, []
     while at < 50:
@@ -166,13 +166,13 @@ def test_limits_end_an_answer_and_lose_nothing(where, bytes_max):
     assert found == [0, 10, 20, 30, 40]
 
 
-def test_more_entries_than_an_answer_lists_are_not_passed():
+def test_entries_beyond_the_reply_limit_are_not_skipped():
     bench = unit_with(*[MINE] * 1025)
     most = LISTED_MAX if bench.native is None else 1024
     assert reply_summary(bench.give(filtered_read())) == (dict.fromkeys(range(most), DATA), most)
 
 
-def test_parked_read_sleeps_through_the_entries_of_others():
+def test_parked_read_is_not_woken_by_other_streams():
     bench = unit_with()
     message = filtered_read(wait_ms=1000, slots=slot_bits([0]))
     assert bench.give(message) == bench.give(message) == []
@@ -186,7 +186,7 @@ def test_parked_read_sleeps_through_the_entries_of_others():
     assert store(bench, 4, MINE) is None
 
 
-def test_follower_needs_python_only_to_be_waited_for():
+def test_follower_needs_python_only_to_set_the_timer():
     bench = unit_with(OTHER)
     fast_path = bench.fast_path
     if fast_path is None:
@@ -207,7 +207,7 @@ def test_woken_read_is_answered_after_the_fsync():
     assert all(send.ordered for send in sends)
 
 
-def test_parked_read_tells_how_far_it_came_when_its_time_is_over():
+def test_parked_read_reports_its_progress_when_it_expires():
     bench = unit_with()
     bench.give(filtered_read(wait_ms=50))
     store(bench, 0, OTHER)
@@ -215,7 +215,7 @@ def test_parked_read_tells_how_far_it_came_when_its_time_is_over():
     assert store(bench, 1, MINE) is None
 
 
-def test_wanted_entry_behind_a_hole_wakes_a_follower():
+def test_matching_entry_after_a_hole_wakes_a_follower():
     bench = unit_with(OTHER)
     bench.give(filtered_read(wait_ms=50))
     assert store(bench, 2, OTHER) is None
@@ -231,7 +231,7 @@ def test_seal_ends_the_wait():
     assert WrongEpoch(message.request, 3, 0) in [send.message for send in sends]
 
 
-def test_reads_beyond_the_room_to_park_are_answered_at_once():
+def test_reads_beyond_the_parking_limit_are_answered_at_once():
     bench = unit_with(parked_max=1)
     assert [reply_summary(bench.give(filtered_read(wait_ms=50))) for _ in range(2)] == [
         None,
@@ -240,7 +240,7 @@ def test_reads_beyond_the_room_to_park_are_answered_at_once():
 
 
 @WHERE
-def test_heads_come_of_large_entries_whose_streams_are_not_needed_whole(where):
+def test_large_entries_of_other_streams_are_sent_as_heads(where):
     large = [entry_of(*streams, size=2000) for streams in ([1], [2, 1], [2, 3] * 33, [2], [])]
     sends = unit_with(OTHER, *large, where=where).give(filtered_read(flags=READ_HEADS))
     sent = [each.entry for send in sends for each in send.message.entries]
@@ -260,7 +260,7 @@ def test_unknown_flags_and_too_many_streams_are_refused():
 @pytest.mark.parametrize(
     "entries", [(b"", None, MINE), (MINE,), (b"x" * 14,), (b"x" * 14, entry_of(1, size=65_200))]
 )
-def test_address_that_answers_nothing_gets_at_most_three_times_its_question(entries):
+def test_silent_address_receives_at_most_three_times_its_request(entries):
     bench, world, sent = unit_with(*entries), World(1), {A: 0, B: 0}
 
     def answer(host, message, sender):

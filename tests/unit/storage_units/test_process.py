@@ -71,7 +71,7 @@ def test_process_serves_registers_and_keeps_what_it_acknowledged() -> None:
     again.loop.run(check())
 
 
-def test_process_keeps_house_seldom_while_nothing_is_stored(
+def test_idle_process_runs_housekeeping_less_often(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     machine = Machine(formatted())
@@ -103,7 +103,7 @@ def test_process_keeps_house_seldom_while_nothing_is_stored(
     machine.loop.run(serve())
 
 
-def test_process_at_another_address_than_the_layout_says_tells_the_operator() -> None:
+def test_process_warns_if_its_address_differs_from_the_layout() -> None:
     machine = Machine(formatted())
     machine.fake.differs = True
 
@@ -117,7 +117,7 @@ def test_process_at_another_address_than_the_layout_says_tells_the_operator() ->
     assert "--advertise" in machine.lines[0]
 
 
-def test_process_that_nobody_finds_where_it_was_says_where_its_machine_is() -> None:
+def test_unprobed_process_advertises_its_source_address() -> None:
     """The unit listens on 0.0.0.0, so the only address that it knows is the layout's."""
     disk = formatted()
     machine = Machine(disk)
@@ -144,7 +144,7 @@ def test_process_that_nobody_finds_where_it_was_says_where_its_machine_is() -> N
     moved.loop.run(serve())
 
 
-def test_process_left_out_while_it_was_stopped_becomes_a_new_incarnation() -> None:
+def test_process_dropped_from_the_layout_becomes_a_new_incarnation() -> None:
     disk = formatted()
     machine = Machine(disk)
 
@@ -177,7 +177,7 @@ def test_process_left_out_while_it_was_stopped_becomes_a_new_incarnation() -> No
     again.loop.run(check())
 
 
-def test_process_registers_with_the_members_that_a_replica_tells_it_of() -> None:
+def test_process_registers_with_the_replicas_listed_in_a_reply() -> None:
     """All but one of the replicas that the unit was started with may have been replaced."""
     machine = Machine(formatted())
     asked: list[Address] = []
@@ -195,7 +195,7 @@ def test_process_registers_with_the_members_that_a_replica_tells_it_of() -> None
     assert OWN.address in asked
 
 
-def test_process_that_left_without_a_bound_ends_and_says_what_to_do() -> None:
+def test_process_that_left_without_a_bound_fails_with_a_remedy() -> None:
     machine = Machine(formatted())
     machine.fake.left = True
 

@@ -101,7 +101,7 @@ def test_read_of_more_than_a_burst_is_answered_in_parts_that_join(settings: Unit
     assert [len(part.entries) for part in parts] == [2, 2, 1, 2]
 
 
-def test_answer_in_parts_that_ends_before_the_range_says_so() -> None:
+def test_reply_that_ends_before_the_range_has_an_empty_last_part() -> None:
     bench = Bench.fresh(1, UnitSettings(journal_file_bytes=4 << 20))
     bench.epoch(ONE)
     for number in range(4):
@@ -127,7 +127,7 @@ def test_read_of_pending_value_waits_for_its_commit(bench: Bench) -> None:
     assert not send.ordered
 
 
-def test_read_at_another_than_the_tail_unit_is_wrong_unit() -> None:
+def test_read_at_an_upstream_unit_is_wrong_unit() -> None:
     head = Bench.fresh(1)
     head.epoch(layout(1, [1, 2]))
     message = read(0, 5)
@@ -135,7 +135,7 @@ def test_read_at_another_than_the_tail_unit_is_wrong_unit() -> None:
     assert head.reply(message) == answer
 
 
-def test_read_of_cold_values_fetches_neighbours_together() -> None:
+def test_read_of_uncached_values_fetches_adjacent_records_together() -> None:
     bench = Bench.fresh(1, UNCACHED)
     bench.epoch(ONE)
     stored = [write(offset, offset + 1, entry=bytes(300 + offset)) for offset in range(10)]
@@ -148,7 +148,7 @@ def test_read_of_cold_values_fetches_neighbours_together() -> None:
     assert send.message.entries == tuple(value(message) for message in stored)
 
 
-def test_cold_value_that_fails_its_digest_is_damaged_never_empty() -> None:
+def test_uncached_value_that_fails_its_digest_is_damaged_never_empty() -> None:
     bench = Bench.fresh(1, UNCACHED)
     bench.epoch(ONE)
     message = write(3, 1, entry=bytes(range(200)))
@@ -165,7 +165,7 @@ def test_cold_value_that_fails_its_digest_is_damaged_never_empty() -> None:
     assert getattr(probed, "doubt", None) is True
 
 
-def test_unreadable_cold_value_is_damaged() -> None:
+def test_unreadable_uncached_value_is_damaged() -> None:
     bench = Bench.fresh(1, UNCACHED)
     bench.epoch(ONE)
     bench.give(write(3, 1))
@@ -195,7 +195,7 @@ def test_read_returns_at_least_one_value(bench: Bench) -> None:
     assert len(answer.entries) == 1
 
 
-def test_trimmed_offsets_are_told_by_the_mark(bench: Bench) -> None:
+def test_trimmed_offsets_are_reported_by_the_trim_mark(bench: Bench) -> None:
     bench.give(write(0, 1))
     bench.give(bench.trim_message(1, 1), LEADER)
     answer = bench.reply(read(0, 3))
@@ -238,7 +238,7 @@ def parts_of(sends: Sequence[Send]) -> list[tuple[int, int, list[int]]]:
     return [(part.offset, part.end, [each.offset for each in part.entries]) for part in parts]
 
 
-def test_parked_read_that_takes_parts_gets_each_value_as_it_comes(bench: Bench) -> None:
+def test_following_read_receives_each_value_as_it_is_stored(bench: Bench) -> None:
     bench.effects(read(5, 1000, wait_ms=1000))
     answers = [parts_of(bench.give(write(offset, 1))) for offset in (7, 5, 8)]
     assert answers == [[(7, 8, [7])], [(5, 6, [5])], [(8, 9, [8])]], "also one that was overtaken"
@@ -246,7 +246,7 @@ def test_parked_read_that_takes_parts_gets_each_value_as_it_comes(bench: Bench) 
     assert parts_of(bench.give(write(9, 1))) == []
 
 
-def test_read_that_takes_parts_gets_what_is_there_and_then_what_comes(bench: Bench) -> None:
+def test_following_read_receives_existing_values_then_new_ones(bench: Bench) -> None:
     bench.give(write(5, 1))
     message = read(5, 8, wait_ms=1000)
     assert parts_of(bench.give(message)) == [(5, 6, [5])]
@@ -257,7 +257,7 @@ def test_read_that_takes_parts_gets_what_is_there_and_then_what_comes(bench: Ben
     assert parts_of(bench.unit.tick(1.0)) == []
 
 
-def test_read_that_takes_parts_ends_with_its_bytes(bench: Bench) -> None:
+def test_following_read_ends_at_its_byte_limit(bench: Bench) -> None:
     bench.effects(replace(read(5, 1000, wait_ms=1000), bytes_max=PART_BYTES_MAX + 50))
     assert parts_of(bench.give(write(7, 1))) == [(7, 8, [7]), (8, 8, [])]
     assert parts_of(bench.give(write(8, 1))) == []
@@ -313,7 +313,7 @@ def test_read_admitted_before_seal_is_answered_in_its_own_epoch() -> None:
     assert send.message.epoch == 1
 
 
-def test_cold_read_waits_while_too_many_others_read_from_disk():
+def test_uncached_read_waits_while_too_many_others_read_from_disk():
     bench = Bench.fresh(1, replace(UNCACHED, loads_max=1))
     bench.epoch(ONE)
     bench.give(write(1, 1))

@@ -96,7 +96,7 @@ def state_at(bench: Bench, offset: int) -> State:
     return bench.unit.store.state(Offset(offset))
 
 
-def test_rebuild_copies_what_lacks_and_is_durable_when_it_says_so() -> None:
+def test_rebuild_copies_missing_values_and_replies_once_durable() -> None:
     bench = joined()
     items = (data(0, 10), placeholder(1, State.JUNK), placeholder(2, State.LOST), data(3, 13))
     (copy,) = bench.give(rebuild(*items), LEADER)
@@ -109,7 +109,7 @@ def test_rebuild_copies_what_lacks_and_is_durable_when_it_says_so() -> None:
     assert states == [State.DATA, State.JUNK, State.LOST, State.DATA]
 
 
-def test_rebuild_of_what_is_held_copies_nothing() -> None:
+def test_rebuild_of_existing_values_copies_nothing() -> None:
     bench = joined()
     (copy,) = bench.give(rebuild(data(0, 10)), LEADER)
     answer_copy(bench, copy.message, {0: 10})
@@ -118,7 +118,7 @@ def test_rebuild_of_what_is_held_copies_nothing() -> None:
     assert reply.copied_bytes == 0
 
 
-def test_rebuild_replaces_a_value_that_lost() -> None:
+def test_rebuild_replaces_a_superseded_value() -> None:
     bench = joined()
     (copy,) = bench.give(rebuild(data(0, 66), data(1, 67)), LEADER)
     answer_copy(bench, copy.message, {0: 66, 1: 67})
@@ -130,7 +130,7 @@ def test_rebuild_replaces_a_value_that_lost() -> None:
     assert state_at(bench, 1) is State.JUNK
 
 
-def test_rebuild_takes_no_other_entry_than_the_one_named() -> None:
+def test_rebuild_accepts_only_the_named_entry() -> None:
     bench = joined()
     (copy,) = bench.give(rebuild(data(0, 10)), LEADER)
     assert answer_copy(bench, copy.message, {0: 11}) == []
@@ -147,7 +147,7 @@ def test_rebuild_of_another_epoch_is_refused() -> None:
     assert isinstance(joined().reply(rebuild(data(0, 10), epoch=4), LEADER), WrongEpoch)
 
 
-def test_rebuild_brings_the_trim_mark() -> None:
+def test_rebuild_sets_the_trim_mark() -> None:
     bench = joined()
     assert isinstance(bench.reply(rebuild(trim_mark=40), LEADER), RebuildDone)
     assert bench.unit.store.unit_state.trim_mark == 40
@@ -164,7 +164,7 @@ def test_unit_that_is_being_rebuilt_never_answers_empty_for_old_offsets() -> Non
 # A dropped unit returns as a new incarnation.
 
 
-def test_reborn_folder_keeps_what_lay_below_the_bound_and_nothing_else() -> None:
+def test_new_incarnation_keeps_only_records_below_the_bound() -> None:
     bench = Bench.fresh(1, settings=ROOMY)
     bench.epoch(layout(1, [1]))
     for offset in (0, 1, 9, 12):
@@ -183,7 +183,7 @@ def test_reborn_folder_keeps_what_lay_below_the_bound_and_nothing_else() -> None
         assert {held[o] for o in (11, 12, 13)} == {State.EMPTY}
 
 
-def test_reborn_twice_keeps_the_bound_of_each_incarnation() -> None:
+def test_each_earlier_incarnation_keeps_its_bound() -> None:
     bench = Bench.fresh(1, settings=ROOMY)
     bench.epoch(layout(1, [1]))
     bench.give(write(5, 5))

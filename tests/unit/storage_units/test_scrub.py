@@ -120,7 +120,7 @@ def test_finished_files_are_read_past_the_cache_once_and_the_newest_from_it() ->
     assert {f.name for f in fetches} > finished
 
 
-def test_record_that_is_not_committed_yet_is_not_looked_for() -> None:
+def test_uncommitted_record_is_not_checked() -> None:
     bench = single_unit(3)
     bench.effects(write(3, 4, entry=b"late"))
     effects = [*bench.unit.handle(scrub(bench), LEADER, 0.0)]
@@ -136,7 +136,7 @@ def test_record_that_is_not_committed_yet_is_not_looked_for() -> None:
     assert bench.unit.store.damage.found == 0
 
 
-def test_names_read_by_a_pass_push_no_others_out() -> None:
+def test_pass_does_not_cache_entry_names() -> None:
     bench = single_unit()
     bench.give(bench.probe_message(closed_until=COUNT), LEADER)
     bench.unit.store.memory._cache.clear()
@@ -144,7 +144,7 @@ def test_names_read_by_a_pass_push_no_others_out() -> None:
     assert all(bench.unit.store.entry_name(Offset(offset)) is None for offset in range(COUNT))
 
 
-def test_same_request_again_begins_no_new_pass_and_another_one_does() -> None:
+def test_only_a_new_request_restarts_the_pass() -> None:
     bench = single_unit()
     id_ = request()
     first = bench.effects(scrub(bench, id_=id_), LEADER)
@@ -170,7 +170,7 @@ def test_scrub_for_another_incarnation_is_refused() -> None:
 
 
 @pytest.mark.rule("scrub-gives-way")
-def test_background_passes_keep_to_their_rate_and_rest_between() -> None:
+def test_background_passes_keep_their_rate_and_interval() -> None:
     bench = single_unit()
     begin = bench.unit.deadline
     assert begin == 60.0, "a process that has just started has other things to do"
@@ -201,7 +201,7 @@ def test_step_waits_while_requests_wait_for_the_disk() -> None:
 # Finding damage.
 
 
-def test_damaged_record_is_told_with_file_and_byte_and_is_damaged_as_if_read() -> None:
+def test_damaged_record_is_logged_with_file_and_byte_and_marked_damaged() -> None:
     bench = chain()[3]
     line = flip(bench, 5)
     run_pass(bench)
@@ -228,7 +228,7 @@ def test_damaged_record_that_is_still_in_memory_is_written_again_at_once() -> No
 
 @pytest.mark.rule("index-is-a-shortcut")
 @pytest.mark.parametrize("harm", ["flip", "remove", "cut"])
-def test_bad_or_missing_index_file_is_told_and_written_again_as_it_was(harm: str) -> None:
+def test_damaged_or_missing_index_file_is_logged_and_rewritten(harm: str) -> None:
     bench = single_unit()
     bench.give(fill(COUNT, COUNT + 5))
     for offset in range(COUNT + 5, COUNT + 30):
@@ -277,7 +277,7 @@ def test_damaged_record_of_junk_is_written_again_for_all_its_offsets() -> None:
 
 
 @pytest.mark.rule("healed-not-reported")
-def test_what_is_trimmed_or_lost_is_not_looked_at() -> None:
+def test_trimmed_and_lost_offsets_are_not_checked() -> None:
     bench = single_unit()
     bench.give(bench.trim_message(10, 10), LEADER)
     lost = (Range(Offset(20), Offset(21)),)
@@ -291,7 +291,7 @@ def test_what_is_trimmed_or_lost_is_not_looked_at() -> None:
     assert scrub_status(bench).damaged == 0
 
 
-def test_what_a_unit_stands_in_no_chain_for_is_not_looked_at() -> None:
+def test_offsets_of_other_chains_are_not_checked() -> None:
     bench = single_unit(20)
     bench.epoch(layout(2, [1], [2], first_offset=20))
     flip(bench, 6)
@@ -339,7 +339,7 @@ def test_name_of_an_entry_that_was_replaced_does_not_come_back() -> None:
     assert after.offsets[0].entry_id == new.entry_id
 
 
-def test_torn_end_is_told_with_file_and_byte() -> None:
+def test_torn_end_is_logged_with_file_and_byte() -> None:
     bench = Bench.fresh(1, UnitSettings(journal_file_bytes=65536))
     bench.epoch(layout(1, [1]))
     for offset in range(3):
@@ -374,7 +374,7 @@ def damage(bench: Bench, *offsets: int, named: bool = True) -> None:
 @pytest.mark.rule("head-repairs-later")
 @pytest.mark.parametrize("id_", [2, 3])
 @pytest.mark.parametrize("named", [True, False])
-def test_later_unit_asks_its_head_for_what_it_lost(id_: int, named: bool) -> None:
+def test_downstream_unit_requests_a_damaged_value_from_its_head(id_: int, named: bool) -> None:
     units = chain()
     bench = units[id_]
     damage(bench, 7, named=named)
@@ -389,7 +389,7 @@ def test_later_unit_asks_its_head_for_what_it_lost(id_: int, named: bool) -> Non
 
 
 @pytest.mark.rule("head-copies-known")
-def test_head_copies_exactly_what_it_lost_from_the_units_after_it_in_turn() -> None:
+def test_head_copies_the_known_entry_from_downstream_units_in_turn() -> None:
     units = chain()
     head = units[1]
     damage(head, 7)
@@ -412,21 +412,21 @@ def test_head_copies_exactly_what_it_lost_from_the_units_after_it_in_turn() -> N
 
 
 @pytest.mark.rule("leader-settles-doubt")
-def test_head_that_cannot_name_what_it_lost_asks_nobody_and_says_so() -> None:
+def test_head_only_reports_damage_that_it_cannot_identify() -> None:
     units = chain()
     damage(units[1], 7, named=False)
     assert repair_requests(units[1]) == []
     assert scrub_status(units[1]).left == 1
 
 
-def test_frozen_unit_asks_nobody() -> None:
+def test_frozen_unit_requests_no_repair() -> None:
     bench = chain()[3]
     damage(bench, 7)
     bench.unit.store.unit_state.frozen = True
     assert bench.unit.deadline == 60.0, "the first scrub alone"
 
 
-def test_restarted_unit_asks_nobody_before_it_serves_again() -> None:
+def test_restarted_unit_requests_no_repair_until_it_serves() -> None:
     units = chain()
     bench = units[3]
     bench.mark()
@@ -441,7 +441,7 @@ def test_restarted_unit_asks_nobody_before_it_serves_again() -> None:
     assert bench.unit.store.state(Offset(COUNT - 1)) is State.DATA
 
 
-def test_few_are_under_way_at_a_time_and_rounds_over_hopeless_damage_become_rare() -> None:
+def test_repairs_in_flight_are_bounded_and_rounds_back_off() -> None:
     bench = chain()[3]
     damage(bench, *range(40))
     rounds: list[float] = []
@@ -459,7 +459,7 @@ def test_few_are_under_way_at_a_time_and_rounds_over_hopeless_damage_become_rare
 
 
 @pytest.mark.rule("head-repairs-later")
-def test_lost_file_below_closed_until_comes_back_to_a_later_unit_without_a_reader() -> None:
+def test_downstream_unit_repairs_a_lost_file_without_a_reader() -> None:
     units = chain()
     bench = units[3]
     bench.give(bench.probe_message(closed_until=COUNT), LEADER)

@@ -29,7 +29,7 @@ def test_format_then_again_is_refused_unless_forced(
     assert str(aside) in capfd.readouterr().out
 
 
-def test_format_that_finds_no_room_leaves_nothing_in_the_way(
+def test_format_can_be_retried_after_a_full_disk(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
 ) -> None:
     command = ["format", str(tmp_path / "unit"), "--id", "1", "--cluster", CLUSTER]
@@ -79,7 +79,7 @@ def test_wrong_arguments_are_usage_errors(arguments: list[str]) -> None:
         (["--no-parallel-persist"], False),
     ],
 )
-def test_how_a_unit_persists_is_an_option_of_its_process(more: list[str], *, wanted: bool) -> None:
+def test_parallel_persist_is_a_start_option(more: list[str], *, wanted: bool) -> None:
     options = _parser().parse_args(["start", "x", "--listen", "127.0.0.1:9710", *more])
     assert _settings(options, options.listen).parallel_persist is wanted
 

@@ -220,13 +220,13 @@ class UnitModel(RuleBasedStateMachine):
         return True
 
 
-def test_unit_after_any_row_of_requests_holds_what_the_model_holds() -> None:
+def test_unit_matches_the_model_after_random_requests() -> None:
     explore(UnitModel, 70, 40)
 
 
 @pytest.mark.long
 @pytest.mark.timeout(1800)
-def test_unit_after_very_many_rows_of_requests_holds_what_the_model_holds() -> None:
+def test_unit_matches_the_model_after_many_random_sequences() -> None:
     explore(UnitModel, 2500, 50)
 
 

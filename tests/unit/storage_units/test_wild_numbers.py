@@ -66,7 +66,7 @@ def count_examined(monkeypatch: pytest.MonkeyPatch) -> list[int]:
 
 
 @pytest.mark.rule("closed-until-too-high")
-def test_install_whose_closed_until_is_far_above_all_names_a_bounded_number_of_gaps(
+def test_install_with_huge_closed_until_lists_a_bounded_number_of_gaps(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """An unbounded search of all offsets below it would make the unit unresponsive."""
@@ -96,7 +96,7 @@ def test_install_whose_closed_until_is_far_above_all_names_a_bounded_number_of_g
     assert len(store.damage.offsets) == file_book._DAMAGED_MAX
 
 
-def test_gaps_beyond_the_bound_are_named_when_others_are_settled() -> None:
+def test_gaps_beyond_the_limit_are_listed_once_others_are_settled() -> None:
     bench = serving(1)
     bench.seal(2)
     bench.install(layout(2, [1]), closed_until=3 * file_book._DAMAGED_MAX)
@@ -113,7 +113,7 @@ def test_gaps_beyond_the_bound_are_named_when_others_are_settled() -> None:
     assert not store.damage.offsets
 
 
-def test_gaps_of_a_lost_range_without_an_end_are_passed_at_once(
+def test_gap_search_skips_a_huge_lost_range_at_once(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     examined = count_examined(monkeypatch)
@@ -127,7 +127,7 @@ def test_gaps_of_a_lost_range_without_an_end_are_passed_at_once(
     assert set(bench.unit.store.damage.offsets) == {1, 2, *range(FAR - 5, FAR)}
 
 
-def test_gaps_in_a_long_sound_log_are_searched_in_steps(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_gaps_in_a_long_intact_log_are_searched_in_steps(monkeypatch: pytest.MonkeyPatch) -> None:
     """A restart with a million entries must not delay the unit's other work."""
     monkeypatch.setattr(file_book, "_SPAN_STEP", 10)
     bench = serving(1)
@@ -146,7 +146,7 @@ def test_gaps_in_a_long_sound_log_are_searched_in_steps(monkeypatch: pytest.Monk
     assert set(store.damage.offsets) == {35}
 
 
-def test_order_that_asks_what_is_damaged_takes_a_step_of_the_search_first() -> None:
+def test_query_for_damage_advances_the_gap_search_first() -> None:
     """Otherwise a leader that asks between two steps would conclude that no damage is left."""
     bench = serving(1)
     bench.seal(2)
