@@ -36,7 +36,7 @@ from corfu.messages import (
     members_of,
 )
 from corfu.types import Address, EntryId, Epoch, Incarnation, Offset, Range, State
-from tests.unit.storage_units.role_bench import FastPathBench
+from tests.unit.storage_units.fast_path_bench import FastPathBench
 from tests.unit.storage_units.unit_bench import (
     CLIENT,
     CLUSTER,

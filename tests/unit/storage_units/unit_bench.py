@@ -45,7 +45,7 @@ from corfu.types import (
     UnitId,
 )
 from tests.unit.corfu.fake_disk import FakeDisk
-from tests.unit.storage_units.role_bench import FastPathBench
+from tests.unit.storage_units.fast_path_bench import FastPathBench
 
 CLUSTER = ClusterId(b"cluster!")
 LEADER = Address("10.0.0.1", 9700)
