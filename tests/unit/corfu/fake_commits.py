@@ -12,15 +12,15 @@ from corfu.ports import DiskOperation, Sync
 class FakeWorker:
     """Does nothing until the test says so; or all at once."""
 
-    at_once: bool = False
-    ran_at_once: int = 0
+    synchronous: bool = False
+    synchronous_runs: int = 0
     runs: list[tuple[Sequence[DiskOperation], Callable[[], None]]] = field(default_factory=list)
     spares: list[Callable[[OSError | None], None]] = field(default_factory=list)
     fetches: list[Callable[[bytes | None], None]] = field(default_factory=list)
 
     def run(self, operations: Sequence[DiskOperation], done: Callable[[], None]) -> bool:
-        if self.at_once:
-            self.ran_at_once += 1
+        if self.synchronous:
+            self.synchronous_runs += 1
             return True
         self.runs.append((operations, done))
         return False

@@ -15,7 +15,7 @@ from corfu.tools.lab.sim.loop import VirtualLoop
 from corfu.types import Address, Incarnation, RequestId, UnitId
 from tests.unit.corfu.fake_commits import FakeJournal, FakeWorker
 
-ANSWER = Send(Address("10.0.0.2", 2), Pong(RequestId(Incarnation(b"p" * 16), 1), UnitId(1)))
+REPLY = Send(Address("10.0.0.2", 2), Pong(RequestId(Incarnation(b"p" * 16), 1), UnitId(1)))
 
 
 class Bench:
@@ -25,36 +25,36 @@ class Bench:
         self.loop = loop
         self.journal = FakeJournal()
         self.worker = FakeWorker()
-        self.left: list[Send] = []
-        self.plain = True
+        self.released: list[Send] = []
+        self.fast_path_active = True
         self._thread = thread
         self.committer = Committer(
             self.journal,
             self.worker,
             loop,
-            release=self.left.append,
+            release=self.released.append,
             flush=self._flush,
             guarded=lambda step: step(),
-            begin_fast_path=self._begun,
+            begin_fast_path=self._begin_fast_path,
         )
 
-    def append(self, what: str) -> None:
-        self.journal.appended.append(what)
-        self.committer.send_when_durable(ANSWER)
+    def append(self, record: str) -> None:
+        self.journal.appended.append(record)
+        self.committer.send_when_durable(REPLY)
         self._flush()
 
-    def thread_is_done(self) -> None:
+    def finish_thread_commit(self) -> None:
         self.journal.committed()
         self.committer.on_fast_path_commit()
 
-    def rest(self, seconds: float) -> None:
+    def advance(self, seconds: float) -> None:
         self.loop.run(asyncio.sleep(seconds))
 
     def _flush(self) -> None:
         self.committer.work()
 
-    def _begun(self) -> tuple[DiskOperation, ...]:
-        if not self.plain or self.journal.committing or not self.journal.dirty:
+    def _begin_fast_path(self) -> tuple[DiskOperation, ...]:
+        if not self.fast_path_active or self.journal.committing or not self.journal.dirty:
             return ()
         operations = self.journal.cut()
         return () if self._thread else operations
@@ -70,47 +70,47 @@ def make() -> Iterator[MakeBench]:
     loop.finish()
 
 
-def test_commit_that_is_left_to_the_worker_is_carried_out(make: MakeBench) -> None:
+def test_commit_left_to_the_worker_is_executed(make: MakeBench) -> None:
     bench = make(False)
     bench.append("a")
     bench.append("b")
-    assert bench.left == []
+    assert bench.released == []
     assert bench.worker.finish() == "a"
-    assert bench.left == [ANSWER]
+    assert bench.released == [REPLY]
     assert bench.worker.finish() == "b"
-    assert bench.left == [ANSWER, ANSWER]
+    assert bench.released == [REPLY, REPLY]
 
 
-def test_nothing_is_cut_while_the_thread_has_a_commit(make: MakeBench) -> None:
+def test_no_commit_starts_while_the_disk_thread_is_committing(make: MakeBench) -> None:
     bench = make(True)
     bench.append("a")
-    bench.plain = False
+    bench.fast_path_active = False
     bench.append("b")
     assert bench.worker.runs == []
-    assert bench.left == []
-    bench.thread_is_done()
-    assert bench.left == [ANSWER]
+    assert bench.released == []
+    bench.finish_thread_commit()
+    assert bench.released == [REPLY]
     assert bench.worker.finish() == "b"
-    assert bench.left == [ANSWER, ANSWER]
+    assert bench.released == [REPLY, REPLY]
 
 
-def test_clean_mark_comes_after_the_commit_of_the_thread(make: MakeBench) -> None:
+def test_clean_mark_follows_the_disk_thread_commit(make: MakeBench) -> None:
     bench = make(True)
     bench.append("a")
     bench.committer.finish()
     bench.committer.work()
     assert not bench.committer.finished
-    bench.thread_is_done()
+    bench.finish_thread_commit()
     assert bench.worker.finish() == "clean"
     assert bench.committer.finished
 
 
-def test_mark_is_written_once_the_thread_has_nothing_more(make: MakeBench) -> None:
+def test_mark_is_written_once_the_disk_thread_is_idle(make: MakeBench) -> None:
     bench = make(True)
     bench.append("a")
-    bench.rest(2 * MARK_IDLE_S)
+    bench.advance(2 * MARK_IDLE_S)
     assert bench.worker.runs == []
-    bench.thread_is_done()
-    bench.rest(2 * MARK_IDLE_S)
+    bench.finish_thread_commit()
+    bench.advance(2 * MARK_IDLE_S)
     ((operations, _),) = bench.worker.runs
     assert operations == (Sync("mark"),)

@@ -96,7 +96,7 @@ def test_disk_rename_replaces_and_keeps_content(disk: Disk) -> None:
     assert disk.read("two", 0, 9) == b"first"
 
 
-def test_disk_operations_all_have_their_meaning(disk: Disk) -> None:
+def test_disk_executes_every_operation_type(disk: Disk) -> None:
     execute_all(
         disk,
         [
@@ -124,7 +124,7 @@ def test_disk_operations_all_have_their_meaning(disk: Disk) -> None:
         lambda disk: disk.remove("none"),
     ],
 )
-def test_disk_file_that_is_not_there_raises(disk: Disk, call: Callable[[Disk], None]) -> None:
+def test_disk_missing_file_raises(disk: Disk, call: Callable[[Disk], None]) -> None:
     with pytest.raises(FileNotFoundError):
         call(disk)
     assert disk.names() == []
@@ -164,18 +164,18 @@ def test_file_disk_full_while_allocating_leaves_no_file(
     disk.close()
 
 
-def test_file_disk_allocates_in_pieces_each_synced_before_the_next_is_written(
+def test_file_disk_syncs_each_allocated_chunk_before_the_next(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     """A commit of another file would else wait until all of it has reached the disk."""
     disk, write, sync = FileDisk(tmp_path), os.pwrite, os.fdatasync
-    unsynced = most = 0
+    unsynced = peak = 0
 
     def counted_write(descriptor: int, data: memoryview, position: int) -> int:
-        nonlocal unsynced, most
+        nonlocal unsynced, peak
         written = write(descriptor, data, position)
         unsynced += written
-        most = max(most, unsynced)
+        peak = max(peak, unsynced)
         return written
 
     def counted_sync(descriptor: int) -> None:
@@ -186,7 +186,7 @@ def test_file_disk_allocates_in_pieces_each_synced_before_the_next_is_written(
     monkeypatch.setattr(os, "pwrite", counted_write)
     monkeypatch.setattr(os, "fdatasync", counted_sync)
     disk.allocate("one", 5 * 2**20 + 1)
-    assert (disk.size("one"), most, unsynced) == (5 * 2**20 + 1, 2**20, 0)
+    assert (disk.size("one"), peak, unsynced) == (5 * 2**20 + 1, 2**20, 0)
     disk.close()
 
 
@@ -201,7 +201,7 @@ def test_file_disk_open_files_are_bounded(tmp_path: Path) -> None:
     assert len(os.listdir("/proc/self/fd")) < before
 
 
-def test_file_disk_that_forgot_a_file_sees_what_has_its_name_now(tmp_path: Path) -> None:
+def test_file_disk_drop_cache_reopens_the_file_by_name(tmp_path: Path) -> None:
     disk = FileDisk(tmp_path)
     disk.write("one", 0, b"old")
     (tmp_path / "one").unlink()
@@ -237,39 +237,39 @@ def test_worker_runs_in_order_and_calls_back_on_the_loop() -> None:
     assert not [thread for thread in threading.enumerate() if thread.name.startswith("disk")]
 
 
-class WatchedDisk(FakeDisk):
+class RecordingDisk(FakeDisk):
     """Says which thread writes; a sync takes until the test says so."""
 
     def __init__(self) -> None:
         super().__init__()
         self.writers: list[str] = []
-        self.go_on = threading.Event()
+        self.resume = threading.Event()
 
     def write(self, name: str, position: int, data: bytes) -> None:
         self.writers.append(threading.current_thread().name)
         super().write(name, position, data)
 
     def sync(self, name: str) -> None:
-        assert self.go_on.wait(10)
+        assert self.resume.wait(10)
         super().sync(name)
 
 
-def test_worker_writes_without_sync_at_once_unless_something_is_before_it() -> None:
-    loop, disk, order = Loop(), WatchedDisk(), list[str]()
+def test_worker_writes_inline_without_sync_unless_work_is_queued() -> None:
+    loop, disk, order = Loop(), RecordingDisk(), list[str]()
     worker = ThreadDiskWorker(disk, loop.call_soon_threadsafe, lambda _: order.append("fatal"))
-    own = threading.current_thread().name
+    caller = threading.current_thread().name
     assert worker.run([WriteAt("one", 0, b"1")], lambda: order.append("first"))
     assert disk.read("one", 0, 9) == b"1"
     assert not worker.run([WriteAt("one", 1, b"2"), Sync("one")], lambda: order.append("second"))
     # Behind a commit that is under way: in the order in which they were given.
     assert not worker.run([WriteAt("one", 2, b"3")], lambda: order.append("third"))
-    disk.go_on.set()
+    disk.resume.set()
     loop.run(2)
     assert order == ["second", "third"]
     # Longer than what the loop may wait for.
     worker.run([WriteAt("one", 3, bytes(2 << 20))], lambda: order.append("fourth"))
     loop.run(1)
-    assert [writer == own for writer in disk.writers] == [True, False, False, False]
+    assert [writer == caller for writer in disk.writers] == [True, False, False, False]
     worker.close()
 
 
@@ -278,10 +278,10 @@ class SlowAllocation(FakeDisk):
 
     def __init__(self) -> None:
         super().__init__()
-        self.go_on = threading.Event()
+        self.resume = threading.Event()
 
     def allocate(self, name: str, length: int, *, written: bool = True) -> None:
-        assert self.go_on.wait(10)
+        assert self.resume.wait(10)
         super().allocate(name, length, written=written)
 
 
@@ -295,7 +295,7 @@ def test_worker_that_allocates_a_spare_still_commits_and_reads() -> None:
     worker.run([WriteAt("one", 0, b"1"), Sync("one")], lambda: order.append("committed"))
     loop.run(1)
     assert order == ["read b'1'", "committed"]
-    disk.go_on.set()
+    disk.resume.set()
     loop.run(1)
     assert order[-1] == "spare"
     worker.close()
@@ -332,7 +332,7 @@ def test_worker_background_error_goes_to_its_caller() -> None:
     assert not fatal
 
 
-def test_journal_on_a_real_folder_comes_back(tmp_path: Path) -> None:
+def test_journal_on_a_real_folder_is_recovered(tmp_path: Path) -> None:
     disk = FileDisk(tmp_path)
     journal = create(disk, IDENTITY, SETTINGS, list)
     for offset in range(8):
@@ -343,7 +343,7 @@ def test_journal_on_a_real_folder_comes_back(tmp_path: Path) -> None:
     disk = FileDisk(tmp_path)
     offsets: list[int] = []
 
-    def replay(place: Location, header: RecordHeader, body: bytes) -> None:
+    def replay(location: Location, header: RecordHeader, body: bytes) -> None:
         offsets.append(header.offset)
 
     recovered = recover(disk, IDENTITY, SETTINGS, replay=replay, opening=list)
@@ -352,7 +352,7 @@ def test_journal_on_a_real_folder_comes_back(tmp_path: Path) -> None:
     disk.close()
 
 
-def test_space_that_is_only_reserved_is_there_reads_as_zeros_and_is_no_hole(tmp_path: Path) -> None:
+def test_reserved_space_reads_as_zeros_and_is_not_sparse(tmp_path: Path) -> None:
     disk = FileDisk(tmp_path)
     disk.allocate("spare", 1 << 20, written=False)
     assert disk.read("spare", 0, 2 << 20) == bytes(1 << 20)
@@ -375,7 +375,7 @@ def test_space_is_written_where_it_cannot_be_reserved(
     disk.close()
 
 
-def test_file_disk_without_a_free_descriptor_closes_what_it_only_keeps_open(
+def test_file_disk_evicts_cached_files_when_out_of_descriptors(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     disk, names = FileDisk(tmp_path), [f"file-{number}" for number in range(3)]
@@ -424,7 +424,7 @@ def test_file_disk_keeps_no_more_open_than_a_low_limit_allows(
     disk.close()
 
 
-def test_worker_whose_event_loop_has_ended_ends_in_silence(tmp_path: Path) -> None:
+def test_worker_closes_without_error_after_its_event_loop(tmp_path: Path) -> None:
     """A server that fails while a spare is made does not wait for that."""
     loop = asyncio.new_event_loop()
     disk = FileDisk(tmp_path)

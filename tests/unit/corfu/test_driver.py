@@ -96,7 +96,7 @@ class FakeCore:
     journal: FakeJournal | None
     deadline: float | None = None
     ticks: list[float] = field(default_factory=list)
-    says: list[Effect] = field(default_factory=list)
+    tick_effects: list[Effect] = field(default_factory=list)
     handled: list[Message] = field(default_factory=list)
     data: list[bytes | None] = field(default_factory=list)
     failure: Exception | None = None
@@ -118,7 +118,7 @@ class FakeCore:
     def tick(self, now: float) -> list[Effect]:
         self.ticks.append(now)
         self.deadline = None
-        return self.says
+        return self.tick_effects
 
     def fetched(self, ticket: int, data: bytes | None, now: float) -> list[Effect]:
         assert ticket == 5
@@ -190,7 +190,7 @@ def test_send_after_persist_waits_for_its_commit(bench: Bench) -> None:
     assert bench.answered == [1]
 
 
-def test_send_leaves_when_somebody_else_has_committed(bench: Bench) -> None:
+def test_send_is_released_by_an_external_commit(bench: Bench) -> None:
     bench.ping(1)
     bench.worker.finish()
     bench.journal.appended.append("held")
@@ -204,7 +204,7 @@ def test_send_leaves_when_somebody_else_has_committed(bench: Bench) -> None:
     assert bench.answered == [1, 8]
 
 
-def test_send_with_nothing_appended_leaves_at_once(bench: Bench) -> None:
+def test_send_without_pending_appends_is_immediate(bench: Bench) -> None:
     bench.ping(2, 4)
     assert bench.answered == [2, 4]
     assert bench.datagrams.datagrams == 1
@@ -225,26 +225,26 @@ def test_unordered_send_overtakes_the_commit(bench: Bench) -> None:
     assert bench.answered == [100]
 
 
-def test_commit_that_is_done_at_once_lets_its_sends_leave_in_the_same_turn(bench: Bench) -> None:
-    bench.worker.at_once = True
+def test_synchronous_commit_releases_its_sends_in_the_same_turn(bench: Bench) -> None:
+    bench.worker.synchronous = True
     bench.ping(1, 2, 3)
     assert bench.answered == [1, 2, 3]
     assert bench.datagrams.datagrams == 1
-    assert bench.worker.ran_at_once == 1
+    assert bench.worker.synchronous_runs == 1
     bench.turn(MARK_IDLE_S + 0.001)
-    assert bench.worker.ran_at_once == 2
+    assert bench.worker.synchronous_runs == 2
     assert not bench.journal.committing
 
 
-def test_drain_when_commits_are_done_at_once_ends_with_a_clean_mark(bench: Bench) -> None:
-    bench.worker.at_once = True
+def test_drain_with_synchronous_commits_ends_with_a_clean_mark(bench: Bench) -> None:
+    bench.worker.synchronous = True
     bench.ping(1)
     bench.loop.run(bench.driver.drain())
-    assert bench.worker.ran_at_once == 2
+    assert bench.worker.synchronous_runs == 2
     assert bench.datagrams.closed
 
 
-class NotingCore(FakeCore):
+class CommitHookCore(FakeCore):
     """Has something to say after each commit."""
 
     def durable(self, now: float) -> list[Effect]:
@@ -252,10 +252,10 @@ class NotingCore(FakeCore):
         return [Send(PEER, Pong(request, UnitId(200)), ordered=False)]
 
 
-def test_core_speaks_after_each_commit_behind_what_waited_for_it(bench: Bench) -> None:
+def test_durable_hook_sends_after_the_deferred_messages(bench: Bench) -> None:
     bench.driver.stop()
     other = Bench(bench.loop)
-    other.core = NotingCore(other.journal)
+    other.core = CommitHookCore(other.journal)
     other.driver = other.make(other.core)
     other.driver.start()
     other.ping(2, 1)
@@ -279,20 +279,20 @@ class AppendingCore(FakeCore):
         return [Persist(), Send(PEER, Pong(request, UnitId(200)))]
 
 
-def test_record_appended_when_a_commit_was_done_at_once_is_committed_too(bench: Bench) -> None:
+def test_record_appended_after_a_synchronous_commit_is_committed_too(bench: Bench) -> None:
     bench.driver.stop()
     other = Bench(bench.loop)
-    other.worker.at_once = True
+    other.worker.synchronous = True
     other.core = AppendingCore(other.journal)
     other.driver = other.make(other.core)
     other.driver.start()
     other.ping(1)
     assert other.answered == [1, 200]
-    assert other.worker.ran_at_once == 2
+    assert other.worker.synchronous_runs == 2
     other.driver.stop()
 
 
-def test_persist_that_a_core_forgot_still_holds_its_send(bench: Bench) -> None:
+def test_send_is_deferred_even_without_a_persist_effect(bench: Bench) -> None:
     bench.journal.appended.append("forgotten")
     bench.driver.run([Send(PEER, Pong(bench.driver.new_request(), UnitId(8)))])
     bench.turn()
@@ -302,7 +302,7 @@ def test_persist_that_a_core_forgot_still_holds_its_send(bench: Bench) -> None:
     assert bench.answered == [8]
 
 
-def test_records_that_come_during_a_commit_share_the_next_one(bench: Bench) -> None:
+def test_records_appended_during_a_commit_share_the_next_one(bench: Bench) -> None:
     bench.ping(1)
     bench.ping(3)
     bench.ping(5, 2)
@@ -319,7 +319,7 @@ def test_records_that_come_during_a_commit_share_the_next_one(bench: Bench) -> N
 
 @pytest.mark.rule("durable-first")
 @pytest.mark.parametrize("seed", range(20))
-def test_random_order_of_events_never_lets_a_send_out_early(bench: Bench, seed: int) -> None:
+def test_random_order_of_events_never_releases_a_send_early(bench: Bench, seed: int) -> None:
     rng = random.Random(seed)
     units = iter(range(1, 10_000))
     expected: list[int] = []
@@ -355,7 +355,7 @@ def test_mark_is_written_after_idle_time_only(bench: Bench) -> None:
     assert not bench.worker.runs
 
 
-def test_stop_during_commit_silences_everything(bench: Bench) -> None:
+def test_stop_during_commit_prevents_all_further_activity(bench: Bench) -> None:
     bench.ping(1)
     bench.driver.stop()
     bench.worker.finish()
@@ -395,7 +395,7 @@ def test_drain_of_driver_without_core_ends(bench: Bench) -> None:
     assert bench.datagrams.closed
 
 
-def test_fetch_is_handed_back_with_its_ticket(bench: Bench) -> None:
+def test_fetch_result_is_returned_with_its_ticket(bench: Bench) -> None:
     bench.datagrams.deliver(GetStatus(bench.driver.new_request()))
     for done, data in zip(list(bench.worker.fetches), (b"abc",), strict=True):
         done(data)
@@ -412,11 +412,11 @@ def test_core_is_ticked_at_its_deadline_not_before(bench: Bench) -> None:
     assert 0.5 <= ticked < 0.502
 
 
-def test_what_a_core_says_in_time_leaves_in_that_turn(bench: Bench) -> None:
+def test_messages_from_a_tick_are_sent_in_the_same_turn(bench: Bench) -> None:
     bench.turn()
     events = [bench.loop.events]
     ping = Ping(RequestId(Incarnation(b"p" * 16), 1), UnitId(2))
-    bench.core.says.append(Send(PEER, ping, ordered=False))
+    bench.core.tick_effects.append(Send(PEER, ping, ordered=False))
     for deadline in (None, 0.5):
         bench.core.deadline = deadline
         bench.ping(2)
@@ -442,26 +442,26 @@ def test_timer_that_would_fire_much_too_early_does_not_wake_the_process(bench: B
     assert len(bench.core.ticks) == 1
 
 
-def test_doze_lasts_its_time_where_nothing_else_happens(bench: Bench) -> None:
+def test_coalesced_sleep_lasts_its_full_time_when_idle(bench: Bench) -> None:
     bench.loop.run(bench.driver.sleep_coalesced(0.5))
     assert bench.loop.now == 0.5
 
 
-def test_doze_ends_earlier_when_the_process_is_awake_but_not_much_earlier(bench: Bench) -> None:
+def test_coalesced_sleep_ends_slightly_early_when_the_process_is_awake(bench: Bench) -> None:
     ended: list[float] = []
 
     async def sleep_coalesced(seconds: float) -> None:
         await bench.driver.sleep_coalesced(seconds)
         ended.append(bench.loop.now)
 
-    dozing = [bench.loop.create_task(sleep_coalesced(seconds)) for seconds in (1.0, 1.1, 2.0)]
+    sleepers = [bench.loop.create_task(sleep_coalesced(seconds)) for seconds in (1.0, 1.1, 2.0)]
     bench.turn(0.7)
     bench.ping(2)
     assert ended == []
     bench.turn(0.2)
     bench.ping(2)
     assert ended == [pytest.approx(0.9, abs=0.01)] * 2
-    bench.loop.run(asyncio.wait_for(dozing[2], 2.0))
+    bench.loop.run(asyncio.wait_for(sleepers[2], 2.0))
     assert ended[2] == 2.0
 
 
@@ -500,7 +500,7 @@ def test_ask_returns_the_reply_and_the_core_sees_nothing(bench: Bench) -> None:
     assert bench.driver.link.pending_count == 0
 
 
-def test_reply_that_nobody_waits_for_goes_to_the_core(bench: Bench) -> None:
+def test_unexpected_reply_goes_to_the_core(bench: Bench) -> None:
     request = bench.driver.new_request()
     bench.core.failure = RuntimeError("seen")
     bench.datagrams.deliver(Pong(request, UnitId(7)))
@@ -518,7 +518,7 @@ def test_ask_without_reply_raises_unanswered_after_its_budget(bench: Bench) -> N
     assert len(bench.datagrams.sent) > 3
 
 
-def test_cancelled_ask_is_not_repeated(bench: Bench) -> None:
+def test_cancelled_ask_is_not_retransmitted(bench: Bench) -> None:
     message = Ping(bench.driver.new_request(), UnitId(7))
     asked = bench.loop.create_task(bench.driver.ask(PEER, message, 60.0))
     bench.turn()
@@ -528,15 +528,15 @@ def test_cancelled_ask_is_not_repeated(bench: Bench) -> None:
     assert bench.driver.link.pending_count == 0
 
 
-def test_parts_of_an_answer_go_to_who_asked_until_the_last_one(bench: Bench) -> None:
+def test_reply_parts_go_to_the_caller_until_the_last_one(bench: Bench) -> None:
     request = bench.driver.new_request()
-    taken: list[Message] = []
+    received: list[Message] = []
 
-    def take(message: Message) -> bool:
-        taken.append(message)
-        return len(taken) == 3
+    def on_reply(message: Message) -> bool:
+        received.append(message)
+        return len(received) == 3
 
-    work = bench.driver.ask_parts(PEER, Ping(request, UnitId(7)), 5.0, 0.1, take)
+    work = bench.driver.ask_parts(PEER, Ping(request, UnitId(7)), 5.0, 0.1, on_reply)
     asked = bench.loop.create_task(work)
     bench.turn()
     parts = [Pong(request, UnitId(number)) for number in range(4)]
@@ -548,14 +548,14 @@ def test_parts_of_an_answer_go_to_who_asked_until_the_last_one(bench: Bench) -> 
     bench.datagrams.deliver(*parts[2:])
     bench.turn()
     assert asked.result() is True
-    assert taken == parts[:3]
+    assert received == parts[:3]
     # What comes when nobody waits any more is for the core, as any late reply.
     bench.core.failure = RuntimeError("seen")
     bench.datagrams.deliver(parts[3])
     assert bench.core.handled == [parts[3]]
 
 
-def test_parts_that_stop_coming_end_the_waiting_after_one_gap(bench: Bench) -> None:
+def test_ask_parts_returns_after_one_gap_without_a_part(bench: Bench) -> None:
     request = bench.driver.new_request()
 
     async def ask() -> float:
@@ -571,20 +571,20 @@ def test_parts_that_stop_coming_end_the_waiting_after_one_gap(bench: Bench) -> N
     assert 0.21 + 0.05 < bench.loop.run(ask()) < 0.21 + 0.2 + 0.01
 
 
-def test_parts_are_waited_for_while_a_long_answer_arrives(bench: Bench) -> None:
+def test_ask_parts_keeps_waiting_while_a_large_reply_arrives(bench: Bench) -> None:
     request = bench.driver.new_request()
     entry = Entry(Offset(0), State.DATA, EntryId(b"e" * 16), Digest(0), bytes(900_000))
 
     def entries(*found: Entry) -> Entries:
         return Entries(request, Epoch(1), Offset(0), Offset(1), Offset(0), found)
 
-    def take(message: Message) -> bool:
+    def on_reply(message: Message) -> bool:
         return isinstance(message, Entries) and bool(message.entries)
 
     async def ask() -> bool:
         datagrams, peer = bench.datagrams, bench.datagrams.peer
         assert datagrams.receive is not None
-        work = bench.driver.ask_parts(PEER, Ping(request, UnitId(7)), 0.5, 0.1, take)
+        work = bench.driver.ask_parts(PEER, Ping(request, UnitId(7)), 0.5, 0.1, on_reply)
         asked = bench.loop.create_task(work)
         await asyncio.sleep(0.001)
         # It is short, and so overtakes the part before it.
@@ -624,7 +624,7 @@ def test_spare_is_allocated_in_background_and_tried_again_later(bench: Bench) ->
     assert len(bench.worker.spares) == 1
 
 
-def test_server_says_why_it_can_make_no_journal_file(bench: Bench) -> None:
+def test_server_reports_why_it_cannot_allocate_a_journal_file(bench: Bench) -> None:
     first, second = (RequestId(Incarnation(b"p" * 16), number) for number in (1, 2))
     bench.datagrams.deliver(GetSpace(first))
     bench.turn()

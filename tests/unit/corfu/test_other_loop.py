@@ -113,7 +113,7 @@ def test_own_loop_is_distinguished_from_others_in_any_thread() -> None:
     loop.close()
 
 
-def test_log_left_open_is_closed_with_its_loop_and_says_why() -> None:
+def test_log_left_open_is_closed_with_its_loop_and_reports_why() -> None:
     async def test(cluster: FakeCluster, log: LogClient) -> None:
         left = log.submit(b"x")
         await close_with_loop(log)

@@ -59,9 +59,9 @@ class Inbox:
     def __init__(self, datagrams: BoundDatagrams) -> None:
         self.received: list[tuple[bytes, Address]] = []
         self._event = asyncio.Event()
-        datagrams.listen(self._take)
+        datagrams.listen(self._receive)
 
-    def _take(self, data: bytes, sender: Address) -> None:
+    def _receive(self, data: bytes, sender: Address) -> None:
         self.received.append((data, sender))
         self._event.set()
 
@@ -114,7 +114,9 @@ def test_many_datagrams_in_one_turn_all_arrive(run: Run, bind_udp: Bind) -> None
     run(main())
 
 
-def test_what_cannot_be_sent_is_counted_and_harms_nothing_else(run: Run, bind_udp: Bind) -> None:
+def test_unsendable_datagrams_are_counted_and_do_not_affect_others(
+    run: Run, bind_udp: Bind
+) -> None:
     async def main() -> None:
         a, b = await bind_udp(HOST, 0), await bind_udp(HOST, 0)
         inbox = Inbox(b)
@@ -135,7 +137,9 @@ def test_what_cannot_be_sent_is_counted_and_harms_nothing_else(run: Run, bind_ud
     run(main())
 
 
-def test_what_waits_in_a_full_buffer_is_cut_nowhere(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_datagram_queued_behind_a_full_buffer_is_not_segmented(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     """What leaves meanwhile in one piece is cut by the system, and nothing else may be."""
 
     class Full(socket.socket):
@@ -168,7 +172,7 @@ def test_what_waits_in_a_full_buffer_is_cut_nowhere(monkeypatch: pytest.MonkeyPa
         runner.run(asyncio.wait_for(main(), 20))
 
 
-def test_what_the_system_does_not_cut_leaves_one_by_one_and_harms_no_other(
+def test_failed_gso_batch_is_sent_one_by_one_and_does_not_affect_other_addresses(
     run: Run, bind_udp: Bind
 ) -> None:
     async def main() -> None:
@@ -249,43 +253,43 @@ def test_kernel_drops_are_read_for_this_socket(run: Run, bind_udp: Bind) -> None
     run(main())
 
 
-def test_kernel_drops_are_told_once(
+def test_kernel_drops_are_logged_once(
     run: Run, bind_udp: Bind, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("corfu.runtime.serving.DROP_REPORT_INTERVAL_S", 0.001)
 
     async def main() -> None:
         a, b = await bind_udp(HOST, 0), await bind_udp(HOST, 0)
-        said: list[str] = []
-        heard = asyncio.Event()
+        lines: list[str] = []
+        logged = asyncio.Event()
 
-        def say(text: str) -> None:
-            said.append(text)
-            heard.set()
+        def log(text: str) -> None:
+            lines.append(text)
+            logged.set()
 
-        with reporting_drops(b, say):
+        with reporting_drops(b, log):
             size = 60_000
             a.send([(bytes(size), b.address)] * (2 * b.recv_buffer_bytes // size))
-            await heard.wait()
-            assert f"dropped {b.drops()} datagrams" in said[0]
+            await logged.wait()
+            assert f"dropped {b.drops()} datagrams" in lines[0]
             await asyncio.sleep(0.01)
-        assert len(said) == 1
+        assert len(lines) == 1
         await closed(a, b)
 
     run(main())
 
 
 @pytest.mark.skipif(not socket.has_ipv6, reason="no IPv6 here")
-def test_drops_are_not_told_while_no_buffer_was_full(run, monkeypatch):
+def test_drops_are_not_logged_while_no_buffer_was_full(run, monkeypatch):
     async def main():
-        looks, said = asyncio.Queue(), []
+        polls, lines = asyncio.Queue(), []
         monkeypatch.setattr("corfu.runtime.serving.DROP_REPORT_INTERVAL_S", 0)
         monkeypatch.setattr("corfu.runtime.serving.overflows", lambda: 7)
         with reporting_drops(
-            SimpleNamespace(drops=lambda: looks.put_nowait(1) or 100), said.append
+            SimpleNamespace(drops=lambda: polls.put_nowait(1) or 100), lines.append
         ):
-            await looks.get()
-        assert said == []
+            await polls.get()
+        assert lines == []
 
     run(main())
 
@@ -317,8 +321,8 @@ class Echo:
             case Ping():
                 return [Send(sender, Pong(message.request, message.unit))]
             case Write():
-                place = (message.epoch, message.offset, message.entry_id)
-                return [Send(sender, Written(message.request, *place))]
+                fields = (message.epoch, message.offset, message.entry_id)
+                return [Send(sender, Written(message.request, *fields))]
             case _:
                 return []
 
@@ -361,7 +365,7 @@ def test_drivers_over_real_sockets_ask_and_answer(run: Run, bind_udp: Bind) -> N
     run(main())
 
 
-def test_with_keys_a_burst_leaves_in_one_call_and_junk_stays_in_the_kernel(run, bind_udp):
+def test_with_keys_a_burst_is_sent_in_one_call_and_the_kernel_drops_junk(run, bind_udp):
     key = ClusterKey.of(b"testtest", bytes(32))
 
     async def main():
