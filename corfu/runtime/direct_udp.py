@@ -160,4 +160,4 @@ class DirectDatagrams:
 
 
 def _no_op() -> None:
-    """All is done already."""
+    """Post-receive hook of `listen`, which has no follow-up work."""

@@ -920,4 +920,4 @@ class Driver:
 
 
 def _no_op() -> None:
-    """What follows from what was taken, where nobody wants to know of it."""
+    """Default post-receive hook, for endpoints without a fast-path handler."""

@@ -226,7 +226,7 @@ async def choose_bind_host(peers: tuple[Address, ...]) -> str:
 async def client_driver(
     peers: tuple[Address, ...], cluster: ClusterId | None = None, *, key: AccessKey | None = None
 ) -> AsyncIterator[Driver]:
-    """Open a socket from which these processes can be asked; `cluster` may be set later."""
+    """Yield a driver for a tool's requests to `peers`. Its cluster id may be set later."""
     endpoint = await open_client_endpoint(peers, cluster, key=key)
     try:
         yield endpoint.driver

@@ -1,4 +1,4 @@
-"""A journal and a worker of which a test says when something is durable."""
+"""A fake journal and disk worker, with which a test controls when a commit is durable."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from corfu.ports import DiskOperation, Sync
 
 @dataclass
 class FakeWorker:
-    """Does nothing until the test says so; or all at once."""
+    """Disk worker that queues operations until `finish`, or completes them synchronously."""
 
     synchronous: bool = False
     synchronous_runs: int = 0
@@ -42,7 +42,7 @@ class FakeWorker:
         self.fetches.append(done)
 
     def finish(self) -> str:
-        """Let the oldest run end; returns the name its operation carries."""
+        """Complete the oldest run, and return the file name of its operation."""
         operations, done = self.runs.pop(0)
         done()
         (operation,) = operations
@@ -52,7 +52,7 @@ class FakeWorker:
 
 @dataclass
 class FakeJournal:
-    """Names each cut after what was appended."""
+    """Journal whose commits are syncs of a file named after the appended records."""
 
     appended: list[str] = field(default_factory=list)
     committing: bool = False

@@ -1,4 +1,4 @@
-"""A disk in memory with two layers: a killed process keeps the cache, a power cut the platter."""
+"""An in-memory disk. Its page cache survives a kill; only synced data is safe from power cuts."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ SECTOR = 512
 
 
 class Crash(BaseException):
-    """The process ends here, before the disk operation at hand."""
+    """Simulated crash of the process, before the current disk operation."""
 
 
 @dataclass(slots=True)
@@ -46,10 +46,10 @@ class FakeDisk:
         self._durable_names: dict[str, _Content] = {}
         self._pending: list[tuple[str, str | None, _Content | None]] = []
 
-    # What tests do to it.
+    # Fault injection and copies.
 
     def power_cut(self, rng: random.Random) -> None:
-        """Keep what was synced, and a random part of what was not."""
+        """Keep all synced changes, and a random subset of the others."""
         probability = rng.choice((0.0, 0.5, 1.0))
         names = dict(self._durable_names)
         lost: set[str] = set()
@@ -80,11 +80,11 @@ class FakeDisk:
         return clone
 
     def twin(self) -> FakeDisk:
-        """Return a disk in the same state, in both layers."""
+        """Return a disk in the same state, including unsynced changes."""
         return copy.deepcopy(self)
 
     def flip(self, name: str, position: int, mask: int) -> None:
-        """Change bits of one byte in both layers."""
+        """Flip bits of one byte, in both the cached and the durable content."""
         content = self._names[name]
         content.cache[position] ^= mask
         if position < len(content.durable):
@@ -94,7 +94,7 @@ class FakeDisk:
         del self._names[name].cache[length:]
         del self._names[name].durable[length:]
 
-    # What the journal does.
+    # The `Disk` port.
 
     def names(self) -> list[str]:
         return sorted(self._names)
@@ -113,7 +113,7 @@ class FakeDisk:
 
     def write(self, name: str, position: int, data: bytes) -> None:
         if self.crash_in == 0:
-            # The process may die with a part of the write done.
+            # The process may crash after a partial write.
             part = data[: self.rng.randrange(len(data) // SECTOR + 1) * SECTOR]
             self._write(name, position, part)
         self._count()

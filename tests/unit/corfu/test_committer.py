@@ -1,4 +1,4 @@
-"""The committer beside a compiled path that begins commits by itself."""
+"""Tests of the committer with a fast path that starts its own commits."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ REPLY = Send(Address("10.0.0.2", 2), Pong(RequestId(Incarnation(b"p" * 16), 1), 
 
 
 class Bench:
-    """Begins each commit as a role would: for its own thread, or for the worker."""
+    """Starts each commit as the fast path would, for either its own thread or the worker."""
 
     def __init__(self, loop: VirtualLoop, *, thread: bool) -> None:
         self.loop = loop

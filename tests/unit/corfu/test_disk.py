@@ -1,4 +1,4 @@
-"""The real disk and its threads, on a temporary folder."""
+"""Tests of `FileDisk` and `ThreadDiskWorker`."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ from tests.unit.corfu.journal_folder import IDENTITY, SETTINGS, data_record
 
 
 class Loop:
-    """Stands for an event loop: keeps callbacks from other threads until they are run here."""
+    """Fake event loop that queues callbacks from other threads until `run` is called."""
 
     def __init__(self) -> None:
         self._calls: queue.SimpleQueue[Callable[[], None]] = queue.SimpleQueue()
@@ -51,7 +51,7 @@ class Loop:
 
 
 class FailingDisk(FakeDisk):
-    """Fails each sync."""
+    """Disk on which every sync fails."""
 
     def sync(self, name: str) -> None:
         raise OSError(errno.EIO, f"sync of {name}")
@@ -59,7 +59,7 @@ class FailingDisk(FakeDisk):
 
 @pytest.fixture(params=["file", "fake"])
 def disk(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Disk]:
-    """Both implementations, so that the fake one stays honest."""
+    """Both implementations, so that the fake is checked against the real disk."""
     if request.param == "fake":
         yield FakeDisk()
         return
@@ -167,7 +167,7 @@ def test_file_disk_full_while_allocating_leaves_no_file(
 def test_file_disk_syncs_each_allocated_chunk_before_the_next(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
-    """A commit of another file would else wait until all of it has reached the disk."""
+    """Otherwise a commit of another file would wait until the whole file is on disk."""
     disk, write, sync = FileDisk(tmp_path), os.pwrite, os.fdatasync
     unsynced = peak = 0
 
@@ -238,7 +238,7 @@ def test_worker_runs_in_order_and_calls_back_on_the_loop() -> None:
 
 
 class RecordingDisk(FakeDisk):
-    """Says which thread writes; a sync takes until the test says so."""
+    """Disk that records which thread writes, and blocks syncs until `resume` is set."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -261,12 +261,12 @@ def test_worker_writes_inline_without_sync_unless_work_is_queued() -> None:
     assert worker.run([WriteAt("one", 0, b"1")], lambda: order.append("first"))
     assert disk.read("one", 0, 9) == b"1"
     assert not worker.run([WriteAt("one", 1, b"2"), Sync("one")], lambda: order.append("second"))
-    # Behind a commit that is under way: in the order in which they were given.
+    # Queued behind a commit in flight, in submission order.
     assert not worker.run([WriteAt("one", 2, b"3")], lambda: order.append("third"))
     disk.resume.set()
     loop.run(2)
     assert order == ["second", "third"]
-    # Longer than what the loop may wait for.
+    # Too large to write on the event loop.
     worker.run([WriteAt("one", 3, bytes(2 << 20))], lambda: order.append("fourth"))
     loop.run(1)
     assert [writer == caller for writer in disk.writers] == [True, False, False, False]
@@ -274,7 +274,7 @@ def test_worker_writes_inline_without_sync_unless_work_is_queued() -> None:
 
 
 class SlowAllocation(FakeDisk):
-    """Allocating takes until the test says so."""
+    """Disk that blocks allocations until `resume` is set."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -425,7 +425,7 @@ def test_file_disk_keeps_no_more_open_than_a_low_limit_allows(
 
 
 def test_worker_closes_without_error_after_its_event_loop(tmp_path: Path) -> None:
-    """A server that fails while a spare is made does not wait for that."""
+    """A server that fails while allocating a spare file does not wait for the allocation."""
     loop = asyncio.new_event_loop()
     disk = FileDisk(tmp_path)
     worker = ThreadDiskWorker(disk, loop.call_soon_threadsafe, lambda _: None)

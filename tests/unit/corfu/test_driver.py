@@ -1,4 +1,4 @@
-"""The driver over fake ports: nothing leaves before its commit, and nothing happens after stop."""
+"""Tests of the driver over fake ports: no send before its commit, and no activity after stop."""
 
 from __future__ import annotations
 
@@ -56,7 +56,7 @@ def new_link(seed: int) -> Link:
 
 @dataclass
 class FakeDatagrams:
-    """Decodes what is sent with a link of its own, and lets a test send as the peer."""
+    """Fake socket that decodes sent datagrams with its own link, and can send as the peer."""
 
     address: Address = OWN
     sent: list[Message] = field(default_factory=list)
@@ -91,7 +91,7 @@ class FakeDatagrams:
 
 @dataclass
 class FakeCore:
-    """Answers each Ping; odd units are persisted first."""
+    """Core that replies to each Ping, after a journal append if the unit id is odd."""
 
     journal: FakeJournal | None
     deadline: float | None = None
@@ -211,7 +211,7 @@ def test_send_without_pending_appends_is_immediate(bench: Bench) -> None:
 
 
 def test_ordered_send_behind_uncommitted_record_waits_and_keeps_order(bench: Bench) -> None:
-    """Also a hit on a record that waits for its sync: order alone makes it wait."""
+    """This includes a read of a record that is not synced yet: ordering alone defers it."""
     bench.ping(1, 2, 3, 4)
     bench.ping(6)
     assert bench.answered == []
@@ -245,7 +245,7 @@ def test_drain_with_synchronous_commits_ends_with_a_clean_mark(bench: Bench) -> 
 
 
 class CommitHookCore(FakeCore):
-    """Has something to say after each commit."""
+    """Core that sends a message after each commit."""
 
     def durable(self, now: float) -> list[Effect]:
         request = RequestId(Incarnation(b"core".ljust(16, b"-")), len(self.handled))
@@ -267,7 +267,7 @@ def test_durable_hook_sends_after_the_deferred_messages(bench: Bench) -> None:
 
 
 class AppendingCore(FakeCore):
-    """Appends once more when its first record is durable, and speaks of that."""
+    """Core that appends again when its first record is durable, and sends an ordered message."""
 
     def durable(self, now: float) -> list[Effect]:
         assert self.journal is not None
@@ -309,7 +309,7 @@ def test_records_appended_during_a_commit_share_the_next_one(bench: Bench) -> No
     assert len(bench.worker.runs) == 1
     assert bench.worker.finish() == "1"
     bench.turn()
-    # The reply behind records of the second cut waits for that one, not for the first.
+    # A reply that follows records of the second commit waits for that commit, not the first.
     assert bench.answered == [1]
     assert len(bench.worker.runs) == 1
     assert bench.worker.finish() == "3+5"
@@ -383,7 +383,7 @@ def test_drain_commits_answers_and_marks_clean(bench: Bench) -> None:
     assert bench.worker.finish() == "clean"
     bench.turn()
     assert drained.done()
-    # What came while draining is not taken.
+    # The message that arrived during the drain was ignored.
     assert bench.answered == [1, 3]
     assert bench.datagrams.closed
 
@@ -424,7 +424,7 @@ def test_messages_from_a_tick_are_sent_in_the_same_turn(bench: Bench) -> None:
         events.append(bench.loop.events)
     assert bench.core.ticks
     assert bench.datagrams.sent[-1] == ping
-    # The timer is the only event more: no turn follows to let it leave.
+    # The timer is the only additional event: the send needs no extra turn.
     assert events[2] - events[1] == events[1] - events[0] + 1
 
 
@@ -544,12 +544,12 @@ def test_reply_parts_go_to_the_caller_until_the_last_one(bench: Bench) -> None:
     bench.datagrams.deliver(parts[1])
     bench.turn()
     assert not asked.done()
-    assert bench.driver.link.pending_count == 0  # not repeated: an answer is on its way
+    assert bench.driver.link.pending_count == 0  # a reply stops the retransmissions
     bench.datagrams.deliver(*parts[2:])
     bench.turn()
     assert asked.result() is True
     assert received == parts[:3]
-    # What comes when nobody waits any more is for the core, as any late reply.
+    # A part that arrives after the call has returned goes to the core, like any late reply.
     bench.core.failure = RuntimeError("seen")
     bench.datagrams.deliver(parts[3])
     assert bench.core.handled == [parts[3]]
@@ -567,7 +567,7 @@ def test_ask_parts_returns_after_one_gap_without_a_part(bench: Bench) -> None:
         assert await asked is False
         return bench.driver.now()
 
-    # Each part begins the gap anew; looked at when one ends.
+    # Each part restarts the gap, which is checked only when a wait expires.
     assert 0.21 + 0.05 < bench.loop.run(ask()) < 0.21 + 0.2 + 0.01
 
 
@@ -587,13 +587,13 @@ def test_ask_parts_keeps_waiting_while_a_large_reply_arrives(bench: Bench) -> No
         work = bench.driver.ask_parts(PEER, Ping(request, UnitId(7)), 0.5, 0.1, on_reply)
         asked = bench.loop.create_task(work)
         await asyncio.sleep(0.001)
-        # It is short, and so overtakes the part before it.
+        # This part is small, so it overtakes the previous one.
         datagrams.deliver(entries())
         await asyncio.sleep(0.001)
         peer.send(OWN, entries(entry), 0.0)
         waiting: list[bytes] = []
         while not asked.done():
-            # 700 datagrams in all, and so 0.7 s.
+            # 700 datagrams in total, which take 0.7 s.
             await asyncio.sleep(0.01)
             waiting += [data for data, _ in peer.outgoing()]
             for data in waiting[:10]:

@@ -1,4 +1,4 @@
-"""The real socket on loopback, on asyncio's own loop and on uvloop."""
+"""Tests of real UDP sockets on loopback, with asyncio's event loop and with uvloop."""
 
 from __future__ import annotations
 
@@ -104,7 +104,7 @@ def test_many_datagrams_in_one_turn_all_arrive(run: Run, bind_udp: Bind) -> None
         sent = [n.to_bytes(4) * 300 for n in range(1000)]
         a.send([(data, b.address) for data in sent])
         await inbox.wait_for_bytes(1000 * 1200)
-        # The kernel may have joined neighbours; frames tell their own length.
+        # The kernel may have coalesced consecutive datagrams; frames carry their own length.
         assert b"".join(data for data, _ in inbox.received) == b"".join(sent)
         assert b.drops() == 0
         assert a.counters.sent == 1000
@@ -140,7 +140,7 @@ def test_unsendable_datagrams_are_counted_and_do_not_affect_others(
 def test_datagram_queued_behind_a_full_buffer_is_not_segmented(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """What leaves meanwhile in one piece is cut by the system, and nothing else may be."""
+    """The segment size of a GSO batch must not apply to a datagram that is still queued."""
 
     class Full(socket.socket):
         full = False
@@ -154,7 +154,7 @@ def test_datagram_queued_behind_a_full_buffer_is_not_segmented(
         monkeypatch.setattr("corfu.runtime.sockets.socket.socket", Full)
         a = await bind(HOST, 0)
         monkeypatch.undo()
-        # One that joins nothing.
+        # A receiver without GRO.
         with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as peer:
             peer.bind((HOST, 0))
             peer.setblocking(False)
@@ -180,7 +180,7 @@ def test_failed_gso_batch_is_sent_one_by_one_and_does_not_affect_other_addresses
         if not a.segments:
             pytest.skip("this system cuts nothing")
         inbox, other = Inbox(b), Inbox(c)
-        # Without check sums the kernel refuses to cut (EINVAL).
+        # Without checksums the kernel rejects GSO (EINVAL).
         a.sock.setsockopt(socket.SOL_SOCKET, SO_NO_CHECK, 1)
         a.send([(bytes(1000), b.address)] * 3)
         a.sock.setsockopt(socket.SOL_SOCKET, SO_NO_CHECK, 0)
@@ -242,8 +242,8 @@ def test_small_receive_buffer_is_warned_about(
 def test_kernel_drops_are_read_for_this_socket(run: Run, bind_udp: Bind) -> None:
     async def main() -> None:
         a, b = await bind_udp(HOST, 0), await bind_udp(HOST, 0)
-        # Nobody listens: the reader is not started, but the transport takes what it can each
-        # turn, so the buffer is overrun within one.
+        # The reader task is not started, but the transport reads in every turn of the loop, so the
+        # buffer must overflow within one turn.
         size = 60_000
         a.send([(bytes(size), b.address)] * (2 * b.recv_buffer_bytes // size))
         assert b.drops() > 0
@@ -382,7 +382,7 @@ def test_with_keys_a_burst_is_sent_in_one_call_and_the_kernel_drops_junk(run, bi
         client = opened(a, key=key.key(Role.WRITER, 5))
         server = opened(b, key=KeyPolicy((key,), required=True), core=lambda _: Echo())
         a.send([(b"junk" * 50, b.address)])
-        # The first one waits for a pass.
+        # The first request waits for a handshake cookie.
         for size in (1, 30_000):
             sent, calls = a.counters.sent, a.counters.calls
             write = Write(client.new_request(), 1, 0, b"e" * 16, 1, bytes(size))
