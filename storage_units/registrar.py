@@ -124,9 +124,10 @@ class Registrar:
                 if reply.member and not alarmed and driver.now() - since >= settings.undropped_s:
                     alarmed = True
                     self._log(
-                        f"ALARM: the cluster does not drop unit {self._describe_unit().id}: a chain of it "
-                        "has no other unit that serves. Start the others; if all of them may have "
-                        "lost entries, the chain must be abandoned (corfu chain abandon)"
+                        f"ALARM: the cluster does not drop unit {self._describe_unit().id}: "
+                        "a chain of it has no other unit that serves. Start the others; if all of "
+                        "them may have lost entries, the chain must be abandoned "
+                        "(corfu chain abandon)"
                     )
             else:
                 self._log_reply(reply)
@@ -196,8 +197,8 @@ class Registrar:
         if probed_at is None and late and not self._warned_unprobed:
             self._warned_unprobed = True
             self._log(
-                f"no replica has reached this unit at {self._describe_unit().address}: if others find it at "
-                "another address, name that one with --advertise"
+                f"no replica has reached this unit at {self._describe_unit().address}: "
+                "if others find it at another address, name that one with --advertise"
             )
 
     def _log_reply(self, reply: Registered | Rejected) -> None:
@@ -212,9 +213,9 @@ class Registrar:
             return
         if reply.address_differs:
             self._log(
-                f"this unit takes {self._describe_unit().address} for its address, but answers the cluster "
-                "at another one: name that one with --advertise; or, if the folder was copied, "
-                "stop the copy"
+                f"this unit takes {self._describe_unit().address} for its address, but answers "
+                "the cluster at another one: name that one with --advertise; or, if the folder "
+                "was copied, stop the copy"
             )
         elif not reply.member and reply.epoch > 0:
             self._log("this unit stands in no chain of the active layout: it is a spare")

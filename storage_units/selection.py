@@ -40,8 +40,8 @@ _FAST_ENTRIES_PER_US = 2
 class Selection(Struct, frozen=True):
     """The offsets that one reply will list, in order, with the reply's size and end offset.
 
-    `cached` keeps the entries that were in memory, because the cache may evict them while the `uncached`
-    offsets are read from disk.
+    `cached` keeps the entries that were in memory, because the cache may evict them while the
+    `uncached` offsets are read from disk.
     """
 
     offsets: tuple[Offset, ...]

@@ -246,7 +246,7 @@ class StorageUnit:
     def wait_for_rules(self, *, waits: bool) -> None:
         """Restrict the unit to probes, seals, pings and key messages, or lift the restriction.
 
-        Rule `rules-come-allowed`: a leader needs only these to begin an epoch and send the key rules.
+        Rule `rules-come-first`: a leader needs only these to begin an epoch and send the key rules.
         """
         allowed = (Probe, Seal, Ping, Pong, SetKeyRules, GetKeyUses)
         self._handlers = {
