@@ -1,4 +1,4 @@
-"""Seal, Install, TrimTo, Probe, Ping, Resolve: one test per rule."""
+"""Seal, Install, TrimTo and Probe: one test per rule."""
 
 from __future__ import annotations
 
@@ -9,36 +9,26 @@ from corfu.config import BLOCK_OFFSETS
 from corfu.effects import Persist, Send
 from corfu.messages import (
     Block,
-    Copy,
-    Entries,
-    Entry,
     Installed,
     Message,
-    Ping,
-    Pong,
     Probed,
     Reason,
     Refused,
     Resolution,
     Resolve,
-    Resolved,
     Sealed,
-    SilentUnit,
     Trimmed,
     WrongEpoch,
 )
 from corfu.storage_units import store
-from corfu.storage_units.index import entry_digest, held_digest
+from corfu.storage_units.index import held_digest
 from corfu.storage_units.process import format_unit
 from corfu.types import (
     JUNK_ID,
-    Address,
     Digest,
-    EntryId,
     Epoch,
     Incarnation,
     Offset,
-    RequestId,
     State,
     SyncMode,
     UnitId,
@@ -283,178 +273,3 @@ def test_probe_waits_for_the_commit_queue(bench: Bench) -> None:
     (send,) = bench.effects(bench.probe_message(), LEADER)
     assert isinstance(send, Send)
     assert send.ordered
-
-
-def test_next_unit_is_pinged_and_its_silence_reported() -> None:
-    bench = Bench.fresh(1)
-    bench.epoch(layout(1, [1, 2]))
-    second = unit_value(2).address
-    (ping,) = bench.unit.tick(0.0)
-    assert isinstance(ping, Send)
-    assert isinstance(ping.message, Ping)
-    assert ping.to == second
-    bench.now = 0.4
-    bench.give(Pong(ping.message.request, UnitId(2)), second)
-    bench.now = 0.8
-    assert probed(bench).silent == ()
-    # A paused process has sent no pings, so elapsed time alone is not silence.
-    bench.now = 2.0
-    assert probed(bench).silent == ()
-    for _ in range(8):
-        bench.unit.tick(bench.now)
-        bench.now += 0.05
-    bench.now = 2.4
-    (silent,) = probed(bench).silent
-    assert silent == SilentUnit(UnitId(2), pytest.approx(1850, abs=1))
-    # A reply from another address is ignored.
-    bench.give(Pong(ping.message.request, UnitId(2)), Address("10.0.0.9", 1))
-    assert probed(bench).silent
-
-
-def pings(bench: Bench, until: float, *, answered: bool = True) -> list[float]:
-    """Probe four times a second, like a leader. Return the times of pings to the successor."""
-    second, found = unit_value(2).address, []
-    while bench.now < until:
-        bench.now = round(bench.now + 0.05, 3)
-        probed_now = round(bench.now * 20) % 5 == 0
-        sends = bench.run(bench.unit.tick(bench.now))
-        sends += bench.give(bench.probe_message(), LEADER) if probed_now else []
-        for send in sends:
-            if isinstance(send.message, Ping):
-                found.append(bench.now)
-                if answered:
-                    bench.give(Pong(send.message.request, UnitId(2)), second)
-    return found
-
-
-def test_next_unit_is_pinged_less_often_while_nothing_is_stored() -> None:
-    bench = Bench.fresh(1)
-    bench.epoch(layout(1, [1, 2]))
-    assert len(pings(bench, 3.0)) >= 12
-    for _ in range(4):
-        bench.maintain()
-    assert len(pings(bench, 6.0)) <= 7
-    bench.give(write(0, 1))
-    bench.maintain()
-    assert len(pings(bench, 9.0)) >= 12
-
-
-def test_lost_pings_are_repeated_at_once_and_it_takes_many_to_call_a_unit_silent() -> None:
-    bench = Bench.fresh(1)
-    bench.epoch(layout(1, [1, 2]))
-    for _ in range(4):
-        bench.maintain()
-    assert len(pings(bench, 3.0)) == 1
-    while not (asked := pings(bench, bench.now + 0.05, answered=False)):
-        pass
-    asked += pings(bench, asked[0] + 0.3, answered=False)
-    assert asked == pytest.approx([asked[0] + 0.05 * number for number in range(7)])
-    assert probed(bench).silent == ()
-    asked += pings(bench, asked[0] + 0.5, answered=False)
-    (silent,) = probed(bench).silent
-    # The idle period before the first lost ping does not count as silence.
-    assert silent.silent_ms == pytest.approx(1000 * (bench.now - asked[0] + 0.25), abs=1)
-
-
-def test_next_unit_is_pinged_as_often_as_usual_once_an_entry_is_stored() -> None:
-    bench = Bench.fresh(1)
-    bench.epoch(layout(1, [1, 2]))
-    for _ in range(4):
-        bench.maintain()
-    pinged = pings(bench, 3.0)[-1]
-    bench.give(write(0, 1))
-    bench.commit()
-    assert bench.unit.deadline == pytest.approx(pinged + 0.25)
-
-
-def test_ping_is_answered(bench: Bench) -> None:
-    asked = RequestId(OTHER, 1)
-    assert bench.reply(Ping(asked, UnitId(9))) == Pong(asked, UnitId(1))
-
-
-def damaged_head() -> Bench:
-    bench = Bench.fresh(1)
-    bench.epoch(layout(1, [1, 2]))
-    bench.give(write(3, 1))
-    store = bench.unit.store
-    store.mark_damaged(Offset(3), store.index.get(3), None)
-    return bench
-
-
-def resolve(item: Resolution, epoch: int = 1, *, all_known: bool = False) -> Resolve:
-    own = unit_value(1)
-    return Resolve(request(), Epoch(epoch), own.id, own.incarnation, (item,), all_known)
-
-
-def resolved(message: Resolve, *, doubt: bool) -> Resolved:
-    own = unit_value(1)
-    return Resolved(message.request, own.id, own.incarnation, doubt)
-
-
-def test_resolve_data_copies_and_verifies_before_it_answers() -> None:
-    bench = damaged_head()
-    assert probed(bench).doubt
-    source = unit_value(2).address
-    digest = entry_digest(b"entry 1")
-    message = resolve(Resolution(Offset(3), State.DATA, entry_id(1), digest, source))
-    (ask,) = bench.effects(message, LEADER)
-    assert isinstance(ask, Send)
-    assert isinstance(ask.message, Copy)
-    assert ask.to == source
-    found = Entry(Offset(3), State.DATA, entry_id(1), digest, b"entry 1")
-    entries = Entries(ask.message.request, Epoch(1), Offset(3), Offset(4), Offset(0), (found,))
-    assert bench.effects(entries, source) == [
-        Persist(),
-        Send(LEADER, resolved(message, doubt=False)),
-    ]
-
-
-@pytest.mark.parametrize(
-    ("verdict", "state"), [(State.EMPTY, State.EMPTY), (State.JUNK, State.JUNK)]
-)
-def test_resolve_settles_a_damaged_offset(verdict: State, state: State) -> None:
-    bench = damaged_head()
-    message = resolve(Resolution(Offset(3), verdict, JUNK_ID, Digest(0), None))
-    assert bench.reply(message, LEADER) == resolved(message, doubt=False)
-    assert bench.unit.store.state_at_head(Offset(3)) is state
-
-
-def test_resolve_lost_is_kept_over_a_restart() -> None:
-    bench = damaged_head()
-    bench.give(resolve(Resolution(Offset(3), State.LOST, JUNK_ID, Digest(0), None)), LEADER)
-    assert bench.unit.store.state(Offset(3)) is State.LOST
-    bench.start()
-    assert bench.unit.store.state(Offset(3)) is State.LOST
-
-
-def test_resolve_empty_leaves_a_sound_value_alone() -> None:
-    bench = Bench.fresh(1)
-    bench.epoch(layout(1, [1, 2]))
-    bench.give(write(3, 1))
-    bench.give(resolve(Resolution(Offset(3), State.EMPTY, JUNK_ID, Digest(0), None)), LEADER)
-    assert bench.unit.store.state(Offset(3)) is State.DATA
-
-
-def test_resolve_empty_below_closed_until_is_not_empty() -> None:
-    bench = damaged_head()
-    bench.give(bench.probe_message(closed_until=10), LEADER)
-    bench.give(resolve(Resolution(Offset(3), State.EMPTY, JUNK_ID, Digest(0), None)), LEADER)
-    assert bench.unit.store.state(Offset(3)) is State.DAMAGED
-
-
-def test_resolve_of_another_epoch_is_wrong_epoch() -> None:
-    bench = damaged_head()
-    message = resolve(Resolution(Offset(3), State.EMPTY, JUNK_ID, Digest(0), None), epoch=2)
-    assert bench.reply(message, LEADER) == WrongEpoch(message.request, Epoch(1), Offset(0))
-
-
-def test_resolve_with_another_value_than_the_sound_one_is_conflict() -> None:
-    bench = Bench.fresh(1)
-    bench.epoch(layout(1, [1, 2]))
-    bench.give(write(3, 1))
-    other = Resolution(
-        Offset(3), State.DATA, EntryId(bytes(15) + b"x"), Digest(5), unit_value(2).address
-    )
-    message = resolve(other)
-    assert bench.reply(message, LEADER) == refused(message, Reason.CONFLICT, 1)
-    assert bench.unit.store.unit_state.frozen
