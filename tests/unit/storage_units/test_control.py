@@ -66,7 +66,7 @@ def probed(bench: Bench) -> Probed:
     return answer
 
 
-def test_seal_is_journalled_and_tells_what_is_held(bench: Bench) -> None:
+def test_seal_is_journalled_and_reports_the_stored_offsets(bench: Bench) -> None:
     bench.give(write(3, 1))
     bench.effects(write(5, 2))
     message = bench.seal_message(4)
@@ -105,7 +105,7 @@ def test_lower_seal_is_stale(bench: Bench) -> None:
     assert bench.reply(message, LEADER) == refused(message, Reason.STALE_EPOCH, 4)
 
 
-def test_same_seal_again_tells_the_same_epoch_before(bench: Bench) -> None:
+def test_repeated_seal_reports_the_same_previous_epoch(bench: Bench) -> None:
     first = bench.seal(4)
     second = bench.seal(4)
     assert isinstance(first, Sealed)
@@ -154,7 +154,7 @@ def test_second_layout_of_one_epoch_is_refused_and_alarms(bench: Bench) -> None:
     assert bench.alarms
 
 
-def test_install_that_asks_for_more_than_the_own_sync_mode_is_refused() -> None:
+def test_install_that_requires_a_stronger_sync_mode_is_refused() -> None:
     bench = Bench(1)
     own = unit_value(1)
     format_unit(
@@ -178,11 +178,11 @@ def test_sealed_unit_without_the_layout_serves_nothing(bench: Bench) -> None:
     assert bench.reply(message) == WrongEpoch(message.request, Epoch(2), Offset(0))
 
 
-def test_layout_with_another_incarnation_gives_no_role() -> None:
+def test_layout_with_another_incarnation_gives_no_chain_position() -> None:
     bench = Bench.fresh(1)
     bench.seal(1)
-    stranger = replace(ONE.units[0], incarnation=OTHER)
-    bench.install(replace(ONE, units=(stranger,)))
+    other_incarnation = replace(ONE.units[0], incarnation=OTHER)
+    bench.install(replace(ONE, units=(other_incarnation,)))
     message = write(0, 1)
     answer = Refused(message.request, Epoch(1), Offset(0), Reason.WRONG_UNIT)
     assert bench.reply(message) == answer
@@ -238,7 +238,7 @@ def test_trim_counts_files_that_were_finished_since_the_last_housekeeping(bench:
     assert _freed(bench, 60).freed_files >= 3
 
 
-def test_trim_that_frees_no_whole_file_says_so_at_once(bench: Bench) -> None:
+def test_trim_that_frees_no_whole_file_reports_completion_immediately(bench: Bench) -> None:
     bench.give(write(0, 1, entry=bytes(1000)))
     freed = _freed(bench, 0).freed_files
     answer = bench.reply(bench.trim_message(1, 1), LEADER)
@@ -246,7 +246,7 @@ def test_trim_that_frees_no_whole_file_says_so_at_once(bench: Bench) -> None:
     assert (answer.mark, answer.freed_files, answer.freeing) == (1, freed, False)
 
 
-def test_trim_of_more_than_one_step_goes_on_freeing(
+def test_trim_of_more_than_one_step_continues_freeing(
     bench: Bench, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Index cells are dropped in steps, between requests. Until then `freeing` is reported."""
@@ -259,7 +259,7 @@ def test_trim_of_more_than_one_step_goes_on_freeing(
     assert _freed(bench, tail).freed_files >= 3
 
 
-def test_probe_tells_state_and_raises_marks(bench: Bench) -> None:
+def test_probe_reports_state_and_raises_marks(bench: Bench) -> None:
     bench.give(write(3, 1))
     answer = bench.reply(bench.probe_message(closed_until=2), LEADER)
     assert isinstance(answer, Probed)

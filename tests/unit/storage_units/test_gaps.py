@@ -42,7 +42,7 @@ def in_doubt(bench: Bench) -> bool:
     return reply.doubt
 
 
-def test_head_names_what_it_lacks_below_closed_until() -> None:
+def test_head_lists_its_missing_offsets_below_closed_until() -> None:
     head = written((1, 2))[1]
     lost = lose_file_of(head, 5)
     head.epoch(layout(2, [1, 2], first_offset=40), closed_until=40)
@@ -57,7 +57,7 @@ def test_head_names_what_it_lacks_below_closed_until() -> None:
     assert set(head.unit.store.damage.offsets) == lost
 
 
-def test_later_unit_that_becomes_head_names_what_it_lacks() -> None:
+def test_downstream_unit_that_becomes_head_lists_its_missing_offsets() -> None:
     tail = written((1, 2))[2]
     lost = lose_file_of(tail, 5)
     tail.epoch(layout(2, [1, 2], first_offset=40), closed_until=40)
@@ -67,7 +67,7 @@ def test_later_unit_that_becomes_head_names_what_it_lacks() -> None:
     assert in_doubt(tail)
 
 
-def test_head_names_nothing_above_closed_until_nor_below_the_trim_mark() -> None:
+def test_head_lists_no_gaps_above_closed_until_or_below_the_trim_mark() -> None:
     head = written((1, 2))[1]
     lost = lose_file_of(head, 5)
     low, high = min(lost) + 1, max(lost)

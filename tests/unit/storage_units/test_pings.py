@@ -25,7 +25,7 @@ from tests.unit.storage_units.unit_bench import (
 )
 
 
-def test_next_unit_is_pinged_and_its_silence_reported() -> None:
+def test_successor_is_pinged_and_its_silence_reported() -> None:
     bench = Bench.fresh(1)
     bench.epoch(layout(1, [1, 2]))
     second = unit_value(2).address
@@ -67,7 +67,7 @@ def pings(bench: Bench, until: float, *, answered: bool = True) -> list[float]:
     return found
 
 
-def test_next_unit_is_pinged_less_often_while_nothing_is_stored() -> None:
+def test_successor_is_pinged_less_often_while_idle() -> None:
     bench = Bench.fresh(1)
     bench.epoch(layout(1, [1, 2]))
     assert len(pings(bench, 3.0)) >= 12
@@ -79,7 +79,7 @@ def test_next_unit_is_pinged_less_often_while_nothing_is_stored() -> None:
     assert len(pings(bench, 9.0)) >= 12
 
 
-def test_lost_pings_are_repeated_at_once_and_it_takes_many_to_call_a_unit_silent() -> None:
+def test_lost_pings_are_retried_and_only_many_losses_count_as_silence() -> None:
     bench = Bench.fresh(1)
     bench.epoch(layout(1, [1, 2]))
     for _ in range(4):
@@ -96,7 +96,7 @@ def test_lost_pings_are_repeated_at_once_and_it_takes_many_to_call_a_unit_silent
     assert silent.silent_ms == pytest.approx(1000 * (bench.now - asked[0] + 0.25), abs=1)
 
 
-def test_next_unit_is_pinged_as_often_as_usual_once_an_entry_is_stored() -> None:
+def test_normal_ping_rate_resumes_once_an_entry_is_stored() -> None:
     bench = Bench.fresh(1)
     bench.epoch(layout(1, [1, 2]))
     for _ in range(4):

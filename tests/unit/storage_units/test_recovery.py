@@ -48,16 +48,16 @@ from tests.unit.storage_units.unit_bench import (
 pytestmark = pytest.mark.usefixtures("parts")
 
 ONE = layout(1, [1])
-ROOMY = UnitSettings(journal_file_bytes=65536)
+LARGE_FILES = UnitSettings(journal_file_bytes=65536)
 
 
-def serving(id_: int = 1, settings: UnitSettings = ROOMY) -> Bench:
+def serving(id_: int = 1, settings: UnitSettings = LARGE_FILES) -> Bench:
     bench = Bench.fresh(id_, settings)
     bench.epoch(layout(1, [1, 2]) if id_ != 1 else ONE)
     return bench
 
 
-def again(bench: Bench, epoch: int = 2, first_offset: int = 1000) -> Bench:
+def restart(bench: Bench, epoch: int = 2, first_offset: int = 1000) -> Bench:
     """Restart the unit and start a new epoch with the same chain."""
     bench.start()
     bench.epoch(layout(epoch, [1], first_offset=first_offset))
@@ -85,14 +85,14 @@ def position_of(bench: Bench, entry: bytes) -> tuple[str, int]:
     raise AssertionError("not on disk")
 
 
-def test_committed_values_are_back_after_a_power_cut() -> None:
+def test_committed_values_survive_a_power_cut() -> None:
     bench = serving()
     stored = [write(offset, offset + 1) for offset in range(10)]
     for message in stored:
         bench.give(message)
     bench.give(fill(10, 15))
     bench.disk.power_cut(random.Random(1))
-    again(bench)
+    restart(bench)
     answer = bench.reply(read(0, 20, epoch=2))
     assert isinstance(answer, Entries)
     assert [each.entry for each in answer.entries[:10]] == [m.entry for m in stored]
@@ -107,9 +107,9 @@ def test_restarted_unit_serves_nothing_before_a_newer_epoch() -> None:
     message = write(0, 1)
     assert bench.reply(message) == WrongEpoch(message.request, Epoch(1), Offset(0))
     # Repeating the Seal and the Install does not make the unit serve that epoch again.
-    again_sealed = bench.seal(1)
-    assert isinstance(again_sealed, Sealed)
-    assert again_sealed.epoch_before == 0
+    resealed = bench.seal(1)
+    assert isinstance(resealed, Sealed)
+    assert resealed.epoch_before == 0
     bench.install(ONE)
     assert isinstance(bench.reply(write(0, 1)), WrongEpoch)
     assert probed(bench).restarted
@@ -135,7 +135,7 @@ def test_seal_survives_a_power_cut() -> None:
 
 
 @pytest.mark.rule("restart-waits-for-epoch")
-def test_restored_old_folder_shows_in_sealed() -> None:
+def test_restored_old_folder_is_visible_in_the_sealed_reply() -> None:
     bench = serving()
     bench.give(write(0, 1))
     old: FakeDisk = bench.disk.copy()
@@ -150,7 +150,7 @@ def test_restored_old_folder_shows_in_sealed() -> None:
     assert stale.local_tail == 1
 
 
-def test_restored_folder_of_an_older_epoch_tells_its_epoch() -> None:
+def test_restored_folder_of_an_older_epoch_reports_its_epoch() -> None:
     bench = serving()
     old = bench.disk.copy()
     bench.epoch(layout(5, [1]))
@@ -162,7 +162,7 @@ def test_restored_folder_of_an_older_epoch_tells_its_epoch() -> None:
 
 
 @pytest.mark.rule("old-folder-not-sealed")
-def test_restored_folder_is_never_sealed_forward_however_often_it_is_asked() -> None:
+def test_restored_folder_refuses_every_later_seal() -> None:
     """If a seal raised the epoch, the next seal could not detect the data loss."""
     bench = serving()
     old = bench.disk.copy()
@@ -176,9 +176,9 @@ def test_restored_folder_is_never_sealed_forward_however_often_it_is_asked() -> 
 
 
 @pytest.mark.rule("seal-for-one-process")
-def test_seal_meant_for_the_process_before_is_refused() -> None:
+def test_seal_for_the_previous_process_is_refused() -> None:
     """A late Seal and its Install would otherwise make an old copy of a folder the head."""
-    bench = Bench.fresh(1, ROOMY)
+    bench = Bench.fresh(1, LARGE_FILES)
     old = bench.disk.copy()
     late = bench.seal_message(1)
     bench.epoch(ONE)
@@ -198,7 +198,7 @@ def test_trim_mark_survives_and_trimmed_values_do_not_come_back() -> None:
     bench.give(write(0, 1))
     bench.give(bench.trim_message(1, 1), LEADER)
     bench.disk.power_cut(random.Random(3))
-    again(bench)
+    restart(bench)
     answer = bench.reply(read(0, 5, epoch=2))
     assert isinstance(answer, Entries)
     assert (answer.trim_mark, answer.entries) == (1, ())
@@ -258,7 +258,7 @@ def resolve(*items: Resolution, all_known: bool = True) -> Resolve:
     return Resolve(request(), Epoch(2), own.id, own.incarnation, items, all_known)
 
 
-def test_named_doubt_settled_as_empty_is_forgotten_for_good() -> None:
+def test_doubt_resolved_as_empty_is_cleared_permanently() -> None:
     bench = damaged(mark=False)
     bench.epoch(layout(2, [1], first_offset=1000))
     item = Resolution(Offset(3), State.EMPTY, JUNK_ID, Digest(0), None)
@@ -270,7 +270,7 @@ def test_named_doubt_settled_as_empty_is_forgotten_for_good() -> None:
     assert bench.unit.store.state_at_head(Offset(3)) is State.EMPTY
 
 
-def test_file_that_was_held_for_a_doubt_is_given_back_once() -> None:
+def test_file_retained_for_a_doubt_is_released_once() -> None:
     """A second start finds the doubt in a file written by the first, and retains no other file."""
     bench = damaged(mark=False)
     bench.start()
@@ -325,15 +325,15 @@ def test_unnamed_doubt_ends_with_all_known_and_not_before() -> None:
     assert not bench.unit.store.damage.unknown
 
 
-def test_unnamed_doubt_ends_when_all_it_may_be_about_is_closed() -> None:
+def test_unnamed_doubt_ends_when_all_candidate_offsets_are_closed() -> None:
     bench = doubtful_head()
     bench.epoch(layout(2, [1], first_offset=10))
     bench.give(bench.probe_message(closed_until=10), LEADER)
     assert not probed(bench).doubt
 
 
-def test_later_unit_in_doubt_is_repaired_by_the_forwarded_value() -> None:
-    bench = Bench.fresh(2, ROOMY)
+def test_downstream_unit_in_doubt_is_repaired_by_the_forwarded_value() -> None:
+    bench = Bench.fresh(2, LARGE_FILES)
     two = layout(1, [1, 2])
     bench.epoch(two)
     head = unit_value(1).address
@@ -358,16 +358,16 @@ def test_later_unit_in_doubt_is_repaired_by_the_forwarded_value() -> None:
     assert not bench.unit.store.damage.offsets
 
 
-def many(bench: Bench, count: int = 100) -> list[Write]:
+def write_many(bench: Bench, count: int = 100) -> list[Write]:
     stored = [write(offset, offset + 1, entry=bytes([offset]) * 1000) for offset in range(count)]
     for message in stored:
         bench.give(message)
     return stored
 
 
-def test_index_files_stand_in_for_finished_journal_files() -> None:
+def test_recovery_reads_index_files_instead_of_finished_journal_files() -> None:
     bench = serving(settings=UnitSettings(journal_file_bytes=16384))
-    stored = many(bench)
+    stored = write_many(bench)
     bench.give(fill(100, 140))
     bench.maintain()
     indexed = sorted(bench.unit.store.files.indexed)
@@ -389,22 +389,22 @@ def test_index_files_stand_in_for_finished_journal_files() -> None:
 
 
 @pytest.mark.parametrize("harm", ["flip", "remove", "earlier incarnation"])
-def test_bad_or_missing_index_file_costs_nothing_but_time(harm: str) -> None:
+def test_bad_or_missing_index_file_loses_no_data(fault: str) -> None:
     bench = serving(settings=UnitSettings(journal_file_bytes=16384))
-    many(bench)
+    write_many(bench)
     bench.maintain()
     before = bench.unit.store
     for serial in before.files.indexed:
-        if harm == "flip":
+        if fault == "flip":
             bench.disk.flip(index_name(serial), 200, 1)
         else:
             bench.disk.remove(index_name(serial))
-        if harm == "earlier incarnation":
+        if fault == "earlier incarnation":
             written = encode_index(FileIndex(serial, Offset(0)), UnitId(1), Incarnation(bytes(16)))
             bench.disk.write(index_name(serial), 0, written)
     bench.start()
-    told = any("read instead" in line for line in bench.unit.store.damage.log_lines)
-    assert told == (harm == "flip")
+    logged = any("read instead" in line for line in bench.unit.store.damage.log_lines)
+    assert logged == (fault == "flip")
     assert not bench.unit.store.files.indexed
     for offset in range(100):
         assert bench.unit.store.entry_name(Offset(offset)) == before.entry_name(Offset(offset))
@@ -412,7 +412,7 @@ def test_bad_or_missing_index_file_costs_nothing_but_time(harm: str) -> None:
 
 def test_index_files_of_freed_journal_files_are_removed() -> None:
     bench = serving(settings=UnitSettings(journal_file_bytes=16384))
-    many(bench)
+    write_many(bench)
     bench.maintain()
     bench.give(bench.trim_message(90, 90), LEADER)
     bench.maintain()
@@ -420,9 +420,9 @@ def test_index_files_of_freed_journal_files_are_removed() -> None:
     assert len(serials) <= 2
 
 
-def test_damage_nobody_can_name_keeps_its_file_from_being_indexed_until_settled() -> None:
+def test_file_with_unidentified_damage_is_not_indexed_until_resolved() -> None:
     bench = serving(settings=UnitSettings(journal_file_bytes=16384))
-    many(bench, 40)
+    write_many(bench, 40)
     place = bench.unit.store.index.get(5) >> SERIAL_AT
     name, position = position_of(bench, bytes([5]) * 1000)
     for at in range(position - 64, position):
@@ -484,7 +484,7 @@ def test_index_file_waits_for_a_trim_that_is_not_durable() -> None:
 
 def test_missing_journal_file_is_doubt() -> None:
     bench = serving(settings=UnitSettings(journal_file_bytes=16384))
-    many(bench, 40)
+    write_many(bench, 40)
     bench.disk.remove(journal_name(bench.unit.store.index.get(5) >> SERIAL_AT))
     bench.start()
     bench.epoch(layout(2, [1], first_offset=1000))
@@ -511,7 +511,7 @@ def test_folder_without_journal_is_refused() -> None:
 
 
 @pytest.mark.parametrize("seed", range(some(30)))
-def test_random_crashes_lose_nothing_committed_and_show_nothing_false(seed: int) -> None:
+def test_random_crashes_preserve_committed_values(seed: int) -> None:
     """Writes, fills and trims with crashes at random disk operations, power cuts included."""
     rng = random.Random(seed)
     bench = serving(settings=UnitSettings(journal_file_bytes=8192))
@@ -542,8 +542,8 @@ def test_random_crashes_lose_nothing_committed_and_show_nothing_false(seed: int)
         epoch += 1
         bench.epoch(layout(epoch, [1], first_offset=offset + 100), trim_mark=mark)
         for found in sorted(junk | known.keys()):
-            sound = State.JUNK if found in junk else State.DATA
-            expected = State.TRIMMED if found < mark else sound
+            intact = State.JUNK if found in junk else State.DATA
+            expected = State.TRIMMED if found < mark else intact
             assert bench.unit.store.state(Offset(found)) is expected
         settle(bench, epoch, offset)
         check_values(bench, known, mark, epoch)

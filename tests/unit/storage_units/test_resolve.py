@@ -76,14 +76,14 @@ def test_resolve_data_copies_and_verifies_before_it_answers() -> None:
 @pytest.mark.parametrize(
     ("verdict", "state"), [(State.EMPTY, State.EMPTY), (State.JUNK, State.JUNK)]
 )
-def test_resolve_settles_a_damaged_offset(verdict: State, state: State) -> None:
+def test_resolve_settles_a_damaged_offset(resolution: State, state: State) -> None:
     bench = damaged_head()
-    message = resolve(Resolution(Offset(3), verdict, JUNK_ID, Digest(0), None))
+    message = resolve(Resolution(Offset(3), resolution, JUNK_ID, Digest(0), None))
     assert bench.reply(message, LEADER) == resolved(message, doubt=False)
     assert bench.unit.store.state_at_head(Offset(3)) is state
 
 
-def test_resolve_lost_is_kept_over_a_restart() -> None:
+def test_resolve_lost_survives_a_restart() -> None:
     bench = damaged_head()
     bench.give(resolve(Resolution(Offset(3), State.LOST, JUNK_ID, Digest(0), None)), LEADER)
     assert bench.unit.store.state(Offset(3)) is State.LOST
@@ -91,7 +91,7 @@ def test_resolve_lost_is_kept_over_a_restart() -> None:
     assert bench.unit.store.state(Offset(3)) is State.LOST
 
 
-def test_resolve_empty_leaves_a_sound_value_alone() -> None:
+def test_resolve_empty_keeps_an_intact_value() -> None:
     bench = Bench.fresh(1)
     bench.epoch(layout(1, [1, 2]))
     bench.give(write(3, 1))
@@ -112,7 +112,7 @@ def test_resolve_of_another_epoch_is_wrong_epoch() -> None:
     assert bench.reply(message, LEADER) == WrongEpoch(message.request, Epoch(1), Offset(0))
 
 
-def test_resolve_with_another_value_than_the_sound_one_is_conflict() -> None:
+def test_resolve_that_contradicts_an_intact_value_is_a_conflict() -> None:
     bench = Bench.fresh(1)
     bench.epoch(layout(1, [1, 2]))
     bench.give(write(3, 1))
