@@ -156,7 +156,8 @@ class UnitContext(Struct):
         """Log that entries are refused because of `detail`, which is empty if the disk is full."""
         if detail:
             self.log(
-                f"no new journal file can be made ({detail}): entries are refused until that is mended"
+                f"no new journal file can be made ({detail}): "
+                "entries are refused until that is mended"
             )
         else:
             self.log(

@@ -388,7 +388,7 @@ def test_recovery_reads_index_files_instead_of_finished_journal_files() -> None:
     assert isinstance(bench.reply(other), AlreadyWritten)
 
 
-@pytest.mark.parametrize("harm", ["flip", "remove", "earlier incarnation"])
+@pytest.mark.parametrize("fault", ["flip", "remove", "earlier incarnation"])
 def test_bad_or_missing_index_file_loses_no_data(fault: str) -> None:
     bench = serving(settings=UnitSettings(journal_file_bytes=16384))
     write_many(bench)

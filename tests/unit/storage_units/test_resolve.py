@@ -74,7 +74,7 @@ def test_resolve_data_copies_and_verifies_before_it_answers() -> None:
 
 
 @pytest.mark.parametrize(
-    ("verdict", "state"), [(State.EMPTY, State.EMPTY), (State.JUNK, State.JUNK)]
+    ("resolution", "state"), [(State.EMPTY, State.EMPTY), (State.JUNK, State.JUNK)]
 )
 def test_resolve_settles_a_damaged_offset(resolution: State, state: State) -> None:
     bench = damaged_head()
