@@ -58,7 +58,7 @@ _LATENCY_REPORT_S = 5.0
 class Endpoint(Network, Clock, Protocol):
     """The network and the clock: everything that a client needs from its environment."""
 
-    def greet(self, addresses: Iterable[Address]) -> None:
+    def keep_alive(self, addresses: Iterable[Address]) -> None:
         """Send keep-alives to exactly these addresses, so that they can reach this client.
 
         Otherwise a firewall drops their replies to requests that were sent to another server.
@@ -482,7 +482,7 @@ class Cluster:
             self._update_keep_alives()
 
     def _update_keep_alives(self) -> None:
-        self.endpoint.greet(_reply_sources(self.layout, middle=self._keeps_all_alive))
+        self.endpoint.keep_alive(_reply_sources(self.layout, middle=self._keeps_all_alive))
 
     def _record_refusal(self, replica: Address, error: OtherClusterError | DeniedError) -> None:
         """Record that a replica refused this client. A single one may only be out of date."""

@@ -387,7 +387,7 @@ class Driver:
             self._transmit(Send(to, message, ordered=False))
             self._schedule_flush()
 
-    def greet(self, addresses: Iterable[Address]) -> None:
+    def keep_alive(self, addresses: Iterable[Address]) -> None:
         """Keep firewalls open for replies from exactly these addresses, by sending keepalives."""
         if not self._stopped:
             resolved = [at for to in addresses if (at := self.resolve(to)) is not None]
@@ -634,8 +634,8 @@ class Driver:
             if stranger.new and self._log is not None and local_cluster is not None:
                 self._log(
                     f"{stranger.address} belongs to cluster {stranger.cluster.hex()}, and this "
-                    f"server to {local_cluster.hex()}: one of them was formatted with a wrong --cluster, or "
-                    "was given an address of the other cluster"
+                    f"server to {local_cluster.hex()}: one of them was formatted with a wrong "
+                    "--cluster, or was given an address of the other cluster"
                 )
 
     def _report_denials(self) -> None:

@@ -183,7 +183,7 @@ class FakeCluster:
         self.asked.append((to, message))
         self.times.append(self.now())
 
-    def greet(self, addresses: Iterable[Address]) -> None:
+    def keep_alive(self, addresses: Iterable[Address]) -> None:
         self.greeted = tuple(addresses)
 
     async def ask(self, to: Address, message: Message, budget_s: float) -> Message:

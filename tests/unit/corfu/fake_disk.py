@@ -79,7 +79,7 @@ class FakeDisk:
         clone._durable_names = dict(clone._names)
         return clone
 
-    def twin(self) -> FakeDisk:
+    def clone(self) -> FakeDisk:
         """Return a disk in the same state, including unsynced changes."""
         return copy.deepcopy(self)
 

@@ -170,7 +170,7 @@ def test_cookies_are_renewed_before_anything_waits_for_them(net):
 
 def test_idle_client_keeps_its_cookie_and_its_address_validation(net):
     *_, client = net.chain()
-    client.greet([TAIL])
+    client.keep_alive([TAIL])
     net.wait(610)
     net.ask(client, Read, 1, 0, 1, 5000, 0, to=TAIL)
     assert net.loop.time() == pytest.approx(610 + 2 * HOP_S)

@@ -444,7 +444,7 @@ def test_release_that_is_in_the_page_cache_only_frees_nothing_before_it_is_writt
         folder.disk.sync(journal_name(unused))
     for crash_in in range(20):
         for seed in range(4):
-            clone = Folder(folder.disk.twin())
+            clone = Folder(folder.disk.clone())
             clone.disk.crash_in = crash_in
             with contextlib.suppress(Crash):
                 clone.recover()
@@ -484,7 +484,7 @@ def test_spare_that_a_kill_left_in_the_page_cache_has_its_length_before_it_has_a
     folder.disk.allocate("spare-8000000000000009", 4096)
     for crash_in in range(12):
         for seed in range(6):
-            clone = Folder(folder.disk.twin())
+            clone = Folder(folder.disk.clone())
             clone.disk.crash_in = crash_in
             with contextlib.suppress(Crash):
                 clone.recover()

@@ -323,7 +323,7 @@ async def test_power_cut_after_any_disk_operation_leaves_no_record_without_its_s
         def each_of(operations):
             for operation in operations:
                 yield operation
-                cuts.append((disk.twin(), len(told)))
+                cuts.append((disk.clone(), len(told)))
 
         return lambda operations, done: work(each_of(operations), done)
 

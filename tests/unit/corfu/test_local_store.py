@@ -153,7 +153,7 @@ def test_store_any_flipped_bit_is_lost_or_harmless_never_unwritten() -> None:
     rng = random.Random(3)
     names = [name for name in disk.names() if name.startswith("journal-")]
     for _ in range(some(400)):
-        twin = disk.twin()
+        twin = disk.clone()
         name = rng.choice(names)
         twin.flip(name, rng.randrange(twin.size(name)), 1 << rng.randrange(8))
         store = open_(twin)
@@ -197,7 +197,7 @@ def test_store_damaged_identity_is_corruption_naming_the_file() -> None:
     disk = FakeDisk()
     open_(disk)
     for position in (0, 9, 12, 20, 40):
-        twin = disk.twin()
+        twin = disk.clone()
         twin.flip(IDENTITY_NAME, position, 1)
         with pytest.raises(CorruptionError, match="folder/identity"):
             open_(twin)
@@ -255,7 +255,7 @@ def test_store_never_reuses_a_lost_offset_after_its_state_record_is_damaged() ->
     for position, byte in enumerate(content):
         # Bytes that were never written are only sampled.
         if byte or position % 64 == 0:
-            twin = disk.twin()
+            twin = disk.clone()
             twin.flip(newest, position, 4)
             assert open_(twin).next >= lost + 1, position
 
@@ -291,7 +291,7 @@ def kinds(disk: FakeDisk) -> set[int]:
     found: set[int] = set()
     cluster, incarnation = ClusterId(INCARNATION[:8]), Incarnation(INCARNATION)
     recover(
-        disk.twin(),
+        disk.clone(),
         JournalIdentity(cluster, 3, 0, incarnation),
         SETTINGS,
         replay=lambda place, header, body: found.add(header.kind),
@@ -308,7 +308,7 @@ def test_first_version_opened_with_a_crash_anywhere_is_whole_and_marked_in_time(
     disk, entries = first_version(150, trim_mark=40)
     versions = []
     for crash_in in range(200):
-        twin = disk.twin()
+        twin = disk.clone()
         twin.crash_in = crash_in
         whole = False
         with contextlib.suppress(Crash):
@@ -359,7 +359,7 @@ def test_first_version_with_longer_files_than_a_unit_knows_is_copied(
     monkeypatch.setattr(corfu.embedded.store, "FILE_BYTES_MAX", SETTINGS.file_bytes)
     disk, entries = first_version(300, trim_mark=10, settings=replace(SETTINGS, file_bytes=32768))
     for crash_in in (*range(0, 400, sized(21, 14, 7)), None):
-        twin = disk.twin()
+        twin = disk.clone()
         twin.crash_in = crash_in
         with contextlib.suppress(Crash):
             open_(twin)

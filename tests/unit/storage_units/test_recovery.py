@@ -27,7 +27,8 @@ from corfu.messages import (
     Write,
     WrongEpoch,
 )
-from corfu.storage_units.index import SERIAL_AT, FileIndex, encode_index, index_name
+from corfu.storage_units.index import SERIAL_AT
+from corfu.storage_units.index_file import FileIndex, encode_index, index_name
 from corfu.storage_units.settings import UnitSettings
 from corfu.types import JUNK_ID, Digest, Epoch, Incarnation, Offset, Range, State, UnitId
 from tests.size import some
@@ -473,7 +474,7 @@ def test_index_file_waits_for_a_trim_that_is_not_durable() -> None:
     bench.unit.handle(bench.trim_message(5, 10), LEADER, 0.0)
     bench.unit.maintain(0.0)
     assert bench.unit.next_index() is None
-    before = bench.disk.twin()
+    before = bench.disk.clone()
     bench.commit()
     assert bench.unit.next_index() is not None
     bench.disk = before
