@@ -16,9 +16,9 @@ from corfu.ports import DiskOperation, Sync, WriteAt
 from corfu.types import OFFSET_MAX, Incarnation, Offset, Range
 
 from .context import UnitContext
+from .notices import NoticeHandler
 from .reads import FilteredReadHandler, ReadHandler
 from .selection import FastSelector
-from .writes import NoticeHandler
 
 if TYPE_CHECKING:
     from corfu.fastpath._native import DiskThread, FastPathHandler, Unit

@@ -9,8 +9,6 @@ This module also defines an entry's *name*: its id, digest and length.
 
 from __future__ import annotations
 
-import struct
-import sys
 from array import array
 from bisect import bisect_left, insort
 from collections import Counter
@@ -19,11 +17,10 @@ from math import gcd
 from operator import sub
 from typing import NamedTuple
 
-from msgspec import Struct, field
 from xxhash import xxh3_64_intdigest
 
 from corfu.journal.format import RECORD_HEADER_BYTES, Location
-from corfu.types import JUNK_ID, Digest, EntryId, Incarnation, Offset, State, UnitId
+from corfu.types import JUNK_ID, Digest, EntryId, Offset, State
 
 _STATE_BITS = 3
 _LENGTH_BITS = 6
@@ -370,130 +367,3 @@ def entry_digest(entry: bytes) -> Digest:
 def held_digest(offset: Offset, entry_id: EntryId) -> int:
     """Return the value that a held offset contributes, by XOR, to its block's digest."""
     return xxh3_64_intdigest(offset.to_bytes(8, "big") + entry_id)
-
-
-# An index file: what a finished journal file holds, so that a restart need not read that file.
-#
-# One whole file with one digest, columns after a header, all little-endian; offsets ascend, so that
-# whole blocks of the index in memory are set at once. It is only a shortcut: if it is missing,
-# damaged, or of another format or incarnation, the journal file is read instead.
-
-_MAGIC = b"CORFUIDX"
-_VERSION = 2
-_HEADER = struct.Struct("<8sHxxIQ16sQQII")
-_DIGEST = struct.Struct("<Q")
-_PREFIX = "index-"
-_NAME = struct.Struct("<QQQ16s")
-_RUN_WORDS = 4
-
-assert sys.byteorder == "little", "index files hold arrays as they lie in memory"
-
-
-class JunkRun(Struct, frozen=True):
-    """A junk record at `cell` that covers every `step`-th offset of `[start, end)`."""
-
-    start: int
-    end: int
-    step: int
-    cell: int
-
-
-class FileIndex(Struct):
-    """The contents of an index file: the live records of one journal file.
-
-    `offsets` is ascending. `names` covers the entries at and above `closed_until`, which other
-    processes may ask about, and every damaged offset (with `JUNK_NAME` if the name is unknown).
-    """
-
-    serial: int
-    closed_until: Offset
-    offsets: array[int] = field(default_factory=lambda: array("Q"))
-    cells: array[int] = field(default_factory=lambda: array("Q"))
-    names: dict[Offset, EntryName] = field(default_factory=dict)
-    runs: list[JunkRun] = field(default_factory=list)
-
-
-def index_name(serial: int) -> str:
-    """Return the file name of the index of the journal file `serial`."""
-    return f"{_PREFIX}{serial:016x}"
-
-
-def index_serial(name: str) -> int | None:
-    """Return the serial in an index file's name, or None for any other name."""
-    digits = name.removeprefix(_PREFIX)
-    if digits == name or len(digits) != 16 or set(digits) - set("0123456789abcdef"):
-        return None
-    return int(digits, 16)
-
-
-def encode_index(index: FileIndex, unit: UnitId, incarnation: Incarnation) -> bytes:
-    """Encode an index file."""
-    header = _HEADER.pack(
-        _MAGIC,
-        _VERSION,
-        len(index.names),
-        unit,
-        incarnation,
-        index.serial,
-        index.closed_until,
-        len(index.offsets),
-        len(index.runs),
-    )
-    runs = array("Q", [w for r in index.runs for w in (r.start, r.end, r.step, r.cell)])
-    body = b"".join(
-        (
-            header,
-            index.offsets.tobytes(),
-            index.cells.tobytes(),
-            *(
-                _NAME.pack(offset, name.digest, name.length, name.entry_id)
-                for offset, name in index.names.items()
-            ),
-            runs.tobytes(),
-        )
-    )
-    return body + _DIGEST.pack(xxh3_64_intdigest(body))
-
-
-def is_intact(data: bytes) -> bool:
-    """Return True if an index file has the right magic number and digest."""
-    if len(data) < _HEADER.size + _DIGEST.size or not data.startswith(_MAGIC):
-        return False
-    body = memoryview(data)[: -_DIGEST.size]
-    return bool(_DIGEST.unpack_from(data, len(body))[0] == xxh3_64_intdigest(body))
-
-
-def is_valid_index(data: bytes, serial: int, unit: UnitId, incarnation: Incarnation) -> bool:
-    """Return True if an index file is intact and has this version, serial and writer."""
-    if not is_intact(data):
-        return False
-    _, version, _, owner, writer, file_serial, _, _, _ = _HEADER.unpack_from(data)
-    return bool((version, owner, writer, file_serial) == (_VERSION, unit, incarnation, serial))
-
-
-def decode_index(
-    data: bytes, serial: int, unit: UnitId, incarnation: Incarnation
-) -> FileIndex | None:
-    """Decode an index file, or return None if it is unusable for any reason."""
-    if not is_valid_index(data, serial, unit, incarnation):
-        return None
-    _, _, name_count, *_, closed, count, runs = _HEADER.unpack_from(data)
-    body = memoryview(data)[: -_DIGEST.size]
-    names_at = _HEADER.size + 16 * count
-    runs_at = names_at + _NAME.size * name_count
-    if len(body) != runs_at + 8 * _RUN_WORDS * runs:
-        return None
-    index = FileIndex(serial, Offset(closed))
-    index.offsets.frombytes(body[_HEADER.size : _HEADER.size + 8 * count])
-    index.cells.frombytes(body[_HEADER.size + 8 * count : names_at])
-    for offset, digest, length, entry_id in _NAME.iter_unpack(body[names_at:runs_at]):
-        index.names[Offset(offset)] = EntryName(EntryId(entry_id), Digest(digest), length)
-    words = array("Q")
-    words.frombytes(body[runs_at:])
-    starts = range(0, len(words), _RUN_WORDS)
-    index.runs = [JunkRun(*words[word : word + _RUN_WORDS]) for word in starts]
-    lowest, highest = serial << SERIAL_AT, (serial + 1 << SERIAL_AT) - 1
-    columns = (index.cells, [run.cell for run in index.runs])
-    if any(column and not lowest <= min(column) <= max(column) <= highest for column in columns):
-        return None
-    return index

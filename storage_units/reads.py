@@ -26,7 +26,7 @@ from corfu.timers import Timers
 from corfu.types import OFFSET_MAX, Address, Offset, State
 
 from .context import UnitContext
-from .memory import ParkedRead, ParkedReads
+from .parked_reads import ParkedRead, ParkedReads
 from .selection import LISTED_MAX, FastSelector, Selection, Selector
 from .state import ChainPosition
 

@@ -35,7 +35,7 @@ from corfu.types import (
 )
 
 from . import memory
-from .file_book import DamageTracker, FileContents
+from .damage import DamageTracker
 from .identity import UnitIdentity
 from .index import (
     INDEX_BLOCK_OFFSETS,
@@ -43,20 +43,17 @@ from .index import (
     STATE_MASK,
     TENTATIVE,
     EntryName,
-    JunkRun,
     OffsetIndex,
     cell_location,
-    decode_index,
-    index_name,
-    index_serial,
-    is_intact,
     pack_cell,
 )
-from .memory import TentativeEntry
+from .index_file import JunkRun, decode_index, index_name, index_serial, is_intact
+from .journal_files import FileContents
 from .records import FLAG_TENTATIVE, OFFSET_KINDS, RecordKind, clip_range, range_of
 from .settings import UnitSettings
 from .state import UnitState
 from .store import Store
+from .tentative import TentativeEntry
 
 _DATA = RecordKind.DATA.value
 

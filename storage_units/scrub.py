@@ -21,20 +21,18 @@ from corfu.timers import Timers
 from corfu.types import Address, Offset, RequestId, State
 
 from .context import UnitContext
-from .file_book import FileContents
-from .fills import RangeBuilder
+from .fill_plan import RangeBuilder
 from .index import (
     INDEX_BLOCK_OFFSETS,
     SERIAL_AT,
     STATE_MASK,
-    JunkRun,
     StoredEntry,
     cell_length,
     cell_location,
     entry_digest,
-    index_name,
-    is_valid_index,
 )
+from .index_file import JunkRun, index_name, is_valid_index
+from .journal_files import FileContents
 
 _FIRST_PASS_DELAY_S = 60.0
 """Delay of the first pass, so that it does not burden a starting or crash-looping process."""

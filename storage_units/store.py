@@ -24,23 +24,24 @@ from corfu.ports import DiskOperation, Remove
 from corfu.types import OFFSET_MAX, Digest, EntryId, Epoch, Offset, Range, State
 
 from . import memory
-from .file_book import DamageTracker, FileContents, GapSearch, JournalFiles
+from .damage import DamageTracker
+from .entry_cache import Memory
+from .gap_search import GapSearch
 from .index import (
     JUNK_NAME,
     STATE_MASK,
     TENTATIVE,
     EntryName,
-    JunkRun,
     OffsetIndex,
     StoredEntry,
     cell_length,
     cell_location,
-    encode_index,
     held_digest,
-    index_name,
     pack_cell,
 )
-from .memory import ConfirmTo, Memory, RecentStreams, TentativeEntry, Tentatives
+from .index_file import JunkRun, encode_index, index_name
+from .journal_files import FileContents, JournalFiles
+from .recent_streams import RecentStreams
 from .records import (
     closed_record,
     confirmed_record,
@@ -50,6 +51,7 @@ from .records import (
     trim_record,
 )
 from .state import UnitState
+from .tentative import ConfirmTo, TentativeEntry, Tentatives
 
 _RECLAIM_BLOCKS = 8
 """Index blocks dropped per step after a trim: about 6 ms of work in Python."""

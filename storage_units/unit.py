@@ -68,6 +68,7 @@ from .fast_path import UnitFastPath
 from .fills import FillHandler
 from .index import min_entry_bytes
 from .loads import RecordLoader
+from .notices import NoticeHandler
 from .pings import SuccessorMonitor
 from .reads import FilteredReadHandler, ReadHandler
 from .rebuild import RebuildHandler
@@ -75,7 +76,7 @@ from .resolve import ResolveHandler
 from .scrub import Scrubber
 from .settings import UnitSettings
 from .store import Store
-from .writes import NoticeHandler, WriteHandler
+from .writes import WriteHandler
 
 if TYPE_CHECKING:
     from corfu.fastpath._native import DiskThread, FastPathHandler

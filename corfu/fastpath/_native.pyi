@@ -219,7 +219,7 @@ _Name = tuple[bytes, int, int]
 
 @final
 class Memory:
-    """Cache of recent entries and their names; see `storage_units/memory.py`."""
+    """Cache of recent entries and their names; see `storage_units/entry_cache.py`."""
 
     def __init__(
         self, names: Mapping[int, _Name], *, cache_bytes_max: int, names_loaded_max: int
@@ -242,7 +242,7 @@ _Confirmation = tuple[Address, int, int, bytes, tuple[bytes, int] | None]
 
 @final
 class Confirmations:
-    """Confirmations that wait for a commit; see `storage_units/memory.py`."""
+    """Confirmations that wait for a commit; see `storage_units/confirmations.py`."""
 
     def __init__(self) -> None: ...
     def put(self, commit: int, confirmation: _Confirmation) -> None: ...
@@ -252,7 +252,7 @@ _Parked = tuple[Read, Address, float]
 
 @final
 class ParkedReads:
-    """Reads that wait for new values; see `storage_units/memory.py`."""
+    """Reads that wait for new values; see `storage_units/parked_reads.py`."""
 
     def __init__(self) -> None: ...
     @property
@@ -270,7 +270,7 @@ class ParkedReads:
 
 @final
 class RecentStreams:
-    """Index of recent entries by stream; see `storage_units/memory.py`."""
+    """Index of recent entries by stream; see `storage_units/recent_streams.py`."""
 
     def __init__(self, start: int, keys_max: int) -> None: ...
     @property
@@ -285,7 +285,7 @@ class RecentStreams:
 
 @final
 class EarlyNotices:
-    """Durability notices that preceded their entries; see `storage_units/memory.py`."""
+    """Durability notices that preceded their entries; see `storage_units/confirmations.py`."""
 
     def __init__(self) -> None: ...
     def put(self, offset: int, entry_id: bytes) -> None: ...
@@ -429,7 +429,7 @@ class _Tentative(Protocol):
 
 @final
 class Tentatives:
-    """Entries not known to be durable upstream; see `storage_units/memory.py`."""
+    """Entries not known to be durable upstream; see `storage_units/tentative.py`."""
 
     flushed_commit: int
     def __init__(self, recovered: Mapping[int, _Tentative]) -> None: ...

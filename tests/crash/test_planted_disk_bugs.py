@@ -14,7 +14,7 @@ import corfu.journal.recovery
 import corfu.journal.scan
 import corfu.sequencer.paxos.storage
 import corfu.storage_units.identity
-import corfu.storage_units.index
+import corfu.storage_units.index_file
 import corfu.storage_units.recovery
 import corfu.storage_units.unit
 import corfu.storage_units.writes
@@ -29,7 +29,7 @@ from corfu.journal.recovery import Recovered, _Recovery
 from corfu.journal.state import InDoubtTail
 from corfu.messages import Message, Sealed
 from corfu.ports import Allocate, Disk, DiskOperation, Remove, Rename, Sync, SyncFolder, WriteAt
-from corfu.storage_units.index import FileIndex
+from corfu.storage_units.index_file import FileIndex
 from corfu.storage_units.unit import StorageUnit
 from corfu.types import Address
 from tests.crash.campaign import Campaign, Effort, Problem
@@ -167,7 +167,7 @@ def index_trusted_without_its_digest(patch: Patch) -> None:
     def is_valid_index(data: bytes, *_: object) -> bool:
         return len(data) > 100
 
-    decode = corfu.storage_units.index.decode_index
+    decode = corfu.storage_units.index_file.decode_index
 
     def decoded(*args: Any) -> FileIndex | None:
         index = decode(*args)
@@ -176,7 +176,7 @@ def index_trusted_without_its_digest(patch: Patch) -> None:
             index.runs = [run for run in index.runs if run.end - run.start < 100 and run.step]
         return index
 
-    patch.setattr(corfu.storage_units.index, "is_valid_index", is_valid_index)
+    patch.setattr(corfu.storage_units.index_file, "is_valid_index", is_valid_index)
     patch.setattr(corfu.storage_units.recovery, "decode_index", decoded)
 
 

@@ -21,6 +21,7 @@ from corfu.storage_units.control import ControlHandler
 from corfu.storage_units.damage_repair import DamageRepairer
 from corfu.storage_units.identity import UnitIdentity, read_identity
 from corfu.storage_units.index import STATE_MASK, OffsetIndex
+from corfu.storage_units.notices import NoticeHandler
 from corfu.storage_units.pings import SuccessorMonitor
 from corfu.storage_units.process import format_unit
 from corfu.storage_units.rebuild import RebuildHandler
@@ -30,7 +31,6 @@ from corfu.storage_units.scrub import Scrubber
 from corfu.storage_units.settings import UnitSettings
 from corfu.storage_units.store import Store
 from corfu.storage_units.unit import StorageUnit
-from corfu.storage_units.writes import NoticeHandler
 from corfu.timers import Timer, Timers
 from corfu.types import Address, Epoch, Incarnation, Offset, RequestId, State, SyncMode
 from tests.unit.corfu.fake_disk import FakeDisk

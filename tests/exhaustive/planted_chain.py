@@ -31,12 +31,14 @@ from corfu.storage_units import recovery as recovery_module
 from corfu.storage_units import writes as writes_module
 from corfu.storage_units.context import UnitContext
 from corfu.storage_units.control import ControlHandler
-from corfu.storage_units.fills import FillHandler, FillPlan, compare_fill_list
+from corfu.storage_units.fill_plan import FillPlan, compare_fill_list
+from corfu.storage_units.fills import FillHandler
+from corfu.storage_units.notices import NoticeHandler, _confirmation
 from corfu.storage_units.records import RecordKind
 from corfu.storage_units.selection import Selector
 from corfu.storage_units.state import ChainPosition
 from corfu.storage_units.store import Store
-from corfu.storage_units.writes import NoticeHandler, WriteHandler, _confirmation
+from corfu.storage_units.writes import WriteHandler
 from corfu.types import Address, Offset, Range, State
 
 from . import chain_clients

@@ -21,6 +21,7 @@ import corfu.sequencer.paxos.storage
 import corfu.sequencer.state.model
 import corfu.storage_units.identity
 import corfu.storage_units.index
+import corfu.storage_units.index_file
 import corfu.storage_units.records
 import corfu.storage_units.recovery
 import corfu.storage_units.state
@@ -60,6 +61,7 @@ MODULES = (
     corfu.storage_units.identity,
     corfu.storage_units.recovery,
     corfu.storage_units.index,
+    corfu.storage_units.index_file,
     corfu.storage_units.records,
     corfu.storage_units.state,
     # Last: its `State` is the one that examples name.

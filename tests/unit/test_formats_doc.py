@@ -17,7 +17,7 @@ import corfu.messages
 import corfu.sequencer.paxos.storage
 import corfu.sequencer.state.model
 import corfu.storage_units.identity
-import corfu.storage_units.index
+import corfu.storage_units.index_file
 import corfu.storage_units.records
 import corfu.types
 from corfu import codec, schema
@@ -232,7 +232,7 @@ def test_journal_digests_are_seeded_as_stated() -> None:
 
 
 def test_index_example_agrees() -> None:
-    file, index = corfu.storage_units.index, value_of("index")
+    file, index = corfu.storage_units.index_file, value_of("index")
     owner = NAMES["unit"], NAMES["incarnation"]
     assert file.encode_index(index, *owner) == hex_of("index")
     assert file.decode_index(hex_of("index"), index.serial, *owner) == index

@@ -25,7 +25,7 @@ import corfu.messages
 import corfu.sequencer.paxos.storage
 import corfu.sequencer.state.model
 import corfu.storage_units.identity
-import corfu.storage_units.index
+import corfu.storage_units.index_file
 import corfu.storage_units.records
 import corfu.storage_units.state
 import corfu.types
@@ -50,7 +50,7 @@ LAYOUTS: dict[str, tuple[struct.Struct, ...]] = {
     "Record": (corfu.journal.format._RECORD,),
     "State record": (corfu.journal.state._HEAD,),
     "Doubt record": (corfu.journal.state._DOUBT,),
-    "Index file": (corfu.storage_units.index._HEADER,),
+    "Index file": (corfu.storage_units.index_file._HEADER,),
     "Identity of a unit": (corfu.storage_units.identity._HEADER,),
     "Identity of a replica": (corfu.sequencer.paxos.storage._HEADER,),
     "Key rules": (key_manager._HEADER,),
@@ -231,7 +231,7 @@ def test_files_of_a_folder_have_the_names_of_the_code() -> None:
     assert {
         f"`{journal.journal_name(1)}`",
         f"`{journal.spare_name(2**63)}`",
-        f"`{corfu.storage_units.index.index_name(1)}`",
+        f"`{corfu.storage_units.index_file.index_name(1)}`",
         f"`{corfu.sequencer.paxos.storage.IDENTITY_NAME}`",
         f"`{storage.SNAPSHOT_NAME}`",
         f"`{storage.DIRECTORY_NAME}`",

@@ -65,10 +65,7 @@ def _logged() -> dict[str, str]:
                 if not isinstance(node, ast.Call) or not node.args:
                     continue
                 called = ast.unparse(node.func).rpartition(".")[2]
-                if (
-                    called not in LOG_FUNCTIONS | ALARM_FUNCTIONS
-                    or name == "storage_units/file_book.py"
-                ):
+                if called not in LOG_FUNCTIONS | ALARM_FUNCTIONS:
                     continue
                 for text in _texts(node.args[0]):
                     line = f"ALARM: {text}" if called in ALARM_FUNCTIONS else text

@@ -8,8 +8,8 @@ from typing import Any
 from hypothesis import given
 from hypothesis import strategies as st
 
+from corfu.storage_units.entry_cache import Memory
 from corfu.storage_units.index import EntryName, StoredEntry
-from corfu.storage_units.memory import Memory
 from corfu.types import Digest, EntryId, Offset
 
 OFFSETS = st.integers(0, 30).map(Offset)

@@ -9,7 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from corfu.storage_units.index import EntryName
-from corfu.storage_units.memory import ConfirmTo, TentativeEntry, Tentatives
+from corfu.storage_units.tentative import ConfirmTo, TentativeEntry, Tentatives
 from corfu.types import Address, Digest, EntryId, Epoch, Incarnation, Offset, RequestId
 
 OFFSETS = st.integers(0, 30).map(Offset)

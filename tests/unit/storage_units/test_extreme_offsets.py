@@ -18,7 +18,7 @@ from corfu.messages import (
     Scrub,
     ScrubIs,
 )
-from corfu.storage_units import file_book
+from corfu.storage_units import gap_search
 from corfu.storage_units.index import OffsetIndex
 from corfu.types import Digest, Epoch, Offset, Range, State
 from tests.unit.storage_units.unit_bench import (
@@ -33,7 +33,7 @@ from tests.unit.storage_units.unit_bench import (
 )
 
 FAR = Offset(2**62)
-STEP = file_book._GAPS_STEP
+STEP = gap_search._GAPS_STEP
 
 
 def serving(*chain: int) -> Bench:
@@ -84,7 +84,7 @@ def test_install_with_huge_closed_until_lists_a_bounded_number_of_gaps(
         before = examined[0]
         tick_when_due(bench)
         assert examined[0] - before <= STEP + 1
-    assert len(store.damage.offsets) == file_book._DAMAGED_MAX
+    assert len(store.damage.offsets) == gap_search._DAMAGED_MAX
     assert not store.gaps.can_continue
     # An unlisted gap is still reported as DAMAGED.
     assert store.state(Offset(5000)) is State.DAMAGED
@@ -93,22 +93,22 @@ def test_install_with_huge_closed_until_lists_a_bounded_number_of_gaps(
         bench.seal(epoch)
         bench.install(layout(epoch, [1]))
     bench.give(bench.probe_message(40), LEADER)
-    assert len(store.damage.offsets) == file_book._DAMAGED_MAX
+    assert len(store.damage.offsets) == gap_search._DAMAGED_MAX
 
 
 def test_gaps_beyond_the_limit_are_listed_once_others_are_settled() -> None:
     bench = serving(1)
     bench.seal(2)
-    bench.install(layout(2, [1]), closed_until=3 * file_book._DAMAGED_MAX)
+    bench.install(layout(2, [1]), closed_until=3 * gap_search._DAMAGED_MAX)
     store, seen = bench.unit.store, set[Offset]()
     for _ in range(10):
         named = set(store.damage.offsets)
-        assert len(named) <= file_book._DAMAGED_MAX
+        assert len(named) <= gap_search._DAMAGED_MAX
         seen |= named
         if named:
             store.put_lost([Range(min(named), Offset(max(named) + 1))])
         tick_when_due(bench)
-    assert seen == set(range(1, 3 * file_book._DAMAGED_MAX))
+    assert seen == set(range(1, 3 * gap_search._DAMAGED_MAX))
     assert not store.gaps.can_continue
     assert not store.damage.offsets
 
@@ -129,7 +129,7 @@ def test_gap_search_skips_a_huge_lost_range_at_once(
 
 def test_gaps_in_a_long_intact_log_are_searched_in_steps(monkeypatch: pytest.MonkeyPatch) -> None:
     """A restart with a million entries must not delay the unit's other work."""
-    monkeypatch.setattr(file_book, "_SPAN_STEP", 10)
+    monkeypatch.setattr(gap_search, "_SPAN_STEP", 10)
     bench = serving(1)
     for offset in range(1, 40):
         bench.give(write(offset, 1 + offset % 8))

@@ -18,18 +18,20 @@ from corfu.storage_units.index import (
     SERIAL_MAX,
     STATE_MASK,
     EntryName,
-    FileIndex,
-    JunkRun,
     OffsetIndex,
     cell_location,
-    decode_index,
-    encode_index,
-    index_name,
-    index_serial,
     length_bound,
     length_code,
     min_entry_bytes,
     pack_cell,
+)
+from corfu.storage_units.index_file import (
+    FileIndex,
+    JunkRun,
+    decode_index,
+    encode_index,
+    index_name,
+    index_serial,
 )
 from corfu.types import Digest, EntryId, Incarnation, Offset, State, UnitId
 from tests.size import some

@@ -28,7 +28,8 @@ from corfu.messages import (
     Write,
     Written,
 )
-from corfu.storage_units.index import cell_location, entry_digest, index_name
+from corfu.storage_units.index import cell_location, entry_digest
+from corfu.storage_units.index_file import index_name
 from corfu.types import Address, Epoch, Incarnation, Offset, Range, RequestId, State
 from tests.unit.storage_units.unit_bench import (
     CLIENT,

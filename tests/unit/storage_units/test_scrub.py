@@ -10,7 +10,8 @@ from msgspec.structs import replace
 from corfu.effects import Effect, Fetch, Send
 from corfu.journal.format import journal_name
 from corfu.messages import Copy, Entries, Fill, Inspect, Inspected, Reason, Refused, Scrub, ScrubIs
-from corfu.storage_units.index import SERIAL_AT, cell_location, index_name
+from corfu.storage_units.index import SERIAL_AT, cell_location
+from corfu.storage_units.index_file import index_name
 from corfu.storage_units.settings import UnitSettings
 from corfu.types import Incarnation, Offset, Range, RequestId, State
 from tests.unit.storage_units.unit_bench import (

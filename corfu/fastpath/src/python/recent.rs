@@ -12,7 +12,7 @@ use crate::shared::Shared;
 use crate::unit::recent::{self, EntryName, StoredEntry};
 use crate::unit::recent_streams::{self, Filter};
 
-/// Native version of `Memory` in `storage_units/memory.py`.
+/// Native version of `Memory` in `storage_units/entry_cache.py`.
 #[pyclass(frozen, module = "corfu.fastpath._native")]
 pub struct Memory(pub Shared<recent::Memory>);
 
@@ -79,7 +79,7 @@ impl<'py> FromPyObject<'_, 'py> for Filter {
     }
 }
 
-/// Native version of `RecentStreams` in `storage_units/memory.py`.
+/// Native version of `RecentStreams` in `storage_units/recent_streams.py`.
 #[pyclass(frozen, module = "corfu.fastpath._native")]
 pub struct RecentStreams(pub Shared<recent_streams::RecentStreams>);
 

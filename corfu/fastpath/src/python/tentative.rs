@@ -17,7 +17,7 @@ const MODULE: &str = "corfu.storage_units.memory";
 static ENTRY: PyOnceLock<Py<PyType>> = PyOnceLock::new();
 static CONFIRM_TO: PyOnceLock<Py<PyType>> = PyOnceLock::new();
 
-/// Native version of `Tentatives` in `storage_units/memory.py`.
+/// Native version of `Tentatives` in `storage_units/tentative.py`.
 #[pyclass(frozen, module = "corfu.fastpath._native")]
 pub struct Tentatives(pub Shared<tentative::Tentatives>);
 

@@ -1,5 +1,5 @@
 //! Durability notices that arrived before their entries. The Python fallback is in
-//! `storage_units/memory.py`.
+//! `storage_units/confirmations.py`.
 
 use crate::unit::ordered_map::OrderedMap;
 

@@ -6,7 +6,7 @@ from collections import Counter
 
 import pytest
 
-from corfu.storage_units.index import FileIndex, decode_index, index_name
+from corfu.storage_units.index_file import FileIndex, decode_index, index_name
 from corfu.storage_units.settings import UnitSettings
 from corfu.types import Offset, State
 from tests.unit.storage_units.unit_bench import LEADER, Bench, fill, layout, unit_value, write

@@ -1,0 +1,129 @@
+"""Index of recent entries, and of waiting readers, by stream.
+
+Entries and readers are indexed under keys: their stream ids, and the two special keys below. An
+entry and a reader share a key if the entry may contain a record of one of the reader's streams.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left, insort
+from collections import Counter
+from collections.abc import Iterable
+from itertools import islice
+
+from corfu.filters import Filter, streams_in
+from corfu.types import Offset, RequestId
+
+_UNKNOWN_STREAMS = 2**32
+"""Key of the entries whose header does not list their streams."""
+
+_ANY_STREAM = _UNKNOWN_STREAMS + 1
+"""Key of all entries that contain stream records."""
+
+_EVICT_DIVISOR = 64
+"""When the index is full, the number of entries to evict is their count divided by this."""
+
+
+def _reader_keys(only: Filter) -> tuple[int, ...]:
+    return (*only.streams, _UNKNOWN_STREAMS) if only.streams else (_ANY_STREAM,)
+
+
+class RecentStreams:
+    """Index of recent entries and waiting readers by stream.
+
+    It finds the entries that match a filter, and the readers that an entry should wake, without
+    scanning the others. It is not updated after an entry is stored, so an indexed entry may be
+    tentative, damaged or deleted.
+    """
+
+    def __init__(self, start: Offset, keys_max: int) -> None:
+        self.start = start
+        """Every stream entry at or above this offset is indexed."""
+        self._room = keys_max
+        self._entries: dict[Offset, tuple[tuple[int, ...], int]] = {}
+        self._offsets: dict[int, list[Offset]] = {}
+        self._watches: dict[RequestId, tuple[Filter, Offset | None]] = {}
+        self._by_key: dict[int, dict[RequestId, int]] = {}
+        self._by_offset: list[tuple[Offset, RequestId]] = []
+        self._woken: set[RequestId] = set()
+
+    def put(self, offset: Offset, entry: bytes) -> None:
+        """Index an entry that is being stored, evicting the lowest offsets if necessary."""
+        streams, slots, _ = streams_in(entry)
+        if not slots or offset < self.start:
+            return
+        # A replacement entry keeps the old entry's keys too; false positives are harmless.
+        keys, before = self._entries.get(offset, ((), 0))
+        more = [key for key in (*(streams or (_UNKNOWN_STREAMS,)), _ANY_STREAM) if key not in keys]
+        self._entries[offset] = (*keys, *more), slots | before
+        for key in more:
+            insort(self._offsets.setdefault(key, []), offset)
+        self._room -= len(more)
+        while self._room < 0:
+            self._evict_oldest()
+
+    def matching(self, only: Filter, start: Offset, end: Offset, most: int) -> list[Offset]:
+        """Return the first `most` offsets in `[start, end)` whose entries match a filter."""
+        found: set[Offset] = set()
+        for key in _reader_keys(only):
+            passing = (
+                o for o in self._offsets_of(key, start, end) if self._entries[o][1] & only.slots
+            )
+            found.update(islice(passing, most))
+        return sorted(found)[:most]
+
+    def watch(self, request: RequestId, only: Filter, offset: Offset | None) -> None:
+        """Register a request to be woken by matching entries, and by any value at `offset`."""
+        self.unwatch(request)
+        self._watches[request] = only, offset
+        for key in _reader_keys(only):
+            self._by_key.setdefault(key, {})[request] = only.slots
+        if offset is not None:
+            insort(self._by_offset, (offset, request))
+
+    def filter_of(self, request: RequestId) -> Filter:
+        """Return the filter of a registered request."""
+        return self._watches[request][0]
+
+    def unwatch(self, request: RequestId) -> None:
+        """Unregister a request, if it is registered."""
+        if request not in self._watches:
+            return
+        only, offset = self._watches.pop(request)
+        self._woken.discard(request)
+        for key in _reader_keys(only):
+            del self._by_key[key][request]
+            if not self._by_key[key]:
+                del self._by_key[key]
+        if offset is not None:
+            del self._by_offset[bisect_left(self._by_offset, (offset, request))]
+
+    def wake(self, start: Offset, end: Offset) -> None:
+        """Wake the requests that are waiting for the new values in `[start, end)`."""
+        first, last = (bisect_left(self._by_offset, (edge,)) for edge in (start, end))
+        self._woken.update(request for _, request in self._by_offset[first:last])
+        for offset in self._offsets_of(_ANY_STREAM, start, end):
+            keys, slots = self._entries[offset]
+            for key in keys:
+                readers = self._by_key.get(key, {})
+                self._woken.update(request for request in readers if readers[request] & slots)
+
+    def take_woken(self) -> list[RequestId]:
+        """Return the requests that were woken since the last call, in ascending order."""
+        woken, self._woken = self._woken, set()
+        return sorted(woken)
+
+    def _offsets_of(self, key: int, start: Offset, end: Offset) -> Iterable[Offset]:
+        offsets = self._offsets.get(key, [])
+        places = range(bisect_left(offsets, start), bisect_left(offsets, end))
+        return map(offsets.__getitem__, places)
+
+    def _evict_oldest(self) -> None:
+        oldest = self._offsets[_ANY_STREAM][: 1 + len(self._entries) // _EVICT_DIVISOR]
+        self.start = Offset(oldest[-1] + 1)
+        counts = Counter(key for offset in oldest for key in self._entries.pop(offset)[0])
+        self._room += counts.total()
+        for key, count in counts.items():
+            del self._offsets[key][:count]
+            if not self._offsets[key]:
+                del self._offsets[key]
