@@ -43,7 +43,7 @@ DEFERRED_BYTES_MAX = 1 << 20
 """The limit on deferred replies for all addresses. A dropped reply is requested again."""
 
 DEFERRED_S = 1.0
-"""After this time an answer gives up its place: the request has been repeated, or given up."""
+"""The age at which deferred replies may be evicted. By then the request is resent or expired."""
 
 _REPLY_OVERHEAD_BYTES = 512
 """The overhead charged for each deferred reply, besides its length."""

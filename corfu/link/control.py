@@ -16,7 +16,7 @@ FRAGMENT_PROBE = 241
 LINK_KINDS_MIN = 240
 
 REFUSAL = 242
-"""A plain frame without payload: a server takes nothing of this sender. Its epoch says why."""
+"""Kind of the empty plaintext frame that denies access. Its epoch field holds the reason."""
 
 FLAG_TRANSFER = 0x8000
 """Frame flag: the receiver acknowledges the fragments. The low byte is the attempt number."""

@@ -59,14 +59,15 @@ class Delivery(NamedTuple):
 
 
 class Link:
-    """Requests and messages to any number of peers.
+    """Message delivery and request retransmission over datagrams, for any number of peers.
 
-    After any call, `outgoing()` has what is to leave, and `deadline` says when to call `tick`.
+    The link does no I/O and reads no clock. After any call, `outgoing()` returns the datagrams to
+    send, and `deadline` is the time at which to call `tick`.
 
     Attributes:
-        counters: Totals.
-        foreign_peers: Who of another cluster spoke to this process.
-        denials: Servers that have refused this process, until `take_denials`.
+        counters: Traffic statistics.
+        foreign_peers: Processes of other clusters from which frames have arrived.
+        denials: Access denials from servers, kept until `take_denials` is called.
     """
 
     def __init__(

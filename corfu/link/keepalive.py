@@ -14,7 +14,7 @@ from msgspec import Struct
 from corfu.types import Address
 
 KEEPALIVE_S = 25.0
-"""Linux forgets who spoke to whom after 30 s of silence (nf_conntrack_udp_timeout)."""
+"""The keepalive interval. Linux drops an idle UDP flow after 30 s (nf_conntrack_udp_timeout)."""
 
 KEEPALIVE_RETRY_S = 0.25
 """The delay before an unanswered keepalive is retried. It doubles with each retry."""
@@ -43,7 +43,7 @@ class Keepalives:
         self._targets: dict[Address, _Target] = {}
 
     def set_targets(self, addresses: Iterable[Address], now: float) -> None:
-        """Greet these from now on, and no others; who is greeted already is not sooner."""
+        """Replace the set of addresses. New ones are due now; the others keep their schedule."""
         previous = self._targets
         self._targets = {to: previous.get(to) or _Target(now) for to in addresses}
         self._update_deadline()

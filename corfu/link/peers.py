@@ -213,7 +213,7 @@ class Peer:
             self.on_loss(size, now)
 
     def on_nack(self, size: int, now: float) -> None:
-        """Note that the peer said in time which bytes did not arrive: trips are as they were."""
+        """Record a timely gap report of `size` bytes. Round trips are stable, so backoff ends."""
         self._backoff = 0
         self.on_loss(size, now)
 

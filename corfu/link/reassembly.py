@@ -248,7 +248,7 @@ class Reassembly:
     def _ack_gaps(
         self, partial: _PartialBody, frame: Frame, key: ReassemblyKey, *, fresh: bool
     ) -> FragmentAck | None:
-        """Say what a burst lacks, once nothing is to follow that would fill the gaps."""
+        """Return a gap report for a burst, once no further fragment is expected."""
         self._unreported_burst.pop(key.sender, None)
         if partial.reordered:
             return None

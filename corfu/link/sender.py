@@ -191,7 +191,7 @@ class Sender:
         self.timers.set(pending, min(pending.expires, now + wait_s))
 
     def on_ack(self, ack: FragmentAck, frame: Frame, sender: Address, now: float) -> None:
-        """Take what a receiver says about a transfer; late and foreign acks change nothing."""
+        """Handle a fragment ack. Late acks and acks of unknown transfers are ignored."""
         key = MessageKey(sender, ack.kind, frame.request, frame.epoch, frame.offset)
         if not frame.flags:
             self._send_missing(key, ack, now)
