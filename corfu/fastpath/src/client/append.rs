@@ -908,12 +908,12 @@ mod tests {
         }
 
         fn sent(&mut self) -> Vec<SentRequest> {
-            let mut asked = Vec::new();
+            let mut sent_requests = Vec::new();
             for datagram in self.out.take() {
                 let mut rest = &datagram.data[..];
                 while !rest.is_empty() {
                     let (Frame { head, payload, .. }, after) = frame::take(rest).unwrap();
-                    asked.push(SentRequest {
+                    sent_requests.push(SentRequest {
                         to: datagram.to.port(),
                         head,
                         body: payload.to_vec(),
@@ -921,7 +921,7 @@ mod tests {
                     rest = after;
                 }
             }
-            asked
+            sent_requests
         }
 
         fn take(&mut self, answer: &Answer) -> bool {
@@ -958,11 +958,14 @@ mod tests {
         let mut world = World::new(SETTINGS);
         world.put('a', 3);
         world.put('b', 4);
-        let asked = world.pump();
-        assert_eq!((asked.len(), asked[0].to, asked[0].head.kind), (1, 1, 64));
-        assert_eq!(asked[0].body, [1, 1, 0, 0, 0].map(u64::to_be_bytes).concat());
+        let sent_requests = world.pump();
+        assert_eq!(
+            (sent_requests.len(), sent_requests[0].to, sent_requests[0].head.kind),
+            (1, 1, 64)
+        );
+        assert_eq!(sent_requests[0].body, [1, 1, 0, 0, 0].map(u64::to_be_bytes).concat());
         world.now += 0.001;
-        assert!(world.take(&asked[0].grant(7)));
+        assert!(world.take(&sent_requests[0].grant(7)));
         let writes = world.sent();
         let write = &writes[0];
         assert_eq!((writes.len(), write.to, write.head.kind, write.head.offset), (1, 11, WRITE, 7));
@@ -977,7 +980,7 @@ mod tests {
         assert_eq!(world.client.in_flight(), (0, 0));
         assert_eq!(world.client.write_times(), (77, 3));
         // A duplicate reply is declined.
-        assert!(!world.take(&write.written()) && !world.take(&asked[0].grant(7)));
+        assert!(!world.take(&write.written()) && !world.take(&sent_requests[0].grant(7)));
     }
 
     #[test]
@@ -988,8 +991,8 @@ mod tests {
                 world.put(caller, 3);
             }
             let alone = world.client.is_alone();
-            let asked = world.pump();
-            assert!(world.take(&asked[0].grant(7)));
+            let sent_requests = world.pump();
+            assert!(world.take(&sent_requests[0].grant(7)));
             assert!(!world.client.is_alone());
             let writes = world.sent();
             assert!(world.take(&writes[0].written()));
@@ -1005,13 +1008,17 @@ mod tests {
         for caller in 'a'..='k' {
             world.put(caller, 900);
         }
-        let asked = world.pump();
-        let counts: Vec<_> = asked.iter().map(|each| each.body[7]).collect();
+        let sent_requests = world.pump();
+        let counts: Vec<_> = sent_requests.iter().map(|each| each.body[7]).collect();
         assert_eq!(counts, [3, 3, 2]);
         // Every request names the first one as the oldest.
-        assert!(asked.iter().all(|each| each.body[15] == asked[0].head.request.sequence as u8));
+        assert!(
+            sent_requests
+                .iter()
+                .all(|each| each.body[15] == sent_requests[0].head.request.sequence as u8)
+        );
         assert_eq!(world.client.in_flight().0, 8);
-        world.take(&asked[1].grant(20));
+        world.take(&sent_requests[1].grant(20));
         for write in world.sent() {
             world.take(&write.written());
         }
@@ -1029,10 +1036,10 @@ mod tests {
             world.put(caller, 40_000);
         }
         // The limit of 100,000 bytes admits 3 entries.
-        let asked = world.pump();
+        let sent_requests = world.pump();
         world.client.settings.bytes_in_flight_max = 1_000_000;
         let more = world.pump();
-        world.take(&asked[0].grant(0));
+        world.take(&sent_requests[0].grant(0));
         world.take(&more[0].grant(3));
         let writes = world.sent();
         let offsets =
@@ -1051,9 +1058,9 @@ mod tests {
             for caller in 'a'..='f' {
                 world.put(caller, 40_000);
             }
-            let asked = world.pump();
-            world.take(&asked[0].grant(0));
-            world.take(&asked[1].grant(3));
+            let sent_requests = world.pump();
+            world.take(&sent_requests[0].grant(0));
+            world.take(&sent_requests[1].grant(3));
             let writes = world.sent();
             assert_eq!(writes.len(), 4);
             if unexpected {
@@ -1078,7 +1085,7 @@ mod tests {
         let mut world = World::new(SETTINGS);
         world.put('a', 900);
         world.put('b', 900);
-        let asked = world.pump();
+        let sent_requests = world.pump();
         world.put('c', 900);
         let later = world.pump();
         world.take(&later[0].grant(4));
@@ -1088,12 +1095,12 @@ mod tests {
         world.client.tick(deadline - 0.001);
         assert!(!world.client.has_handed_over());
         world.client.tick(deadline);
-        let requests = [&asked[0], &write].map(|each| Some(each.head.request.sequence));
+        let requests = [&sent_requests[0], &write].map(|each| Some(each.head.request.sequence));
         let expected = [(requests[0], false, "ab".into()), (requests[1], true, "c".into())];
         assert_eq!(world.handed_over(), (expected.to_vec(), String::new()));
         assert_eq!((world.client.in_flight(), world.client.deadline()), ((0, 0), None));
         // Late replies now go to Python.
-        assert!(!world.take(&write.written()) && !world.take(&asked[0].grant(1)));
+        assert!(!world.take(&write.written()) && !world.take(&sent_requests[0].grant(1)));
     }
 
     #[test]
@@ -1102,8 +1109,8 @@ mod tests {
         world.put('a', 900);
         world.put('b', 900);
         world.put('c', 900);
-        let asked = world.pump();
-        world.take(&asked[0].grant(0));
+        let sent_requests = world.pump();
+        world.take(&sent_requests[0].grant(0));
         let writes = world.sent();
         world.now += 0.09;
         world.take(&writes.iter().find(|each| each.head.offset == 0).unwrap().written());
@@ -1130,8 +1137,8 @@ mod tests {
         ] {
             let mut world = World::new(SETTINGS);
             world.put('a', 3);
-            let asked = world.pump();
-            let grant = asked[0].grant(7);
+            let sent_requests = world.pump();
+            let grant = sent_requests[0].grant(7);
             assert!(!world.take(&change(&grant, |answer| answer.body.truncate(31))));
             assert!(!world.take(&change(&grant, |answer| answer.body[8] = 255)));
             assert!(!world.take(&change(&grant, |answer| answer.head.request.client[0] = 1)));
@@ -1148,8 +1155,8 @@ mod tests {
         ] {
             let mut world = World::new(SETTINGS);
             world.put('a', 3);
-            let asked = world.pump();
-            world.take(&asked[0].grant(7));
+            let sent_requests = world.pump();
+            world.take(&sent_requests[0].grant(7));
             let written = world.sent()[0].written();
             assert!(!world.take(&change(&written, |answer| answer.body.truncate(15))));
             assert!(!world.client.has_handed_over());
@@ -1165,8 +1172,8 @@ mod tests {
         for caller in 'a'..='c' {
             world.put(caller, 900);
         }
-        let asked = world.pump();
-        let mut grant = asked[0].grant(7);
+        let sent_requests = world.pump();
+        let mut grant = sent_requests[0].grant(7);
         grant.body[7] = 1;
         assert!(world.take(&grant));
         let writes = world.sent();
@@ -1183,8 +1190,8 @@ mod tests {
         for caller in 'a'..='i' {
             world.put(caller, 900);
         }
-        let asked = world.pump();
-        world.take(&asked[0].grant(0));
+        let sent_requests = world.pump();
+        world.take(&sent_requests[0].grant(0));
         let writes = world.sent();
         assert_eq!(writes.len(), 3);
         let heads = vec![address(11), address(12)];
@@ -1194,13 +1201,13 @@ mod tests {
         world.take(&writes[0].written());
         assert_eq!(world.appended().len(), 1);
         // Rule `token-in-its-epoch`: Python fills these offsets.
-        world.take(&asked[1].grant(3));
+        world.take(&sent_requests[1].grant(3));
         assert!(world.sent().is_empty());
         let expected = ["d", "e", "f"].map(|callers| (None, true, callers.into()));
         assert_eq!(world.handed_over().0, expected);
-        let asked = world.pump();
-        assert_eq!(asked[0].head.epoch, 2);
-        world.take(&asked[0].grant(100));
+        let sent_requests = world.pump();
+        assert_eq!(sent_requests[0].head.epoch, 2);
+        world.take(&sent_requests[0].grant(100));
         assert_eq!(world.sent()[0].to, 11);
         for view in [Some(View { leader: None, ..view(2) }), None] {
             world.client.update_cluster(view);
@@ -1216,8 +1223,8 @@ mod tests {
             world.put(caller, 55_000);
         }
         world.client.update_cluster(Some(View { heads: vec![address(10)], ..view(1) }));
-        let asked = world.pump();
-        world.take(&asked[0].grant(0));
+        let sent_requests = world.pump();
+        world.take(&sent_requests[0].grant(0));
         assert_eq!(world.sent().len(), 1);
         world.client.update_cluster(Some(view(2)));
         assert_eq!(world.handed_over().0, [(None, true, "b".into())]);

@@ -114,7 +114,7 @@ impl GrantTimes {
 }
 
 /// A relay's offset, window end, p99 write latency and lost tokens per thousand.
-type CarriedFields = (u64, u64, u64, u64);
+type RelayedFields = (u64, u64, u64, u64);
 
 /// Native version of `RelayState` in `sequencer/handlers/tokens.py`.
 #[pyclass(frozen)]
@@ -127,7 +127,7 @@ impl RelayState {
         Self(Shared::new(relay::RelayState::new(now)))
     }
 
-    fn last(&self, client: [u8; 16]) -> Option<(u64, Option<CarriedFields>)> {
+    fn last(&self, client: [u8; 16]) -> Option<(u64, Option<RelayedFields>)> {
         let (sequence, relayed) = self.0.with(|state| state.last(&client))?;
         let fields = |relayed: Relayed| {
             (relayed.offset, relayed.window_end, relayed.write_p99_us, relayed.lost_permille)
@@ -139,7 +139,7 @@ impl RelayState {
         self.0.with(|state| state.has_room(&client))
     }
 
-    fn record(&self, request: RequestId, relayed: Option<CarriedFields>) {
+    fn record(&self, request: RequestId, relayed: Option<RelayedFields>) {
         let relayed = relayed.map(|(offset, window_end, write_p99_us, lost_permille)| Relayed {
             offset,
             window_end,

@@ -97,7 +97,7 @@ fn _native(module: &Bound<'_, PyModule>) -> PyResult<()> {
     module.add_class::<index::OffsetIndex>()?;
     module.add_class::<confirmations::Confirmations>()?;
     module.add_class::<parked::ParkedReads>()?;
-    module.add_class::<recent::Memory>()?;
+    module.add_class::<recent::EntryCache>()?;
     module.add_class::<recent::RecentStreams>()?;
     module.add_class::<tail::JournalTail>()?;
     module.add_class::<early_notices::EarlyNotices>()?;
@@ -107,7 +107,7 @@ fn _native(module: &Bound<'_, PyModule>) -> PyResult<()> {
     module.add_class::<grants::Grants>()?;
     module.add_class::<grants::GrantTimes>()?;
     module.add_class::<grants::WriteReports>()?;
-    module.add_class::<tentative::Tentatives>()?;
+    module.add_class::<tentative::TentativeEntries>()?;
     module.add_class::<token_requester::TokenRequester>()?;
     #[cfg(feature = "planted")]
     module.add_function(wrap_pyfunction!(plant, module)?)?;

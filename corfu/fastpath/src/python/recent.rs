@@ -12,16 +12,16 @@ use crate::shared::Shared;
 use crate::unit::recent::{self, EntryName, StoredEntry};
 use crate::unit::recent_streams::{self, Filter};
 
-/// Native version of `Memory` in `storage_units/entry_cache.py`.
+/// Native version of `EntryCache` in `storage_units/entry_cache.py`.
 #[pyclass(frozen, module = "corfu.fastpath._native")]
-pub struct Memory(pub Shared<recent::Memory>);
+pub struct EntryCache(pub Shared<recent::EntryCache>);
 
 #[pymethods]
-impl Memory {
+impl EntryCache {
     #[new]
     #[pyo3(signature = (names, *, cache_bytes_max, names_loaded_max))]
     fn new(names: HashMap<u64, EntryName>, cache_bytes_max: u64, names_loaded_max: usize) -> Self {
-        Self(Shared::new(recent::Memory::new(names, cache_bytes_max, names_loaded_max)))
+        Self(Shared::new(recent::EntryCache::new(names, cache_bytes_max, names_loaded_max)))
     }
 
     #[getter]

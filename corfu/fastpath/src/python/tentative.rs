@@ -17,15 +17,15 @@ const MODULE: &str = "corfu.storage_units.memory";
 static ENTRY: PyOnceLock<Py<PyType>> = PyOnceLock::new();
 static CONFIRM_TO: PyOnceLock<Py<PyType>> = PyOnceLock::new();
 
-/// Native version of `Tentatives` in `storage_units/tentative.py`.
+/// Native version of `TentativeEntries` in `storage_units/tentative.py`.
 #[pyclass(frozen, module = "corfu.fastpath._native")]
-pub struct Tentatives(pub Shared<tentative::Tentatives>);
+pub struct TentativeEntries(pub Shared<tentative::TentativeEntries>);
 
 #[pymethods]
-impl Tentatives {
+impl TentativeEntries {
     #[new]
     fn new(recovered: BTreeMap<u64, TentativeEntry>) -> Self {
-        Self(Shared::new(tentative::Tentatives::new(recovered)))
+        Self(Shared::new(tentative::TentativeEntries::new(recovered)))
     }
 
     #[getter]
@@ -76,7 +76,7 @@ impl Tentatives {
     }
 
     fn end_waiting(&self) {
-        self.0.with(tentative::Tentatives::end_waiting);
+        self.0.with(tentative::TentativeEntries::end_waiting);
     }
 
     #[getter]

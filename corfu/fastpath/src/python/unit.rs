@@ -15,10 +15,10 @@ use super::early_notices::EarlyNotices;
 use super::endpoint::FastPathHandler;
 use super::index::OffsetIndex;
 use super::parked::ParkedReads;
-use super::recent::{Memory, RecentStreams};
+use super::recent::{EntryCache, RecentStreams};
 use super::selection::Selection;
 use super::tail::JournalTail;
-use super::tentative::Tentatives;
+use super::tentative::TentativeEntries;
 use crate::shared::Shared;
 use crate::unit::chain_position::ChainPosition;
 use crate::unit::disk_thread::Batch;
@@ -71,8 +71,8 @@ impl Unit {
     fn new(
         tail: &JournalTail,
         index: &OffsetIndex,
-        memory: &Memory,
-        tentative: &Tentatives,
+        memory: &EntryCache,
+        tentative: &TentativeEntries,
         streams: &RecentStreams,
         confirmations: &Confirmations,
         early_notices: &EarlyNotices,

@@ -10,7 +10,7 @@ use crate::link::frame::{Fields, Head};
 use crate::link::handler::Message;
 use crate::link::outbox::Outbox;
 use crate::unit::index::{DATA, OffsetIndex, STATE_MASK};
-use crate::unit::recent::Memory;
+use crate::unit::recent::EntryCache;
 
 /// Message kind of `Fill`.
 pub const FILL: u8 = 5;
@@ -52,7 +52,7 @@ impl FillList {
     /// them holds no entry or the entry's name is not cached.
     pub fn of_held(
         index: &OffsetIndex,
-        memory: &Memory,
+        memory: &EntryCache,
         (start, end, step): (u64, u64, u64),
         offsets_max: u64,
         client: SocketAddr,
@@ -74,7 +74,7 @@ impl FillList {
     /// exactly the listed entries.
     pub fn read_same(
         index: &OffsetIndex,
-        memory: &Memory,
+        memory: &EntryCache,
         message: &Message<'_>,
         here: impl Fn(u64) -> bool,
     ) -> Option<Self> {
@@ -120,7 +120,7 @@ impl FillList {
 
 /// Returns the state, id and digest to list for an offset, or None unless it holds an entry whose
 /// name is cached.
-fn held(index: &OffsetIndex, memory: &Memory, offset: u64) -> Option<[u8; HELD_BYTES - 8]> {
+fn held(index: &OffsetIndex, memory: &EntryCache, offset: u64) -> Option<[u8; HELD_BYTES - 8]> {
     if index.get(offset) & STATE_MASK != DATA {
         return None;
     }
@@ -138,13 +138,13 @@ mod tests {
     use crate::unit::index::{JUNK, Place, pack_cell};
     use crate::unit::recent::EntryName;
 
-    fn unit(count: u64) -> (OffsetIndex, Memory) {
+    fn unit(count: u64) -> (OffsetIndex, EntryCache) {
         let name = |offset| EntryName { entry_id: [offset as u8; 16], digest: offset, length: 1 };
         let mut index = OffsetIndex::default();
         for offset in 0..count {
             index.set(offset, pack_cell(DATA, Place { serial: 1, position: 512, length: 64 }));
         }
-        (index, Memory::new((0..count).map(|offset| (offset, name(offset))), 0, 0))
+        (index, EntryCache::new((0..count).map(|offset| (offset, name(offset))), 0, 0))
     }
 
     fn client() -> SocketAddr {
@@ -164,7 +164,7 @@ mod tests {
         (frame.head, frame.payload.to_vec())
     }
 
-    fn read(unit: &(OffsetIndex, Memory), (head, body): &(Head, Vec<u8>)) -> Option<FillList> {
+    fn read(unit: &(OffsetIndex, EntryCache), (head, body): &(Head, Vec<u8>)) -> Option<FillList> {
         let message = Message { head, body, sender: client() };
         FillList::read_same(&unit.0, &unit.1, &message, |offset| offset % 3 == 1)
     }
@@ -193,7 +193,7 @@ mod tests {
     #[test]
     fn list_is_declined_unless_every_offset_holds_data() {
         let mut unit = unit(40);
-        let list = |unit: &(OffsetIndex, Memory)| {
+        let list = |unit: &(OffsetIndex, EntryCache)| {
             FillList::of_held(&unit.0, &unit.1, (1, 40, 3), 100, client())
         };
         let sent = sent(&list(&unit).unwrap(), 0);

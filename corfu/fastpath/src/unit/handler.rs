@@ -581,9 +581,9 @@ impl Unit {
         if read.wait_ms > 0 && found.is_empty() && found.end == read.end {
             return self.park(&self.parked, ParkedRead { read, sender, until, answered: false });
         }
-        let mut asked = read;
-        let rest = found.rest(&read, &mut asked);
-        let replies = found.replies(&asked, sender, chain_position.trim_mark)?;
+        let mut searched = read;
+        let rest = found.rest(&read, &mut searched);
+        let replies = found.replies(&searched, sender, chain_position.trim_mark)?;
         if !replies.may_send(now, out) {
             return None;
         }
@@ -713,22 +713,22 @@ impl Unit {
         out: &mut Outbox,
     ) -> Option<()> {
         let (parked, start, end) = self.parked.with(|parked| parked.first_woken())?;
-        let (read, mut asked) = (parked.read, parked.read);
+        let (read, mut searched) = (parked.read, parked.read);
         if read.epoch != chain_position.epoch || parked.until <= now {
             return None;
         }
         if follows(&read) {
-            (asked.offset, asked.end) = (read.offset.max(start), read.end.min(end));
+            (searched.offset, searched.end) = (read.offset.max(start), read.end.min(end));
         }
         let mut found =
-            Found::find(&self.store, chain_position, &asked, self.settings.read_offsets_max)?;
+            Found::find(&self.store, chain_position, &searched, self.settings.read_offsets_max)?;
         self.spent_us += found.cost_us();
         if found.is_empty() {
             self.parked.with(ParkedReads::sleep);
             return Some(());
         }
-        let rest = found.rest(&read, &mut asked);
-        let replies = found.replies(&asked, parked.sender, chain_position.trim_mark)?;
+        let rest = found.rest(&read, &mut searched);
+        let replies = found.replies(&searched, parked.sender, chain_position.trim_mark)?;
         if !replies.may_send(now, out) {
             return None;
         }

@@ -12,7 +12,7 @@ use crate::link::outbox::Outbox;
 use crate::planted::planted;
 use crate::unit::chain_position::ChainPosition;
 use crate::unit::index::{DATA, JUNK, OffsetIndex, STATE_MASK, TENTATIVE};
-use crate::unit::recent::{Memory, StoredEntry};
+use crate::unit::recent::{EntryCache, StoredEntry};
 use crate::unit::recent_streams::Filter;
 use crate::unit::store::{self, Store};
 
@@ -160,7 +160,7 @@ impl Found {
     fn list(
         &mut self,
         index: &OffsetIndex,
-        memory: &Memory,
+        memory: &EntryCache,
         chain_position: &ChainPosition,
         offsets: impl Iterator<Item = u64>,
         bytes_max: usize,
@@ -189,17 +189,17 @@ impl Found {
     }
 
     /// Returns the remainder of `read` that stays parked after this reply, or None if the reply
-    /// completes it. `asked` is the range that was searched; its end is adjusted for `replies`.
-    pub fn rest(&mut self, read: &Read, asked: &mut Read) -> Option<Read> {
+    /// completes it. `searched` is the range that was searched; its end is adjusted for `replies`.
+    pub fn rest(&mut self, read: &Read, searched: &mut Read) -> Option<Read> {
         let size: usize = self.listed.iter().map(Listed::size).sum();
         let left = ENTRY_BYTES_MAX.min(read.bytes_max as usize).saturating_sub(size);
         let up_to = self.listed.last().map_or(read.end, |listed| listed.offset + 1);
-        let continues = follows(read) && self.end == asked.end && up_to < read.end;
+        let continues = follows(read) && self.end == searched.end && up_to < read.end;
         if continues && left > PART_BYTES_MAX {
-            (self.end, asked.end) = (up_to, up_to);
+            (self.end, searched.end) = (up_to, up_to);
             return Some(Read { bytes_max: left as u32, ..*read });
         }
-        asked.end = read.end;
+        searched.end = read.end;
         None
     }
 

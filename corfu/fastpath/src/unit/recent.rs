@@ -35,7 +35,7 @@ pub struct StoredEntry {
 /// An uncommitted entry is never evicted, regardless of the limit, because it cannot be read from
 /// anywhere else.
 #[derive(Debug)]
-pub struct Memory {
+pub struct EntryCache {
     /// The total size of the entries that wait for their commit.
     pub uncommitted_bytes: u64,
     names: OffsetMap<EntryName>,
@@ -50,7 +50,7 @@ pub struct Memory {
     done: i64,
 }
 
-impl Memory {
+impl EntryCache {
     /// Creates a cache with the names that recovery found.
     pub fn new(
         names: impl IntoIterator<Item = (u64, EntryName)>,
@@ -172,7 +172,7 @@ mod tests {
 
     #[test]
     fn entry_is_evicted_only_after_its_commit() {
-        let mut memory = Memory::new([], 1000, 10);
+        let mut memory = EntryCache::new([], 1000, 10);
         for offset in 0..3 {
             memory.put(offset, stored(offset as u8, 600), offset as i64, false);
         }
@@ -186,7 +186,7 @@ mod tests {
 
     #[test]
     fn name_below_closed_until_goes_with_its_entry() {
-        let mut memory = Memory::new([(0, stored(9, 5).name)], 500, 10);
+        let mut memory = EntryCache::new([(0, stored(9, 5).name)], 500, 10);
         memory.put(1, stored(1, 5), 0, true);
         memory.closed(0, 1);
         assert_eq!((memory.name(0), memory.name(1)), (None, Some(stored(1, 5).name)));
@@ -197,7 +197,7 @@ mod tests {
 
     #[test]
     fn names_that_were_read_are_kept_up_to_a_bound() {
-        let mut memory = Memory::new([], 0, 2);
+        let mut memory = EntryCache::new([], 0, 2);
         for offset in 0..3 {
             memory.remember(offset, stored(offset as u8, 1).name);
         }

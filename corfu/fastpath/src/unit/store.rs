@@ -7,10 +7,10 @@ use std::collections::BTreeSet;
 
 use crate::shared::Shared;
 use crate::unit::index::{DATA, OffsetIndex, Place, STATE_MASK, TENTATIVE, pack_cell};
-use crate::unit::recent::{EntryName, Memory, StoredEntry};
+use crate::unit::recent::{EntryCache, EntryName, StoredEntry};
 use crate::unit::recent_streams::RecentStreams;
 use crate::unit::tail::{self, JournalTail, Record, record_bytes};
-use crate::unit::tentative::{ConfirmTo, TentativeEntry, Tentatives};
+use crate::unit::tentative::{ConfirmTo, TentativeEntries, TentativeEntry};
 
 const KIND_DATA: u8 = 1;
 const KIND_CONFIRMED: u8 = 10;
@@ -38,9 +38,9 @@ pub struct Store {
     /// The location of each offset's record.
     pub index: Shared<OffsetIndex>,
     /// The cache of recent entries.
-    pub memory: Shared<Memory>,
+    pub memory: Shared<EntryCache>,
     /// Entries that are not known to be durable upstream.
-    pub tentative: Shared<Tentatives>,
+    pub tentative: Shared<TentativeEntries>,
     /// The index of recent entries by stream.
     pub streams: Shared<RecentStreams>,
     /// The lowest and highest offset that have newly become readable.
@@ -54,8 +54,8 @@ impl Store {
     pub fn new(
         tail: Shared<JournalTail>,
         index: Shared<OffsetIndex>,
-        memory: Shared<Memory>,
-        tentative: Shared<Tentatives>,
+        memory: Shared<EntryCache>,
+        tentative: Shared<TentativeEntries>,
         streams: Shared<RecentStreams>,
     ) -> Self {
         Self { tail, index, memory, tentative, streams, fresh: None, blocks: BTreeSet::new() }

@@ -37,7 +37,7 @@ pub struct TentativeEntry {
 
 /// The tentative entries, and the confirmed offsets that the journal still marks as tentative.
 #[derive(Debug)]
-pub struct Tentatives {
+pub struct TentativeEntries {
     /// The commit that holds the latest confirmation records.
     pub flushed_commit: i64,
     entries: BTreeMap<u64, TentativeEntry>,
@@ -45,7 +45,7 @@ pub struct Tentatives {
     confirmed: BTreeSet<u64>,
 }
 
-impl Tentatives {
+impl TentativeEntries {
     /// Creates the table with the entries that recovery found.
     pub fn new(recovered: impl IntoIterator<Item = (u64, TentativeEntry)>) -> Self {
         let mut table = Self {
@@ -152,7 +152,7 @@ mod tests {
 
     #[test]
     fn file_holds_one_until_the_last_is_dropped() {
-        let mut table = Tentatives::new([(1, entry(7)), (2, entry(7))]);
+        let mut table = TentativeEntries::new([(1, entry(7)), (2, entry(7))]);
         table.drop(1);
         assert!(table.has_entries_in(7) && table.drop(1).is_none());
         table.confirm(2);
@@ -162,7 +162,7 @@ mod tests {
     #[test]
     fn confirmed_offsets_are_joined_into_runs_with_a_step() {
         let offsets = [0, 1, 2, 10, 13, 16, 40];
-        let mut table = Tentatives::new(offsets.map(|offset| (offset, entry(1))));
+        let mut table = TentativeEntries::new(offsets.map(|offset| (offset, entry(1))));
         for offset in offsets {
             table.confirm(offset);
         }
