@@ -33,7 +33,7 @@ const SERVER: u8 = 4;
 // The refusal frame kind and the subjects of probes, as in `corfu/link/control.py`.
 const REFUSAL: u8 = 242;
 const HANDSHAKE: u8 = 0;
-const QUESTION: u8 = 254;
+const DIAGNOSTIC_PROBE: u8 = 254;
 const COOKIE: u8 = 255;
 
 const CONTROL_BYTES: usize = 29;
@@ -620,7 +620,8 @@ impl DatagramCipher {
     fn handle_plaintext(&mut self, data: &mut [u8], sender: SocketAddr, now: f64) -> usize {
         let for_handshaker = data.len() >= HEADER_BYTES
             && (data[3] == REFUSAL
-                || (data[3] >= LINK_KINDS_MIN && data.get(HEADER_BYTES) == Some(&QUESTION)));
+                || (data[3] >= LINK_KINDS_MIN
+                    && data.get(HEADER_BYTES) == Some(&DIAGNOSTIC_PROBE)));
         if (self.required && !planted("plain-taken-after-require")) || for_handshaker {
             self.reports.drop("plain");
             let tries = &mut self.tries(now)[0];
