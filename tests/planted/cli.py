@@ -72,12 +72,13 @@ Examples:
   python -m tests.planted --save                            save the seeds for the tests
   python -m tests.planted --markdown                        list the saved findings
 
-It counts as found if a check fails, the same seed passes without the bug, and the broken code has
-run. "Found as" names a rule of the history checker or of Paxos (agreement, promise, ballot,
-grants); "own assertion" and "own check": production code ended itself; "alarm" and "own alarm,
-stopped": it reported what only a broken rule explains; or a comparison at the end.
+A bug counts as found if a check fails, the same seed passes without the bug, and the faulty code
+has run. "Found as" names the check: a rule of the history checker, a Paxos invariant (agreement,
+promise, ballot, grants), or a comparison of the final states. "own assertion" and "own check" mean
+that the production code aborted. "alarm" and "own alarm, stopped" mean that it reported a state
+that only a protocol violation explains.
 
-Seconds are processor time. Exit status 1: a bug was not found, or a plant is wrong."""
+Seconds are CPU time. The exit status is 1 if a bug was not found, or is invalid or stale."""
 )
 @click.argument("names", nargs=-1, metavar="[NAME]...", type=click.Choice(sorted(ALL_CHANGES)))
 @click.option("--seeds", type=click.IntRange(1), default=SEEDS, show_default=True)

@@ -154,7 +154,7 @@ BUGS = (
     ),
     Bug(
         name="greeting-and-question-at-once",
-        broken="An open server answers a replayed hello with a cookie, a hello and a probe at once.",
+        broken="An open server answers a replayed hello with a cookie, a hello and a probe.",
         edits=(edit(Handshaker, "_send_hello", ("= self._allows_plaintext", "= planted(False)")),),
         options=key_options(
             "from_nowhere",
