@@ -32,7 +32,7 @@ from tests.crash.trace import (
 _SCANS_MAX = 64
 
 DAMAGES = ("crash", "crash again", "flip", "sector", "cut")
-"""What is done to a disk. `crash again`: in or after the recovery from a crash, or from a kill."""
+"""Kinds of damage. `crash again` crashes during or after the recovery from a crash or kill."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -87,7 +87,7 @@ class Tally:
     detected: int = 0
     harmless: int = 0
     beyond: int = 0
-    """Whole sectors lost of what was written last: no file on the same disk can tell."""
+    """Number of undetectable losses: whole sectors of the last write."""
     traces: int = 0
     steps: int = 0
     promises: int = 0
@@ -282,7 +282,7 @@ class _Run:
             self._compare_after(start, found)
 
     def _compare_after(self, start: Platter, found: View) -> None:
-        """What a recovery has shown stays, whatever is lost of what it wrote last."""
+        """Check that a second recovery gives the same result, whichever writes are lost."""
         for image in start.images(self._rng, self._effort.again):
             self._number += 1
             if self._only not in (None, self._number):

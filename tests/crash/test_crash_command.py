@@ -1,4 +1,4 @@
-"""`python -m tests.crash` as a command: its figures, its exit status, one state again."""
+"""The `python -m tests.crash` command: its statistics, exit status and replay of one state."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Every part of the campaign, in portions that spread over processes; each asserts its floor."""
+"""The crash campaign, split into portions that run in parallel and each assert a minimum count."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The campaign, checked: each bug that is planted here must be found."""
+"""Checks that the crash campaign finds each bug planted here."""
 
 from __future__ import annotations
 
@@ -172,7 +172,7 @@ def index_trusted_without_its_digest(patch: Patch) -> None:
     def decoded(*args: Any) -> FileIndex | None:
         index = decode(*args)
         if index is not None:
-            # A run of 2**60 offsets would take for ever.
+            # A range of 2**60 offsets would take forever.
             index.runs = [run for run in index.runs if run.end - run.start < 100 and run.step]
         return index
 

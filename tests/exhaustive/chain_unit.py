@@ -215,7 +215,7 @@ class UnitNode:
         return ""
 
     def _unstored(self, left: Sequence[Send]) -> str:
-        """Say what leaves as Stored and is not durable. Later it may give way."""
+        """Report a Stored that is sent for a non-durable entry. It may be replaced later."""
         for message in [send.message for send in left if isinstance(send.message, Stored)]:
             kept = self._durable.kept(message.offset)
             if kept != Value(State.DATA, message.entry_id):

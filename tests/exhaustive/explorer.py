@@ -330,7 +330,7 @@ class Explorer:
     # Invariants.
 
     def _check(self, state: State, report: Report) -> str:
-        """Return what is wrong in a state. Each rule looks at few things, and is remembered."""
+        """Return a state's violation. Each check depends on few parts, and is cached."""
         facts = tuple(self._fact(place, state[place]) for place in range(len(self.machines)))
         key = (*facts, state[self._ghost_at])
         wrong = self._right.get(key)

@@ -1,4 +1,4 @@
-"""The canonical form: what must not get into it, and what must."""
+"""What the canonical form must distinguish, and what it must ignore."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`python -m tests.exhaustive`: what it prints, and how it ends."""
+"""Output and exit status of `python -m tests.exhaustive`."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
-"""The explorer itself: it sees what a plain search sees, and a merged state behaves as its members.
+"""Tests of the explorer: it finds the same states as a naive search, and merges them safely.
 
-The plain search keeps nothing of what a core did before: each state is replayed from the start.
+The naive search caches no transitions, and replays each state from the start.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Every model, up to a bound that there is time for; the complete spaces are `long`."""
+"""Explores every model up to a state limit. Complete explorations are marked `long`."""
 
 from __future__ import annotations
 

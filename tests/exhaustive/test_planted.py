@@ -1,4 +1,4 @@
-"""Each planted bug is found, and the moves that were printed show it again."""
+"""Each planted bug is found, and the printed moves reproduce it."""
 
 from __future__ import annotations
 

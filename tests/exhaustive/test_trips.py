@@ -1,4 +1,4 @@
-"""Appends in fewer trips: their rules hold, and without any of them one breaks."""
+"""Fan-out writes and relayed appends: the invariants hold, and every rule is necessary."""
 
 from __future__ import annotations
 

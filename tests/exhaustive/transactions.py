@@ -168,7 +168,7 @@ class Written(NamedTuple):
 
 
 class Gateway:
-    """A desk, and what it needs of `Books`. It learns only from a verdict that it has lost."""
+    """A transaction handler and stub `Broker`. Only a command's result shows it was deposed."""
 
     def __init__(self, state):
         self.state, self.on_slots, self.on_applied = state, [], []

@@ -1,1 +1,1 @@
-"""Mutated datagrams through the real receive path, and the targets of a coverage-guided fuzzer."""
+"""Fuzzers: mutated datagrams for the real receive paths, and coverage-guided decoder targets."""

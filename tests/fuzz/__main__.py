@@ -1,4 +1,4 @@
-"""`python -m tests.fuzz`: mutated datagrams into every receive path, and what became of them."""
+"""`python -m tests.fuzz`: feed mutated datagrams to every receive path, and print statistics."""
 
 from __future__ import annotations
 
@@ -15,19 +15,19 @@ import click
 from .run import SHARES, TARGETS, CrashError, Outcome, replay, run, warm_up
 
 PART = 50_000
-"""Datagrams of one seed; a run of millions is many seeds."""
+"""Datagrams per seed. A longer run uses more seeds."""
 
 _MIB = 1 << 20
 
 
 def rss_bytes() -> int:
-    """Return the most memory that this process has had resident."""
+    """Return the peak resident memory of this process."""
     return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * 1024
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Part:
-    """One target and seed: what came of it, or the crash; and how much memory it added."""
+    """Result of one target and seed: the outcome or the crash, and the memory growth."""
 
     target: str
     outcome: Outcome | None
@@ -36,7 +36,7 @@ class Part:
 
 
 def run_part(target: str, seed: int, datagrams: int) -> Part:
-    """Run one part in this process; the first one here has all memory to itself that it needs."""
+    """Run one part in this process. The first part's memory growth includes its warm-up."""
     try:
         warm_up(target, seed)
         before = rss_bytes()
@@ -47,7 +47,7 @@ def run_part(target: str, seed: int, datagrams: int) -> Part:
 
 
 def parts(target: str, datagrams: int, seed: int) -> Iterator[tuple[str, int, int]]:
-    """Yield (target, seed, datagrams): for `all` in the shares of `make test`."""
+    """Yield (target, seed, datagrams). For `all`, use the same proportions as `make test`."""
     shares = SHARES if target == "all" else {target: 1.0}
     for name, share in shares.items():
         left, number = round(datagrams * share), 0

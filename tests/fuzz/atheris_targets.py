@@ -1,7 +1,7 @@
 """Coverage-guided fuzzing of one decoder: `python -m tests.fuzz.atheris_targets NAME -- OPTIONS`.
 
-Needs the extra `fuzz` (atheris). What stands behind `--` goes to libFuzzer, as it is: a folder for
-the corpus, `-max_total_time=60`, `-runs=100000`, a file to repeat a crash.
+Needs the extra `fuzz` (atheris). Arguments after `--` are passed to libFuzzer unchanged: a corpus
+folder, `-max_total_time=60`, `-runs=100000`, or a file that reproduces a crash.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ Examples:
 @click.argument("options", nargs=-1)
 @click.option("--list", "listed", is_flag=True, help="Print the names of all decoders.")
 def main(name: str | None, options: tuple[str, ...], listed: bool) -> None:
-    """Fuzz the decoder NAME for as long as libFuzzer is told to (default: for ever)."""
+    """Fuzz the decoder NAME until a libFuzzer limit is reached (default: forever)."""
     try:
         import atheris
     except ImportError:

@@ -1,4 +1,4 @@
-"""Bounds of work and of tables that no row of datagrams may break."""
+"""Limits on CPU time and table sizes that no sequence of datagrams may exceed."""
 
 from __future__ import annotations
 
@@ -14,32 +14,32 @@ from corfu.link.reassembly import COMPLETED_MAX, PARTIAL_BYTES_MIN
 from corfu.link.sender import PEERS_MAX
 
 LINK = LinkSettings(reassembly_bytes_max=1 << 20)
-"""A small bound of bodies under way, so that a run meets it all the time."""
+"""A small reassembly limit, so that a run reaches it constantly."""
 
 STUCK_CPU_S = 20.0
-"""CPU time after which one batch of datagrams counts as never ending."""
+"""CPU time after which one batch of datagrams counts as stuck."""
 
 
 class BrokenRuleError(AssertionError):
-    """A target did what no valid message of that content allows."""
+    """A target did something that no valid message with that content permits."""
 
 
 class StuckError(Exception):
-    """A datagram kept the receive path busy without an end."""
+    """A datagram kept the receive path busy indefinitely."""
 
 
 def check_link(link: Link) -> None:
-    """Hold a link to its bounds.
+    """Check that a link's tables are within their limits.
 
     Raises:
-        BrokenRuleError: A table grew beyond its bound.
+        BrokenRuleError: A table exceeded its limit.
     """
     reassembly, sending = link._reassembly, link._sender
     partials = reassembly._partials
     held = sum(len(partial.buffer) + PARTIAL_BYTES_MIN for partial in partials.values())
     rules = (
         ("bytes of bodies under way as counted", link.reassembly_bytes == held),
-        # One body may stand alone above the bound; a second one evicts it.
+        # A single body may exceed the limit; a second one evicts it.
         ("bodies under way", held <= LINK.reassembly_bytes_max or len(partials) == 1),
         ("completed transfers", len(reassembly._completed) <= COMPLETED_MAX),
         ("peers", len(sending._peers) <= PEERS_MAX),

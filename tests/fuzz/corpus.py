@@ -1,4 +1,4 @@
-"""Valid datagrams of every message in every form that a link sends; mutants are made of these."""
+"""The fuzz corpus: valid datagrams of every message, in every form that a link sends."""
 
 from __future__ import annotations
 
@@ -43,15 +43,15 @@ from .values import Maker, Names
 
 DIGEST_AT = HEADER_BYTES - 8
 SMALL_DATAGRAM = 160
-"""Datagrams of fragments in the corpus: small, so that most messages make several."""
+"""Datagram size for fragmented samples: small, so that most messages need several."""
 
 _DIGEST = struct.Struct(">Q")
 
 
 class Sample(NamedTuple):
-    """One valid datagram of one frame, and where the whole integers of its body are.
+    """One valid single-frame datagram, and the positions of the integers in its body.
 
-    They are u64 if it is packed, else CBOR.
+    The integers are u64 in a packed body, and CBOR otherwise.
     """
 
     datagram: bytes
@@ -63,7 +63,7 @@ class Sample(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Corpus:
-    """Samples by what they are good for. `sets` are fragments that make one message together."""
+    """Samples grouped by use. Each of `sets` holds the fragments of one message."""
 
     singles: list[Sample]
     control: list[Sample]
@@ -79,7 +79,7 @@ class Corpus:
 
 
 def rehashed(datagram: bytearray) -> bytearray:
-    """Make the digest of a datagram of one frame fit what it says now."""
+    """Return a single-frame datagram with its digest recomputed."""
     view = memoryview(datagram)
     seed = xxh3_64_intdigest(view[:DIGEST_AT])
     _DIGEST.pack_into(datagram, DIGEST_AT, xxh3_64_intdigest(view[HEADER_BYTES:], seed))
@@ -89,7 +89,7 @@ def rehashed(datagram: bytearray) -> bytearray:
 def build(
     names: Names, seed: int, *, each: int = 24, often: Iterable[type[Message]] = ()
 ) -> Corpus:
-    """Build the corpus of all kinds: `each` messages of every kind, four times as many of some."""
+    """Build the corpus: `each` messages of every kind, and four times as many of some kinds."""
     favoured = frozenset(often)
     rng = random.Random(seed)
     maker = Maker(names, rng)
@@ -111,10 +111,10 @@ def build(
 
 
 def _longer(wire: Encoded) -> Encoded:
-    """Return the message, or one of its kind with a body of more than one fragment.
+    """Return the message, or another of its kind whose body needs several fragments.
 
-    A short body is stretched with zeros: of the messages with fixed bodies no longer one exists,
-    and how their fragments are put together does not depend on what is in them.
+    A short body is padded with zeros: fixed-size messages have no longer form, and reassembly does
+    not depend on the content.
     """
     wanted = 2 * (SMALL_DATAGRAM - HEADER_BYTES) + 9
     return wire._replace(parts=(wire.body.ljust(wanted, b"\0"),), size=max(wanted, wire.size))
@@ -165,7 +165,7 @@ def _control_sample(
 
 
 def packed_integers(kind: type[Message]) -> list[tuple[int, int]]:
-    """Return where a datagram with a packed body has its u64, up to a list, bytes or an address."""
+    """Return the u64 positions in a packed body, up to its first list, bytes or address."""
     codes, row = "", codec._Row(codec._Source())
     for name, field in codec.body_fields(kind).items():
         try:
@@ -208,5 +208,5 @@ def encode_integer(value: int) -> bytes:
 
 
 def every_datagram(corpus: Corpus) -> Sequence[Sample]:
-    """Return all samples: what was cut into fragments as its fragments."""
+    """Return all sample datagrams, including each fragment of the fragmented messages."""
     return [*corpus.singles, *corpus.control, *(s for each in corpus.sets for s in each)]

@@ -1,4 +1,4 @@
-"""What each decoder must do with any bytes: a value of those bytes, or its own error."""
+"""The decoders' contract: for any bytes, return a matching value or raise the documented error."""
 
 from __future__ import annotations
 
@@ -68,7 +68,7 @@ from .values import Maker
 from .world import LAYOUT, UNIT_NAMES
 
 Check = Callable[[bytes], None]
-"""Takes any bytes; raises if the decoder does what it must not."""
+"""Accepts any bytes, and raises if the decoder violates its contract."""
 
 _REQUEST = RequestId(Incarnation(b"client-incarnati"), 7)
 _SEED = 77
@@ -76,7 +76,7 @@ _SENDER = Address("10.1.0.1", 7000)
 
 
 def check_datagram(data: bytes) -> None:
-    """Give a fresh link one datagram: it raises for nothing, and what it takes is whole."""
+    """Feed one datagram to a new link: it must not raise, and must accept only valid messages."""
     link = Link(
         cluster=UNIT_NAMES.cluster,
         session=Incarnation(bytes(16)),
@@ -110,7 +110,7 @@ def _check_family(kinds: tuple[type[Message], ...]) -> Check:
 
 
 def check_layout(data: bytes) -> None:
-    """Layouts: canonical; and what is called sound answers for every offset."""
+    """Check layouts: the encoding is canonical, and a valid layout maps every offset."""
     try:
         layout = schema.unpack(Layout, data)
     except WireError:
@@ -140,7 +140,7 @@ def check_entry(data: bytes) -> None:
 
 
 def check_compressed_entry(data: bytes) -> None:
-    """Entries of any codec: what comes out is what a plain entry could hold, or is lacking."""
+    """Check entries of any codec: any result must also be valid as an uncompressed entry."""
     try:
         body = _CODEC.decode(data)
     except WireError:
@@ -152,7 +152,7 @@ def check_compressed_entry(data: bytes) -> None:
 
 
 def check_kafka_batch(data: bytes) -> None:
-    """What a producer sends, with the length and checksum that let it be looked into."""
+    """Check a producer's batch, with its length and checksum fixed up so that it is parsed."""
     try:
         checked = check_batch(signed(data))
     except BadBatchError:
@@ -171,7 +171,7 @@ def check_batch_labels(data: bytes) -> None:
 
 
 def check_labels(data: bytes) -> None:
-    """What the headers of an entry of three records say of them."""
+    """Check the labels of an entry with three records."""
     entry = encode_entry((b"a", b"", b"c"), 5, data[:HEADERS_BYTES_MAX])
     records = decode_entry(entry).records
     assert records == (b"a", b"", b"c")
@@ -185,13 +185,13 @@ def check_labels(data: bytes) -> None:
 
 
 def check_compressed_records(data: bytes) -> None:
-    """Compressed bytes behind a sound head, by each codec: few mutants get that far."""
+    """Check each codec's compressed bytes behind a valid head, which few mutants would reach."""
     for head in _HEADS:
         check_compressed_entry(head + data)
 
 
 def check_record(data: bytes) -> None:
-    """Journal records under digests that fit: nothing but digests protects what follows."""
+    """Check journal records with valid digests, the only protection of the code behind them."""
     if len(data) < RECORD_HEADER_BYTES:
         return
     record = bytearray(data)
@@ -210,7 +210,7 @@ def check_record(data: bytes) -> None:
 
 
 def check_journal_file(data: bytes) -> None:
-    """A journal file whose batches are whatever they are."""
+    """Check a journal file with arbitrary batches."""
     pieces = scan_file(bytes(SECTOR_BYTES) + data, _SEED, None)
     assert all(a.end <= b.start for a, b in pairwise(pieces))
 
@@ -224,7 +224,7 @@ def check_unit_state(data: bytes) -> None:
 
 
 def check_snapshot(data: bytes) -> None:
-    """A replica's snapshot, under a digest that fits."""
+    """Check a replica's snapshot with a valid digest."""
     snapshot = bytearray(data)
     if len(snapshot) >= 26:
         digest = xxh3_64_intdigest(data[10:18] + data[26:])
@@ -239,7 +239,7 @@ def check_snapshot(data: bytes) -> None:
 
 
 def check_index(data: bytes) -> None:
-    """A unit's index file, under a digest that fits."""
+    """Check a unit's index file with a valid digest."""
     index = data + xxh3_64_intdigest(data).to_bytes(8, "little")
     decode_index(index, 3, UnitId(7), Incarnation(b"incarnation-0001"))
 
@@ -291,7 +291,7 @@ DECODERS: dict[str, Check] = {
 
 
 def seeds_of(name: str) -> list[bytes]:
-    """Return sound inputs of a decoder to begin with."""
+    """Return valid seed inputs for a decoder."""
     maker = Maker(UNIT_NAMES, random.Random(3))
     families = {
         "data": DataMessage,

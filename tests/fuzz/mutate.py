@@ -1,7 +1,7 @@
-"""Mutants: valid datagrams with something changed, most of them under a digest that fits again.
+"""Generates mutants: valid datagrams with a change, and usually with a recomputed digest.
 
-One in ten keeps a digest that fails; all others are to get past it, into reassembly, decoders and
-cores. Everything follows from the seed.
+One in ten keeps an invalid digest. The others pass the digest check and reach reassembly, the
+decoders and the cores. The seed determines all mutants.
 """
 
 from __future__ import annotations
@@ -37,15 +37,15 @@ _LARGE_FIELDS = (44, 52, 60)
 
 
 class Mutator:
-    """An endless row of mutants. `kind` is the kind that the last one claimed to be at first."""
+    """An endless sequence of mutants. `kind` is the original message kind of the last one."""
 
     def __init__(self, corpus: Corpus, seed: int, *, foreign: float = 0.02) -> None:
-        """Start a row.
+        """Start a sequence.
 
         Args:
-            corpus: What is mutated.
-            seed: What all follows from.
-            foreign: Which share is sent in another cluster's name.
+            corpus: The samples to mutate.
+            seed: The random seed.
+            foreign: Fraction of mutants that carry another cluster's id.
         """
         self._corpus = corpus
         self._random = random.Random(seed).random
@@ -87,7 +87,7 @@ class Mutator:
     def _below(self, end: int) -> int:
         return int(self._random() * end)
 
-    # One way each.
+    # One method per kind of mutation.
 
     def _header_field(self, sample: Sample) -> bytes:
         changed = bytearray(sample.datagram)
@@ -100,7 +100,7 @@ class Mutator:
         elif draw < 0.6:
             _U64.pack_into(changed, _LARGE_FIELDS[self._below(3)], edge)
         elif draw < 0.9:
-            # Close by: the epochs and offsets that mean something.
+            # Nearby values are the epochs and offsets that the target knows.
             at = _LARGE_FIELDS[self._below(3)] + 7
             changed[at] = changed[at] + 1 + self._below(5) - 3 & 0xFF
         else:
@@ -128,7 +128,7 @@ class Mutator:
         return bytes(rehashed(changed))
 
     def _edge_integer(self, sample: Sample) -> bytes:
-        """Put an edge where the body has an integer: still one canonical encoding."""
+        """Replace an integer of the body with a boundary value, in canonical encoding."""
         if not sample.integers:
             return self._edge_bytes(sample)
         datagram = sample.datagram
@@ -166,9 +166,9 @@ class Mutator:
         return self._edge_integer(sample) + self._header_field(self._sample())
 
     def _fragment(self, sample: Sample) -> bytes:
-        """Take one fragment of a message, now and then with numbers that lie.
+        """Return one fragment of a message, occasionally with wrong fragment numbers.
 
-        Those of a set come in any order, again and again, mixed with other sets'.
+        Fragments arrive in any order, repeatedly, and interleaved with those of other messages.
         """
         sets = self._corpus.sets
         draw = self._random()
@@ -215,7 +215,7 @@ class Mutator:
 
 
 def _sized(changed: bytearray) -> bytes:
-    """Return a single fragment whose lengths and digest fit its body again."""
+    """Return a single fragment with its lengths and digest recomputed."""
     length = len(changed) - HEADER_BYTES
     _LENGTHS.pack_into(changed, _LENGTHS_AT, length, length)
     return bytes(rehashed(changed))

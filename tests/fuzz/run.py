@@ -1,4 +1,4 @@
-"""One run: mutants from a seed into a target, until the count is reached or something breaks."""
+"""Feeds one seed's mutants to a target, until the count is reached or a check fails."""
 
 from __future__ import annotations
 
@@ -18,11 +18,11 @@ from .target_seal import SealTarget
 from .target_unit import UnitTarget
 
 _BATCH = 200
-"""Few: a slow machine, too, is through with the dearest ones long before `unstuck` ends."""
+"""Small, so that even a slow machine finishes the costliest batch well within `STUCK_CPU_S`."""
 
 
 class Target(Protocol):
-    """A receive path, and the rules that it is held to."""
+    """A receive path, and the rules that it must keep."""
 
     name: str
     dispatched_min: float
@@ -30,11 +30,11 @@ class Target(Protocol):
     corpus: Corpus
 
     def take(self, datagram: bytes, kind: int) -> None:
-        """Hand a datagram in."""
+        """Feed one datagram to the receive path."""
         ...
 
     def finish(self) -> None:
-        """Count and look for the last time."""
+        """Collect the final counts, and run the final checks."""
         ...
 
     def close(self) -> None:
@@ -52,11 +52,11 @@ TARGETS: dict[str, Callable[[int], Target]] = {
 
 
 SHARES = {"link": 0.807, "seal": 0.1, "unit": 0.04, "replica": 0.05, "client": 0.003}
-"""How the datagrams of a run over all targets are divided: most are cheap."""
+"""Fraction of a full run's datagrams for each target. Most go to the cheapest."""
 
 
 class CrashError(Exception):
-    """Something broke: the datagram, and what repeats it."""
+    """A target failed. Holds the datagram, and how to reproduce the failure."""
 
     def __init__(self, target: str, seed: int, number: int, datagram: bytes, why: str) -> None:
         super().__init__(
@@ -85,17 +85,17 @@ def run(
     timed: bool = False,
     progress: Callable[[int], None] | None = None,
 ) -> Outcome:
-    """Hand `datagrams` mutants to a target.
+    """Feed `datagrams` mutants to a target.
 
     Args:
-        name: Of the target.
-        seed: What all follows from.
-        datagrams: How many.
-        timed: Find the slowest one, in CPU time.
-        progress: Told how many were done since it was last told.
+        name: The target's name.
+        seed: The random seed.
+        datagrams: Number of mutants.
+        timed: Measure the CPU time of the slowest one.
+        progress: Called with the number of mutants since the previous call.
 
     Raises:
-        CrashError: A core raised, or broke a rule.
+        CrashError: A core raised an exception or violated a rule.
     """
     began = time.process_time()
     target = TARGETS[name](seed)
@@ -129,7 +129,7 @@ def run(
 
 
 def warm_up(name: str, seed: int) -> None:
-    """Take up the memory that a target needs at most, so that growth above it is a leak."""
+    """Bring a target to its peak memory use, so that any further growth is a leak."""
     run(name, seed, 5000)
 
 

@@ -1,4 +1,4 @@
-"""How far datagrams came, and the floors below which a fuzz run is too shallow to say anything."""
+"""Counts how far mutants get through the receive path, and the minimums for a meaningful run."""
 
 from __future__ import annotations
 
@@ -49,15 +49,15 @@ class Stages:
     dispatched: int = 0
     replies: int = 0
     kinds: dict[str, int] = field(default_factory=dict)
-    """How many messages of each kind came out whole."""
+    """Number of decoded messages of each kind."""
 
     @property
     def bodies(self) -> int:
-        """Whole bodies that were handed to a decoder of messages."""
+        """Number of complete bodies that reached a message decoder."""
         return self.fixed + self.schema + self.decoded
 
     def add(self, other: Stages) -> None:
-        """Count another part of the run in."""
+        """Add the counts of another part of the run."""
         for each in fields(Stages):
             if each.name != "kinds":
                 setattr(self, each.name, getattr(self, each.name) + getattr(other, each.name))
@@ -65,12 +65,12 @@ class Stages:
             self.kinds[kind] = self.kinds.get(kind, 0) + count
 
     def count(self, message: Message) -> None:
-        """Count a message that came out whole."""
+        """Count a decoded message."""
         name = type(message).__name__
         self.kinds[name] = self.kinds.get(name, 0) + 1
 
     def take_drops(self, link: Link) -> None:
-        """Count what a link has dropped, all but bodies: those are counted one by one."""
+        """Add a link's drop counts, except for bodies, which are counted individually."""
         drops = link.counters.drops
         self.digest += drops["digest"]
         self.frame += sum(drops[fault] for fault in _FRAME_FAULTS)
@@ -81,9 +81,9 @@ class Stages:
     def receive(
         self, link: Link, datagram: bytes, kind: int, sender: Address, now: float
     ) -> list[Delivery]:
-        """Hand a datagram to a link's receive path and count what became of its bodies.
+        """Feed a datagram to a link, and count the outcome of its bodies.
 
-        A refused body counts for the form of the datagram's kind as it was before the change.
+        A refused body is attributed to the encoding of the datagram's kind before mutation.
         """
         drops = link.counters.drops
         before = drops["body"]
@@ -97,14 +97,14 @@ class Stages:
         return deliveries
 
     def refused(self, kind: int, bodies: int) -> None:
-        """Count refused bodies by the form that messages of this kind have."""
+        """Count refused bodies under the encoding of this message kind."""
         if kind < LINK_KINDS_MIN and shape_of(KINDS[kind]).packed:
             self.fixed += bodies
         else:
             self.schema += bodies
 
     def shortfalls(self, *, dispatched: float) -> list[str]:
-        """Return why this run is too shallow; `dispatched` is the least share that cores took."""
+        """Return why the run was too shallow. `dispatched` is the minimum share for the cores."""
         floors = (
             ("past the checksum", self.datagrams - self.digest - self.frame, 0.75),
             ("decoders of messages reached", self.bodies, 0.4),

@@ -1,4 +1,4 @@
-"""A real client on its real driver and link, at work; mutants answer what it asked."""
+"""Fuzz target: a busy client on its real driver and link, which receives mutants as replies."""
 
 from __future__ import annotations
 
@@ -32,10 +32,10 @@ OWN = Address("10.3.0.1", 5000)
 SESSION = Incarnation(b"fuzzed-session--")
 LINK = LinkSettings(reassembly_bytes_max=1 << 20)
 TASKS_MAX = 4000
-"""Most tasks of the client and its fake cluster: a read may look after 64 holes a window."""
+"""Task limit for the client and its fake cluster. A read may settle 64 holes per window."""
 
 _RENEWED_EVERY = 1000
-"""Soon: one that was told of a tail far off looks after every hole below it, which takes long."""
+"""Frequent, because a client that was given a huge tail slowly settles every hole below it."""
 _STEP_S = 0.0005
 _CALL_S = 0.4
 _SEQUENCE_AT = 44
@@ -44,7 +44,7 @@ _CLIENT = slice(28, 44)
 
 
 class _Datagrams:
-    """The client's socket: what it sends reaches an honest cluster, which answers a while later."""
+    """The client's socket, connected to a correct fake cluster that replies after a delay."""
 
     def __init__(self, loop: VirtualLoop, cluster: FakeCluster) -> None:
         self.address = OWN
@@ -76,7 +76,7 @@ class _Datagrams:
         await asyncio.sleep(0.002)
         if isinstance(message, ReadFiltered):
             message = replace(message, end=min(message.end, message.offset + 8))
-        # The fake knows only what an honest client asks; this one was lied to.
+        # The fake handles only valid requests, but mutants have misled this client.
         with contextlib.suppress(Exception):
             async with asyncio.timeout(_CALL_S):
                 reply = await self._cluster.answer(to, message)
@@ -167,8 +167,8 @@ class ClientTarget:
                 await Seen().read(self.client, only(1), start, end)
 
     def take(self, datagram: bytes, kind: int) -> None:
-        """Hand a datagram to the client's driver, as an answer to something that it waits for."""
-        # One that was told of another cluster asks for nothing any more.
+        """Feed a datagram to the client's driver, as a reply to a pending request."""
+        # A client that has seen another cluster's id sends no more requests.
         if not self._left or self.client._fatal_error is not None:
             self.finish()
             self._renew()
@@ -197,12 +197,13 @@ class ClientTarget:
                 raise BrokenRuleError(f"{len(self._loop.pending())} tasks")
 
     def _pass(self, wait: Coroutine[object, object, None]) -> None:
-        # Not `run`: it would at once raise what a task raised that another is about to take.
+        # Not `run`, which would immediately raise a task's exception that another task is about to
+        # handle.
         assert self._loop is not None
         self._loop.run_until_complete(self._loop.create_task(wait))
 
     async def _until_it_asks(self) -> None:
-        """Let time pass, for a client that was lied to backs off, and takes no answers then."""
+        """Advance time, because a misled client backs off and accepts no replies meanwhile."""
         for _ in range(40):
             await asyncio.sleep(4 * _STEP_S)
             if self.driver._asks:

@@ -1,4 +1,4 @@
-"""Three replicas with a leader that grants: mutants go to the leader, or to a follower."""
+"""Fuzz target: three replicas with an active leader. Mutants go to the leader or a follower."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ _STEP_S = 0.00025
 
 
 class GroupTarget:
-    """A group in virtual time; what a mutant makes it do takes its course among the three."""
+    """Three replicas in virtual time, which exchange the messages that a mutant triggers."""
 
     name = "replica"
     dispatched_min = 0.15
@@ -43,7 +43,7 @@ class GroupTarget:
     def _renew(self) -> None:
         self._left = _RENEWED_EVERY
         self._lives += 1
-        # Every third seed has replicas with the compiled path.
+        # Every third seed uses the fast path.
         module = native() if self._seed % 3 == 1 else None
         self.pump = ReplicaCluster(self._seed * 1000 + self._lives, native=module)
         self.pump.start()
@@ -59,7 +59,7 @@ class GroupTarget:
         self._granted, self._promised, self._votes = {}, {}, {}
 
     def take(self, datagram: bytes, kind: int) -> None:
-        """Hand a datagram to one replica, and let the group run on a little."""
+        """Feed a datagram to one replica, and run the replicas briefly."""
         if not self._left:
             self.finish()
             self._renew()
@@ -94,7 +94,7 @@ class GroupTarget:
         """Free what the target holds: nothing."""
 
     def finish(self) -> None:
-        """Count what the link dropped, and look at the replicas once more."""
+        """Count the link's drops, and check the replicas once more."""
         self._sweep()
         check_link(self.link)
         self.stages.take_drops(self.link)

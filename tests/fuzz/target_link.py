@@ -1,4 +1,4 @@
-"""The link alone: frames, fragments, control frames and decoders. Most datagrams end here."""
+"""Fuzz target: the link's frames, fragments, control frames and decoders. Gets most datagrams."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ _STEP_S = 0.00002
 
 
 class LinkTarget:
-    """A link with transfers of its own under way, so that acks and probes mean something."""
+    """A link with outgoing transfers in flight, so that acks and probes have an effect."""
 
     name = "link"
     dispatched_min = 0.0
@@ -38,7 +38,7 @@ class LinkTarget:
     def _renew(self) -> Link:
         self._left = _RENEWED_EVERY
         session = Incarnation(b"fuzzed-session--")
-        # The same numbers each time: what the corpus says of the transfers stays true.
+        # Reuse the same numbers, so that the corpus still refers to these transfers.
         link = Link(
             cluster=UNIT_NAMES.cluster, session=session, settings=LINK, rng=random.Random(1)
         )
@@ -65,7 +65,7 @@ class LinkTarget:
         return found
 
     def take(self, datagram: bytes, kind: int) -> None:
-        """Hand a datagram to the link, as one from somebody."""
+        """Feed a datagram to the link, from one of many senders."""
         if not self._left:
             self.finish()
             self.link = self._renew()
@@ -89,6 +89,6 @@ class LinkTarget:
         """Free what the target holds: nothing."""
 
     def finish(self) -> None:
-        """Count what the link dropped, and hold it to its bounds."""
+        """Count the link's drops, and check its limits."""
         check_link(self.link)
         self.stages.take_drops(self.link)

@@ -1,4 +1,4 @@
-"""A server and a program with keys. Mutants are sealed after the change, so they pass the tag."""
+"""Fuzz target: a server and a client with keys. Mutants are encrypted, so they authenticate."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def _cipher(key, direction):
 
 
 def _in_the_name_of(key, datagram):
-    """Give the sound frames request ids that this key may use."""
+    """Give the valid frames request ids that this key may use."""
     frames = decode_untrusted(datagram).frames
     rest = datagram[sum(HEADER_BYTES + len(frame.payload) for frame in frames) :]
     client = key.name.ljust(16)
@@ -46,7 +46,7 @@ def _in_the_name_of(key, datagram):
 
 
 class SealTarget:
-    """Each side has a guard and a link; the twins of the seal take turns."""
+    """Two encrypted links, which alternate between the Rust and the Python cipher."""
 
     name = "seal"
     dispatched_min = 0.0
@@ -94,7 +94,7 @@ class SealTarget:
                 raise BrokenRuleError(f"{data.hex()} left unsealed")
 
     def _worthless(self, guard, key, peer, plain, sealed):
-        """Yield what must not be handed on, and must not harm what follows."""
+        """Yield datagrams that must be dropped without affecting later ones."""
         rng = self._rng
         yield "a plain datagram", plain
         changed = bytearray(sealed)
@@ -102,7 +102,7 @@ class SealTarget:
         yield "a changed datagram", bytes(changed)
         yield "part of a datagram", sealed[: rng.randrange(len(sealed))]
         if rng.random() < 0.2:
-            # About what the guard waits for, or it would not look at the rest.
+            # Refer to the pending handshake, or the rest of the datagram would be ignored.
             greeting = guard._handshakes.get(peer)
             about = rng.choice((plain, guard.cipher.route(peer)[0], greeting and greeting.nonce))
             number = rng.choice((rng.choice(EDGES) % 2**32, rng.randrange(1500), rng.randrange(8)))

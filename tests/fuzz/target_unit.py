@@ -1,4 +1,4 @@
-"""A storage unit with data: head of one segment and tail unit of another."""
+"""Fuzz target: a storage unit with data, which is head of one segment and tail unit of another."""
 
 from __future__ import annotations
 
@@ -68,7 +68,7 @@ class _Compiled(Bench):
 
 
 class _Look(NamedTuple):
-    """What a unit's small state says, before and after a message."""
+    """Snapshot of a unit's state, compared before and after a message."""
 
     sealed: Epoch
     epoch: Epoch
@@ -90,7 +90,7 @@ class UnitTarget:
         self.corpus = build(
             UNIT_NAMES, seed, often=members_of(DataMessage) + members_of(UnitMessage)
         )
-        # Every third seed has a unit with the compiled path.
+        # Every third seed uses the fast path.
         self._bench = _Compiled if seed % 3 == 1 and _Compiled.native is not None else Bench
         # With every other seed the unit persists in parallel.
         self._settings = replace(SETTINGS, parallel_persist=seed % 2 == 0)
@@ -163,13 +163,13 @@ class UnitTarget:
         """Free what the target holds: nothing."""
 
     def finish(self) -> None:
-        """Count what the link dropped, and look at all that the unit holds."""
+        """Count the link's drops, and check the unit's contents."""
         self._sweep()
         check_link(self.link)
         self.stages.take_drops(self.link)
 
     def _refuse(self, fast_path: FastPathBench, datagram: bytes, sender: Address) -> None:
-        """Hand the compiled path what is no message to the link: it has to leave it, too."""
+        """Check that the fast path also rejects a datagram that the link has rejected."""
         frames, _ = codec.decode_untrusted(datagram)
         if not datagram or any(frame.fragments > 1 for frame in frames):
             # Nothing leaves nothing; and a set that the link has given up may be whole there.
@@ -194,7 +194,7 @@ class UnitTarget:
         )
 
     def _judge(self, before: _Look, message: Message, sends: list[Send]) -> None:
-        """Hold the unit to what a valid message of this content may do."""
+        """Check that the unit did only what a valid message with this content permits."""
         after = self._look()
         if after != before:
             self._judge_change(before, after, message)
@@ -258,7 +258,7 @@ class UnitTarget:
                 raise BrokenRuleError(f"answered {reply}, holds nothing")
 
     def _sweep(self) -> None:
-        """Look at every offset near those that messages name: a value never becomes another."""
+        """Check that no value has changed near the offsets that the messages name."""
         store = self.bench.unit.store
         for offset in range(FIRST + 60):
             state = store.state(Offset(offset))

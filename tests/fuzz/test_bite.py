@@ -1,4 +1,4 @@
-"""Each target finds a bug planted in what it feeds; and the corpus has all there is."""
+"""Each fuzz target finds a planted bug, and the corpus covers every message."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Each decoder on mutants of what is sound; and, for long, under a coverage-guided fuzzer."""
+"""Runs each decoder on mutants of valid input and, in `long` tests, under atheris."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Mutated datagrams, spread over the processes of pytest; nothing may crash."""
+"""Feeds mutated datagrams to every target, in parallel parts. Nothing may crash."""
 
 from __future__ import annotations
 

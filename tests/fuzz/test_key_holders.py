@@ -1,4 +1,4 @@
-"""Programs with a real key send wild messages to a whole simulated cluster."""
+"""Clients with a valid key send arbitrary messages to a simulated cluster."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
-"""Values of any message, built from the types of its fields: a new message needs no line here.
+"""Generates any message from the types of its fields, so new messages need no code here.
 
-Numbers come from a small world (the epochs, offsets, units and replicas that a target really has),
-so that many messages mean something to it, and now and then from the edges of their range.
+Most numbers are the epochs, offsets, units and replicas that the target really has, so that many
+messages have an effect. Some are boundary values.
 """
 
 from __future__ import annotations
@@ -43,14 +43,14 @@ EDGES = (
     *(0, 1, 2, 23, 24, 127, 128, 255, 256, 1023, 1024, 1025, 2047, 2048, 65535, 65536),
     *(2**20, 2**31 - 1, 2**31, 2**32 - 1, 2**32, 2**53, 2**62, 2**63 - 1, 2**63, 2**64 - 1),
 )
-"""Integers at which codes go wrong."""
+"""Boundary values at which encodings tend to fail."""
 
 _NARROW = {
     "bytes_max": (0, 1, 100, 4096, 1 << 20, 2**32 - 1),
     "wait_ms": (0, 0, 1, 50, 2**32 - 1),
     "flags": (0, 0, 0, 0, 1, 2**32 - 1),
 }
-"""Fields that travel in 32 bits."""
+"""Fields that are encoded in 32 bits."""
 
 _EDGE_SHARE = 0.06
 _SETTLED = (State.DATA, State.JUNK, State.TRIMMED, State.LOST)
@@ -60,7 +60,7 @@ _hints = functools.cache(get_type_hints)
 
 @dataclass(frozen=True, slots=True)
 class Names:
-    """The world that values are drawn from."""
+    """The ids and numbers from which values are drawn."""
 
     cluster: ClusterId
     epochs: tuple[int, ...]
@@ -80,13 +80,13 @@ class Names:
 
     @property
     def addresses(self) -> tuple[Address, ...]:
-        """Return where anybody of this world is reached."""
+        """Return the addresses of all processes."""
         units = tuple(unit.address for unit in self.units)
         return (*units, *(replica.address for replica in self.replicas))
 
 
 class Maker:
-    """Makes messages; the same random numbers, the same messages."""
+    """Deterministic generator of random messages."""
 
     def __init__(self, names: Names, rng: random.Random) -> None:
         self._names = names
@@ -122,7 +122,7 @@ class Maker:
         }
 
     def message(self, kind: type[Message]) -> Any:
-        """Make a message of a kind, in bounds that its words state and its types cannot."""
+        """Generate a message, within the documented limits that its types cannot express."""
         self._unit = self._pick(self._names.units)
         self._replica = self._pick(self._names.replicas)
         if kind is Inspect:
@@ -147,7 +147,7 @@ class Maker:
         if extra is not None:
             return self._pick(extra)
         if kind is Incarnation and name == "incarnation":
-            # Whose incarnation it is, the field beside it says: a unit's or a replica's.
+            # The neighbouring field indicates whether this is a unit's or a replica's incarnation.
             return self._pick((self._unit.incarnation, self._replica.incarnation))
         special = self._special.get(kind)
         if special is not None:
@@ -185,7 +185,7 @@ class Maker:
             return tuple(self._value(each, name) for each in arguments)
         if origin in (typing.Union, types.UnionType):
             value = self._value(self._pick(arguments), name)
-            # Packed as the next number, since 0 is None: so the last one is no value.
+            # Encoded as value + 1, since 0 means None, so the largest number is not valid.
             return value if value != INTEGER_MAX else INTEGER_MAX - 1
         raise AssertionError(f"no value for {kind}")
 

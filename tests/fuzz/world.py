@@ -1,4 +1,4 @@
-"""The clusters that the targets belong to, as values for messages are drawn from them."""
+"""The clusters of the fuzz targets, from which message values are drawn."""
 
 from __future__ import annotations
 

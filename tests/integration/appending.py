@@ -1,4 +1,4 @@
-"""A client that appends all the time, and what a log holds, for tests with real processes."""
+"""Helpers for tests with real processes: a continuous appender, and reading a whole log."""
 
 from __future__ import annotations
 
@@ -9,10 +9,10 @@ from corfu.tools.cli.local_cluster import LocalCluster
 from tests.integration.running import DEADLINE_S
 
 GAP_S = 0.01
-"""Between one append and the next: what is tested is not speed, and other tests run, too."""
+"""Pause between appends. These tests do not measure speed, and share the machine."""
 
 GOES_ON_S = 20.0
-"""Appends go on within 2 s of a failure on an idle machine; this one may be busy."""
+"""Deadline for appends to resume. An idle machine needs 2 s, but this one may be busy."""
 
 
 class Appending:

@@ -1,4 +1,4 @@
-"""A headless Chromium that a test looks through: DevTools' protocol over two pipes."""
+"""Headless Chromium for tests, driven with the DevTools protocol over two pipes."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ _FLAGS = (
 
 
 class Page:
-    """One page, of a size that can be changed."""
+    """One resizable browser page."""
 
     def __init__(self, read: asyncio.StreamReader, write: asyncio.StreamWriter) -> None:
         self._read = read
@@ -35,7 +35,7 @@ class Page:
         self._session = ""
 
     async def open(self, url: str, width: int = 1200, height: int = 900) -> None:
-        """Go there, and wait until all of it has come."""
+        """Navigate to a URL, and wait until the page has loaded."""
         target = (await self.ask("Target.createTarget", url="about:blank"))["targetId"]
         attached = await self.ask("Target.attachToTarget", targetId=target, flatten=True)
         self._session = attached["sessionId"]
@@ -44,18 +44,18 @@ class Page:
         await self.until("document.readyState == 'complete' && location.href != 'about:blank'")
 
     async def resize(self, width: int, height: int) -> None:
-        """Make the window so many pixels wide and high."""
+        """Set the window size in pixels."""
         size = {"width": width, "height": height, "deviceScaleFactor": 1, "mobile": width < 600}
         await self.ask("Emulation.setDeviceMetricsOverride", **size)
 
     async def evaluate(self, script: str) -> Any:
-        """Return what a line of JavaScript gives."""
+        """Return the value of a JavaScript expression."""
         told = await self.ask("Runtime.evaluate", expression=script, returnByValue=True)
         assert "exceptionDetails" not in told, told
         return told["result"].get("value")
 
     async def until(self, script: str) -> None:
-        """Wait until a line of JavaScript is true."""
+        """Wait until a JavaScript expression is true."""
         async with asyncio.timeout(DEADLINE_S):
             while not await self.evaluate(script):  # noqa: ASYNC110 - the page sets no event here
                 await asyncio.sleep(0.1)
@@ -67,12 +67,12 @@ class Page:
             await self.ask("Input.dispatchKeyEvent", type=kind, key=key, **text)
 
     async def screenshot(self) -> bytes:
-        """Return what is seen, as PNG."""
+        """Return a PNG screenshot."""
         told = await self.ask("Page.captureScreenshot")
         return base64.b64decode(told["data"])
 
     async def ask(self, method: str, **parameters: object) -> Any:
-        """Have the browser do something; return its answer."""
+        """Send a DevTools command, and return its result."""
         self._asked += 1
         asked = {"id": self._asked, "method": method, "params": parameters}
         if self._session:
@@ -92,9 +92,9 @@ async def browser(profile: Path) -> AsyncIterator[Page]:
     assert CHROMIUM is not None
     loop = asyncio.get_running_loop()
     (its_read, our_write), (our_read, its_write) = os.pipe(), os.pipe()
-    # As root it starts in no other way.
+    # Chromium requires this when it runs as root.
     flags = [*_FLAGS, *(["--no-sandbox"] if os.geteuid() == 0 else [])]
-    # It takes its pipes as 3 and 4, whatever they are here.
+    # Chromium expects its pipes as file descriptors 3 and 4.
     begin = (
         f"import os, sys; from fcntl import F_DUPFD, fcntl; "
         f"read, write = fcntl({its_read}, F_DUPFD, 5), fcntl({its_write}, F_DUPFD, 5); "

@@ -30,14 +30,14 @@ FIRST = {
     "test_permanently_killed_unit_is_replaced_by_a_spare",
     "test_records_submitted_just_before_exit_are_appended",
 }
-"""One of each kind, for `make test`. All others are `more`."""
+"""The tests that `make test` runs, one of each kind. All others are marked `more`."""
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Leave out of the small size what is not among the first.
+    """Mark the tests that are not in `FIRST`, so that the small size skips them.
 
-    The middle size has every sixth of the others in a file, and the first: each starts a cluster,
-    which takes more than what is tried on it.
+    The middle size adds every sixth of the other tests in each file. It is limited because each
+    test starts a cluster, which takes longer than the test itself.
     """
     seen: Counter[Path] = Counter()
     for item in items:

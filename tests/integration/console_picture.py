@@ -1,4 +1,4 @@
-"""Makes the picture of the console in the README anew: a cluster at work that has lost a unit.
+"""Regenerates the README's console screenshot: a busy cluster that has lost a unit.
 
 .venv/bin/python -m tests.integration.console_picture
 """
@@ -26,13 +26,13 @@ PICTURE = ROOT / "docs" / "console.png"
 WIDTH, HEIGHT = 1180, 878
 
 WORK_S = 45.0
-"""The graphs show two minutes; this much is enough to see that something happens."""
+"""Duration of the load. The graphs span two minutes, but this is enough to show activity."""
 
 _GOODS = ("tea", "bread", "rice", "salt", "olive oil", "lentils")
 
 
 async def work(log: corfu.Log, numbers: Iterator[int]) -> None:
-    """Append orders, now more and now fewer."""
+    """Append orders at a varying rate."""
     rng = random.Random(1)
     began = time.monotonic()
     for number in numbers:
@@ -42,7 +42,7 @@ async def work(log: corfu.Log, numbers: Iterator[int]) -> None:
 
 
 async def make_picture(folder: Path) -> bytes:
-    """Return the page as PNG, after some time in which things happened."""
+    """Run the scenario, and return a PNG screenshot of the console."""
     async with (
         local_cluster(folder / "log", spares=1, sync=SyncMode.OS) as cluster,
         corfu.connect(cluster.cluster) as log,

@@ -1,7 +1,7 @@
-"""Machines of a test's own, on this one: each has its network, /etc, disk and processes.
+"""Emulated machines in Linux namespaces, each with its own network, /etc, disk and processes.
 
-They stand in one network with the test's commands, and end with it. None has systemd: a `systemctl`
-of the test starts what the service files say, once, and leaves each server's log in `/var/log`.
+They share a bridged network with the test's commands, and end with the test. Instead of systemd, a
+fake `systemctl` starts each service file's command once, and writes its log to `/var/log`.
 """
 
 from __future__ import annotations
@@ -64,7 +64,7 @@ ip link set lo up
 
 @dataclass(frozen=True, slots=True)
 class Machine:
-    """One machine; what is run there sees its own files and network."""
+    """One emulated machine, whose commands see its own files and network."""
 
     address: str
     pid: int
@@ -78,11 +78,11 @@ class Machine:
         return ("nsenter", *where, "--wd=/", "--", *argv)
 
     def enter_noted(self, name: str, *argv: str) -> tuple[str, ...]:
-        """Return the same for a process that `signal` is to find by a name."""
+        """Like `enter`, but record the process under a name for `signal`."""
         return self.enter("sh", "-c", f'echo $$ > /run/corfu-{name}.pid; exec "$@"', "sh", *argv)
 
     def run(self, *argv: str, stdin: bytes = b"") -> subprocess.CompletedProcess[bytes]:
-        """Run a command there to its end."""
+        """Run a command on the machine, and wait for it."""
         return subprocess.run(
             self.enter(*argv),
             input=stdin,
@@ -94,12 +94,12 @@ class Machine:
 
     @property
     def environment(self) -> dict[str, str]:
-        """What commands there find in their environment."""
+        """Environment variables of the machine's commands."""
         own = environment(self.cluster)
         return {**own, "CORFU": sys.prefix, "PATH": f"{self.disk / 'bin'}:{own['PATH']}"}
 
     def log(self, server: str) -> str:
-        """Return what a server has said."""
+        """Return a server's log."""
         return (self.disk / "log" / f"corfu-{server}.log").read_text()
 
     def signal(self, name: str, server: str) -> None:
@@ -110,16 +110,16 @@ class Machine:
 
 @contextlib.contextmanager
 def machines(count: int, folder: Path, port: int = 9700) -> Iterator[tuple[Machine, ...]]:
-    """Provide machines that reach each other; skips the test where they cannot be made.
+    """Provide connected machines, or skip the test if they cannot be created.
 
-    Their commands look for the replicas at `port` of all but the first, which is the operator's.
+    The first is the operator's machine. Commands expect replicas at `port` on all the others.
     """
     if sys.platform != "linux" or os.geteuid() != 0:
         pytest.skip("needs root on Linux, to make network namespaces")
     if missing := [name for name in ("ip", "nsenter", "unshare") if shutil.which(name) is None]:
         pytest.skip(f"needs {' and '.join(missing)}: install iproute2 and util-linux")
     with contextlib.ExitStack() as stack:
-        # The first one has the bridge, to which all others are plugged.
+        # The first machine has the bridge that connects all the others.
         cluster = ",".join(f"{NETWORK}{number + 1}:{port}" for number in range(1, count))
         made = [
             stack.enter_context(_machine(number, folder / f"machine-{number}", cluster))
@@ -142,7 +142,7 @@ def _machine(number: int, disk: Path, cluster: str) -> Iterator[Machine]:
     (disk / "bin" / "systemctl").write_text(SYSTEMCTL)
     (disk / "bin" / "systemctl").chmod(0o755)
     own = ("unshare", "--net", "--mount", "--pid", "--fork", "--kill-child", "--mount-proc")
-    # Its first process takes leave of those that end, as systemd does.
+    # Its first process reaps orphans, as systemd does.
     with subprocess.Popen([*own, "sh", "-c", "sleep infinity & wait"]) as holder:
         try:
             machine = Machine(f"{NETWORK}{number + 1}", _inside(holder), disk, cluster)
@@ -153,7 +153,7 @@ def _machine(number: int, disk: Path, cluster: str) -> Iterator[Machine]:
 
 
 def _inside(holder: subprocess.Popen[bytes]) -> int:
-    """Return the first process of the new machine, once it is all there."""
+    """Wait until the new machine is ready, and return its first process."""
     children = Path(f"/proc/{holder.pid}/task/{holder.pid}/children")
     while True:
         assert holder.poll() is None, "unshare refused it, see above"
@@ -183,14 +183,14 @@ class Site:
     key: Path | str = ""
 
     def with_key(self, key):
-        """Return the same site for somebody who has this key."""
+        """Return a copy of the site whose commands use this key."""
         return replace(self, key=key)
 
     def corfu(self, *words: str, stdin: bytes = b"") -> subprocess.CompletedProcess[bytes]:
         return self.operator.run("env", f"CORFU_KEY={self.key}", "corfu", *words, stdin=stdin)
 
     def told(self, *words: str) -> Any:
-        """Return what a command says as JSON, whatever its exit status."""
+        """Return a command's JSON output, regardless of its exit status."""
         said = self.corfu(*words, "-o", "json")
         return json.loads(said.stdout) if said.stdout else {}
 
@@ -214,7 +214,7 @@ class Site:
         return self.told("status")["segments"][-1]["chains"]
 
     def advised(self, pattern: str) -> re.Match[str]:
-        """Wait until `corfu status` says something; return it."""
+        """Wait until `corfu status` prints the expected text, and return it."""
         found: list[re.Match[str]] = []
 
         def look() -> bool:

@@ -1,6 +1,6 @@
-"""A shop's program, as a user of Kafka writes one: `produce NAME` or `consume NAME`, until SIGTERM.
+"""A Kafka-style order-processing program: `produce NAME` or `consume NAME`, until SIGTERM.
 
-Both print a line for each order that is through. It has no code for failures of any kind.
+Both modes print a line for each completed order. The program has no error handling.
 """
 
 import itertools
@@ -15,7 +15,7 @@ import corfu.sync
 
 
 def say(*fields):
-    # One write, so that the lines of all consumers stand whole in one file, in the order of time.
+    # A single write keeps the lines of all consumers intact and in time order in one file.
     os.write(sys.stdout.fileno(), json.dumps(fields).encode() + b"\n")
 
 
@@ -24,7 +24,7 @@ def produce(log, name):
     signal.signal(signal.SIGTERM, lambda *_: stopping.set())
     orders, numbers = log.stream("orders"), itertools.count()
     while not stopping.is_set():
-        # Every producer has orders of every customer, and several of one under way together.
+        # Every producer sends orders for every customer, several of them concurrently.
         batch = [(f"customer-{n // 2 % 40}", n) for n in itertools.islice(numbers, 10)]
         sent = [orders.submit(json.dumps([name, n]).encode(), key=key.encode()) for key, n in batch]
         for (key, number), future in zip(batch, sent, strict=True):

@@ -1,4 +1,4 @@
-"""Who leads a cluster and how whole it is, for tests with real processes."""
+"""Waits for a cluster's leader and for redundancy, in tests with real processes."""
 
 from __future__ import annotations
 
@@ -13,13 +13,13 @@ from corfu.tools.cli.local_cluster import LocalCluster
 from corfu.tools.cli.processes import Process
 
 WHOLE_S = 90.0
-"""Longest wait for full redundancy: chains are merged 10 s after the last change at the soonest."""
+"""Deadline for full redundancy. Chains are merged at least 10 s after the last change."""
 
 
 async def status_of(
     cluster: LocalCluster, met: Callable[[StatusIs], bool] = lambda _: True
 ) -> StatusIs:
-    """Wait for a leader whose status is as wanted."""
+    """Wait for a leader whose status satisfies a condition."""
     last = None
     try:
         async with asyncio.timeout(WHOLE_S):
@@ -34,7 +34,7 @@ async def status_of(
 
 
 async def leader_process(cluster: LocalCluster) -> Process:
-    """Return the process of the replica that grants."""
+    """Return the process of the leader."""
     return cluster.process("sequencer", (await status_of(cluster)).replica)
 
 
@@ -44,20 +44,20 @@ async def whole(cluster: LocalCluster) -> StatusIs:
 
 
 async def units_by_place(cluster: LocalCluster) -> dict[str, int]:
-    """Wait until all three units are in the chain that appends go to; return who is where.
+    """Wait until all three units are in the current chain, and return each one's position.
 
-    Who is head changes: on a busy machine a unit that is started again is away for long enough to
-    be left out, and comes back at the end of the chain.
+    The head can change: on a busy machine a restarted unit may be down long enough to be removed,
+    and it then rejoins at the end of the chain.
     """
     status = await appended_to(cluster, {1, 2, 3})
     return dict(zip(("head", "middle", "tail"), status.layout.open_segment.chains[0], strict=True))
 
 
 async def appended_to(cluster: LocalCluster, units: set[int]) -> StatusIs:
-    """Wait until these units, and at least two in all, stand in the one chain that appends go to.
+    """Wait until the current chain contains these units, and at least two units in all.
 
-    That is enough for one of them to be killed, and comes at once where full redundancy takes a
-    while: on a busy machine a unit that is started again is away for long enough to be left out.
+    One of them can then be killed. This is much faster than waiting for full redundancy: on a busy
+    machine a restarted unit may be down long enough to be removed.
     """
     return await status_of(cluster, lambda status: _has(status, units))
 

@@ -1,6 +1,6 @@
-"""Running the `corfu` command and whole clusters as real processes, with a deadline on everything.
+"""Runs the `corfu` command and whole clusters as real processes, with a deadline on every wait.
 
-What is started here is ended here, by process id.
+Every process that is started here is also stopped here, by its process id.
 """
 
 from __future__ import annotations
@@ -21,10 +21,10 @@ from corfu.tools.cli.processes import Program
 from corfu.types import SyncMode
 
 DEADLINE_S = 40.0
-"""Longest wait for one command; far more than it takes, the machine may be busy."""
+"""Deadline for one command, which is generous because the machine may be busy."""
 
 JOURNAL_MB = 4
-"""Length of the journal files of test clusters: some hundred times they are written in full."""
+"""Size of the journal files of test clusters. Small, because hundreds are written in full."""
 
 ROOT = Path(__file__).parent.parent.parent
 
@@ -44,7 +44,7 @@ def environment(cluster: str | None) -> dict[str, str]:
 def corfu(
     *arguments: str, cluster: str | None = None, stdin: bytes = b""
 ) -> subprocess.CompletedProcess[bytes]:
-    """Run `corfu` to its end."""
+    """Run `corfu`, and wait for it to exit."""
     return subprocess.run(
         command(*arguments),
         input=stdin,
@@ -56,7 +56,7 @@ def corfu(
 
 
 def complaint(result: subprocess.CompletedProcess[bytes]) -> str:
-    """Return the one line a failed command said on stderr, having said nothing else."""
+    """Return the single stderr line of a failed command, checking that it printed nothing else."""
     lines = result.stderr.decode().splitlines()
     assert len(lines) == 1, result.stderr.decode()
     assert result.stdout == b""
@@ -64,7 +64,7 @@ def complaint(result: subprocess.CompletedProcess[bytes]) -> str:
 
 
 def alive(pid: int) -> bool:
-    """Tell whether a process runs (one that ended and was not waited for yet does not)."""
+    """Return True if a process is running and is not a zombie."""
     try:
         state = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0]
     except FileNotFoundError:
@@ -73,7 +73,7 @@ def alive(pid: int) -> bool:
 
 
 async def until(condition: Callable[[], bool]) -> None:
-    """Wait for what other processes do."""
+    """Wait until a condition that depends on other processes holds."""
     async with asyncio.timeout(DEADLINE_S):
         while not condition():  # noqa: ASYNC110 - what other processes do sets no event
             await asyncio.sleep(0.05)
@@ -178,8 +178,8 @@ async def local_cluster(
 ) -> AsyncIterator[LocalCluster]:
     """Run a cluster whose processes the test kills and restarts itself.
 
-    `settings` are of the replicas: nobody has to wait until a new layout is 10 s old. `alter` may
-    have a process started in another way than usual.
+    `settings` are for the replicas, and by default avoid the 10 s wait after a layout change.
+    `alter` can change how a process is started.
     """
     base_port = free_base_port(sequencers + chains * replicas + spares)
     shape = Shape(

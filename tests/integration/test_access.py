@@ -1,4 +1,4 @@
-"""What programs can do with each key, and what they are told, in a real cluster."""
+"""The permissions and error messages of each access key, in a real cluster."""
 
 import asyncio
 import os

@@ -1,6 +1,6 @@
-"""Servers that come back at other addresses, with their folders, are found by all others.
+"""Servers that restart with their data at new addresses are found by all others.
 
-All of 127.0.0.0/8 is this machine: each server has an address of its own.
+Each server has its own loopback address in 127.0.0.0/8.
 """
 
 from __future__ import annotations
@@ -99,7 +99,7 @@ class Site:
             for part in ("--replica", f"{number}={self.at(name)}")
         ]
         for number, name in enumerate(REPLICAS, 1):
-            # On each machine anew, as people do.
+            # Separately on each machine, as an operator would.
             made = self.run(
                 *server("sequencer"), "bootstrap", "--cluster", CLUSTER, *replicas, *units,
                 "--chain", ",".join(chain),

@@ -1,4 +1,4 @@
-"""The commands that change units and chains, on real processes that are appended to meanwhile."""
+"""The commands that change units and chains, run on a real cluster during appends."""
 
 from __future__ import annotations
 
@@ -91,7 +91,7 @@ async def test_unit_drained_and_one_replaced_under_appends_lose_nothing(tmp_path
             # It says so again, and does nothing.
             again = await _done(cluster, "unit", "drain", "1")
             assert again.startswith("done: the drain of unit 1")
-            # With nothing on it that is needed, it may go for good.
+            # It holds no needed data, so it can be removed permanently.
             await cluster.process("storage", 1).kill()
             await appending.more(50)
             said = await _done(cluster, "unit", "replace", "2", "4")

@@ -1,4 +1,4 @@
-"""Compressed entries on a real cluster: commands, dictionaries, and verification beside them."""
+"""Compressed entries on a real cluster: commands, dictionaries and `corfu verify`."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The console of a running cluster: its page in a real browser, its metrics, and who may look."""
+"""The console of a running cluster: its page in a real browser, metrics and access control."""
 
 from __future__ import annotations
 

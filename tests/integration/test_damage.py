@@ -1,4 +1,4 @@
-"""Files of running and stopped processes damaged by hand: told, healed, never served."""
+"""Damage to the files of running and stopped servers is reported, repaired and never served."""
 
 from __future__ import annotations
 

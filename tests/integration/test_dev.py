@@ -1,4 +1,4 @@
-"""`corfu dev`: starting, stopping, going on, and everything it refuses."""
+"""`corfu dev`: starting, stopping, resuming, and its errors."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
-"""Five things that go wrong on a cluster of three machines, and what its tools say about each.
+"""Five failures on a cluster of three machines, and how the tools report each.
 
-The machines are set up as a new operator does it: one file, a folder for each, `install.sh`. Every
-test then does what it was told to do, and nothing else, until the cluster is well again.
+The machines are set up as a new operator would: one file, a folder for each, and `install.sh`. Each
+test then follows only the tools' advice until the cluster is healthy again.
 """
 
 from __future__ import annotations

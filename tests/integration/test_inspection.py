@@ -1,4 +1,4 @@
-"""The commands that look into a cluster, against real processes that fail."""
+"""The inspection commands, run against real processes that fail."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A gateway with TLS and a writer's key: real clients log in, and a reader's key watches it."""
+"""A gateway with TLS and a writer key: logins of real clients, and monitoring with a reader key."""
 
 import contextlib
 import json

@@ -1,4 +1,4 @@
-"""librdkafka's transactions across the deaths of gateways."""
+"""librdkafka's transactions across gateway failures."""
 
 import asyncio
 from contextlib import closing

@@ -35,7 +35,7 @@ while (key := told.read_text()) != "stop":
 
 
 class Producer:
-    """Appends one record after the other, and opens the log anew when it is given a key."""
+    """Appends records sequentially, and reopens the log when it is given a key."""
 
     def __init__(self, site, folder):
         self.site, self.told, self.output = site, folder / "told", folder / "times"

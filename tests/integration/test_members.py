@@ -1,4 +1,4 @@
-"""Replicas that hand over or are replaced, as real processes: appends go on, nothing is lost."""
+"""Leadership transfer and replica replacement with real processes, during appends."""
 
 from __future__ import annotations
 

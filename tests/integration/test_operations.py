@@ -1,4 +1,4 @@
-"""What an operator does every week: processes are stopped and started, and nobody notices."""
+"""Routine operations: processes are stopped and restarted without affecting clients."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What goes on while a part is down, and what commands say of it."""
+"""What still works during a partial outage, and what the commands report."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
-"""What `corfu deploy init --for kubernetes` writes, run without it: each pod's own commands.
+"""Runs the pod commands that `corfu deploy init --for kubernetes` writes, without Kubernetes.
 
-Each pod is a machine of the test's, with its names in /etc/hosts.
+Each pod is an emulated machine, with the host names in /etc/hosts.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Programs that end as they like, with a log still open."""
+"""Programs that exit in various ways while a log is still open."""
 
 from __future__ import annotations
 

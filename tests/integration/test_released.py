@@ -1,7 +1,7 @@
-"""What an earlier release wrote opens, whole, and what was written for it runs.
+"""Data folders and programs of earlier releases still work.
 
-`released/` has the folders of a cluster and of an embedded log, and a program, each by its commit.
-A new version of a format adds its own.
+`released/` holds cluster folders, embedded log folders and a program, each named by its commit.
+Each new format version adds its own.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Servers whose log cannot be written, or that nobody reads, go on serving."""
+"""Servers keep serving when their log output is unwritable or unread."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Running servers take entries as between hosts that are far apart."""
+"""Relayed appends on real servers, with a client that treats all servers as distant."""
 
 from __future__ import annotations
 

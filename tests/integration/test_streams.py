@@ -1,4 +1,4 @@
-"""The `corfu` command with standard streams in every state."""
+"""The `corfu` command with closed, full or blocked stdin, stdout and stderr."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
-"""Servers of the first release are replaced by today's one after another, and the other way round.
+"""Rolling upgrades from the first release to the current version, and rollbacks.
 
-`released/a2c3329_servers.tar.xz` has their sources. Meanwhile a client of each version appends and
-reads.
+`released/a2c3329_servers.tar.xz` has the old sources. A client of each version appends and reads
+throughout.
 """
 
 from __future__ import annotations

@@ -15,7 +15,7 @@ RDKAFKA_SYS = "4.11.1"
 """This crate has the sources of librdkafka 2.16.0, with its tests."""
 
 JAVA = ("java", "-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC")
-"""Starts quickly, and leaves the processors to the cluster."""
+"""JVM options for fast startup and low CPU use."""
 
 
 def _run(folder, command):

@@ -29,7 +29,7 @@ from tests.kafka import downloads
 TEST_S_MAX = 900
 
 BY_PARTS = ("0081", "0103", "0113")
-"""Long tests of librdkafka that end at their first failure: each part is run by itself."""
+"""Long librdkafka tests that stop at their first failure, so each part runs separately."""
 
 SCRIPTS = {
     "kafka-topics.sh": "org.apache.kafka.tools.TopicCommand",
@@ -46,7 +46,7 @@ class Case:
     command: list
     environment: dict
     passed: str
-    """What its output has if it has passed, and was not skipped."""
+    """Text in the output that indicates that the test passed and was not skipped."""
     folder: Path | None = None
 
 
@@ -125,7 +125,7 @@ def run(case, logs):
             stderr=output,
         )
     said = re.sub(r"\x1b\[\d+m", "", log.read_text(errors="replace"))
-    # librdkafka ends with 0 where a test fails that it knows to be shaky.
+    # librdkafka exits with 0 if a test that it considers flaky fails.
     if status or re.search(r"Test \w+ FAILED|TEST FAILURE", said):
         return "FAILED", time.monotonic() - began
     return "passed" if re.search(case.passed, said) else "skipped", time.monotonic() - began

@@ -1,9 +1,10 @@
-"""Connect, Spark, Flink, Streams and MirrorMaker 2 carry records while the cluster is killed.
+"""Connect, Spark, Flink, Streams and MirrorMaker 2 process records while servers are killed.
 
     pytest tests/kafka/test_programs.py -m long -s [-k flink]
 
-Each brings the numbers below 100,000 to the topic "out". A consumer must get each once, those of a
-key in order, and so must a native reader. The programs keep their own timeouts and retries.
+Each program copies the numbers below 100,000 to the topic "out". A Kafka consumer and a native
+reader must each get every number once, in order per key. The programs use their own timeouts and
+retries.
 """
 
 import asyncio
@@ -56,8 +57,9 @@ JAVA_OPTIONS = (
 )
 
 VICTIMS = ("nobody", "gateway 1", "head", "gateway 2", "leader", "gateway 3", "tail", "all")
-"""Each gets kill -9 while a share of the records is under way. A single one stays dead until that
-share has arrived."""
+"""Each is killed with SIGKILL while a part of the records is in flight. A single victim stays
+down until that part has arrived.
+"""
 
 SHARE = RECORDS // len(VICTIMS)
 

@@ -210,7 +210,7 @@ class Unit:
             self.pass_list(message)
 
     def follow(self, offset: int, value: str, epoch: int) -> None:
-        """Hold what the head does: what was offered gives way, and what it forwarded and lost."""
+        """Hold the head's value, replacing an offer or a forwarded entry that it lost."""
         self.hold(offset, value, epoch)
 
     def read(self, message: Read, source: str) -> None:

@@ -1,4 +1,4 @@
-"""Clients that do every kind of operation, trims among them, and the judge of what they saw."""
+"""Clients that perform every kind of operation, including trims, and a check of their history."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ OPTIONS = WorkloadOptions(
     trim_clients=1.0,
     trimmed_share=0.25,
 )
-"""All clients trim, but leave most of the log there to be found or missed."""
+"""All clients trim, but leave most of the log in place so that losses are detectable."""
 
 
 class Clients:
@@ -52,13 +52,13 @@ class Clients:
         trims: bool = True,
         link: LinkSettings | None = None,
     ) -> None:
-        """Make the clients.
+        """Create the clients.
 
         Args:
-            cluster: Where they work.
-            working: Whether they do anything by themselves.
+            cluster: The cluster to use.
+            working: Whether they run a workload on their own.
             trims: Whether they trim.
-            link: How they send; None: as fits loopback.
+            link: Link settings, or None for those that suit loopback.
         """
         self.history: list[Operation] = []
         self._cluster = cluster
@@ -112,7 +112,7 @@ class Clients:
     async def append(
         self, budget_s: float = DEADLINE_S, *, length: int = 100
     ) -> corfu.Position | None:
-        """Append one record more, and take that down; None: it has no position known."""
+        """Append one record and add it to the history. Returns None if its position is unknown."""
         assert self._log is not None
         self._numbers += 1
         key, data = make_record("single", self._numbers, length)
@@ -177,13 +177,13 @@ class ClientProcess:
         os.kill(self._process.pid, number)
 
     async def kill(self) -> None:
-        """End it with SIGKILL, whatever it does."""
+        """Kill it with SIGKILL."""
         if self._process is not None and self._process.returncode is None:
             self._process.kill()
             await self._process.wait()
 
     async def end(self) -> None:
-        """Let it end its operations; fails if it does not, or complains."""
+        """Let it finish its operations. Fails if it does not, or if it reports an error."""
         assert self._process is not None
         self._process.send_signal(signal.SIGTERM)
         async with asyncio.timeout(DEADLINE_S):
@@ -201,7 +201,7 @@ class ClientProcess:
 async def findings(
     cluster: LocalCluster, history: list[Operation], *, options: CheckOptions | None = None
 ) -> tuple[FinalLog, list[str]]:
-    """Return the log as it is now, and which rules a history breaks with it."""
+    """Return the current log, and the rules that a history violates against it."""
     async with corfu.connect(cluster.cluster) as log, asyncio.timeout(DEADLINE_S):
         final = await read_final_log(log)
     history.sort(key=lambda operation: operation.invoked)
@@ -216,13 +216,13 @@ async def judge(
     options: CheckOptions | None = None,
     units: bool = True,
 ) -> None:
-    """Check a history against the log as it is now; every operation must have ended.
+    """Check a history against the current log. Every operation must have ended.
 
     Args:
-        cluster: It must serve.
-        history: What the clients did.
-        options: What is known of the run.
-        units: Whether all units are there, to be compared with the log.
+        cluster: A cluster that is serving.
+        history: The clients' operations.
+        options: Facts about the run, for the checker.
+        units: Whether all units are up, so that they can be compared with the log.
     """
     final, violations = await findings(cluster, history, options=options)
     assert not violations, "\n".join(violations[:20])

@@ -1,4 +1,4 @@
-"""What the tests of bad cases share."""
+"""Fixtures for the failure scenario tests."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What single units hold at a moment, asked with Inspect."""
+"""Queries the contents of individual units with Inspect."""
 
 from __future__ import annotations
 
@@ -17,9 +17,9 @@ INSPECTED_OFFSETS = 1024
 async def held(
     cluster: LocalCluster, unit: int, start: int, end: int | None = None
 ) -> dict[int, InspectedOffset]:
-    """Return what a unit holds at the offsets from `start` on, at most 1,024 of them.
+    """Return a unit's values at up to 1,024 offsets from `start`.
 
-    A unit that does not answer, say because it is stopped, is waited for.
+    Waits for a unit that does not reply, for example because it is paused.
     """
     address = cluster.process("storage", unit).program.address
     stop = Offset(start + INSPECTED_OFFSETS if end is None else end)

@@ -1,8 +1,8 @@
-"""A network of a test's own, in which datagrams are lost, doubled, or too long for the path.
+"""A private test network that drops or duplicates datagrams, or limits their length.
 
-Loopback has no cables to cut. A network namespace has a loopback of its own, and all that a test
-starts from inside lives in it; nft drops there what a rule names, in one direction or both, and
-counts it: that shows that something was held up.
+The network is a namespace with its own loopback, and contains every process that the test starts
+inside it. nft rules drop selected datagrams in one or both directions, and count them, so that a
+test can confirm that a message was blocked.
 """
 
 from __future__ import annotations
@@ -25,11 +25,11 @@ from corfu.messages import KIND_OF, Message
 _CLONE_NEWNET = 0x40000000
 _UDP = "meta l4proto udp"
 _KIND_BITS = (8 + 3) * 8
-"""Where a datagram's first frame says its kind: behind 8 bytes of UDP and 3 of the frame."""
+"""Bit offset of the first frame's kind: after 8 bytes of UDP header and 3 of the frame."""
 
 
 class Cut:
-    """Datagrams of one sort that nobody gets; until it is healed."""
+    """A rule that drops matching datagrams until it is healed."""
 
     def __init__(self, name: str) -> None:
         self._name = name
@@ -46,13 +46,14 @@ class Cut:
 
 
 class OwnNetwork:
-    """The network that a test is in."""
+    """The network namespace of a test."""
 
     def __init__(self) -> None:
-        # Loopback would hand on a burst as one long packet; a real path carries each datagram.
+        # Loopback would deliver a burst as one long packet, but a real path carries each datagram
+        # separately.
         subprocess.run(["ip", "link", "set", "lo", "gso_max_segs", "1"], check=True)
         _nft("add table inet cuts")
-        # Here each IP packet passes once, fragments still apart: whoever sent it to whom.
+        # Every IP packet passes this hook exactly once, before fragments are reassembled.
         _nft(
             "add table netdev path; add chain netdev path in "
             "{ type filter hook ingress device lo priority 0; }"
@@ -66,12 +67,12 @@ class OwnNetwork:
         targets: Iterable[int] = (),
         message: type[Message] | None = None,
     ) -> Cut:
-        """Drop what goes from one of these ports to one of those; none means: any.
+        """Drop datagrams between the given ports. An empty list matches any port.
 
         Args:
-            sources: Ports that datagrams come from.
-            targets: Ports that they go to.
-            message: Only datagrams that begin with such a message.
+            sources: Source ports.
+            targets: Destination ports.
+            message: Match only datagrams that begin with this kind of message.
         """
         self._cuts += 1
         name = f"cut{self._cuts}"
@@ -90,20 +91,20 @@ class OwnNetwork:
         return Cut(name)
 
     def lose(self, percent: int) -> None:
-        """Lose so many of a hundred datagrams, drawn at random."""
+        """Drop a percentage of the datagrams at random."""
         _nft(f"add rule netdev path in {_UDP} {_chance(percent)} counter drop")
 
     def duplicate(self, percent: int) -> None:
-        """Deliver so many of a hundred datagrams twice, drawn at random."""
-        # The second one comes by here again; a copy of a copy may be made, too, or be lost.
+        """Duplicate a percentage of the datagrams at random."""
+        # The copy passes this hook again, so it may also be duplicated or lost.
         _nft(f'add rule netdev path in {_UDP} {_chance(percent)} counter dup to "lo"')
 
     def swallow_longer_than(self, packet_bytes: int) -> None:
-        """Lose every IP packet that is longer, and tell nobody: a path with a black hole."""
+        """Silently drop every longer IP packet, like a path with an MTU black hole."""
         _nft(f"add rule netdev path in {_UDP} ip length > {packet_bytes} counter drop")
 
     def heal(self) -> None:
-        """Let the path be as it should: nothing is lost, doubled or swallowed any more."""
+        """Stop losing, duplicating and black-holing packets."""
         _nft("flush chain netdev path in")
 
     def set_mtu(self, packet_bytes: int) -> None:
@@ -111,16 +112,16 @@ class OwnNetwork:
         subprocess.run(["ip", "link", "set", "lo", "mtu", str(packet_bytes)], check=True)
 
     def let_through_only(self, mark: int) -> None:
-        """Drop every datagram without this mark; who looks at loopback still sees it."""
+        """Drop every datagram without this mark. Packet sockets on loopback still see it."""
         _nft(
             "add chain inet cuts marked { type filter hook input priority 0; }; "
             f"add rule inet cuts marked {_UDP} mark != {mark} counter drop"
         )
 
     def answers_only(self, servers: Iterable[int]) -> Cut:
-        """Let datagrams to any port but these in only from whom that port has written to.
+        """Admit datagrams to unlisted ports only from peers that the port has contacted.
 
-        So do the firewalls of clients, which remember who spoke to whom.
+        This emulates a stateful firewall in front of the clients.
         """
         self._cuts += 1
         name = f"cut{self._cuts}"
@@ -133,7 +134,7 @@ class OwnNetwork:
 
     @property
     def hits(self) -> list[int]:
-        """How many packets were lost, doubled or swallowed, in the order the rules were made."""
+        """Number of packets that each loss, duplication or length rule matched, in rule order."""
         listed = json.loads(_nft("-j", "list chain netdev path in"))
         return [_packets(each) for each in listed["nftables"] if "rule" in each]
 
@@ -145,9 +146,9 @@ class OwnNetwork:
 
 @contextlib.contextmanager
 def own_network() -> Iterator[OwnNetwork]:
-    """Put this thread, and all that it starts, in a network of its own for a while.
+    """Move this thread, and the processes that it starts, into a new network namespace.
 
-    Skips the test where that is not possible.
+    Skips the test if that is not possible.
     """
     if sys.platform != "linux" or os.geteuid() != 0:
         pytest.skip("needs root on Linux, to make a network namespace")
@@ -168,7 +169,7 @@ def _namespace() -> Iterator[None]:
         try:
             yield
         finally:
-            # It ends with the last process that is in it.
+            # The namespace is deleted when its last process exits.
             assert libc.setns(before, _CLONE_NEWNET) == 0, os.strerror(ctypes.get_errno())
     finally:
         os.close(before)

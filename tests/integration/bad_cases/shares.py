@@ -1,4 +1,4 @@
-"""Which of many like cases run in `make test`, and which in `make test-all` only."""
+"""Selects which of many similar cases run in `make test`, and which only in `make test-all`."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
 """kill -9 of each role at each phase of an append.
 
-A phase is held open by stopping the process that would do the next step. What is killed is started
-again at once, so that one cluster goes through all roles.
+A phase is held open by pausing the process that would take the next step. The killed process is
+restarted immediately, so that one cluster serves for all roles.
 """
 
 from __future__ import annotations

@@ -1,8 +1,7 @@
 """kill -9 of each role at each phase of a seal and of a reconfiguration.
 
-A new epoch begins with the death of the leader. A phase of it is held open by dropping the one
-message that it waits for; that something was dropped shows that it is open. Then a role is killed,
-and everything is let go.
+Killing the leader starts a new epoch. A phase is held open by dropping the message that it waits
+for, and the drop counter shows when it is reached. Then a role is killed and the network is healed.
 """
 
 from __future__ import annotations

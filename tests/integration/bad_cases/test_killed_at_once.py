@@ -1,4 +1,4 @@
-"""The whole cluster is killed at once, with clients at work, trims under way, and phases open."""
+"""The whole cluster is killed at once, with appends and trims in flight and phases held open."""
 
 from __future__ import annotations
 

@@ -1,5 +1,4 @@
-"""Links that are cut while all else goes on: two leaders, and neighbours that hear no more of each
-other."""
+"""Partial network partitions: two concurrent leaders, and disconnected chain neighbours."""
 
 from __future__ import annotations
 

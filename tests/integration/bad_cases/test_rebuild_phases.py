@@ -1,4 +1,4 @@
-"""kill -9 of each role in a rebuild, which is held up by dropping the values that are copied."""
+"""kill -9 of each role during a rebuild, which is stalled by dropping the copied values."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def _cut(cluster: LocalCluster, network: OwnNetwork) -> Cut:
 
 
 async def _open(cluster: LocalCluster, cut: Cut) -> StatusIs:
-    """Wait until the rebuild is held up anew."""
+    """Wait until the rebuild is stalled again."""
     before = cut.dropped
     async with asyncio.timeout(DEADLINE_S):
         while cut.dropped == before:  # noqa: ASYNC110 - nft sets no event

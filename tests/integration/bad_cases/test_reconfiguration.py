@@ -1,4 +1,4 @@
-"""The leader is killed while it makes an epoch without a unit that died."""
+"""The leader is killed during a reconfiguration that removes a dead unit."""
 
 from __future__ import annotations
 

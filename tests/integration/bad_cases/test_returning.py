@@ -1,4 +1,4 @@
-"""A removed unit that comes back with a value that lost, and a disk that is wiped twice."""
+"""A removed unit that returns with a superseded value, and a disk that is wiped twice."""
 
 from __future__ import annotations
 

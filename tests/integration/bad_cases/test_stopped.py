@@ -1,4 +1,4 @@
-"""SIGSTOP of leader, head, middle and tail unit for some seconds, and back."""
+"""The leader and each unit of a chain are paused with SIGSTOP for some seconds, then resumed."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The hostile path of `proxy` around whatever runs in a network of its own."""
+"""Routes a test's private network through the fault-injecting `proxy`."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from tests.integration.running import DEADLINE_S, ROOT
 
 
 class Chaotic:
-    """What the path did, once it has ended."""
+    """The proxy's fault counts, available after it has stopped."""
 
     def __init__(self) -> None:
         self.did: dict[str, int] = {}
@@ -24,7 +24,7 @@ class Chaotic:
 
 @contextlib.contextmanager
 def chaos(network: OwnNetwork, options: Chaos) -> Iterator[Chaotic]:
-    """Send every datagram of the network through the hostile path."""
+    """Send every datagram of the network through the proxy."""
     process = subprocess.Popen(
         [sys.executable, "-m", "tests.integration.hostile.proxy", as_json(options)],
         cwd=ROOT,

@@ -1,4 +1,4 @@
-"""What the tests of hostile networks and disks share."""
+"""Fixtures for the tests with faulty networks and disks."""
 
 from __future__ import annotations
 

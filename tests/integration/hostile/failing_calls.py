@@ -1,4 +1,4 @@
-"""System calls that fail in a running process, by libfiu."""
+"""Injects system call failures into running processes, with libfiu."""
 
 from __future__ import annotations
 
@@ -18,9 +18,9 @@ class FailingCalls:
     """Starts programs so that calls of theirs can be made to fail at any time."""
 
     def __init__(self, folder: Path, *roles: Role) -> None:
-        """Make it for all programs of these roles.
+        """Enable injection for all processes of these roles.
 
-        `folder` is for the pipes over which each process is told.
+        `folder` holds the control pipe of each process.
         """
         self._pipes = folder / "fiu"
         self._roles = roles
@@ -33,12 +33,12 @@ class FailingCalls:
         return replace(program, argv=argv)
 
     def fail(self, process: Process, call: str, number: int) -> None:
-        """Let every further call of this kind fail.
+        """Make every further call of this kind fail.
 
         Args:
-            process: Who makes the call.
-            call: What libfiu calls it, as "posix/io/sync/fdatasync".
-            number: The error that the call returns.
+            process: The process that makes the call.
+            call: libfiu's name for it, such as "posix/io/sync/fdatasync".
+            number: The errno that the call returns.
         """
         told = subprocess.run(
             [
@@ -50,7 +50,7 @@ class FailingCalls:
             capture_output=True,
             text=True,
         )
-        # It does not say by its status that there is nobody to be told.
+        # The exit status does not reveal that no process was listening.
         assert not told.stdout, told.stdout
 
 

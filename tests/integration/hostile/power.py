@@ -1,4 +1,4 @@
-"""Disks whose power a test cuts: a mount, and the process behind it."""
+"""Mounts and controls a file system on which a test can simulate power cuts."""
 
 from __future__ import annotations
 
@@ -21,26 +21,26 @@ from tests.integration.running import DEADLINE_S, ROOT
 
 
 class Power:
-    """The disk of all folders below `mount`."""
+    """Controls the simulated disk that holds all folders below `mount`."""
 
     def __init__(self, mount: Path, process: subprocess.Popen[bytes]) -> None:
         self.mount = mount
         self.lost: Counter[str] = Counter()
-        """What all cuts together have lost: sectors, and steps of folders."""
+        """Sectors and folder operations lost in all power cuts so far."""
         self.met = 0
-        """How many cuts met something that was not synced."""
+        """Number of power cuts that found unsynced data."""
         self._process = process
 
     def settle(self) -> None:
-        """Bring everything to the disk."""
+        """Make everything durable."""
         self._tell({"settle": True})
 
     def cut(self, folders: Sequence[Path], seed: int | None) -> None:
-        """Cut the power of some data folders at once, until `restore`.
+        """Cut the power of several data folders at once, until `restore`.
 
         Args:
-            folders: What loses power; the rest keeps it. Whoever uses them must be killed next.
-            seed: Draws what of the unsynced is lost; None: all.
+            folders: The folders that lose power. The caller must then kill their processes.
+            seed: Selects which unsynced data is lost; None loses all of it.
         """
         paths = [str(folder.relative_to(self.mount)) for folder in folders]
         lost = self._tell({"cut": paths, "seed": seed})
@@ -48,7 +48,7 @@ class Power:
         self.lost += Counter(lost)
 
     def restore(self) -> None:
-        """Give power back to all."""
+        """Restore power to all folders."""
         self._tell({"power": True})
 
     def _tell(self, wish: dict[str, object]) -> dict[str, int]:
@@ -66,11 +66,11 @@ class Power:
 
 @contextlib.contextmanager
 def power(folder: Path, *, lies: bool = False) -> Iterator[Power]:
-    """Mount a disk below `folder`; skips the test where that is not possible.
+    """Mount a disk below `folder`, or skip the test if that is not possible.
 
     Args:
-        folder: For the mount, and what its files contain.
-        lies: A disk that says that all is synced, and syncs nothing.
+        folder: Holds the mount point and the backing files.
+        lies: Acknowledge syncs without making anything durable.
     """
     _require_fuse()
     mount, contents = folder / "disk", folder / "contents"
@@ -106,7 +106,7 @@ def power(folder: Path, *, lies: bool = False) -> Iterator[Power]:
 
 
 def _unmount(mount: Path, process: subprocess.Popen[bytes]) -> None:
-    """End the process, which unmounts; and unmount by force what a killed one left."""
+    """Stop the process, which unmounts, and force the unmount if it was killed."""
     process.terminate()
     try:
         process.communicate(timeout=DEADLINE_S)

@@ -1,9 +1,9 @@
-"""A disk that loses at a power cut what was not synced: names and sectors. Pure but for its files.
+"""A simulated disk that loses unsynced names and sectors at a power cut.
 
-Contents lie in a folder of the host as they are now. Of what is not synced each node remembers
-what the disk itself holds: old sectors, the old length, and of a folder the old names. A power cut
-puts that back, all of it or a part drawn at random: then some sectors of a write are there and
-others not, and only the first of some renames has happened.
+Current file contents are kept in a folder of the host, which is the only I/O. For unsynced changes,
+each node remembers the durable state: old sectors, the old length and a folder's old names. A power
+cut restores all of that state, or a random part of it, so that only some sectors of a write or a
+prefix of the renames survive.
 """
 
 from __future__ import annotations
@@ -21,18 +21,18 @@ SECTOR = 512
 
 
 class File:
-    """A regular file: its contents now, and what of them is not synced."""
+    """A regular file: its current contents, and the durable version of unsynced parts."""
 
     def __init__(self, path: Path) -> None:
         self._descriptor = os.open(path, os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC)
         self.size = 0
         self._durable_size = 0
         self._old: dict[int, bytes] = {}
-        """What the disk holds in sectors that were written since; only below `_durable_size`."""
+        """Durable contents of the sectors written since the last sync, below `_durable_size`."""
 
     @property
     def clean(self) -> bool:
-        """Whether the disk holds all of it."""
+        """True if the whole file is durable."""
         return not self._old and self.size == self._durable_size
 
     def read(self, position: int, length: int) -> bytes:
@@ -40,26 +40,26 @@ class File:
         return os.pread(self._descriptor, length, position)
 
     def write(self, position: int, data: bytes) -> None:
-        """Change the contents, not yet those on the disk."""
+        """Write to the file without making the change durable."""
         end = position + len(data)
-        # Also what lies between the old end and the new beginning: it turns to zeros.
+        # Include any gap between the old end and this write, which becomes zeros.
         self._remember(min(position, self.size), end)
         assert os.pwrite(self._descriptor, data, position) == len(data)
         self.size = max(self.size, end)
 
     def truncate(self, length: int) -> None:
-        """Change the length, not yet that on the disk."""
+        """Change the length without making the change durable."""
         self._remember(min(length, self.size), max(length, self.size))
         os.ftruncate(self._descriptor, length)
         self.size = length
 
     def sync(self) -> None:
-        """Bring everything to the disk."""
+        """Make the whole file durable."""
         self._old.clear()
         self._durable_size = self.size
 
     def cut(self, rng: random.Random | None, did: Counter[str]) -> None:
-        """Lose what is not synced: all of it, or with `rng` each sector by chance."""
+        """Lose all unsynced data or, with `rng`, a random subset of its sectors."""
         if self.clean:
             return
         length = self._durable_size
@@ -97,7 +97,7 @@ class File:
         os.pwrite(self._descriptor, data, begin * SECTOR)
 
     def _remember(self, begin: int, end: int) -> None:
-        """Keep what the disk holds in [begin, end), where it is not kept yet."""
+        """Save the durable contents of [begin, end), unless they are already saved."""
         end = min(end, self._durable_size)
         for sector in range(begin // SECTOR, -(-end // SECTOR)):
             if sector not in self._old:
@@ -108,25 +108,25 @@ class File:
 
 @dataclass(slots=True)
 class Folder:
-    """A folder: its names now, those on the disk, and the steps from these to those."""
+    """A folder: its current names, its durable names, and the operations in between."""
 
     names: dict[str, Node] = field(default_factory=dict)
     durable: dict[str, Node] = field(default_factory=dict)
     steps: list[dict[str, Node | None]] = field(default_factory=list)
-    """Each step sets names, or removes them (None), all at once."""
+    """Each step atomically sets names, or removes them (None)."""
 
     def step(self, changed: dict[str, Node | None]) -> None:
-        """Change names, not yet on the disk."""
+        """Change names without making the change durable."""
         self.steps.append(changed)
         _apply(self.names, changed)
 
     def sync(self) -> None:
-        """Bring the names to the disk; not what they stand for."""
+        """Make the names durable, but not the files' contents."""
         self.durable = dict(self.names)
         self.steps.clear()
 
     def cut(self, rng: random.Random | None, did: Counter[str]) -> None:
-        """Lose what is not synced, below too; with `rng` the first steps may stay."""
+        """Recursively lose unsynced changes. With `rng`, a prefix of the steps may survive."""
         kept = 0 if rng is None else rng.randint(0, len(self.steps))
         did["steps"] += len(self.steps) - kept
         for changed in self.steps[:kept]:
@@ -149,14 +149,14 @@ def _apply(names: dict[str, Node], changed: dict[str, Node | None]) -> None:
 
 
 class PowerDisk:
-    """The tree. Errors are OSError with the number that a file system gives."""
+    """The file tree. Errors are OSError with the errno that a file system would return."""
 
     def __init__(self, contents: Path, *, lies: bool = False) -> None:
-        """Make an empty disk.
+        """Create an empty disk.
 
         Args:
-            contents: Empty folder for what files contain.
-            lies: Say that all is synced, and sync nothing.
+            contents: Empty folder for the backing files.
+            lies: Acknowledge syncs without making anything durable.
         """
         self.root = Folder()
         self._off: set[str] = set()
@@ -165,7 +165,7 @@ class PowerDisk:
         self._numbers = itertools.count(1)
 
     def node(self, path: str) -> Node:
-        """Return what a path leads to."""
+        """Return the file or folder at a path."""
         self.require_power(path)
         node: Node = self.root
         for name in _parts(path):
@@ -209,7 +209,7 @@ class PowerDisk:
         parent.step({name: None})
 
     def rename(self, old: str, new: str) -> None:
-        """Give another name in the same folder, in one step."""
+        """Rename atomically within one folder."""
         node = self.node(old)
         from_, old_name = self._place(old)
         to, new_name = self._place(new)
@@ -218,18 +218,18 @@ class PowerDisk:
         from_.step({old_name: None, new_name: node})
 
     def sync(self, node: Node) -> None:
-        """Do what a process asks for with fsync."""
+        """Handle an fsync."""
         if not self._lies:
             node.sync()
 
     def settle(self) -> None:
-        """Bring everything to the disk: as after a long time without a power cut."""
+        """Make everything durable, as after a long time without a power cut."""
         _settle(self.root)
 
     def cut(self, paths: Sequence[str], rng: random.Random | None) -> Counter[str]:
-        """Cut the power of some folders at once; returns how much was lost.
+        """Cut the power of several folders at once, and return how much was lost.
 
-        From here on nothing works there. Who has a file open there must end.
+        All operations in them then fail. Processes with open files there must exit.
         """
         did: Counter[str] = Counter()
         for path in paths:
@@ -238,12 +238,12 @@ class PowerDisk:
         return did
 
     def restore_power(self) -> None:
-        """Let everything work again."""
+        """Restore power to all folders."""
         self._off.clear()
 
     def require_power(self, path: str) -> None:
         """Raise if there is no power."""
-        # What has lost power are folders of one process each, and they do not lie in each other.
+        # The folders without power each belong to one process, and are not nested.
         parts = _parts(path)
         if self._off and any("/".join(parts[:n]) in self._off for n in range(1, len(parts) + 1)):
             raise OSError(errno.EIO, os.strerror(errno.EIO))

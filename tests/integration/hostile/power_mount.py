@@ -1,10 +1,10 @@
-"""A mounted `PowerDisk`, by FUSE; commands on stdin cut its power.
+"""Mounts a `PowerDisk` with FUSE, and cuts its power on commands from stdin.
 
     python -m tests.integration.hostile.power_mount MOUNT CONTENTS [lies]
 
-Each line of stdin is JSON: {"settle": true}, {"cut": [FOLDER, ...], "seed": N or null}, which
-leaves them without power, or {"power": true}, which gives it back to all. Each is answered by a
-line with what was lost. Ends at SIGTERM, and unmounts.
+Each line of stdin is a JSON command: {"settle": true} syncs everything, {"cut": [FOLDER, ...],
+"seed": N or null} cuts the folders' power, and {"power": true} restores it. Each reply is one line
+with what was lost. SIGTERM unmounts and exits.
 """
 
 from __future__ import annotations
@@ -24,13 +24,13 @@ import mfusepy
 from tests.integration.hostile.power_disk import File, Folder, PowerDisk
 
 SYNC_S = 0.01
-"""How long a sync takes: as on a slow disk."""
+"""Duration of a sync, as on a slow disk."""
 
 _ENDED_BY_SIGNAL = 8
 
 
 class Mounted(mfusepy.Operations):  # type: ignore[misc]
-    """What FUSE asks for, on a `PowerDisk`."""
+    """FUSE operations on a `PowerDisk`."""
 
     use_ns = True
 
@@ -41,7 +41,7 @@ class Mounted(mfusepy.Operations):  # type: ignore[misc]
         self._handles = 0
 
     def command(self, line: str) -> dict[str, int]:
-        """Carry out a line of stdin."""
+        """Execute one command from stdin."""
         wish = json.loads(line)
         with self._lock:
             if "settle" in wish:
@@ -114,8 +114,8 @@ class Mounted(mfusepy.Operations):  # type: ignore[misc]
         return 0
 
     def fsync(self, path: str, datasync: int, fh: int) -> int:
-        # A new length is part of what fdatasync brings to the disk, too. Until the time is over
-        # nothing is durable, so that a power cut mostly meets something that is not.
+        # fdatasync also persists a new length. Nothing is durable until the delay has passed, so
+        # that a power cut usually finds unsynced data.
         time.sleep(SYNC_S)
         with self._lock:
             self._disk.require_power(path)
@@ -164,7 +164,7 @@ def main() -> None:
             mounted,
             mount,
             foreground=True,
-            # Nothing may stay in the kernel: it knows of no power cuts.
+            # Disable the kernel's caches, which would survive a simulated power cut.
             direct_io=True,
             attr_timeout=0,
             entry_timeout=0,

@@ -1,13 +1,13 @@
-"""A hostile path for datagrams, on loopback: each is delayed, some overtaken, doubled, damaged.
+"""A transparent proxy on loopback that delays, reorders, duplicates and corrupts datagrams.
 
     python -m tests.integration.hostile.proxy '{"seed": 1, "lost": 0.02, ...}'
 
-Servers name their addresses to each other, and a chain's tail unit answers whoever asked the head,
-so no address may change on the way. A packet socket sees every IP packet on loopback before nft
-does; nft drops what has no mark; this process sends, by a raw socket and with the mark, what it
-wants to get through, from the address it came from to the one it goes to. Nobody knows of it.
+Addresses must not change in transit, because servers exchange their addresses and a tail unit
+replies to the client that contacted the head. A packet socket therefore captures every IP packet on
+loopback, before nft drops those without a mark. This process resends the packets that should arrive
+through a raw socket, with the mark and the original addresses.
 
-Runs in a network namespace of its own until SIGTERM, then prints what it did.
+Runs in a private network namespace until SIGTERM, and then prints its fault counts.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ from dataclasses import asdict, dataclass
 from types import FrameType
 
 MARK = 0x0C05
-"""On every packet that went through here."""
+"""Firewall mark of every packet that the proxy has forwarded."""
 
 _SO_ATTACH_FILTER = 26
 _SO_RCVBUFFORCE = 33
@@ -45,17 +45,17 @@ _IDLE_S = 0.2
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Chaos:
-    """What happens to datagrams. Shares are of 1.
+    """Fault rates of the proxy, as fractions of all datagrams.
 
     Attributes:
-        seed: Draws everything.
-        delay_s: Least and most that any is held up: neighbours overtake each other.
-        late: Share that is held up for up to `late_s` instead.
-        lost: Share that never arrives.
-        doubled: Share that arrives twice, each time by its own delay.
-        damaged: Share of which some bytes are changed. Their UDP checksum is left out, so that
-            the receiver's own digest has to find it.
-        cut_short: Share of which only the beginning arrives.
+        seed: The random seed.
+        delay_s: Minimum and maximum delay, which reorders nearby datagrams.
+        late: Fraction that is delayed by up to `late_s` instead.
+        lost: Fraction that is dropped.
+        doubled: Fraction that arrives twice, with independent delays.
+        damaged: Fraction with changed bytes. Their UDP checksum is omitted, so that the receiver's
+            own digest must detect the damage.
+        cut_short: Fraction that is truncated.
     """
 
     seed: int
@@ -69,7 +69,7 @@ class Chaos:
 
 
 class Path:
-    """Decides what becomes of each packet. Pure."""
+    """Decides the faults and delay of each packet, without I/O."""
 
     def __init__(self, chaos: Chaos) -> None:
         self.did: Counter[str] = Counter()
@@ -94,7 +94,7 @@ class Path:
             self._hold(packet, now)
 
     def due(self, now: float) -> list[bytes]:
-        """Return what arrives now, in its order."""
+        """Return the packets that are due now, in order."""
         packets = []
         while self._held and self._held[0][0] <= now:
             _, number, packet, ends = heapq.heappop(self._held)
@@ -106,14 +106,14 @@ class Path:
 
     @property
     def deadline(self) -> float | None:
-        """When the next one arrives; None: there is none."""
+        """Time at which the next packet is due, or None."""
         return self._held[0][0] if self._held else None
 
     def _hold(self, packet: bytes, now: float) -> None:
         chaos, rng = self._chaos, self._rng
         header = 4 * (packet[0] & 15)
         changed = bytearray(packet)
-        # No checksum, which IPv4 allows: the one of loopback is not filled in.
+        # Omit the checksum, as IPv4 allows, because loopback does not compute it.
         changed[header + 6 : header + 8] = bytes(2)
         begin = header + 8
         if len(changed) > begin and rng.random() < chaos.damaged:
@@ -133,7 +133,7 @@ class Path:
 
 
 def run(chaos: Chaos) -> Counter[str]:
-    """Be the path until SIGTERM; returns what was done."""
+    """Run the proxy until SIGTERM, and return its fault counts."""
     ended = False
 
     def end(_: int, __: FrameType | None) -> None:
@@ -158,7 +158,7 @@ def run(chaos: Chaos) -> Counter[str]:
 
 
 def _incoming() -> socket.socket:
-    """Return a socket that gives each IP packet with UDP in it that arrives without the mark."""
+    """Return a socket that receives every incoming UDP packet without the mark."""
     opened = socket.socket(socket.AF_PACKET, socket.SOCK_DGRAM, 0)
     steps = (
         # Loopback shows each packet twice, as it leaves and as it arrives.
@@ -191,7 +191,7 @@ def _outgoing() -> socket.socket:
 
 
 def as_json(chaos: Chaos) -> str:
-    """Return the argument for a process that makes this chaos."""
+    """Return the command-line argument for a proxy with these fault rates."""
     return json.dumps(asdict(chaos))
 
 

@@ -1,4 +1,4 @@
-"""Clients behind a firewall that lets in only answers from whom they have written to."""
+"""Clients behind a stateful firewall, which admits only peers that they have contacted."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A disk that is really full: entries are refused, all else goes on, and a trim makes room."""
+"""A full file system: appends are refused, other requests work, and a trim frees space."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The disk that loses power and the hostile path, themselves: what they do, and that they bite."""
+"""Tests of the fault injectors themselves: the power-cut disk and the network proxy."""
 
 from __future__ import annotations
 

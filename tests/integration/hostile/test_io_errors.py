@@ -1,4 +1,4 @@
-"""Disks that answer with errors: the process ends, nobody misses it, and it comes back."""
+"""Disk I/O errors: the affected process exits, the cluster continues, and the process rejoins."""
 
 from __future__ import annotations
 

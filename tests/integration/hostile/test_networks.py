@@ -1,4 +1,4 @@
-"""Networks that lose and double datagrams, and paths that are narrower than the datagrams."""
+"""Networks that lose and duplicate datagrams, and paths whose MTU is below the datagram size."""
 
 from __future__ import annotations
 
@@ -131,8 +131,11 @@ async def test_mtu_black_hole_does_not_affect_datagrams_of_the_default_length(
 async def test_mtu_black_hole_causes_timeouts_and_loses_nothing(
     tmp_path: Path, network: OwnNetwork, figures: Figures
 ) -> None:
-    """Configured too long, datagrams vanish: short entries go, long ones end without a verdict
-    that names who does not answer; and when the path is whole again, all goes on."""
+    """With too large a datagram size, long datagrams are silently dropped.
+
+    Short entries succeed. Long ones fail with an unknown outcome, and the error names the server
+    that does not reply. Everything works again once the path is repaired.
+    """
     async with local_cluster(tmp_path / "log", chains=1) as cluster:
         async with Clients(cluster, working=False) as clients:
             assert await clients.append(length=LARGE_BYTES) is not None

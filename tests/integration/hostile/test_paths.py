@@ -1,4 +1,4 @@
-"""A path that delays, reorders, doubles, damages and loses datagrams, between all processes."""
+"""All processes use a network that delays, reorders, duplicates, corrupts and loses datagrams."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Disks that lose power, and with it what was not synced; with clients at work."""
+"""Power cuts under load, on disks that lose their unsynced data."""
 
 from __future__ import annotations
 

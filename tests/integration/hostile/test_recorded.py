@@ -1,4 +1,4 @@
-"""All datagrams of a real cluster are recorded, in a network of the test's own, and searched."""
+"""Captures a cluster's datagrams in a private network, and searches them for data and secrets."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`corfu nemesis` for longer: kills, stops and wipes, also over a network that does its worst."""
+"""Longer runs of `corfu nemesis`: kills, pauses and wipes, also over a faulty network."""
 
 from __future__ import annotations
 
