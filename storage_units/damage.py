@@ -13,18 +13,19 @@ _LOG_LINES_MAX = 50
 
 
 class DamageTracker(Struct):
-    """Damage and doubt, found by recovery or when something is read.
+    """The damaged and doubtful records of a unit, found by recovery, reads or a scrub.
 
     Attributes:
-        damaged: Offsets that surely had a record, with its name where that is known.
-        doubtful: Those of them that only the journal's doubt names.
-        unknown: There may be others, at any offset that seems EMPTY below `bound`.
-        bound: T of the first epoch installed since; None until then: no offset is excepted.
-        serials: Journal files that must not be freed or indexed while `unknown`.
-        missing: Journal files that are not there.
-        found: How many offsets were suspected so far, by this process.
-        repaired: How many of them a record was stored for again.
-        told: Lines for an operator that nobody has taken yet: where the damage lies.
+        offsets: Offsets known to have had a record, each with the entry's name if it is known.
+        doubtful: The subset of `offsets` that comes only from the journal's doubt.
+        unknown: True if unidentified damage may affect any seemingly EMPTY offset below `bound`.
+        bound: T of the first epoch installed after that damage was found. Until then it is None,
+            and any offset may be affected.
+        serials: Journal files that must not be freed or indexed while `unknown` is set.
+        missing: Serials of the journal files that are missing.
+        found: Number of damaged or doubtful offsets that this process has found.
+        repaired: Number of those for which a record has been stored again.
+        log_lines: Lines that locate the damage for an operator, and have not been logged yet.
     """
 
     offsets: dict[Offset, EntryName | None] = field(default_factory=dict)

@@ -1,4 +1,4 @@
-"""What the index of a long log costs: python -m tests.unit.storage_units.index_bench [ENTRIES]."""
+"""Benchmark of a large index: python -m tests.unit.storage_units.index_bench [ENTRIES]."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from corfu.types import State
 
 LENGTHS = (1_000_000, 10_000_000, 100_000_000)
 LOADED = 16 * INDEX_BLOCK_OFFSETS
-"""Entries of a journal file, as a restart takes them from its index file."""
+"""Entries per journal file, loaded in bulk as a restart loads an index file."""
 
 LOOKED_AT = 200_000
 
@@ -26,7 +26,7 @@ def cell_of(number: int) -> int:
 
 
 def nanoseconds(work: Callable[[int], object], offsets: list[int]) -> float:
-    """Return the median of five turns, for each offset."""
+    """Return the time per offset in nanoseconds, as the median of five runs."""
     turns: list[float] = []
     for _ in range(5):
         began = time.perf_counter()

@@ -1,4 +1,4 @@
-"""Recent entries: which stay, and until when."""
+"""Tests of eviction from the cache of recent entries."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ def held(number: int, length: int = 600) -> StoredEntry:
 def test_entry_that_takes_the_place_of_another_waits_for_its_own_commit(
     implementation: ModuleType,
 ) -> None:
-    """Else a read would show it, and the cache drop it, before it is on disk."""
+    """Otherwise it could be read, or evicted, before it is on disk."""
     memory = implementation.Memory({}, cache_bytes_max=0, names_loaded_max=9)
     memory.put(AT, held(1), 0, closed=True)
     memory.put(AT, held(2), 1, closed=True)

@@ -1,4 +1,4 @@
-"""Entries that clients send to all units of a chain at once: what each unit does with them."""
+"""Tests of how units handle fan-out writes, which a client sends to the whole chain."""
 
 from __future__ import annotations
 
@@ -91,12 +91,12 @@ def chain() -> Chain:
 
 
 def offer(message: Write) -> Offer:
-    """The same entry, from its client to a later unit."""
+    """Return the Offer of this entry, which the client sends to downstream units."""
     return Offer(request(), *_fields(message))
 
 
 def spread(message: Write) -> FanOutWrite:
-    """And to the head."""
+    """Return the FanOutWrite of this entry, which the client sends to the head."""
     return FanOutWrite(request(), *_fields(message))
 
 
@@ -122,7 +122,7 @@ def stored(unit: int, message: Offer | FanOutWrite) -> Stored:
 
 
 def listed(start: int, *held: Write, junk: bool = False, epoch: int = 1) -> FillList:
-    """What the head says of one offset."""
+    """Return the head's fill list for one offset."""
     end = Offset(start + 1)
     named = tuple(
         HeldOffset(each.offset, State.DATA, each.entry_id, entry_digest(each.entry))
@@ -141,14 +141,14 @@ def sent(effects: list[Effect]) -> list[Send]:
 
 
 def give_all(chain: Chain, message: Write, *, to: tuple[int, ...] = (1, 2, 3)) -> list[Message]:
-    """Spread an entry, to these units only; returns what its client hears."""
+    """Fan out an entry to the units in `to`, and return the replies to the client."""
     out: list[Message] = []
     for number in to:
         out += chain.give(number, spread(message) if number == 1 else offer(message))
     return out
 
 
-# The way of an entry.
+# The normal path of an entry.
 
 
 def test_unit_tells_its_ways_and_one_without_them_says_nothing() -> None:
@@ -189,7 +189,7 @@ def test_head_decides_for_an_entry_that_is_spread_and_forwards_no_more_than_its_
     assert isinstance(word, Send)
     assert (word.to, word.ordered) == (MIDDLE, True)
     assert word.message == replace(notice(message), request=word.message.request)
-    # Again, as after a lost answer: the same once more, and nothing is stored twice.
+    # A retransmission gets the same messages, and nothing is stored twice.
     again = head.effects(spread(message))
     assert [type(each.message) for each in sent(again)] == [Stored, Durable]
     assert len(again) == 2
@@ -241,7 +241,7 @@ def test_spread_where_the_head_has_something_else_is_told_so(head: Bench) -> Non
         )
 
 
-# What an offer may do.
+# When an offer is accepted.
 
 
 @pytest.mark.rule("stored-is-durable")
@@ -250,7 +250,7 @@ def test_stored_leaves_when_the_entry_is_durable_and_survives_a_crash(tail: Benc
     first = offer(message)
     assert tail.effects(first) == [Persist(), Send(CLIENT, stored(3, first))]
     again = offer(message)
-    # It waits for the same commit: ordered.
+    # The reply is ordered, so it waits for the same commit.
     assert tail.effects(again) == [Send(CLIENT, stored(3, again))]
     tail.commit()
     tail.start()
@@ -327,7 +327,7 @@ def test_sealed_unit_takes_no_offer_of_an_older_epoch(tail: Bench) -> None:
     assert Offset(7) not in tail.unit.store.tentative
 
 
-# Offered is not held.
+# Offered entries stay invisible until a notice confirms them.
 
 
 @pytest.mark.rule("offered-hidden")
@@ -368,7 +368,7 @@ def test_notice_that_names_the_offered_entry_makes_it_held_and_goes_on(middle: B
 @pytest.mark.rule("offered-until-named")
 def test_notice_waits_for_the_offered_entry_and_for_its_fsync(middle: Bench) -> None:
     message = write(7, 1)
-    # It comes first: nothing goes on before the entry is here.
+    # The notice arrives first, and is not passed on until the entry arrives.
     assert middle.give(notice(message), HEAD) == []
     own = offer(message)
     persist, told, word = middle.effects(own)
@@ -376,7 +376,7 @@ def test_notice_waits_for_the_offered_entry_and_for_its_fsync(middle: Bench) -> 
     assert isinstance(word, Send)
     assert (word.to, type(word.message), word.ordered) == (TAIL, Durable, True)
     assert state(middle, 7) is State.DATA
-    # Or while the entry waits for its fsync.
+    # The notice arrives while the entry is waiting for its fsync.
     later = write(8, 2)
     middle.commit()
     middle.effects(offer(later))
@@ -393,7 +393,7 @@ def test_client_hears_no_written_for_what_it_has_spread(tail: Bench) -> None:
     assert state(tail, 7) is State.DATA
 
 
-# What the unit above says counts.
+# The upstream unit overrides offers.
 
 
 @pytest.mark.rule("offered-gives-way")
@@ -457,7 +457,7 @@ def test_list_that_names_the_offered_entry_makes_it_held(tail: Bench) -> None:
     assert state(tail, 7) is State.DATA
 
 
-# From epoch to epoch.
+# Epoch changes.
 
 
 @pytest.mark.rule("new-head-keeps-offer")

@@ -1,4 +1,4 @@
-"""Fill at the head, FillList after it: one test per rule."""
+"""Tests of Fill at the head and FillList downstream, one per rule."""
 
 from __future__ import annotations
 
@@ -118,7 +118,7 @@ def test_only_if_written_fill_completes_a_half_written_offset(chain: Chain) -> N
 
 @pytest.mark.rule("fill-is-a-list")
 def test_range_fill_keeps_half_written_values_and_junks_the_rest(chain: Chain) -> None:
-    """A later unit never junks where it is EMPTY: it copies what the head named."""
+    """A downstream unit copies the entries that the head lists, instead of filling them."""
     whole, half = write(2, 1), write(4, 2)
     chain.give(1, whole)
     chain.dropped.add((1, 2))
@@ -177,7 +177,7 @@ def test_damaged_offset_at_later_unit_is_repaired_by_only_if_written_fill(chain:
 def test_fill_means_the_offsets_of_the_asked_chain() -> None:
     chain = Chain.fresh(layout(1, [1, 2], [3, 4], [5, 6]))
     message = fill(0, 10)
-    # Offsets 1, 4 and 7 belong to the second chain: one run, though others lie between.
+    # Offsets 1, 4 and 7 are consecutive in the second chain, so they form one range.
     assert chain.reply(3, message) == filled(message, 10, ranges((1, 8)))
     assert chain[4].unit.store.state(Offset(4)) is State.JUNK
     assert chain[4].unit.store.state(Offset(5)) is State.EMPTY
@@ -263,7 +263,7 @@ def test_list_over_another_value_is_conflict() -> None:
     message = fill_list(ranges((0, 5)))
     assert bench.reply(message, HEAD) == refused(message, Reason.CONFLICT)
     assert bench.unit.store.unit_state.frozen
-    # Nothing of the list was applied.
+    # No part of the list was applied.
     assert bench.unit.store.state(Offset(0)) is State.EMPTY
 
 
@@ -284,7 +284,7 @@ def test_malformed_list_is_refused(message: FillList) -> None:
 
 
 def lacking() -> tuple[Bench, Write, FillList, Send]:
-    """A second unit that has been handed a list with a value it lacks."""
+    """Return a second unit that has received a fill list with an entry that it lacks."""
     bench = second()
     entry = write(4, 1)
     message = fill_list(ranges((0, 4)), (held(entry),))

@@ -1,4 +1,4 @@
-"""A full disk that clients go on knocking at: it can still be trimmed."""
+"""Tests of a unit whose disk is full: it can be trimmed even while clients keep retrying."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ from tests.unit.storage_units.unit_bench import (
 
 @pytest.fixture
 def full(monkeypatch: pytest.MonkeyPatch) -> tuple[Bench, int]:
-    """Return a unit that takes neither entries nor junk any more, and its local tail."""
+    """Return a unit that accepts neither entries nor junk, and its local tail."""
     bench = Bench.fresh(1)
     bench.epoch(layout(1, [1]))
     monkeypatch.setattr(unit_bench, "allocate_spares", lambda disk, journal: None)
@@ -48,7 +48,7 @@ def full(monkeypatch: pytest.MonkeyPatch) -> tuple[Bench, int]:
     offset = 0
     while isinstance(bench.reply(write(offset, offset + 1, entry=bytes(400))), Written):
         offset += 1
-    # Each append that is refused ends as junk at its offset.
+    # Each refused append becomes junk at its offset.
     while isinstance(bench.reply(fill(offset)), Filled):
         offset += 1
     refusal = bench.reply(fill(offset))
@@ -99,7 +99,7 @@ def test_unit_restarted_on_a_full_disk_starts_and_keeps_room_to_be_trimmed(
     while isinstance(bench.reply(write(tail, tail + 1, entry=bytes(400))), Written):
         tail += 1
     assert bench.unit.journal.spares == 1
-    # The fresh file of the recovery is the reserve: entries take none of it.
+    # The file that recovery starts is the reserve, so entries cannot use it.
     bench.start()
     bench.unit.free_bytes = 0
     bench.epoch(layout(2, [1], first_offset=tail), closed_until=tail)
@@ -115,7 +115,7 @@ def test_unit_restarted_on_a_full_disk_starts_and_keeps_room_to_be_trimmed(
 
 @pytest.mark.rule("reserve-to-settle")
 def test_later_unit_takes_what_the_head_took_last(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Else what a head took last stays half written, and readers stop there till a trim."""
+    """Otherwise the head's last entries stay partly written, and block readers until a trim."""
     monkeypatch.setattr(unit_bench, "allocate_spares", lambda disk, journal: None)
     taken: dict[int, int] = {}
     for own in (1, 2):
@@ -142,7 +142,7 @@ def test_later_unit_takes_what_the_head_took_last(monkeypatch: pytest.MonkeyPatc
 def test_unit_that_gets_no_new_file_says_so_whatever_is_free(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """Two units on one disk make a file at the same time: it has room for one, neither gets it."""
+    """If two units allocate at once on a disk with room for one file, both may fail."""
     monkeypatch.setattr(unit_bench, "allocate_spares", lambda disk, journal: None)
     bench = Bench.fresh(1)
     bench.epoch(layout(1, [1]))
@@ -166,7 +166,7 @@ def test_unit_that_gets_no_new_file_says_so_whatever_is_free(
 def test_later_unit_without_room_for_what_it_copied_says_so(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """Its silence would leave the writer waiting for an answer that never comes."""
+    """Without a refusal, the writer would wait for a reply that never arrives."""
     monkeypatch.setattr(unit_bench, "allocate_spares", lambda disk, journal: None)
     bench = Bench.fresh(2)
     bench.epoch(layout(1, [1, 2]))

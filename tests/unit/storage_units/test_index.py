@@ -1,4 +1,4 @@
-"""The compact index and its files."""
+"""Tests of the in-memory index and of index files."""
 
 from __future__ import annotations
 
@@ -137,7 +137,7 @@ def test_index_items_begin_at_the_start_that_was_asked_for(implementation: Modul
 def test_index_load_of_even_offsets_over_many_blocks_equals_single_sets(
     implementation: ModuleType, spacing: int
 ) -> None:
-    """Also into blocks that have cells already, of this spacing or another."""
+    """This includes blocks that already have cells, with the same spacing or another."""
     one, other = implementation.OffsetIndex(), implementation.OffsetIndex()
     offsets = array("Q", range(INDEX_BLOCK_OFFSETS - 7, 4 * INDEX_BLOCK_OFFSETS, spacing))
     cells = array("Q", [cell(3, 512 + 8 * at) for at in range(len(offsets))])

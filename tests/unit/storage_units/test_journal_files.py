@@ -1,4 +1,4 @@
-"""The account of finished journal files: what it costs, and what their index files hold."""
+"""Tests of finished journal files: the cost of tracking them, and their index files."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def index_of(bench: Bench, serial: int) -> FileIndex:
 
 
 def test_housekeeping_looks_at_no_file_in_which_nothing_was_emptied() -> None:
-    """Some times a second: with thousands of files it took a good part of a processor."""
+    """It runs several times a second, so visiting thousands of files would be costly."""
 
     class Live(Counter[int]):
         looked = 0
@@ -81,7 +81,7 @@ def test_index_file_names_open_entries_alone_and_ascends() -> None:
 
 
 def test_index_file_of_whole_blocks_has_the_cells_of_each_offset() -> None:
-    """Entries of one byte: so many that one file holds all of a block of the index."""
+    """With one-byte entries, a single journal file covers a whole index block."""
     bench = Bench.fresh(1, UnitSettings(journal_file_bytes=1 << 20))
     bench.epoch(layout(1, [1], [2]))
     window = 30_000

@@ -1,4 +1,4 @@
-"""Sync mode `os`: what a folder is worth after a stop of the process, or of its machine."""
+"""Tests of sync mode `os`: when a data folder is usable after a process or machine stops."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ _close_loops = pytest.fixture(autouse=True)(close_loops)
 
 
 def stopped_uncleanly() -> SimDisk:
-    """Return the folder of a unit that held an entry when its machine lost power."""
+    """Return the folder of a unit that was killed while it held an entry."""
     disk = formatted(SyncMode.OS)
     machine = Machine(disk, "boot-1")
 
@@ -59,7 +59,7 @@ def stopped_uncleanly() -> SimDisk:
 
 
 def run_waiting(machine: Machine, seconds: float) -> None:
-    """Run a process that may not serve, and ask it what it must not answer."""
+    """Run a process that must not serve, and check that it ignores Seal and Probe."""
 
     async def wait() -> None:
         machine.process.start()
@@ -100,7 +100,7 @@ def test_os_mode_after_unclean_stop_under_another_boot_serves_nothing_and_keeps_
         assert "--sync os" in line
         machine.loop.run(machine.process.drain())
         machine.worker.stop()
-        # Nothing, not even a clean stop, makes it the incarnation that it was.
+        # Not even a clean stop lets it resume as its old incarnation.
         assert disk.copy() == before
         assert (machine.failures, machine.new_identities) == ([], [])
 

@@ -1,4 +1,4 @@
-"""Units that persist along the chain in parallel: what they show, tell and repeat meanwhile."""
+"""Tests of parallel persistence: tentative entries, notices and retransmissions."""
 
 from __future__ import annotations
 
@@ -103,7 +103,7 @@ def acknowledged(message: Write) -> Send:
 
 
 def same(sends: list[Effect], *wanted: tuple[Address, Durable]) -> bool:
-    """Tell whether exactly these notices leave, whatever their request ids."""
+    """Return True if exactly these notices are sent, ignoring their request ids."""
     assert all(isinstance(send, Send) and not send.ordered for send in sends)
     told = [
         (send.to, replace(send.message, request=_ANY))
@@ -119,7 +119,7 @@ _ANY = RequestId(Incarnation(b"any-------------"), 0)
 
 
 def commit(unit: Bench) -> list[Effect]:
-    """Make durable what was appended; returns what the unit does then."""
+    """Commit the journal, and return the unit's resulting effects."""
     operations = unit.unit.journal.cut()
     if operations:
         execute_all(unit.disk, operations)
@@ -132,11 +132,11 @@ def state(unit: Bench, offset: int) -> State:
 
 
 def crash(unit: Bench) -> None:
-    """Start anew from what is on disk: what no commit has taken is gone."""
+    """Restart the unit from its disk, losing everything uncommitted."""
     unit.start()
 
 
-# The way of an entry.
+# The normal path of an entry.
 
 
 def test_write_at_head_is_forwarded_at_once_and_noted_when_durable(head: Bench) -> None:
@@ -163,7 +163,7 @@ def test_tentative_entry_is_passed_on_at_once_and_noted_after_notice_and_own_fsy
     assert middle.effects(forward(first), HEAD) == [Persist(), at_once(TAIL, first)]
     assert commit(middle) == []
     assert middle.effects(forward(second), HEAD) == [Persist(), at_once(TAIL, second)]
-    # Of the two only the first is durable here.
+    # Only the first entry is durable here.
     assert same(middle.effects(notice(first, second), HEAD), (TAIL, notice(first)))
     assert same(commit(middle), (TAIL, notice(second)))
 
@@ -198,7 +198,7 @@ def test_notice_that_comes_before_its_entry_counts_once_it_is_here(tail: Bench) 
     assert tail.effects(notice(message, other), MIDDLE) == []
     assert tail.effects(forward(message), MIDDLE) == [Persist(), Send(CLIENT, written(message))]
     assert state(tail, 7) is State.DATA
-    # Of another entry at that offset it says nothing.
+    # The notice does not confirm a different entry at its offset.
     tail.effects(forward(write(8, 3)), MIDDLE)
     assert state(tail, 8) is State.EMPTY
 
@@ -227,7 +227,7 @@ def test_lost_forward_is_made_good_by_the_retransmitted_write() -> None:
 def test_retransmitted_write_carries_the_flag_as_it_is_when_it_leaves(head: Bench) -> None:
     message = write(7, 1)
     head.effects(message)
-    # Ordered: it leaves after the own fsync, and then the flag is true.
+    # The send is ordered after the local fsync, so the flag is correct.
     again = Send(MIDDLE, forward(message, durable_above=True))
     assert head.effects(message) == [again]
     commit(head)
@@ -269,7 +269,7 @@ def test_unit_that_persists_in_a_row_takes_tentative_entries_as_such() -> None:
     ]
 
 
-# Whose word counts.
+# Which notices and Forwards are accepted.
 
 
 @pytest.mark.rule("notice-of-its-epoch")
@@ -315,7 +315,7 @@ def test_late_forward_without_the_flag_over_what_is_settled_is_ignored(tail: Ben
     assert tail.effects(forward(write(7, 2)), MIDDLE) == []
     assert tail.effects(forward(write(8, 3)), MIDDLE) == []
     assert not tail.unit.store.unit_state.frozen
-    # With the flag it says that the head has decided otherwise: a rule was broken.
+    # A flagged Forward means that the head decided differently, which violates a rule.
     (reply,) = tail.give(forward(write(8, 3), durable_above=True), MIDDLE)
     assert isinstance(reply.message, Refused)
     assert reply.message.reason is Reason.CONFLICT
@@ -401,7 +401,7 @@ def test_fill_counts_what_waits_for_its_fsync_as_occupied_and_waits_with_it(head
     assert [held.entry_id for held in send.message.held] == [message.entry_id]
 
 
-# Never shown.
+# Tentative entries are invisible.
 
 
 @pytest.mark.rule("held-above-first", "tentative-hidden", "tentative-told-to-leader")
@@ -511,7 +511,7 @@ def test_tentative_entry_is_tentative_after_a_restart(tail: Bench) -> None:
     kept = tail.unit.store.tentative.get(Offset(7))
     assert kept is not None
     assert kept.name.entry_id == message.entry_id
-    # As head it reads it back from the disk.
+    # As head, the unit reads the entry from disk.
     tail.epoch(layout(2, [3], first_offset=10))
     reply = tail.reply(read(7, epoch=2))
     assert isinstance(reply, Entries)
@@ -540,7 +540,7 @@ def test_confirmations_of_a_run_are_one_record_and_of_an_idle_unit_written_alone
     for message in messages:
         tail.give(forward(message), MIDDLE)
     tail.give(notice(*messages), MIDDLE)
-    # The first look may find other work, and has nothing to compare with.
+    # The first call may find other work, and has no earlier state to compare with.
     tail.run(tail.unit.maintain(0.0))
     tail.run(tail.unit.maintain(0.05))
     assert not tail.unit.journal.dirty
@@ -616,7 +616,7 @@ def test_tentative_entry_below_closed_until_is_asked_of_the_head_after_a_restart
 def test_power_cut_at_the_head_alone_ends_in_junk_everywhere() -> None:
     chain = Chain({number: bench(number) for number in (1, 2, 3)})
     message = write(7, 1)
-    # The head loses it before its fsync; the others have it.
+    # The head loses the entry before its fsync; the other units keep it.
     chain[1].effects(message)
     for number, above in ((2, HEAD), (3, MIDDLE)):
         chain[number].give(forward(message), above)

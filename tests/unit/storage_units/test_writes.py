@@ -1,4 +1,4 @@
-"""Write at the head, Forward after it: one test per rule."""
+"""Tests of Write at the head and Forward downstream, one per rule."""
 
 from __future__ import annotations
 
@@ -110,7 +110,7 @@ def test_same_entry_again_is_forwarded_again_and_waits_for_the_pending_record(
     message = write(7, 1)
     head.effects(message)
     again = head.effects(message)
-    # Ordered: the first one's record is not committed yet.
+    # The send is ordered, because the first Write's record is not committed yet.
     assert again == [Send(SECOND, forward(message), ordered=True)]
 
 
@@ -220,7 +220,7 @@ def test_forward_of_other_value_freezes_and_keeps_serving_reads(second: Bench) -
     entries = second.reply(read(7))
     assert isinstance(entries, Entries)
     assert entries.entries[0].entry == first.entry
-    # A retransmission of what it holds is no new value.
+    # A retransmission of a stored entry is not a new value.
     assert second.reply(forward(first), HEAD) == written(first)
 
 
@@ -248,7 +248,7 @@ def test_late_forward_of_old_epoch_over_junk_changes_nothing(second: Bench) -> N
 
 @pytest.mark.rule("request-keeps-epoch")
 def test_forward_and_reply_keep_the_epoch_and_layout_that_admitted_them(head: Bench) -> None:
-    """Admitted in epoch 1, committed after epoch 2 made this unit the tail unit."""
+    """The Write is admitted in epoch 1, and commits after epoch 2 made this unit the tail."""
     message = write(7, 1)
     effects = head.effects(message)
     head.give(head.seal_message(2), LEADER)
@@ -278,7 +278,7 @@ def test_backlog_above_its_bound_is_busy_and_held_entries_are_forwarded() -> Non
 
 
 def fill_up(bench: Bench) -> tuple[list[Write], Message]:
-    """Write until the unit refuses; no spare is allocated any more."""
+    """Write, without allocating spare files, until the unit refuses."""
     bench.unit.free_bytes = 0
     stored: list[Write] = []
     for number in range(1, 200):
@@ -305,7 +305,7 @@ def test_full_disk_refuses_writes_one_file_early_and_still_settles(head: Bench) 
     stored, refusal = fill_up(head)
     assert isinstance(refusal, Refused)
     assert refusal.reason is Reason.NO_SPACE
-    # What is held is forwarded also when full.
+    # A full unit still forwards entries that it already holds.
     assert head.effects(stored[0])[-1] == Send(SECOND, forward(stored[0]))
     # Junk, trim marks, seals and installs use the reserve.
     assert head.effects(fill(1000, 1010))[0] == Persist()
