@@ -219,7 +219,7 @@ async def choose_bind_host(peers: tuple[Address, ...]) -> str:
         ipv6 = ":" in numeric.host
     if all(map(is_loopback, peers)):
         return "::1" if ipv6 else "127.0.0.1"
-    return "::" if ipv6 else "0.0.0.0"  # noqa: S104 - only answers are taken
+    return "::" if ipv6 else "0.0.0.0"  # noqa: S104 - only replies are handled
 
 
 @contextlib.asynccontextmanager

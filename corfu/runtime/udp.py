@@ -328,4 +328,4 @@ def _limit_reads(stream: DatagramServer) -> None:
     """
     transport = getattr(stream, "_transport", None)
     if hasattr(transport, "max_size"):
-        setattr(transport, "max_size", _READ_BYTES)  # noqa: B010 - in no stub
+        setattr(transport, "max_size", _READ_BYTES)  # noqa: B010 - missing from the type stubs
