@@ -34,7 +34,7 @@ class Memory:
         self._pending: dict[Offset, int] = {}
         self._commits: deque[tuple[int, Offset, int]] = deque()
 
-    def put(self, offset: Offset, held: StoredEntry, commit: int, *, closed: bool) -> None:
+    def put(self, offset: Offset, stored: StoredEntry, commit: int, *, closed: bool) -> None:
         """Add an entry that will be written to disk by the next commit.
 
         Args:
@@ -43,19 +43,19 @@ class Memory:
             commit: The number of commits begun so far.
             closed: True if the offset is below `closed_until`, so that its name need not be kept.
         """
-        size = len(held.entry)
+        size = len(stored.entry)
         # A rebuild may replace an entry, and the old name must not reappear.
         self._loaded.pop(offset, None)
         if not closed:
-            self._names[offset] = held.name
+            self._names[offset] = stored.name
         self._commits.append((commit, offset, size))
         self._pending[offset] = commit
         self.uncommitted_bytes += size
-        before = self._cache.pop(offset, None)
-        if before is not None:
-            self._cache_bytes -= _cached_bytes(before)
+        previous = self._cache.pop(offset, None)
+        if previous is not None:
+            self._cache_bytes -= _cached_bytes(previous)
         self._cache_bytes += size + _CACHED_OVERHEAD_BYTES
-        self._cache[offset] = held
+        self._cache[offset] = stored
         if self._cache_bytes > self._cache_bytes_max:
             self._evict()
 
@@ -81,14 +81,14 @@ class Memory:
 
     def length(self, offset: Offset) -> int | None:
         """Return the length of the entry at `offset`, if it is cached."""
-        held = self._cache.get(offset)
-        return None if held is None else held.name.length
+        stored = self._cache.get(offset)
+        return None if stored is None else stored.name.length
 
     def name(self, offset: Offset) -> EntryName | None:
         """Return the name of the entry at `offset`, if it is known."""
         name = self._names.get(offset)
-        if name is None and (held := self._cache.get(offset)) is not None:
-            return held.name
+        if name is None and (stored := self._cache.get(offset)) is not None:
+            return stored.name
         return name or self._loaded.get(offset)
 
     def remember(self, offset: Offset, name: EntryName) -> None:
@@ -118,5 +118,5 @@ class Memory:
             self._cache_bytes -= _cached_bytes(self._cache.pop(oldest))
 
 
-def _cached_bytes(held: StoredEntry) -> int:
-    return len(held.entry) + _CACHED_OVERHEAD_BYTES
+def _cached_bytes(stored: StoredEntry) -> int:
+    return len(stored.entry) + _CACHED_OVERHEAD_BYTES

@@ -39,7 +39,7 @@ class RecentStreams:
     def __init__(self, start: Offset, keys_max: int) -> None:
         self.start = start
         """Every stream entry at or above this offset is indexed."""
-        self._room = keys_max
+        self._keys_free = keys_max
         self._entries: dict[Offset, tuple[tuple[int, ...], int]] = {}
         self._offsets: dict[int, list[Offset]] = {}
         self._watches: dict[RequestId, tuple[Filter, Offset | None]] = {}
@@ -58,8 +58,8 @@ class RecentStreams:
         self._entries[offset] = (*keys, *more), slots | before
         for key in more:
             insort(self._offsets.setdefault(key, []), offset)
-        self._room -= len(more)
-        while self._room < 0:
+        self._keys_free -= len(more)
+        while self._keys_free < 0:
             self._evict_oldest()
 
     def matching(self, only: Filter, start: Offset, end: Offset, most: int) -> list[Offset]:
@@ -115,14 +115,14 @@ class RecentStreams:
 
     def _offsets_of(self, key: int, start: Offset, end: Offset) -> Iterable[Offset]:
         offsets = self._offsets.get(key, [])
-        places = range(bisect_left(offsets, start), bisect_left(offsets, end))
-        return map(offsets.__getitem__, places)
+        indexes = range(bisect_left(offsets, start), bisect_left(offsets, end))
+        return map(offsets.__getitem__, indexes)
 
     def _evict_oldest(self) -> None:
         oldest = self._offsets[_ANY_STREAM][: 1 + len(self._entries) // _EVICT_DIVISOR]
         self.start = Offset(oldest[-1] + 1)
         counts = Counter(key for offset in oldest for key in self._entries.pop(offset)[0])
-        self._room += counts.total()
+        self._keys_free += counts.total()
         for key, count in counts.items():
             del self._offsets[key][:count]
             if not self._offsets[key]:

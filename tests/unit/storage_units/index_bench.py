@@ -18,7 +18,7 @@ LENGTHS = (1_000_000, 10_000_000, 100_000_000)
 LOADED = 16 * INDEX_BLOCK_OFFSETS
 """Entries per journal file, loaded in bulk as a restart loads an index file."""
 
-LOOKED_AT = 200_000
+LOOKUPS = 200_000
 
 
 def cell_of(number: int) -> int:
@@ -27,13 +27,13 @@ def cell_of(number: int) -> int:
 
 def nanoseconds(work: Callable[[int], object], offsets: list[int]) -> float:
     """Return the time per offset in nanoseconds, as the median of five runs."""
-    turns: list[float] = []
+    runs: list[float] = []
     for _ in range(5):
-        began = time.perf_counter()
+        started = time.perf_counter()
         for offset in offsets:
             work(offset)
-        turns.append((time.perf_counter() - began) / len(offsets) * 1e9)
-    return statistics.median(turns)
+        runs.append((time.perf_counter() - started) / len(offsets) * 1e9)
+    return statistics.median(runs)
 
 
 def main(longest: int) -> None:
@@ -44,7 +44,7 @@ def main(longest: int) -> None:
         while length < wanted:
             index.load(1, array("Q", range(length, length + LOADED)), cells)
             length += LOADED
-        anywhere = [rng.randrange(length) for _ in range(LOOKED_AT)]
+        anywhere = [rng.randrange(length) for _ in range(LOOKUPS)]
         newest = list(range(length - LOADED, length))
         resident = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss // 1024
         print(  # noqa: T201 - its result

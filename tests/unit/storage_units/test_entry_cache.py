@@ -10,33 +10,33 @@ from corfu.types import Digest, EntryId, Offset
 AT = Offset(7)
 
 
-def held(number: int, length: int = 600) -> StoredEntry:
+def stored(number: int, length: int = 600) -> StoredEntry:
     return StoredEntry(
         EntryName(EntryId(number.to_bytes(16, "big")), Digest(1), length), bytes(length)
     )
 
 
-def test_entry_that_takes_the_place_of_another_waits_for_its_own_commit(
+def test_replacement_entry_waits_for_its_own_commit(
     implementation: ModuleType,
 ) -> None:
     """Otherwise it could be read, or evicted, before it is on disk."""
-    memory = implementation.Memory({}, cache_bytes_max=0, names_loaded_max=9)
-    memory.put(AT, held(1), 0, closed=True)
-    memory.put(AT, held(2), 1, closed=True)
-    memory.committed(1)
-    assert memory.pending(AT)
-    assert memory.entry(AT) == held(2)
-    memory.committed(2)
-    assert not memory.pending(AT)
-    assert memory.entry(AT) is None
-    assert memory.uncommitted_bytes == 0
+    cache = implementation.Memory({}, cache_bytes_max=0, names_loaded_max=9)
+    cache.put(AT, stored(1), 0, closed=True)
+    cache.put(AT, stored(2), 1, closed=True)
+    cache.committed(1)
+    assert cache.pending(AT)
+    assert cache.entry(AT) == stored(2)
+    cache.committed(2)
+    assert not cache.pending(AT)
+    assert cache.entry(AT) is None
+    assert cache.uncommitted_bytes == 0
 
 
-def test_oldest_entries_give_way_once_they_are_committed(implementation: ModuleType) -> None:
-    memory = implementation.Memory({}, cache_bytes_max=2000, names_loaded_max=9)
+def test_oldest_entries_are_evicted_once_committed(implementation: ModuleType) -> None:
+    cache = implementation.Memory({}, cache_bytes_max=2000, names_loaded_max=9)
     for offset in range(3):
-        memory.put(Offset(offset), held(offset), offset, closed=False)
-    assert [memory.length(offset) for offset in range(3)] == [600, 600, 600]
-    memory.committed(1)
-    assert [memory.length(offset) for offset in range(3)] == [None, 600, 600]
-    assert memory.name(Offset(0)) == held(0).name
+        cache.put(Offset(offset), stored(offset), offset, closed=False)
+    assert [cache.length(offset) for offset in range(3)] == [600, 600, 600]
+    cache.committed(1)
+    assert [cache.length(offset) for offset in range(3)] == [None, 600, 600]
+    assert cache.name(Offset(0)) == stored(0).name

@@ -65,9 +65,9 @@ HEAD, MIDDLE, TAIL = (unit_value(number).address for number in (1, 2, 3))
 
 
 def bench(number: int) -> Bench:
-    made = Bench.fresh(number, PARALLEL)
-    made.epoch(THREE)
-    return made
+    unit = Bench.fresh(number, PARALLEL)
+    unit.epoch(THREE)
+    return unit
 
 
 @pytest.fixture
@@ -95,7 +95,7 @@ def offer(message: Write) -> Offer:
     return Offer(request(), *_fields(message))
 
 
-def spread(message: Write) -> FanOutWrite:
+def fan_out_write(message: Write) -> FanOutWrite:
     """Return the FanOutWrite of this entry, which the client sends to the head."""
     return FanOutWrite(request(), *_fields(message))
 
@@ -121,7 +121,7 @@ def stored(unit: int, message: Offer | FanOutWrite) -> Stored:
     return Stored(*head, unit_value(unit).id)
 
 
-def listed(start: int, *held: Write, junk: bool = False, epoch: int = 1) -> FillList:
+def fill_list(start: int, *held: Write, junk: bool = False, epoch: int = 1) -> FillList:
     """Return the head's fill list for one offset."""
     end = Offset(start + 1)
     named = tuple(
@@ -144,22 +144,22 @@ def give_all(chain: Chain, message: Write, *, to: tuple[int, ...] = (1, 2, 3)) -
     """Fan out an entry to the units in `to`, and return the replies to the client."""
     out: list[Message] = []
     for number in to:
-        out += chain.give(number, spread(message) if number == 1 else offer(message))
+        out += chain.give(number, fan_out_write(message) if number == 1 else offer(message))
     return out
 
 
 # The normal path of an entry.
 
 
-def test_unit_tells_its_ways_and_one_without_them_says_nothing() -> None:
-    question = GetFeatures(request())
-    assert Bench.fresh(1).reply(question) == FeaturesAre(
-        question.request, FEATURE_FAN_OUT | FEATURE_FILTERS | FEATURE_HEADS
+def test_unit_reports_its_features_unless_offers_are_disabled() -> None:
+    query = GetFeatures(request())
+    assert Bench.fresh(1).reply(query) == FeaturesAre(
+        query.request, FEATURE_FAN_OUT | FEATURE_FILTERS | FEATURE_HEADS
     )
     older = Bench.fresh(1, replace(SETTINGS, offers=False))
     older.epoch(THREE)
     message = write(7, 1)
-    for each in (question, spread(message), offer(message)):
+    for each in (query, fan_out_write(message), offer(message)):
         assert older.give(each) == []
     assert state(older, 7) is State.EMPTY
 
@@ -178,31 +178,29 @@ def test_entry_that_the_leader_delivers_is_answered_to_its_client(
     assert state(tail, 7) is State.EMPTY
 
 
-def test_head_decides_for_an_entry_that_is_spread_and_forwards_no_more_than_its_name(
+def test_head_stores_a_fan_out_write_and_sends_only_a_notice_downstream(
     head: Bench,
 ) -> None:
     message = write(7, 1)
-    own = spread(message)
-    persist, told, word = head.effects(own)
+    own = fan_out_write(message)
+    persist, response, sent_notice = head.effects(own)
     assert persist == Persist()
-    assert told == Send(CLIENT, stored(1, own))
-    assert isinstance(word, Send)
-    assert (word.to, word.ordered) == (MIDDLE, True)
-    assert word.message == replace(notice(message), request=word.message.request)
+    assert response == Send(CLIENT, stored(1, own))
+    assert isinstance(sent_notice, Send)
+    assert (sent_notice.to, sent_notice.ordered) == (MIDDLE, True)
+    assert sent_notice.message == replace(notice(message), request=sent_notice.message.request)
     # A retransmission gets the same messages, and nothing is stored twice.
-    again = head.effects(spread(message))
+    again = head.effects(fan_out_write(message))
     assert [type(each.message) for each in sent(again)] == [Stored, Durable]
     assert len(again) == 2
 
 
 @pytest.mark.parametrize("order", [(1, 2, 3), (3, 2, 1), (2, 1, 3), (3, 1, 2)])
-def test_entry_that_is_spread_is_stored_by_all_and_then_held_by_all(
-    chain: Chain, order: tuple[int, ...]
-) -> None:
+def test_fan_out_write_is_stored_and_then_held_by_all(chain: Chain, order: tuple[int, ...]) -> None:
     message = write(0, 1)
-    heard = give_all(chain, message, to=order)
-    assert [type(each) for each in heard] == [Stored] * 3
-    assert {each.unit for each in heard if isinstance(each, Stored)} == {1, 2, 3}
+    replies = give_all(chain, message, to=order)
+    assert [type(each) for each in replies] == [Stored] * 3
+    assert {each.unit for each in replies if isinstance(each, Stored)} == {1, 2, 3}
     assert [state(chain[number], 0) for number in (1, 2, 3)] == [State.DATA] * 3
     reply = chain.reply(3, read(0))
     assert isinstance(reply, Entries)
@@ -210,9 +208,7 @@ def test_entry_that_is_spread_is_stored_by_all_and_then_held_by_all(
 
 
 @pytest.mark.parametrize("lost", [(1,), (2,), (3,), (1, 2), (2, 3), (1, 2, 3)])
-def test_write_brings_an_entry_through_that_was_spread_in_part(
-    chain: Chain, lost: tuple[int, ...]
-) -> None:
+def test_write_completes_a_partial_fan_out(chain: Chain, lost: tuple[int, ...]) -> None:
     message = write(0, 1)
     got = tuple(number for number in (1, 2, 3) if number not in lost)
     give_all(chain, message, to=got)
@@ -222,20 +218,20 @@ def test_write_brings_an_entry_through_that_was_spread_in_part(
     assert [state(chain[number], 0) for number in (1, 2, 3)] == [State.DATA] * 3
 
 
-def test_entry_spread_after_its_write_is_stored_by_all(chain: Chain) -> None:
+def test_fan_out_after_a_write_is_stored_by_all(chain: Chain) -> None:
     message = write(0, 1)
     chain.give(1, message)
     assert [type(each) for each in give_all(chain, message)] == [Stored] * 3
 
 
-def test_spread_where_the_head_has_something_else_is_told_so(head: Bench) -> None:
+def test_fan_out_write_over_another_value_is_already_written(head: Bench) -> None:
     head.give(write(7, 1))
     head.give(fill(8))
     for offset, state_, entry_id in (
         (7, State.DATA, write(7, 1).entry_id),
         (8, State.JUNK, JUNK_ID),
     ):
-        own = spread(write(offset, 2))
+        own = fan_out_write(write(offset, 2))
         assert head.reply(own) == AlreadyWritten(
             own.request, own.epoch, own.offset, entry_id, state_
         )
@@ -245,7 +241,7 @@ def test_spread_where_the_head_has_something_else_is_told_so(head: Bench) -> Non
 
 
 @pytest.mark.rule("stored-is-durable")
-def test_stored_leaves_when_the_entry_is_durable_and_survives_a_crash(tail: Bench) -> None:
+def test_stored_is_sent_once_the_entry_is_durable(tail: Bench) -> None:
     message = write(7, 1)
     first = offer(message)
     assert tail.effects(first) == [Persist(), Send(CLIENT, stored(3, first))]
@@ -261,7 +257,7 @@ def test_stored_leaves_when_the_entry_is_durable_and_survives_a_crash(tail: Benc
 
 @pytest.mark.rule("stored-is-durable", "offer-where-empty")
 @pytest.mark.parametrize("here", ["offered", "forwarded", "held", "junk", "other bytes"])
-def test_offer_where_something_else_stands_changes_and_says_nothing(tail: Bench, here: str) -> None:
+def test_offer_over_another_value_is_ignored(tail: Bench, here: str) -> None:
     one, other = write(7, 1), write(7, 2)
     match here:
         case "offered":
@@ -271,7 +267,7 @@ def test_offer_where_something_else_stands_changes_and_says_nothing(tail: Bench,
         case "held":
             tail.give(forward(one, durable_above=True), MIDDLE)
         case "junk":
-            tail.give(listed(7, junk=True), MIDDLE)
+            tail.give(fill_list(7, junk=True), MIDDLE)
         case _:
             tail.give(offer(one))
             other = replace(one, entry=b"other")
@@ -303,22 +299,24 @@ def test_offer_repairs_no_damage(tail: Bench) -> None:
     ],
 )
 def test_offer_passes_the_checks_of_a_write(message: Write, reason: Reason) -> None:
-    for number, ask in ((1, spread), (3, offer)):
+    for number, make_request in ((1, fan_out_write), (3, offer)):
         unit = Bench.fresh(number, PARALLEL)
         unit.epoch(layout(1, [1, 2, 3], first_offset=5))
-        reply = unit.reply(ask(message))
+        reply = unit.reply(make_request(message))
         assert isinstance(reply, Refused)
         assert reply.reason is reason
 
 
-def test_offer_to_the_head_and_spread_to_a_later_unit_are_refused(head: Bench, tail: Bench) -> None:
-    for reply in (head.reply(offer(write(7, 1))), tail.reply(spread(write(7, 1)))):
+def test_offer_at_the_head_and_fan_out_write_downstream_are_refused(
+    head: Bench, tail: Bench
+) -> None:
+    for reply in (head.reply(offer(write(7, 1))), tail.reply(fan_out_write(write(7, 1)))):
         assert isinstance(reply, Refused)
         assert reply.reason is Reason.WRONG_UNIT
 
 
 @pytest.mark.rule("offer-in-its-epoch")
-def test_sealed_unit_takes_no_offer_of_an_older_epoch(tail: Bench) -> None:
+def test_sealed_unit_refuses_offers_of_an_older_epoch(tail: Bench) -> None:
     message = write(7, 1)
     tail.seal(2)
     assert isinstance(tail.reply(offer(message)), WrongEpoch)
@@ -331,11 +329,11 @@ def test_sealed_unit_takes_no_offer_of_an_older_epoch(tail: Bench) -> None:
 
 
 @pytest.mark.rule("offered-hidden")
-def test_offered_entry_shows_in_nothing_but_stored(tail: Bench) -> None:
+def test_offered_entry_is_revealed_only_by_stored(tail: Bench) -> None:
     message = write(7, 1)
     tail.give(offer(message))
-    for question in (read(7), Copy(request(), Epoch(1), Offset(7), (Offset(7),))):
-        reply = tail.reply(question)
+    for query in (read(7), Copy(request(), Epoch(1), Offset(7), (Offset(7),))):
+        reply = tail.reply(query)
         assert isinstance(reply, Entries)
         assert reply.entries == ()
     sealed = tail.seal(2)
@@ -345,7 +343,7 @@ def test_offered_entry_shows_in_nothing_but_stored(tail: Bench) -> None:
 
 
 @pytest.mark.rule("offered-hidden")
-def test_read_that_waits_is_answered_when_the_word_comes(tail: Bench) -> None:
+def test_parked_read_is_answered_when_the_notice_arrives(tail: Bench) -> None:
     message = write(7, 1)
     assert tail.give(read(7, wait_ms=1000)) == []
     assert [type(each.message) for each in tail.give(offer(message))] == [Stored]
@@ -354,14 +352,14 @@ def test_read_that_waits_is_answered_when_the_word_comes(tail: Bench) -> None:
 
 
 @pytest.mark.rule("offered-until-named")
-def test_notice_that_names_the_offered_entry_makes_it_held_and_goes_on(middle: Bench) -> None:
+def test_notice_confirms_the_offered_entry_and_is_passed_on(middle: Bench) -> None:
     message = write(7, 1)
     middle.give(offer(message))
     assert middle.give(notice(write(7, 2)), HEAD) == []
     assert state(middle, 7) is State.EMPTY
-    (word,) = middle.give(notice(message), HEAD)
-    assert word.to == TAIL
-    assert word.message == replace(notice(message), request=word.message.request)
+    (sent_notice,) = middle.give(notice(message), HEAD)
+    assert sent_notice.to == TAIL
+    assert sent_notice.message == replace(notice(message), request=sent_notice.message.request)
     assert state(middle, 7) is State.DATA
 
 
@@ -371,10 +369,10 @@ def test_notice_waits_for_the_offered_entry_and_for_its_fsync(middle: Bench) -> 
     # The notice arrives first, and is not passed on until the entry arrives.
     assert middle.give(notice(message), HEAD) == []
     own = offer(message)
-    persist, told, word = middle.effects(own)
-    assert (persist, told) == (Persist(), Send(CLIENT, stored(2, own)))
-    assert isinstance(word, Send)
-    assert (word.to, type(word.message), word.ordered) == (TAIL, Durable, True)
+    persist, response, sent_notice = middle.effects(own)
+    assert (persist, response) == (Persist(), Send(CLIENT, stored(2, own)))
+    assert isinstance(sent_notice, Send)
+    assert (sent_notice.to, type(sent_notice.message), sent_notice.ordered) == (TAIL, Durable, True)
     assert state(middle, 7) is State.DATA
     # The notice arrives while the entry is waiting for its fsync.
     later = write(8, 2)
@@ -386,7 +384,7 @@ def test_notice_waits_for_the_offered_entry_and_for_its_fsync(middle: Bench) -> 
 
 
 @pytest.mark.rule("offered-until-named")
-def test_client_hears_no_written_for_what_it_has_spread(tail: Bench) -> None:
+def test_fan_out_write_gets_no_written_reply(tail: Bench) -> None:
     message = write(7, 1)
     tail.give(offer(message))
     assert tail.give(notice(message), MIDDLE) == []
@@ -398,7 +396,7 @@ def test_client_hears_no_written_for_what_it_has_spread(tail: Bench) -> None:
 
 @pytest.mark.rule("offered-gives-way")
 @pytest.mark.parametrize("durable_above", [False, True])
-def test_forwarded_entry_takes_the_place_of_another_one_that_was_offered(
+def test_forwarded_entry_replaces_a_different_offered_entry(
     middle: Bench, durable_above: bool
 ) -> None:
     one, other = write(7, 1), write(7, 2)
@@ -414,9 +412,9 @@ def test_forwarded_entry_takes_the_place_of_another_one_that_was_offered(
 
 
 @pytest.mark.rule("offered-gives-way")
-def test_junk_of_the_same_epoch_takes_the_place_of_an_offered_entry(tail: Bench) -> None:
+def test_junk_of_the_same_epoch_replaces_an_offered_entry(tail: Bench) -> None:
     tail.give(offer(write(7, 1)))
-    reply = tail.reply(listed(7, junk=True), MIDDLE)
+    reply = tail.reply(fill_list(7, junk=True), MIDDLE)
     assert isinstance(reply, Filled)
     assert state(tail, 7) is State.JUNK
     assert not tail.unit.store.tentative.offsets()
@@ -425,7 +423,7 @@ def test_junk_of_the_same_epoch_takes_the_place_of_an_offered_entry(tail: Bench)
 
 
 @pytest.mark.rule("offered-gives-way")
-def test_list_that_names_another_entry_brings_it_in_the_place_of_the_offered_one(
+def test_list_with_a_different_entry_replaces_the_offered_one(
     chain: Chain,
 ) -> None:
     one, other = write(7, 1), write(7, 2)
@@ -441,11 +439,11 @@ def test_list_that_names_another_entry_brings_it_in_the_place_of_the_offered_one
 
 
 @pytest.mark.rule("offered-gives-way")
-def test_offered_entry_that_was_forwarded_since_gives_way_no_more(tail: Bench) -> None:
+def test_offered_entry_cannot_be_replaced_once_forwarded(tail: Bench) -> None:
     message = write(7, 1)
     tail.give(offer(message))
     tail.give(forward(message), MIDDLE)
-    (reply,) = tail.give(listed(7, junk=True), MIDDLE)
+    (reply,) = tail.give(fill_list(7, junk=True), MIDDLE)
     assert isinstance(reply.message, Refused)
     assert tail.unit.store.unit_state.frozen
 
@@ -453,7 +451,7 @@ def test_offered_entry_that_was_forwarded_since_gives_way_no_more(tail: Bench) -
 def test_list_that_names_the_offered_entry_makes_it_held(tail: Bench) -> None:
     message = write(7, 1)
     tail.give(offer(message))
-    assert isinstance(tail.reply(listed(7, message), MIDDLE), Filled)
+    assert isinstance(tail.reply(fill_list(7, message), MIDDLE), Filled)
     assert state(tail, 7) is State.DATA
 
 
@@ -473,7 +471,7 @@ def test_unit_that_becomes_head_holds_what_it_was_offered(tail: Bench) -> None:
 
 
 @pytest.mark.rule("new-head-keeps-offer")
-def test_entry_stored_by_all_stands_though_its_head_died_before_it_said_a_word(
+def test_entry_stored_by_all_survives_a_head_failure_before_its_notice(
     chain: Chain,
 ) -> None:
     message = write(7, 1)
@@ -490,7 +488,7 @@ def test_entry_stored_by_all_stands_though_its_head_died_before_it_said_a_word(
 
 
 @pytest.mark.rule("offer-ends-with-leaving")
-def test_unit_that_comes_back_has_what_the_chain_decided_and_nothing_of_its_offers() -> None:
+def test_rejoining_unit_replaces_its_offers_with_the_values_of_the_chain() -> None:
     unit = Bench.fresh(2, replace(PARALLEL, journal_file_bytes=64 << 10))
     unit.epoch(layout(1, [1, 2]))
     for offset in (7, 8, 9):
@@ -508,20 +506,22 @@ def test_unit_that_comes_back_has_what_the_chain_decided_and_nothing_of_its_offe
     )
     own, items = unit_value(2), (junk, *held)
     message = Rebuild(request(), Epoch(5), own.id, own.incarnation, Offset(0), Offset(100), items)
-    (asked,) = unit.give(message, LEADER)
-    assert isinstance(asked.message, Copy)
+    (copy_request,) = unit.give(message, LEADER)
+    assert isinstance(copy_request.message, Copy)
     copies = tuple(
         Entry(each.offset, State.DATA, each.entry_id, entry_digest(each.entry), each.entry)
         for each in (same, other)
     )
-    copied = Entries(asked.message.request, Epoch(5), Offset(8), Offset(10), Offset(0), copies)
+    copied = Entries(
+        copy_request.message.request, Epoch(5), Offset(8), Offset(10), Offset(0), copies
+    )
     (done,) = unit.give(copied, HEAD)
     assert isinstance(done.message, RebuildDone)
     for _ in range(2):
         assert [state(unit, offset) for offset in (7, 8, 9)] == [State.JUNK, State.DATA, State.DATA]
-        told = unit.reply(Inspect(request(), Offset(9), Offset(10)))
-        assert isinstance(told, Inspected)
-        (found,) = told.offsets
+        response = unit.reply(Inspect(request(), Offset(9), Offset(10)))
+        assert isinstance(response, Inspected)
+        (found,) = response.offsets
         assert (found.entry_id, found.tentative) == (other.entry_id, False)
         unit.start()
 
@@ -536,7 +536,7 @@ def test_entry_that_the_head_never_got_ends_in_junk_everywhere(chain: Chain) -> 
     assert [state(chain[number], 7) for number in (1, 2, 3)] == [State.JUNK] * 3
 
 
-def test_full_later_unit_refuses_offers_and_takes_what_its_head_has(
+def test_full_downstream_unit_refuses_offers_but_accepts_forwards(
     tail: Bench, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(unit_bench, "allocate_spares", lambda disk, journal: None)
@@ -550,7 +550,7 @@ def test_full_later_unit_refuses_offers_and_takes_what_its_head_has(
     assert isinstance(tail.reply(forward(refused, durable_above=True), MIDDLE), Written)
 
 
-def test_sealed_names_offered_entries_and_restarted_unit_still_has_them(tail: Bench) -> None:
+def test_sealed_reports_offered_entries_after_a_restart(tail: Bench) -> None:
     tail.give(offer(write(7, 1)))
     tail.start()
     sealed = tail.reply(tail.seal_message(2), LEADER)

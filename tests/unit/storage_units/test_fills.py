@@ -82,14 +82,14 @@ def test_fill_of_empty_offset_is_junk_on_the_whole_chain(chain: Chain) -> None:
         assert chain[id_].unit.store.state(Offset(7)) is State.JUNK
 
 
-def test_fill_of_held_offset_names_its_entry(chain: Chain) -> None:
+def test_fill_of_held_offset_returns_its_entry_id(chain: Chain) -> None:
     entry = write(7, 1)
     chain.give(1, entry)
     message = fill(7)
     assert chain.reply(1, message) == filled(message, 8, values=(held(entry),))
 
 
-def test_fill_at_head_goes_down_as_a_list(chain: Chain) -> None:
+def test_fill_at_head_is_forwarded_as_a_list(chain: Chain) -> None:
     message = fill(7, 9)
     fill_list = FillList(
         message.request, Epoch(1), Offset(7), Offset(9), CLIENT, ranges((7, 9)), ()
@@ -99,8 +99,8 @@ def test_fill_at_head_goes_down_as_a_list(chain: Chain) -> None:
 
 def test_only_if_written_fill_at_empty_head_settles_nothing(chain: Chain) -> None:
     message = fill(7, only=True)
-    answer = NotWritten(message.request, Epoch(1), Offset(7))
-    assert chain.reply(1, message) == answer
+    reply = NotWritten(message.request, Epoch(1), Offset(7))
+    assert chain.reply(1, message) == reply
     assert chain[1].unit.store.state(Offset(7)) is State.EMPTY
 
 
@@ -111,28 +111,28 @@ def test_only_if_written_fill_completes_a_half_written_offset(chain: Chain) -> N
     chain.dropped.clear()
     message = fill(7, only=True)
     assert chain.reply(1, message) == filled(message, 8, values=(held(entry),))
-    answer = chain.reply(3, read(7))
-    assert isinstance(answer, Entries)
-    assert answer.entries[0].entry == entry.entry
+    reply = chain.reply(3, read(7))
+    assert isinstance(reply, Entries)
+    assert reply.entries[0].entry == entry.entry
 
 
 @pytest.mark.rule("fill-is-a-list")
 def test_range_fill_keeps_half_written_values_and_junks_the_rest(chain: Chain) -> None:
     """A downstream unit copies the entries that the head lists, instead of filling them."""
-    whole, half = write(2, 1), write(4, 2)
-    chain.give(1, whole)
+    complete, half = write(2, 1), write(4, 2)
+    chain.give(1, complete)
     chain.dropped.add((1, 2))
     chain.give(1, half)
     chain.dropped.clear()
     message = fill(0, 6)
-    expected = filled(message, 6, ranges((0, 2), (3, 4), (5, 6)), (held(whole), held(half)))
+    expected = filled(message, 6, ranges((0, 2), (3, 4), (5, 6)), (held(complete), held(half)))
     assert chain.reply(1, message) == expected
-    answer = chain.reply(3, read(0, 6))
-    assert isinstance(answer, Entries)
-    assert [each.state for each in answer.entries] == [
+    reply = chain.reply(3, read(0, 6))
+    assert isinstance(reply, Entries)
+    assert [each.state for each in reply.entries] == [
         *(State.JUNK, State.JUNK, State.DATA, State.JUNK, State.DATA, State.JUNK)
     ]
-    assert answer.entries[4].entry == half.entry
+    assert reply.entries[4].entry == half.entry
 
 
 def test_records_waiting_for_their_fsync_count_as_held(chain: Chain) -> None:
@@ -159,14 +159,14 @@ def test_range_fill_ends_before_a_damaged_offset(chain: Chain) -> None:
     assert chain.reply(1, single) == refused(single, Reason.DAMAGED)
 
 
-def test_damaged_offset_at_later_unit_is_repaired_by_only_if_written_fill(chain: Chain) -> None:
+def test_damaged_offset_downstream_is_repaired_by_only_if_written_fill(chain: Chain) -> None:
     entry = write(2, 1)
     chain.give(1, entry)
     store = chain[3].unit.store
     store.mark_damaged(Offset(2), store.index.get(2), None)
-    answer = chain.reply(3, read(2))
-    assert isinstance(answer, Entries)
-    assert answer.entries == (
+    reply = chain.reply(3, read(2))
+    assert isinstance(reply, Entries)
+    assert reply.entries == (
         Entry(Offset(2), State.DAMAGED, entry.entry_id, entry_digest(entry.entry), b""),
     )
     message = fill(2, only=True)
@@ -174,7 +174,7 @@ def test_damaged_offset_at_later_unit_is_repaired_by_only_if_written_fill(chain:
     assert store.state(Offset(2)) is State.DATA
 
 
-def test_fill_means_the_offsets_of_the_asked_chain() -> None:
+def test_fill_covers_only_the_offsets_of_the_receiving_chain() -> None:
     chain = Chain.fresh(layout(1, [1, 2], [3, 4], [5, 6]))
     message = fill(0, 10)
     # Offsets 1, 4 and 7 are consecutive in the second chain, so they form one range.
@@ -185,9 +185,9 @@ def test_fill_means_the_offsets_of_the_asked_chain() -> None:
 
 @pytest.mark.rule("window-closed-cheaply")
 def test_run_of_junk_is_one_record(chain: Chain) -> None:
-    places = chain[1].unit.store.index
+    index = chain[1].unit.store.index
     chain.give(1, fill(0, 500))
-    assert len({places.get(offset) for offset in range(500)}) == 1
+    assert len({index.get(offset) for offset in range(500)}) == 1
 
 
 @pytest.mark.rule("window-end")
@@ -219,7 +219,7 @@ def test_fill_with_impossible_range_is_malformed(chain: Chain, message: Fill) ->
     assert chain.reply(1, message) == refused(message, Reason.MALFORMED)
 
 
-def test_fill_at_later_unit_is_wrong_unit(chain: Chain) -> None:
+def test_fill_at_downstream_unit_is_wrong_unit(chain: Chain) -> None:
     message = fill(5)
     assert chain.reply(2, message) == refused(message, Reason.WRONG_UNIT)
 
@@ -250,7 +250,7 @@ def second() -> Bench:
     return bench
 
 
-def test_list_from_another_than_the_unit_before_is_refused() -> None:
+def test_list_not_sent_by_the_predecessor_is_refused() -> None:
     message = fill_list(ranges((0, 5)))
     assert second().reply(message, unit_value(3).address) == refused(message, Reason.WRONG_UNIT)
 
@@ -283,66 +283,71 @@ def test_malformed_list_is_refused(message: FillList) -> None:
     assert second().reply(message, HEAD) == refused(message, Reason.MALFORMED)
 
 
-def lacking() -> tuple[Bench, Write, FillList, Send]:
+def missing_entry() -> tuple[Bench, Write, FillList, Send]:
     """Return a second unit that has received a fill list with an entry that it lacks."""
     bench = second()
     entry = write(4, 1)
     message = fill_list(ranges((0, 4)), (held(entry),))
-    (ask,) = bench.effects(message, HEAD)
-    assert isinstance(ask, Send)
-    assert isinstance(ask.message, Copy)
-    assert ask.to == HEAD
-    assert ask.message.offsets == (4,)
-    return bench, entry, message, ask
+    (copy_request,) = bench.effects(message, HEAD)
+    assert isinstance(copy_request, Send)
+    assert isinstance(copy_request.message, Copy)
+    assert copy_request.to == HEAD
+    assert copy_request.message.offsets == (4,)
+    return bench, entry, message, copy_request
 
 
-def entries(ask: Message, *found: Entry) -> Entries:
-    assert isinstance(ask, Copy)
-    return Entries(ask.request, ask.epoch, ask.offset, Offset(5), Offset(0), found)
+def entries(copy_request: Message, *found: Entry) -> Entries:
+    assert isinstance(copy_request, Copy)
+    return Entries(
+        copy_request.request, copy_request.epoch, copy_request.offset, Offset(5), Offset(0), found
+    )
 
 
 @pytest.mark.rule("fill-is-a-list")
-def test_value_that_lacks_is_copied_before_anything_is_answered() -> None:
-    bench, entry, message, ask = lacking()
+def test_missing_entry_is_copied_before_the_reply() -> None:
+    bench, entry, message, copy_request = missing_entry()
     assert bench.unit.store.state(Offset(0)) is State.EMPTY
     name = held(entry)
     found = Entry(Offset(4), State.DATA, name.entry_id, name.digest, entry.entry)
-    answer = Filled(message.request, Epoch(1), Offset(0), Offset(20), message.junk, message.held)
-    assert bench.effects(entries(ask.message, found), HEAD) == [Persist(), Send(CLIENT, answer)]
+    reply = Filled(message.request, Epoch(1), Offset(0), Offset(20), message.junk, message.held)
+    assert bench.effects(entries(copy_request.message, found), HEAD) == [
+        Persist(),
+        Send(CLIENT, reply),
+    ]
     assert bench.unit.store.state(Offset(0)) is State.JUNK
 
 
-def test_copied_value_with_other_bytes_is_not_taken() -> None:
-    bench, entry, _, ask = lacking()
+def test_copied_entry_with_different_bytes_is_rejected() -> None:
+    bench, entry, _, copy_request = missing_entry()
     name = held(entry)
     forged = Entry(Offset(4), State.DATA, name.entry_id, name.digest, b"forged")
-    assert bench.effects(entries(ask.message, forged), HEAD) == []
+    assert bench.effects(entries(copy_request.message, forged), HEAD) == []
     assert bench.unit.store.state(Offset(4)) is State.EMPTY
 
 
-def test_pending_fill_dies_unanswered_at_seal() -> None:
-    bench, entry, _, ask = lacking()
+def test_seal_drops_a_pending_fill_without_a_reply() -> None:
+    bench, entry, _, copy_request = missing_entry()
     bench.give(bench.seal_message(2), LEADER)
     name = held(entry)
     found = Entry(Offset(4), State.DATA, name.entry_id, name.digest, entry.entry)
-    assert bench.effects(entries(ask.message, found), HEAD) == []
+    assert bench.effects(entries(copy_request.message, found), HEAD) == []
     assert bench.unit.store.state(Offset(4)) is State.EMPTY
 
 
-def test_pending_fill_is_given_up_after_its_time() -> None:
-    bench, _, _, _ = lacking()
+def test_pending_fill_times_out() -> None:
+    bench, _, _, _ = missing_entry()
     bench.now = 11.0
     assert bench.unit.deadline == 10.0
     bench.unit.tick(bench.now)
     assert bench.unit.deadline == 60.0, "the first scrub alone"
 
 
-def test_list_retransmitted_asks_again_for_what_still_lacks() -> None:
-    bench, _, message, ask = lacking()
+def test_retransmitted_list_requests_missing_entries_again() -> None:
+    bench, _, message, copy_request = missing_entry()
     (again,) = bench.effects(message, HEAD)
     assert isinstance(again, Send)
     assert isinstance(again.message, Copy)
-    assert again.message.request != ask.message.request
+    assert again.message.request != copy_request.message.request
     assert again.message.offsets == (4,)
 
 
@@ -351,12 +356,12 @@ def test_late_fill_and_list_of_an_old_epoch_change_nothing() -> None:
     bench = second()
     bench.epoch(layout(3, [2], first_offset=100))
     for message in (fill(5), fill_list(ranges((0, 5)))):
-        answer = bench.reply(message, HEAD)
-        assert answer == WrongEpoch(message.request, Epoch(3), message.offset)
+        reply = bench.reply(message, HEAD)
+        assert reply == WrongEpoch(message.request, Epoch(3), message.offset)
     assert bench.unit.store.local_tail == 0
 
 
-def test_fill_of_old_entries_reads_their_names_back() -> None:
+def test_fill_of_old_entries_loads_their_ids_from_disk() -> None:
     settings = UnitSettings(journal_file_bytes=16384, cache_bytes_max=0)
     bench = Bench.fresh(1, settings)
     bench.epoch(layout(1, [1]))
@@ -365,24 +370,24 @@ def test_fill_of_old_entries_reads_their_names_back() -> None:
         bench.give(entry)
     bench.give(bench.probe_message(closed_until=20), LEADER)
     message = fill(0, 20)
-    answer = bench.reply(message)
-    assert answer == filled(message, 20, values=tuple(held(entry) for entry in stored))
+    reply = bench.reply(message)
+    assert reply == filled(message, 20, values=tuple(held(entry) for entry in stored))
 
 
-def test_what_a_window_has_left_is_filled_without_a_look_at_each_offset(monkeypatch):
+def test_unused_window_is_filled_without_examining_each_offset(monkeypatch):
     bench = Bench.fresh(1)
     bench.epoch(layout(1, [1]))
-    looked_at = []
+    examined = []
     state_at_head = Store.state_at_head
 
     def counted(store, offset):
-        looked_at.append(offset)
+        examined.append(offset)
         return state_at_head(store, offset)
 
     monkeypatch.setattr(Store, "state_at_head", counted)
     bench.give(write(3, 1))
-    answer = bench.reply(fill(0, WINDOW_END))
-    assert isinstance(answer, Filled)
-    assert answer.junk == ranges((0, 3), (4, WINDOW_END))
-    assert [held.offset for held in answer.held] == [3]
-    assert len(looked_at) < 10
+    reply = bench.reply(fill(0, WINDOW_END))
+    assert isinstance(reply, Filled)
+    assert reply.junk == ranges((0, 3), (4, WINDOW_END))
+    assert [held.offset for held in reply.held] == [3]
+    assert len(examined) < 10

@@ -63,7 +63,7 @@ def test_unit_full_of_junk_is_sealed_and_gets_its_layout(full: tuple[Bench, int]
     assert isinstance(bench.install(layout(2, [1])), Installed)
 
 
-def test_unit_full_of_junk_and_seals_is_trimmed_and_takes_entries_again(
+def test_unit_full_of_junk_and_seals_is_trimmed_and_accepts_entries_again(
     full: tuple[Bench, int], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     bench, tail = full
@@ -114,10 +114,12 @@ def test_unit_restarted_on_a_full_disk_starts_and_keeps_room_to_be_trimmed(
 
 
 @pytest.mark.rule("reserve-to-settle")
-def test_later_unit_takes_what_the_head_took_last(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_downstream_unit_accepts_more_entries_than_the_head(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     """Otherwise the head's last entries stay partly written, and block readers until a trim."""
     monkeypatch.setattr(unit_bench, "allocate_spares", lambda disk, journal: None)
-    taken: dict[int, int] = {}
+    accepted: dict[int, int] = {}
     for own in (1, 2):
         bench = Bench.fresh(own)
         bench.epoch(layout(1, [1, 2]))
@@ -135,11 +137,11 @@ def test_later_unit_takes_what_the_head_took_last(monkeypatch: pytest.MonkeyPatc
             if isinstance(bench.reply(message, sender), Refused):
                 break
             offset += 1
-        taken[own] = offset
-    assert taken[2] > taken[1] > 0
+        accepted[own] = offset
+    assert accepted[2] > accepted[1] > 0
 
 
-def test_unit_that_gets_no_new_file_says_so_whatever_is_free(
+def test_failed_file_allocation_is_no_space_regardless_of_free_bytes(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """If two units allocate at once on a disk with room for one file, both may fail."""
@@ -163,7 +165,7 @@ def test_unit_that_gets_no_new_file_says_so_whatever_is_free(
     assert isinstance(bench.reply(write(offset, offset + 1, entry=bytes(400))), Written)
 
 
-def test_later_unit_without_room_for_what_it_copied_says_so(
+def test_downstream_unit_without_room_for_a_copied_entry_refuses(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """Without a refusal, the writer would wait for a reply that never arrives."""
@@ -185,17 +187,26 @@ def test_later_unit_without_room_for_what_it_copied_says_so(
     name = HeldOffset(large.offset, State.DATA, large.entry_id, entry_digest(large.entry))
     end = Offset(large.offset + 1)
     message = FillList(large.request, large.epoch, large.offset, end, CLIENT, (), (name,))
-    (ask,) = bench.give(message, head)
-    assert isinstance(ask.message, Copy)
+    (copy_request,) = bench.give(message, head)
+    assert isinstance(copy_request.message, Copy)
     found = Entry(name.offset, name.state, name.entry_id, name.digest, large.entry)
-    copied = Entries(ask.message.request, ask.message.epoch, name.offset, end, Offset(0), (found,))
-    (told,) = bench.give(copied, head)
-    assert told.to == CLIENT
-    assert told.message == Refused(message.request, message.epoch, message.offset, Reason.NO_SPACE)
+    copied = Entries(
+        copy_request.message.request,
+        copy_request.message.epoch,
+        name.offset,
+        end,
+        Offset(0),
+        (found,),
+    )
+    (response,) = bench.give(copied, head)
+    assert response.to == CLIENT
+    assert response.message == Refused(
+        message.request, message.epoch, message.offset, Reason.NO_SPACE
+    )
     assert store.state(name.offset) is State.EMPTY
 
 
-def test_full_disk_is_said_once_in_the_log(full: tuple[Bench, int]) -> None:
+def test_full_disk_is_logged_once(full: tuple[Bench, int]) -> None:
     bench, tail = full
     bench.reply(write(tail, tail + 1, entry=bytes(400)))
     assert sum("the disk is full" in line for line in bench.alarms) == 1
@@ -210,7 +221,7 @@ def test_full_disk_is_said_once_in_the_log(full: tuple[Bench, int]) -> None:
         (errno.ENOSPC, Reason.NO_SPACE),
     ],
 )
-def test_unit_that_gets_no_new_file_names_the_true_reason_once(
+def test_failed_file_allocation_logs_its_cause_once(
     monkeypatch: pytest.MonkeyPatch, number: int, reason: Reason
 ) -> None:
     monkeypatch.setattr(unit_bench, "allocate_spares", lambda disk, journal: None)
@@ -227,6 +238,6 @@ def test_unit_that_gets_no_new_file_names_the_true_reason_once(
         refusal = bench.reply(write(offset, offset + 1, entry=bytes(400)))
         assert isinstance(refusal, Refused)
         assert refusal.reason is reason
-    (said,) = bench.alarms
-    assert said.startswith(f"no new journal file can be made ({os.strerror(number)}")
-    assert ("1024 MiB are free" in said) == (number == errno.ENOSPC)
+    (alarm,) = bench.alarms
+    assert alarm.startswith(f"no new journal file can be made ({os.strerror(number)}")
+    assert ("1024 MiB are free" in alarm) == (number == errno.ENOSPC)

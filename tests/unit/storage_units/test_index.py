@@ -46,16 +46,16 @@ WRITER = Incarnation(b"incarnation-0001")
     position=st.integers(64, FILE_BYTES_MAX // 8 - 1),
     units=st.integers(RECORD_HEADER_BYTES // 8, (1 << 20) // 8 + 16),
 )
-def test_cell_keeps_state_and_place_and_a_close_bound_of_the_length(
+def test_cell_keeps_state_location_and_a_close_length_bound(
     state: State, serial: int, position: int, units: int
 ) -> None:
     cell = pack_cell(state, Location(serial, position * 8, units * 8))
-    place = cell_location(cell)
+    location = cell_location(cell)
     assert cell < 2**64
     assert cell & STATE_MASK == state
-    assert (place.serial, place.position) == (serial, position * 8)
-    assert units * 8 <= place.length <= units * 10
-    assert length_bound(length_code(units * 8)) == place.length
+    assert (location.serial, location.position) == (serial, position * 8)
+    assert units * 8 <= location.length <= units * 10
+    assert length_bound(length_code(units * 8)) == location.length
 
 
 def cell(serial: int, position: int = 512) -> int:
@@ -100,9 +100,7 @@ def cells_of(index: OffsetIndex) -> int:
 
 
 @pytest.mark.parametrize("chains", [1, 2, 3, 7, 100])
-def test_index_of_one_chain_has_cells_for_that_chain_alone(
-    implementation: ModuleType, chains: int
-) -> None:
+def test_index_has_cells_only_for_its_chain(implementation: ModuleType, chains: int) -> None:
     index = implementation.OffsetIndex()
     index.expect_step(chains)
     held = range(chains - 1, 10 * INDEX_BLOCK_OFFSETS, chains)
@@ -114,7 +112,7 @@ def test_index_of_one_chain_has_cells_for_that_chain_alone(
     assert not any(index.get(offset) for offset in range(20000) if offset % chains != chains - 1)
 
 
-def test_index_that_gets_another_offset_than_expected_keeps_all(implementation: ModuleType) -> None:
+def test_index_widens_a_block_for_an_unexpected_offset(implementation: ModuleType) -> None:
     index = implementation.OffsetIndex()
     index.expect_step(4)
     for offset in (3, 7, 8, 11):
@@ -124,7 +122,7 @@ def test_index_that_gets_another_offset_than_expected_keeps_all(implementation: 
     assert index.set(5, 0) == 0
 
 
-def test_index_items_begin_at_the_start_that_was_asked_for(implementation: ModuleType) -> None:
+def test_index_items_begin_at_the_given_offset(implementation: ModuleType) -> None:
     index = implementation.OffsetIndex()
     for offset in (5, 3 * INDEX_BLOCK_OFFSETS + 1, 3 * INDEX_BLOCK_OFFSETS + 9, 1):
         index.set(offset, cell(1))
@@ -189,13 +187,13 @@ _CHANGES = st.lists(
 
 @settings(max_examples=some(150))
 @given(changes=_CHANGES)
-def test_index_after_any_changes_is_a_dict_of_cells(
+def test_index_matches_a_dict_model(
     implementation: ModuleType, changes: list[tuple[str, int, int]]
 ) -> None:
     index, model, end = implementation.OffsetIndex(), dict[int, int](), 0
-    for what, offset, serial in changes:
+    for operation, offset, serial in changes:
         cell = pack_cell(State.DATA, Location(serial, 512 + 8 * offset, 64))
-        match what:
+        match operation:
             case "set":
                 assert index.set(offset, cell) == model.get(offset, 0)
                 model[offset], end = cell, max(end, offset + 1)
@@ -217,8 +215,8 @@ def test_index_after_any_changes_is_a_dict_of_cells(
     assert index.end == end
     for serial in range(1, 6):
         assert index.live_in(serial) == sum(cell >> SERIAL_AT == serial for cell in model.values())
-    lacking = list(index.without_cell(range(1, 3000, 3)))
-    assert lacking == [o for o in range(1, 3000, 3) if o not in model]
+    missing = list(index.without_cell(range(1, 3000, 3)))
+    assert missing == [o for o in range(1, 3000, 3) if o not in model]
 
 
 def sample() -> FileIndex:
@@ -266,7 +264,7 @@ def test_index_serial_of_other_names_is_none(name: str) -> None:
 
 
 @pytest.mark.rule("retention-errs-late")
-def test_measured_size_is_never_too_high_and_of_one_chain_s_entries_alone():
+def test_measured_size_is_a_lower_bound_for_the_entries_of_one_chain():
     assert MEASURE_OFFSETS == INDEX_BLOCK_OFFSETS
     index = OffsetIndex()
     for size in (*range(24, 700), *range(700, 1 << 20, 997)):

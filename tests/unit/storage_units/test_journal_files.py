@@ -28,14 +28,14 @@ def index_of(bench: Bench, serial: int) -> FileIndex:
     return index
 
 
-def test_housekeeping_looks_at_no_file_in_which_nothing_was_emptied() -> None:
+def test_maintenance_visits_only_emptied_files() -> None:
     """It runs several times a second, so visiting thousands of files would be costly."""
 
-    class Live(Counter[int]):
-        looked = 0
+    class CountingCounter(Counter[int]):
+        lookups = 0
 
         def __getitem__(self, serial: int) -> int:
-            self.looked += 1
+            self.lookups += 1
             return super().__getitem__(serial)
 
     bench = serving()
@@ -44,9 +44,9 @@ def test_housekeeping_looks_at_no_file_in_which_nothing_was_emptied() -> None:
     bench.maintain()
     index = bench.unit.store.index
     assert len(bench.unit.journal.live) > 12
-    live = index.live = Live(index.live)
+    live = index.live = CountingCounter(index.live)
     bench.maintain()
-    assert live.looked == 0
+    assert live.lookups == 0
     bench.give(bench.trim_message(100, 100), LEADER)
     bench.maintain()
     assert len(bench.unit.journal.live) < 15
@@ -65,7 +65,7 @@ def test_file_emptied_while_it_is_written_is_released_once_it_is_finished() -> N
     assert serial not in bench.unit.journal.live
 
 
-def test_index_file_names_open_entries_alone_and_ascends() -> None:
+def test_index_file_is_sorted_and_has_names_only_for_unclosed_entries() -> None:
     bench = serving()
     order = [3, 1, 2, 0, *range(4, 40)]
     for offset in order:
@@ -103,7 +103,7 @@ def test_index_file_of_whole_blocks_has_the_cells_of_each_offset() -> None:
     assert not index.names
 
 
-def test_index_file_with_junk_and_entries_comes_back_as_it_was() -> None:
+def test_index_file_with_junk_and_entries_is_restored_at_restart() -> None:
     bench = serving()
     for offset in (*range(6), *range(20, 40)):
         bench.give(write(offset, offset + 1, entry=bytes(1000)))
@@ -122,7 +122,7 @@ def test_index_file_with_junk_and_entries_comes_back_as_it_was() -> None:
 
 
 @pytest.mark.parametrize("restart", [False, True])
-def test_unit_of_one_chain_has_cells_for_its_own_offsets_alone(restart: bool) -> None:
+def test_unit_has_cells_only_for_the_offsets_of_its_chain(restart: bool) -> None:
     bench = serving([1], [2], [3], [4])
     for offset in range(0, 400, 4):
         bench.give(write(offset, offset + 1, entry=bytes(1000)))

@@ -79,11 +79,11 @@ def run_waiting(machine: Machine, seconds: float) -> None:
 def test_os_mode_after_kill_under_the_same_boot_serves() -> None:
     machine = Machine(stopped_uncleanly(), "boot-1")
 
-    async def look() -> None:
+    async def restart() -> None:
         machine.process.start()
         machine.process.kill()
 
-    machine.loop.run(look())
+    machine.loop.run(restart())
     assert machine.process.core.store.local_tail == 1
 
 
@@ -117,16 +117,16 @@ def test_os_mode_waiting_unit_comes_back_as_a_new_incarnation_once_dropped() -> 
     assert [(e.incarnation, e.bound) for e in renewed.earlier] == [(OWN.incarnation, 1)]
     again = Machine(disk, "boot-2")
 
-    async def look() -> None:
+    async def restart() -> None:
         again.process.start()
         assert again.process.core.store.state(Offset(0)) is State.DATA
         assert again.process.core.store.unit_state.incarnation == renewed.incarnation
         again.process.kill()
 
-    again.loop.run(look())
+    again.loop.run(restart())
 
 
-def test_os_mode_waiting_spare_comes_back_with_nothing_once_a_majority_does_not_know_it() -> None:
+def test_os_mode_waiting_spare_restarts_empty_once_a_majority_does_not_know_it() -> None:
     disk = formatted(SyncMode.OS)
     write_identity(disk, replace(read_identity(disk), boot_id="boot-1", clean=False))
     machine = Machine(disk, "boot-2")
@@ -136,7 +136,7 @@ def test_os_mode_waiting_spare_comes_back_with_nothing_once_a_majority_does_not_
     assert [(e.incarnation, e.bound) for e in renewed.earlier] == [(OWN.incarnation, 0)]
 
 
-def test_os_mode_waiting_unit_that_left_without_a_bound_ends() -> None:
+def test_os_mode_waiting_unit_removed_without_a_bound_exits() -> None:
     machine = Machine(stopped_uncleanly(), "boot-2")
     machine.fake.left = True
     run_waiting(machine, 0.0)
@@ -185,9 +185,9 @@ def test_os_mode_after_clean_stop_starts_under_another_boot_with_everything() ->
     disk.power_cut(random.Random(5))
     again = Machine(disk, "boot-2")
 
-    async def look() -> None:
+    async def restart() -> None:
         again.process.start()
         again.process.kill()
 
-    again.loop.run(look())
+    again.loop.run(restart())
     assert again.process.core.store.local_tail == 1

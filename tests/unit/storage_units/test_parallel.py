@@ -53,9 +53,9 @@ HEAD, MIDDLE, TAIL = (unit_value(number).address for number in (1, 2, 3))
 
 
 def bench(number: int) -> Bench:
-    made = Bench.fresh(number, PARALLEL)
-    made.epoch(THREE)
-    return made
+    unit = Bench.fresh(number, PARALLEL)
+    unit.epoch(THREE)
+    return unit
 
 
 @pytest.fixture
@@ -85,7 +85,7 @@ def forward(message: Write, *, durable_above: bool = False) -> Forward:
     )
 
 
-def at_once(to: Address, message: Write) -> Send:
+def early_forward(to: Address, message: Write) -> Send:
     return Send(to, forward(message), ordered=False)
 
 
@@ -102,15 +102,15 @@ def acknowledged(message: Write) -> Send:
     return Send(CLIENT, written(message), ordered=False)
 
 
-def same(sends: list[Effect], *wanted: tuple[Address, Durable]) -> bool:
+def are_notices(sends: list[Effect], *wanted: tuple[Address, Durable]) -> bool:
     """Return True if exactly these notices are sent, ignoring their request ids."""
     assert all(isinstance(send, Send) and not send.ordered for send in sends)
-    told = [
+    sent = [
         (send.to, replace(send.message, request=_ANY))
         for send in sends
         if isinstance(send, Send) and isinstance(send.message, Durable)
     ]
-    return len(told) == len(sends) and told == [
+    return len(sent) == len(sends) and sent == [
         (to, replace(each, request=_ANY)) for to, each in wanted
     ]
 
@@ -139,37 +139,37 @@ def crash(unit: Bench) -> None:
 # The normal path of an entry.
 
 
-def test_write_at_head_is_forwarded_at_once_and_noted_when_durable(head: Bench) -> None:
+def test_head_forwards_immediately_and_sends_a_notice_when_durable(head: Bench) -> None:
     message = write(7, 1)
-    assert head.effects(message) == [Persist(), at_once(MIDDLE, message)]
+    assert head.effects(message) == [Persist(), early_forward(MIDDLE, message)]
     assert head.unit.durable(0.0) == []
-    assert same(commit(head), (MIDDLE, notice(message)))
+    assert are_notices(commit(head), (MIDDLE, notice(message)))
     assert head.unit.durable(0.0) == []
 
 
-def test_one_notice_tells_of_all_that_one_commit_made_durable(head: Bench) -> None:
+def test_notices_of_one_commit_are_batched(head: Bench) -> None:
     messages = [write(offset, offset + 1) for offset in range(NOTICE_ENTRIES_MAX + 2)]
     for message in messages:
         head.effects(message)
     first, rest = messages[:NOTICE_ENTRIES_MAX], messages[NOTICE_ENTRIES_MAX:]
-    assert same(commit(head), (MIDDLE, notice(*first)), (MIDDLE, notice(*rest)))
+    assert are_notices(commit(head), (MIDDLE, notice(*first)), (MIDDLE, notice(*rest)))
 
 
 @pytest.mark.rule("notice-after-fsync")
-def test_tentative_entry_is_passed_on_at_once_and_noted_after_notice_and_own_fsync(
+def test_middle_forwards_immediately_and_passes_the_notice_on_after_its_fsync(
     middle: Bench,
 ) -> None:
     first, second = write(7, 1), write(8, 2)
-    assert middle.effects(forward(first), HEAD) == [Persist(), at_once(TAIL, first)]
+    assert middle.effects(forward(first), HEAD) == [Persist(), early_forward(TAIL, first)]
     assert commit(middle) == []
-    assert middle.effects(forward(second), HEAD) == [Persist(), at_once(TAIL, second)]
+    assert middle.effects(forward(second), HEAD) == [Persist(), early_forward(TAIL, second)]
     # Only the first entry is durable here.
-    assert same(middle.effects(notice(first, second), HEAD), (TAIL, notice(first)))
-    assert same(commit(middle), (TAIL, notice(second)))
+    assert are_notices(middle.effects(notice(first, second), HEAD), (TAIL, notice(first)))
+    assert are_notices(commit(middle), (TAIL, notice(second)))
 
 
 @pytest.mark.rule("notice-after-fsync")
-def test_commit_under_way_is_not_the_own_fsync_of_what_came_after_it(middle: Bench) -> None:
+def test_commit_in_flight_does_not_cover_later_entries(middle: Bench) -> None:
     first, second = write(7, 1), write(8, 2)
     middle.effects(forward(first), HEAD)
     operations = middle.unit.journal.cut()
@@ -177,8 +177,8 @@ def test_commit_under_way_is_not_the_own_fsync_of_what_came_after_it(middle: Ben
     assert middle.effects(notice(first, second), HEAD) == []
     execute_all(middle.disk, operations)
     middle.unit.journal.committed()
-    assert same(middle.unit.durable(0.0), (TAIL, notice(first)))
-    assert same(commit(middle), (TAIL, notice(second)))
+    assert are_notices(middle.unit.durable(0.0), (TAIL, notice(first)))
+    assert are_notices(commit(middle), (TAIL, notice(second)))
 
 
 @pytest.mark.rule("notice-after-fsync")
@@ -193,7 +193,7 @@ def test_tail_unit_answers_after_notice_and_own_fsync_in_either_order(tail: Benc
 
 
 @pytest.mark.rule("early-notice-kept")
-def test_notice_that_comes_before_its_entry_counts_once_it_is_here(tail: Bench) -> None:
+def test_early_notice_applies_when_its_entry_arrives(tail: Bench) -> None:
     message, other = write(7, 1), write(8, 2)
     assert tail.effects(notice(message, other), MIDDLE) == []
     assert tail.effects(forward(message), MIDDLE) == [Persist(), Send(CLIENT, written(message))]
@@ -214,7 +214,7 @@ def test_chain_of_three_acknowledges_and_shows_the_entry() -> None:
 
 
 @pytest.mark.rule("repeat-is-flagged")
-def test_lost_forward_is_made_good_by_the_retransmitted_write() -> None:
+def test_retransmitted_write_replaces_a_lost_forward() -> None:
     chain = Chain({number: bench(number) for number in (1, 2, 3)})
     chain.dropped = {(2, 3)}
     message = write(0, 1)
@@ -224,7 +224,7 @@ def test_lost_forward_is_made_good_by_the_retransmitted_write() -> None:
 
 
 @pytest.mark.rule("repeat-is-flagged")
-def test_retransmitted_write_carries_the_flag_as_it_is_when_it_leaves(head: Bench) -> None:
+def test_retransmitted_write_is_forwarded_flagged_after_the_fsync(head: Bench) -> None:
     message = write(7, 1)
     head.effects(message)
     # The send is ordered after the local fsync, so the flag is correct.
@@ -235,7 +235,7 @@ def test_retransmitted_write_carries_the_flag_as_it_is_when_it_leaves(head: Benc
 
 
 @pytest.mark.rule("repeat-is-flagged")
-def test_flagged_forward_of_a_tentative_entry_confirms_it_and_goes_on_once_durable(
+def test_flagged_forward_confirms_a_tentative_entry_and_is_passed_on_once_durable(
     middle: Bench, tail: Bench
 ) -> None:
     message = write(7, 1)
@@ -248,20 +248,20 @@ def test_flagged_forward_of_a_tentative_entry_confirms_it_and_goes_on_once_durab
     assert tail.effects(flagged, MIDDLE) == [acknowledged(message)]
 
 
-def test_forward_again_without_the_flag_goes_on_without_it(middle: Bench) -> None:
+def test_repeated_unflagged_forward_is_passed_on_unflagged(middle: Bench) -> None:
     message = write(7, 1)
     middle.effects(forward(message), HEAD)
-    assert middle.effects(forward(message), HEAD) == [at_once(TAIL, message)]
+    assert middle.effects(forward(message), HEAD) == [early_forward(TAIL, message)]
     assert state(middle, 7) is State.EMPTY
 
 
-def test_unit_that_persists_in_a_row_takes_tentative_entries_as_such() -> None:
+def test_unit_without_parallel_persistence_accepts_tentative_entries() -> None:
     serial = Bench.fresh(2)
     serial.epoch(THREE)
     message = write(7, 1)
-    assert serial.effects(forward(message), HEAD) == [Persist(), at_once(TAIL, message)]
+    assert serial.effects(forward(message), HEAD) == [Persist(), early_forward(TAIL, message)]
     assert commit(serial) == []
-    assert same(serial.effects(notice(message), HEAD), (TAIL, notice(message)))
+    assert are_notices(serial.effects(notice(message), HEAD), (TAIL, notice(message)))
     other = write(8, 2)
     assert serial.effects(forward(other, durable_above=True), HEAD) == [
         Persist(),
@@ -274,23 +274,21 @@ def test_unit_that_persists_in_a_row_takes_tentative_entries_as_such() -> None:
 
 @pytest.mark.rule("notice-of-its-epoch")
 @pytest.mark.parametrize("case", ["other epoch", "other sender", "other entry", "other chain"])
-def test_notice_that_is_not_the_unit_aboves_of_this_entry_changes_nothing(
-    tail: Bench, case: str
-) -> None:
+def test_notice_with_wrong_epoch_sender_or_entry_changes_nothing(tail: Bench, case: str) -> None:
     message = write(7, 1)
     tail.effects(forward(message), MIDDLE)
     commit(tail)
-    told, sender = notice(message), MIDDLE
+    sent, sender = notice(message), MIDDLE
     match case:
         case "other epoch":
-            told = notice(message, epoch=2)
+            sent = notice(message, epoch=2)
         case "other sender":
             sender = HEAD
         case "other entry":
-            told = notice(write(7, 2))
+            sent = notice(write(7, 2))
         case _:
-            told = notice(write(6, 1))
-    assert tail.effects(told, sender) == []
+            sent = notice(write(6, 1))
+    assert tail.effects(sent, sender) == []
     assert state(tail, 7) is State.EMPTY
 
 
@@ -308,7 +306,7 @@ def test_late_notice_and_late_forward_of_an_old_epoch_change_nothing(middle: Ben
 
 
 @pytest.mark.rule("unflagged-claims-nothing")
-def test_late_forward_without_the_flag_over_what_is_settled_is_ignored(tail: Bench) -> None:
+def test_late_unflagged_forward_at_a_settled_offset_is_ignored(tail: Bench) -> None:
     held = write(7, 1)
     tail.give(forward(held, durable_above=True), MIDDLE)
     tail.give(_list(8, junk=(8, 9)), MIDDLE)
@@ -330,7 +328,7 @@ def test_other_entry_of_the_same_epoch_over_a_tentative_one_is_a_conflict(tail: 
 
 
 @pytest.mark.rule("unflagged-claims-nothing")
-def test_damage_is_repaired_by_what_is_certain_alone(tail: Bench) -> None:
+def test_only_a_flagged_forward_repairs_damage(tail: Bench) -> None:
     message = write(7, 1)
     tail.give(forward(message, durable_above=True), MIDDLE)
     store = tail.unit.store
@@ -364,14 +362,14 @@ def test_list_that_names_a_tentative_entry_confirms_it(tail: Bench) -> None:
     message = write(7, 1)
     tail.effects(forward(message), MIDDLE)
     commit(tail)
-    told = tail.give(_list(7, message), MIDDLE)
-    assert told[0] == acknowledged(message)
-    assert isinstance(told[1].message, Filled)
+    sent = tail.give(_list(7, message), MIDDLE)
+    assert sent[0] == acknowledged(message)
+    assert isinstance(sent[1].message, Filled)
     assert state(tail, 7) is State.DATA
 
 
 @pytest.mark.rule("tentative-gives-way")
-def test_junk_of_a_newer_epoch_takes_the_place_of_a_tentative_entry(tail: Bench) -> None:
+def test_junk_of_a_newer_epoch_replaces_a_tentative_entry(tail: Bench) -> None:
     message = write(7, 1)
     tail.give(forward(message), MIDDLE)
     tail.epoch(layout(2, [1, 2, 3], first_offset=10))
@@ -391,7 +389,7 @@ def test_junk_of_the_same_epoch_over_a_tentative_entry_is_a_conflict(tail: Bench
     assert tail.unit.store.unit_state.frozen
 
 
-def test_fill_counts_what_waits_for_its_fsync_as_occupied_and_waits_with_it(head: Bench) -> None:
+def test_fill_lists_an_uncommitted_entry_and_waits_for_its_fsync(head: Bench) -> None:
     message = write(7, 1)
     head.effects(message)
     filling = fill(6, 8)
@@ -405,11 +403,11 @@ def test_fill_counts_what_waits_for_its_fsync_as_occupied_and_waits_with_it(head
 
 
 @pytest.mark.rule("held-above-first", "tentative-hidden", "tentative-told-to-leader")
-def test_tentative_entry_is_shown_by_nothing(tail: Bench) -> None:
+def test_tentative_entry_is_invisible(tail: Bench) -> None:
     message = write(7, 1)
     tail.give(forward(message), MIDDLE)
-    for question in (read(7), Copy(request(), Epoch(1), Offset(7), (Offset(7),))):
-        reply = tail.reply(question)
+    for query in (read(7), Copy(request(), Epoch(1), Offset(7), (Offset(7),))):
+        reply = tail.reply(query)
         assert isinstance(reply, Entries)
         assert reply.entries == ()
     sealed = tail.seal(2)
@@ -421,7 +419,7 @@ def test_tentative_entry_is_shown_by_nothing(tail: Bench) -> None:
 
 
 @pytest.mark.rule("tentative-told-to-leader")
-def test_inspection_says_that_an_entry_is_tentative(tail: Bench) -> None:
+def test_inspect_reports_an_entry_as_tentative(tail: Bench) -> None:
     message = write(7, 1)
     tail.give(forward(message), MIDDLE)
     reply = tail.reply(Inspect(request(), Offset(0), Offset(10)), LEADER)
@@ -433,19 +431,19 @@ def test_inspection_says_that_an_entry_is_tentative(tail: Bench) -> None:
 
 
 @pytest.mark.rule("tentative-hidden")
-def test_head_of_the_chain_alone_may_copy_a_tentative_entry(tail: Bench) -> None:
+def test_only_the_head_may_copy_a_tentative_entry(tail: Bench) -> None:
     message = write(7, 1)
     tail.give(forward(message), MIDDLE)
-    question = Copy(request(), Epoch(1), Offset(7), (Offset(7),))
+    query = Copy(request(), Epoch(1), Offset(7), (Offset(7),))
     digest = entry_digest(message.entry)
     copied = Entry(Offset(7), State.DATA, message.entry_id, digest, message.entry)
     for sender, seen in ((CLIENT, ()), (MIDDLE, ()), (HEAD, (copied,))):
-        reply = tail.reply(question, sender)
+        reply = tail.reply(query, sender)
         assert isinstance(reply, Entries)
         assert reply.entries == seen
 
 
-def test_held_read_is_answered_when_the_notice_comes(tail: Bench) -> None:
+def test_parked_read_is_answered_when_the_notice_arrives(tail: Bench) -> None:
     message = write(7, 1)
     assert tail.effects(read(7, wait_ms=1000)) == []
     assert tail.effects(forward(message), MIDDLE) == [Persist()]
@@ -466,15 +464,15 @@ def test_seal_waits_for_the_fsync_of_what_was_admitted_before_it(tail: Bench) ->
 
 
 @pytest.mark.rule("seal-waits-for-fsync")
-def test_seal_ends_the_waiting_and_keeps_the_tentative_entry(tail: Bench) -> None:
+def test_seal_clears_the_recipient_and_keeps_the_tentative_entry(tail: Bench) -> None:
     message = write(7, 1)
     tail.give(forward(message), MIDDLE)
     tail.epoch(layout(2, [1, 2, 3], first_offset=10))
     kept = tail.unit.store.tentative.get(Offset(7))
     assert kept is not None
     assert kept.confirm_to is None
-    told = tail.give(_list(7, message, epoch=2), MIDDLE)
-    assert [type(send.message).__name__ for send in told] == ["Filled"]
+    sent = tail.give(_list(7, message, epoch=2), MIDDLE)
+    assert [type(send.message).__name__ for send in sent] == ["Filled"]
 
 
 # A new head.
@@ -494,7 +492,7 @@ def test_unit_that_becomes_head_holds_what_was_tentative(middle: Bench) -> None:
 
 
 @pytest.mark.rule("new-head-holds")
-def test_later_unit_does_not_hold_what_is_tentative_in_a_new_epoch(tail: Bench) -> None:
+def test_entry_stays_tentative_downstream_in_a_new_epoch(tail: Bench) -> None:
     tail.give(forward(write(7, 1)), MIDDLE)
     tail.epoch(layout(2, [2, 3], first_offset=10))
     assert state(tail, 7) is State.EMPTY
@@ -519,7 +517,7 @@ def test_tentative_entry_is_tentative_after_a_restart(tail: Bench) -> None:
 
 
 @pytest.mark.rule("held-with-next-commit")
-def test_confirmation_goes_with_the_next_commit_and_not_with_one_of_its_own(tail: Bench) -> None:
+def test_confirmation_is_journalled_with_the_next_commit(tail: Bench) -> None:
     first, second = write(7, 1), write(8, 2)
     tail.give(forward(first), MIDDLE)
     tail.give(notice(first), MIDDLE)
@@ -533,7 +531,7 @@ def test_confirmation_goes_with_the_next_commit_and_not_with_one_of_its_own(tail
 
 
 @pytest.mark.rule("held-with-next-commit")
-def test_confirmations_of_a_run_are_one_record_and_of_an_idle_unit_written_alone(
+def test_idle_unit_journals_consecutive_confirmations_in_their_own_commit(
     tail: Bench,
 ) -> None:
     messages = [write(offset, offset + 1) for offset in range(5)]
@@ -582,13 +580,13 @@ def test_trim_and_loss_end_tentative_entries(tail: Bench) -> None:
 
 
 @pytest.mark.rule("bad-tentative-unnamed")
-def test_damaged_tentative_record_is_told_without_its_name(tail: Bench) -> None:
+def test_damaged_tentative_record_is_reported_without_its_id(tail: Bench) -> None:
     message = write(7, 1)
     tail.give(forward(message), MIDDLE)
     tail.mark()
-    place = cell_location(tail.unit.store.index.get(7))
-    name = f"journal-{place.serial:016x}"
-    at = place.position + 64
+    location = cell_location(tail.unit.store.index.get(7))
+    name = f"journal-{location.serial:016x}"
+    at = location.position + 64
     tail.disk.flip(name, at, 1)
     crash(tail)
     assert state(tail, 7) is State.DAMAGED
@@ -596,7 +594,7 @@ def test_damaged_tentative_record_is_told_without_its_name(tail: Bench) -> None:
 
 
 @pytest.mark.rule("held-with-next-commit")
-def test_tentative_entry_below_closed_until_is_asked_of_the_head_after_a_restart(
+def test_closed_tentative_entry_is_requested_from_the_head_after_a_restart(
     tail: Bench,
 ) -> None:
     message = write(7, 1)
@@ -618,8 +616,8 @@ def test_power_cut_at_the_head_alone_ends_in_junk_everywhere() -> None:
     message = write(7, 1)
     # The head loses the entry before its fsync; the other units keep it.
     chain[1].effects(message)
-    for number, above in ((2, HEAD), (3, MIDDLE)):
-        chain[number].give(forward(message), above)
+    for number, upstream in ((2, HEAD), (3, MIDDLE)):
+        chain[number].give(forward(message), upstream)
     crash(chain[1])
     chain.epoch(layout(2, [1, 2, 3], first_offset=10))
     reply = chain.reply(1, fill(0, 10, epoch=2))

@@ -118,8 +118,8 @@ def test_same_entry_again_is_forwarded_again_and_waits_for_the_pending_record(
 def test_other_entry_at_held_offset_is_already_written_ordered(head: Bench) -> None:
     head.effects(write(7, 1))
     other = write(7, 2)
-    answer = AlreadyWritten(other.request, Epoch(1), Offset(7), entry_id(1), State.DATA)
-    assert head.effects(other) == [Send(CLIENT, answer, ordered=True)]
+    reply = AlreadyWritten(other.request, Epoch(1), Offset(7), entry_id(1), State.DATA)
+    assert head.effects(other) == [Send(CLIENT, reply, ordered=True)]
 
 
 def test_same_id_with_other_bytes_is_conflict_and_alarms(head: Bench) -> None:
@@ -153,7 +153,7 @@ def test_write_of_other_epoch_is_wrong_epoch_before_anything_else(head: Bench) -
 
 
 @pytest.mark.rule("forwarded-only")
-def test_write_at_later_unit_is_wrong_unit(second: Bench) -> None:
+def test_write_at_downstream_unit_is_wrong_unit(second: Bench) -> None:
     message = write(7, 1)
     assert second.reply(message) == refused(message, Reason.WRONG_UNIT)
 
@@ -181,7 +181,7 @@ def test_write_above_window_is_refused(head: Bench) -> None:
 
 
 @pytest.mark.rule("window-end")
-def test_window_of_a_token_is_believed_one_window_ahead_only(head: Bench) -> None:
+def test_token_advances_the_window_end_by_at_most_one_window(head: Bench) -> None:
     far = replace(write(2**40, 1), window_end=Offset(2**41))
     assert head.reply(far) == refused(far, Reason.ABOVE_WINDOW)
     near = replace(write(6000, 1), window_end=Offset(6001))
@@ -198,11 +198,11 @@ def test_write_with_impossible_fields_is_malformed(head: Bench) -> None:
 
 
 @pytest.mark.rule("forwarded-only")
-def test_forward_from_another_than_the_unit_before_is_refused(second: Bench) -> None:
+def test_forward_not_sent_by_the_predecessor_is_refused(second: Bench) -> None:
     message = write(7, 1)
     for sender in (CLIENT, unit_value(3).address, Address("10.0.1.1", 1)):
-        answer = second.give(forward(message), sender)
-        assert answer == [Send(CLIENT, refused(message, Reason.WRONG_UNIT), ordered=False)]
+        reply = second.give(forward(message), sender)
+        assert reply == [Send(CLIENT, refused(message, Reason.WRONG_UNIT), ordered=False)]
     second.give(forward(message), sender)
     assert len(second.alarms) == 3, "each is named once: a translated address, perhaps"
     assert f"entries of the unit at {HEAD} come from {sender}" in second.alarms[-1]
@@ -322,7 +322,7 @@ def test_missing_spare_alone_is_busy_not_no_space(head: Bench) -> None:
     assert head.effects(message)[-1] == Send(CLIENT, refused(message, Reason.BUSY), ordered=False)
 
 
-def test_names_of_closed_entries_are_read_back_for_late_retransmissions() -> None:
+def test_ids_of_closed_entries_are_loaded_for_late_retransmissions() -> None:
     bench = Bench.fresh(1, UnitSettings(journal_file_bytes=16384, cache_bytes_max=0))
     bench.epoch(TWO)
     message = write(7, 1)
@@ -331,8 +331,8 @@ def test_names_of_closed_entries_are_read_back_for_late_retransmissions() -> Non
     bench.give(write(200, 2))
     assert [send.message for send in bench.give(message)] == [forward(message)]
     other = write(7, 3)
-    answer = AlreadyWritten(other.request, Epoch(1), Offset(7), entry_id(1), State.DATA)
-    assert bench.reply(other) == answer
+    reply = AlreadyWritten(other.request, Epoch(1), Offset(7), entry_id(1), State.DATA)
+    assert bench.reply(other) == reply
 
 
 def test_write_at_empty_offset_below_closed_until_is_damaged(head: Bench) -> None:
@@ -341,7 +341,7 @@ def test_write_at_empty_offset_below_closed_until_is_damaged(head: Bench) -> Non
     assert head.reply(message) == refused(message, Reason.DAMAGED)
 
 
-def test_inspect_names_id_digest_and_length(head: Bench) -> None:
+def test_inspect_reports_id_digest_and_length(head: Bench) -> None:
     head.give(write(7, 1, entry=b""))
     inspected = head.reply(Inspect(request(), Offset(7), Offset(8)))
     assert isinstance(inspected, Inspected)
