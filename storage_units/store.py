@@ -320,7 +320,7 @@ class Store:
         self.other_commit = self.journal.commits_begun
 
     def put_lost(self, lost: Iterable[Range]) -> None:
-        """Record ranges that the sequencer declared LOST. This overrides any value for good."""
+        """Record ranges that the sequencer declared LOST. This is final, whatever is stored."""
         for each in lost:
             if self.unit_state.add_lost(each):
                 self.put_other(lost_record(each, self.unit_state.sealed))
