@@ -15,8 +15,8 @@ import pytest
 from corfu.journal import folder as journal_folder
 from corfu.journal import recovery
 from corfu.ports import Sync, SyncFolder, WriteAt
-from tests.crash.platter import SECTOR, Platter
-from tests.crash.rot import Rot, Rotten, cuts, flips, sectors
+from tests.crash.corruption import Rot, Rotten, cuts, flips, sectors
+from tests.crash.disk_state import SECTOR, Platter
 from tests.crash.subject import Ever, Promised, Subject, View, broken, hidden
 from tests.crash.trace import (
     Image,

@@ -10,8 +10,7 @@ from corfu.types import Epoch, Offset, State
 from tests.unit.storage_units.unit_bench import layout
 
 from .chain_clients import ClientNode, LeaderNode, filler, reader, writer
-from .chain_unit import PARALLEL, SETTINGS, Facts, UnitNode
-from .chain_words import (
+from .chain_observations import (
     CLIENTS,
     OFFSETS,
     TellActive,
@@ -24,6 +23,7 @@ from .chain_words import (
     Value,
     values_of,
 )
+from .chain_unit import PARALLEL, SETTINGS, Facts, UnitNode
 from .machine import Envelope, Node
 from .model import Opening
 

@@ -35,8 +35,7 @@ from corfu.types import (
 from tests.unit.storage_units.unit_bench import WINDOW_END
 
 from .canonical import Canonical
-from .chain_unit import install_message, seal_message
-from .chain_words import (
+from .chain_observations import (
     NAMES,
     TellActive,
     TellAppended,
@@ -46,6 +45,7 @@ from .chain_words import (
     TellValue,
     Value,
 )
+from .chain_unit import install_message, seal_message
 from .machine import Envelope, Event, Outcome, Own
 
 CODEC = EntryCodec(Compression())

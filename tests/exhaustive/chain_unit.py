@@ -37,7 +37,7 @@ from tests.unit.corfu.fake_disk import FakeDisk
 from tests.unit.storage_units.unit_bench import CLUSTER, LEADER, WINDOW_END, unit_value
 
 from .canonical import Canonical
-from .chain_words import ADDRESSES, NAMES, OFFSETS, TellEmpty, TellValue, Value, values_of
+from .chain_observations import ADDRESSES, NAMES, OFFSETS, TellEmpty, TellValue, Value, values_of
 from .disk import DiskSide
 from .machine import Envelope, Event, Outcome, Own
 from .model import DISK_DONE

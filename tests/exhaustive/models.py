@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 from . import chain, consumers, paxos, transactions
+from .fan_out import model as fan_out
 from .model import Model
-from .trips import model as trips
 
 
 def models() -> dict[str, Model]:
     """Return all models by name."""
-    kinds = (paxos, chain, trips, consumers, transactions)
+    kinds = (paxos, chain, fan_out, consumers, transactions)
     return {name: model for kind in kinds for name, model in kind.models().items()}
 
 

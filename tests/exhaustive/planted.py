@@ -11,13 +11,13 @@ from dataclasses import dataclass
 from typing import Any
 
 from .explorer import Explorer
+from .fan_out.planted import TRIPS_BUGS
 from .model import Model, Report
 from .models import models
 from .planted_chain import CHAIN_BUGS
 from .planted_paxos import PAXOS_BUGS
 from .planting import Patch
 from .transactions import TRANSACTION_BUGS
-from .trips.planted import TRIPS_BUGS
 
 STATES_MAX = 150_000
 """State limit, higher than any of the bugs needs."""

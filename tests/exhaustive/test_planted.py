@@ -7,9 +7,9 @@ import pytest
 from tests.size import sized
 
 from .explorer import Explorer
+from .fan_out.planted import TRIPS_BUGS
 from .planted import PLANTED, STATES_MAX
 from .transactions import TRANSACTION_BUGS
-from .trips.planted import TRIPS_BUGS
 
 SOON = 20_000
 """All of them are found within so many states."""

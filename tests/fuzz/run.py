@@ -11,10 +11,10 @@ from .bounds import unstuck
 from .corpus import Corpus
 from .mutate import Mutator
 from .stages import Stages
+from .target_cipher import SealTarget
 from .target_client import ClientTarget
 from .target_group import GroupTarget
 from .target_link import LinkTarget
-from .target_seal import SealTarget
 from .target_unit import UnitTarget
 
 _BATCH = 200

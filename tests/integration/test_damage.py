@@ -23,7 +23,7 @@ from corfu.tools.cli.admin_client import ask_replicas
 from corfu.tools.cli.local_cluster import LocalCluster
 from corfu.tools.cli.processes import Process
 from tests.integration.appending import Appending, contents
-from tests.integration.bad_cases.shares import only
+from tests.integration.bad_cases.selection import only
 from tests.integration.running import DEADLINE_S, command, environment, local_cluster, until
 
 pytestmark = pytest.mark.processes

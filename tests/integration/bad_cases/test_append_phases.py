@@ -20,8 +20,8 @@ from corfu.tools.cli.processes import Process
 from corfu.tools.lab.history.operations import Operation
 from corfu.tools.lab.history.options import CheckOptions
 from tests.integration.bad_cases.clients import ClientProcess, Clients, judge
-from tests.integration.bad_cases.holdings import above
-from tests.integration.bad_cases.shares import only
+from tests.integration.bad_cases.selection import only
+from tests.integration.bad_cases.unit_contents import above
 from tests.integration.redundancy import leader_process, units_by_place
 from tests.integration.running import DEADLINE_S, local_cluster
 

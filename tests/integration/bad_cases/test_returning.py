@@ -11,7 +11,7 @@ import corfu
 from corfu.messages import StatusIs
 from corfu.types import State, UnitId
 from tests.integration.bad_cases.clients import Clients, judge
-from tests.integration.bad_cases.holdings import above, held
+from tests.integration.bad_cases.unit_contents import above, held
 from tests.integration.redundancy import leader_process, status_of, whole
 from tests.integration.running import DEADLINE_S, local_cluster
 

@@ -9,9 +9,9 @@ import pytest
 from tests.size import sized
 
 from .explorer import Explorer
+from .fan_out.model import Trips, large_models, models
+from .fan_out.planted import TRIPS_BUGS
 from .planted import PLANTED
-from .trips.model import Trips, large_models, models
-from .trips.planted import TRIPS_BUGS
 
 STATES_MAX = sized(4_000, 8_000, 1_000_000)
 """Most models have fewer than a million states in all."""

@@ -8,7 +8,7 @@ from typing import NamedTuple
 from tests.exhaustive.machine import Envelope, Event, Outcome, Own
 from tests.exhaustive.model import DISK_DONE
 
-from .words import (
+from .messages import (
     JUNK,
     NOTHING,
     AlreadyWritten,

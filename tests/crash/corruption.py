@@ -10,7 +10,7 @@ import random
 from collections.abc import Iterator
 from dataclasses import dataclass
 
-from tests.crash.platter import SECTOR
+from tests.crash.disk_state import SECTOR
 from tests.crash.trace import Image, kind_of
 
 

@@ -10,8 +10,8 @@ from tests.exhaustive.model import Opening
 
 from .clients import CHAIN, DIES, SPREAD, Carried, Filler, Reader, Writer
 from .leader import Granter, Leader
+from .messages import JUNK, NOTHING, State, TellActive, TellNever, TellReading, TellUnwritten, Told
 from .unit import Facts, Unit
-from .words import JUNK, NOTHING, State, TellActive, TellNever, TellReading, TellUnwritten, Told
 
 
 class Seen(NamedTuple):

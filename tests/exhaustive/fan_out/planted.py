@@ -11,8 +11,7 @@ from tests.exhaustive.planting import Patch
 from . import leader as leader_module
 from .clients import Carried, Writer
 from .leader import Granter
-from .unit import Unit
-from .words import (
+from .messages import (
     NOTHING,
     Durable,
     Entries,
@@ -25,6 +24,7 @@ from .words import (
     Stored,
     Told,
 )
+from .unit import Unit
 
 Patches = tuple[Patch, ...]
 

@@ -6,7 +6,7 @@ from collections.abc import Hashable
 
 from tests.exhaustive.machine import Envelope, Event, Outcome, Own
 
-from .words import (
+from .messages import (
     AlreadyWritten,
     Entries,
     Fill,

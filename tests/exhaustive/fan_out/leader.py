@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from tests.exhaustive.machine import Envelope, Event, Outcome, Own
 
-from .words import (
+from .messages import (
     NOTHING,
     Fill,
     Filled,
