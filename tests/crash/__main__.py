@@ -9,7 +9,7 @@ from pathlib import Path
 
 import click
 
-from tests.crash.campaign import DAMAGES, Campaign, Effort, Tally
+from tests.crash.campaign import DAMAGES, Campaign, Limits, Tally
 from tests.crash.plan import SHARES, SUBJECTS, first_seed
 
 _EPILOG = """\b
@@ -89,7 +89,7 @@ def main(
     click.echo(f"{'whose disk':<12}{'damage':<14}{'states':>10}{'checked':>12}{'seconds':>9}")
     for (kind, damage), share in chosen.items():
         part_began = time.monotonic()
-        campaign = Campaign(SUBJECTS[kind](), damage, Effort(), only)
+        campaign = Campaign(SUBJECTS[kind](), damage, Limits(), only)
         wanted = max(1, round(states * share / whole))
 
         def progress(done: int, what: str = f"{kind}, {damage}", of: int = wanted) -> None:
@@ -108,7 +108,7 @@ def main(
     if output is not None:
         output.write_text(json.dumps(_figures(parts, total, seed), indent=2) + "\n")
     if total.problems:
-        click.echo(f"\n{len(total.problems)} problems (a part stops at {Effort().problems})")
+        click.echo(f"\n{len(total.problems)} problems (a part stops at {Limits().problems})")
         for problem in total.problems:
             click.echo(str(problem))
         raise SystemExit(1)

@@ -15,9 +15,9 @@ import pytest
 from corfu.journal import folder as journal_folder
 from corfu.journal import recovery
 from corfu.ports import Sync, SyncFolder, WriteAt
-from tests.crash.corruption import Rot, Rotten, cuts, flips, sectors
-from tests.crash.disk_state import SECTOR, Platter
-from tests.crash.subject import Ever, Promised, Subject, View, broken, hidden
+from tests.crash.corruption import CorruptedImage, CorruptionKind, cuts, flips, sectors
+from tests.crash.disk_state import SECTOR, DiskState
+from tests.crash.subject import Promised, Subject, View, WriteHistory, broken, hidden
 from tests.crash.trace import (
     Image,
     ImageDisk,
@@ -36,7 +36,7 @@ DAMAGES = ("crash", "crash again", "flip", "sector", "cut")
 
 
 @dataclass(frozen=True, slots=True)
-class Effort:
+class Limits:
     """Limits on the number of states that are checked at one point of a trace."""
 
     point: int = 2048
@@ -114,18 +114,18 @@ class Tally:
 class Campaign:
     """Checks one subject against one kind of damage, over successive traces."""
 
-    def __init__(self, subject: Subject, damage: str, effort: Effort, only: int | None = None):
+    def __init__(self, subject: Subject, damage: str, limits: Limits, only: int | None = None):
         """Configure the campaign.
 
         Args:
             subject: The code under test.
             damage: One of `DAMAGES`.
-            effort: Limits on the number of states.
+            limits: Limits on the number of states.
             only: Number of the only state to check; the others are just counted.
         """
         self._subject = subject
         self._damage = damage
-        self._effort = effort
+        self._limits = limits
         self._only = only
         self._seen: dict[int, int] = {}
         self.tally = Tally()
@@ -138,10 +138,10 @@ class Campaign:
             return self._run(seed, states, progress)
 
     def _run(self, seed: int, states: int, progress: Callable[[int], None]) -> Tally:
-        while self.tally.total < states and len(self.tally.problems) < self._effort.problems:
+        while self.tally.total < states and len(self.tally.problems) < self._limits.problems:
             before = self.tally.total
             run = _Run(
-                self._subject, self._damage, self._effort, seed, self.tally, self._only, self._seen
+                self._subject, self._damage, self._limits, seed, self.tally, self._only, self._seen
             )
             run.go(states - before)
             progress(self.tally.total)
@@ -171,7 +171,7 @@ class _Run:
         self,
         subject: Subject,
         damage: str,
-        effort: Effort,
+        limits: Limits,
         seed: int,
         tally: Tally,
         only: int | None,
@@ -179,7 +179,7 @@ class _Run:
     ) -> None:
         self._subject = subject
         self._damage = damage
-        self._effort = effort
+        self._limits = limits
         self._seed = seed
         self._tally = tally
         self._only = only
@@ -190,56 +190,56 @@ class _Run:
         self._position = 0
         self._promised = Promised()
         self._promises = 0
-        self._ever = Ever()
+        self._ever = WriteHistory()
         self._left = self._point_max = self._rot_max = 0
         self._steps: list[Step] = []
 
     def go(self, states: int) -> None:
         """Replay the trace, checking at most `states` states."""
         trace = self._subject.record(self._seed)
-        assert isinstance(trace.ever, Ever)
+        assert isinstance(trace.ever, WriteHistory)
         self._ever, self._left, self._steps = trace.ever, states, trace.steps
         tally = self._tally
         tally.traces += 1
         tally.steps += len(trace.steps)
         tally.promises += trace.promises
         # Divide the budget over the whole trace, so that it lasts until the end.
-        effort = self._effort
+        limits = self._limits
         points = sum(not isinstance(step, Promises | Sync | SyncFolder) for step in trace.steps)
-        self._point_max = min(effort.point, max(64, 8 * states // max(1, points)))
-        self._rot_max = min(effort.rot, max(32, 2 * states // max(1, trace.promises)))
+        self._point_max = min(limits.point, max(64, 8 * states // max(1, points)))
+        self._rot_max = min(limits.rot, max(32, 2 * states // max(1, trace.promises)))
         if trace.failure is not None:
             self._report(f"while it was recorded: {trace.failure}", ())
-        platter = Platter()
+        disk_state = DiskState()
         stale: Image = {}
         for position, step in enumerate(trace.steps):
             self._position = position
-            platter.apply(step)
+            disk_state.apply(step)
             if isinstance(step, Promises):
                 assert isinstance(step.what, Promised)
                 self._promised = step.what
                 self._promises += 1
-            if self._left <= 0 or len(tally.problems) >= effort.problems:
+            if self._left <= 0 or len(tally.problems) >= limits.problems:
                 return
             if self._damage == "crash":
-                self._crash(platter, kind_of(touched(step)))
+                self._crash(disk_state, kind_of(touched(step)))
             elif self._damage == "crash again":
-                self._crash_again(platter, step)
-            elif isinstance(step, Promises) and self._promised.formatted and platter.settled:
-                image = platter.cached()
+                self._crash_again(disk_state, step)
+            elif isinstance(step, Promises) and self._promised.formatted and disk_state.settled:
+                image = disk_state.cached()
                 self._rot(image, stale)
                 stale = image
 
     # Crashes.
 
-    def _crash(self, platter: Platter, kind: str) -> None:
-        for image in platter.images(self._rng, self._point_max):
+    def _crash(self, disk_state: DiskState, kind: str) -> None:
+        for image in disk_state.images(self._rng, self._point_max):
             if self._left <= 0:
                 return
             if self._is_new(image, kind):
-                self._judge(image, platter)
+                self._judge(image, disk_state)
 
-    def _judge(self, image: Image, platter: Platter) -> View | None:
+    def _judge(self, image: Image, disk_state: DiskState) -> View | None:
         """Recover from a crash image, and check the result against the promises."""
         found, refusal = self._recovered(ImageDisk(image))
         texts = [refusal] if refusal else []
@@ -248,23 +248,23 @@ class _Run:
         elif refusal and not self._promised.formatted:
             return None
         for text in texts:
-            self._report(text, tuple(differences(image, platter.cached())))
+            self._report(text, tuple(differences(image, disk_state.cached())))
         return found
 
-    def _crash_again(self, platter: Platter, step: Step) -> None:
+    def _crash_again(self, disk_state: DiskState, step: Step) -> None:
         """Recover from a crash or kill, then crash at each step of that recovery and after it."""
         if not self._promised.formatted or isinstance(step, PowerCut):
             return
-        effort = self._effort
+        limits = self._limits
         chosen = self._rng.sample(
-            images := list(platter.images(self._rng, self._point_max)),
-            -(-len(images) // effort.again_every),
+            images := list(disk_state.images(self._rng, self._point_max)),
+            -(-len(images) // limits.again_every),
         )
-        starts = [Platter(image) for image in chosen]
-        if not platter.settled:
+        starts = [DiskState(image) for image in chosen]
+        if not disk_state.settled:
             # After a kill, unsynced writes are only in the page cache, and a power cut can lose
             # them.
-            starts.append(platter.copy())
+            starts.append(disk_state.copy())
         for start in starts:
             steps: list[Step] = []
             found, refusal = self._recovered(ImageDisk(start.cached(), steps))
@@ -274,16 +274,16 @@ class _Run:
                 continue
             for each in steps:
                 start.apply(each)
-                for image in start.images(self._rng, effort.again):
+                for image in start.images(self._rng, limits.again):
                     if self._left <= 0:
                         return
                     if self._is_new(image, kind_of(touched(each))):
                         self._judge(image, start)
             self._compare_after(start, found)
 
-    def _compare_after(self, start: Platter, found: View) -> None:
+    def _compare_after(self, start: DiskState, found: View) -> None:
         """Check that a second recovery gives the same result, whichever writes are lost."""
-        for image in start.images(self._rng, self._effort.again):
+        for image in start.images(self._rng, self._limits.again):
             self._number += 1
             if self._only not in (None, self._number):
                 continue
@@ -303,7 +303,7 @@ class _Run:
         if sound is None:
             self._report(f"before anything rots: {refusal}", ())
             return
-        rotten: Iterator[Rotten]
+        rotten: Iterator[CorruptedImage]
         if self._damage == "flip":
             rotten = flips(image, stale, self._rng, self._rot_max)
         elif self._damage == "sector":
@@ -316,7 +316,7 @@ class _Run:
             if self._is_new(each.image, kind_of(each.file)):
                 self._judge_rot(each, sound)
 
-    def _judge_rot(self, rotten: Rotten, sound: View) -> None:
+    def _judge_rot(self, rotten: CorruptedImage, sound: View) -> None:
         tally = self._tally
         disk = ImageDisk(rotten.image)
         found, refusal = self._recovered(disk)
@@ -340,7 +340,7 @@ class _Run:
             return
         if not texts and not self._subject.excused(found) and self._subject.names_files:
             texts = [] if _names(told, rotten) else ["found, and the file not named"]
-        if texts and rotten.rot is not Rot.FLIP and self._is_last_write(rotten):
+        if texts and rotten.rot is not CorruptionKind.FLIP and self._is_last_write(rotten):
             tally.beyond += 1
             return
         for text in texts:
@@ -348,9 +348,9 @@ class _Run:
         tally.detected += 1
         self._start_again(disk, rotten)
 
-    def _start_again(self, disk: ImageDisk, rotten: Rotten) -> None:
+    def _start_again(self, disk: ImageDisk, rotten: CorruptedImage) -> None:
         """Occasionally recover a second time, to check that a restart remembers the damage."""
-        if self._only is None and self._tally.detected % self._effort.start_again_every:
+        if self._only is None and self._tally.detected % self._limits.start_again_every:
             return
         found, refusal = self._recovered(disk)
         if found is None:
@@ -362,7 +362,7 @@ class _Run:
         for text in hidden(self._subject, found, values, self._ever):
             self._report(f"{rotten}, started again: {text}", found.complaints)
 
-    def _is_last_write(self, rotten: Rotten) -> bool:
+    def _is_last_write(self, rotten: CorruptedImage) -> bool:
         """Return True if the damage hit the start of the last write, which has no mark yet.
 
         A disk that silently lost the first sector of its last write looks like one that never
@@ -406,7 +406,7 @@ class _Run:
             return None, f"! {type(error).__name__}: {error}"
 
     def _report(self, text: str, difference: tuple[str, ...]) -> None:
-        if len(self._tally.problems) < self._effort.problems:
+        if len(self._tally.problems) < self._limits.problems:
             self._tally.problems.append(
                 Problem(
                     self._subject.name,
@@ -420,7 +420,7 @@ class _Run:
             )
 
 
-def _names(text: str, rotten: Rotten) -> bool:
+def _names(text: str, rotten: CorruptedImage) -> bool:
     """Return True if the text names the damaged file and, for a journal file, the position."""
     kind = kind_of(rotten.file)
     if kind == "journal" and "no journal file counts" in text:

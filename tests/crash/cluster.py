@@ -31,7 +31,7 @@ from corfu.tools.lab.sim.operator import newest_core
 from corfu.tools.lab.sim.options import RELIABLE_NETWORK, Options
 from corfu.tools.lab.sim.world import Host, World
 from corfu.types import Address, GoalId
-from tests.crash.promises import Knowledge, ReplicaNotes, UnitNotes
+from tests.crash.promises import MessageFacts, ReplicaPromiseTracker, UnitPromiseTracker
 from tests.crash.trace import RecordingDisk, Trace
 
 OPTIONS = Options(
@@ -54,8 +54,8 @@ class RecordedWorld(World):
     """The simulator's world, with recording disks."""
 
     def __init__(self, seed: int) -> None:
-        self.known = Knowledge()
-        self.notes: dict[Address, UnitNotes | ReplicaNotes] = {}
+        self.known = MessageFacts()
+        self.notes: dict[Address, UnitPromiseTracker | ReplicaPromiseTracker] = {}
         self.machines: list[Host] = []
         """All hosts, including that of a replaced replica."""
         # Half of the clusters persist in parallel, and half use fan-out writes.
@@ -80,7 +80,7 @@ class RecordedWorld(World):
         host = super()._unit_host(number)
         self.machines.append(host)
         disk = host.disk = _UnitDisk()
-        notes = self.notes[host.address] = UnitNotes(disk, self.known)
+        notes = self.notes[host.address] = UnitPromiseTracker(disk, self.known)
         disk.before_identity = notes.leaves
         return host
 
@@ -88,19 +88,19 @@ class RecordedWorld(World):
         host = super()._replica_host(number)
         self.machines.append(host)
         disk = host.disk = RecordingDisk()
-        self.notes[host.address] = ReplicaNotes(disk, self.known)
+        self.notes[host.address] = ReplicaPromiseTracker(disk, self.known)
         return host
 
     def heard(self, source: Address, message: Message) -> None:
         """Record a message that a host sends."""
         self.known.hear(message)
         notes = self.notes.get(source)
-        if isinstance(notes, UnitNotes):
+        if isinstance(notes, UnitPromiseTracker):
             self._count_lives(source, notes)
         if notes is not None:
             notes.sent(message)
 
-    def _count_lives(self, source: Address, notes: UnitNotes) -> None:
+    def _count_lives(self, source: Address, notes: UnitPromiseTracker) -> None:
         process = next(host.process for host in self.units if host.address == source)
         if isinstance(process, UnitProcess):
             lives = len(process.identity.earlier)
@@ -169,7 +169,7 @@ def recording(seed: int) -> Recording:
                 slot, state, directory = decode_image(step.data)
                 snapshots[encode_snapshot(slot, state)] = directory.pack()
         for snapshot, rows in snapshots.items():
-            world.known.hear_snapshot(snapshot, rows)
+            world.known.record_snapshot(snapshot, rows)
         (done.units if is_unit else done.replicas).append(trace)
     world.loop.close()
     return done

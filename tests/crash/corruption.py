@@ -14,7 +14,7 @@ from tests.crash.disk_state import SECTOR
 from tests.crash.trace import Image, kind_of
 
 
-class Rot(enum.Enum):
+class CorruptionKind(enum.Enum):
     """Kind of corruption."""
 
     FLIP = "flip"
@@ -24,10 +24,10 @@ class Rot(enum.Enum):
 
 
 @dataclass(frozen=True, slots=True)
-class Rotten:
+class CorruptedImage:
     """A disk image with one corruption."""
 
-    rot: Rot
+    rot: CorruptionKind
     file: str
     start: int
     """The first bad byte."""
@@ -37,7 +37,7 @@ class Rotten:
         return f"{self.rot.value} at byte {self.start} of {self.file}"
 
 
-def flips(image: Image, before: Image, rng: random.Random, limit: int) -> Iterator[Rotten]:
+def flips(image: Image, before: Image, rng: random.Random, limit: int) -> Iterator[CorruptedImage]:
     """Yield images with one flipped bit: first the bits that are not in `before`, then random ones.
 
     Spare files are skipped, because they are never read.
@@ -65,7 +65,7 @@ def flips(image: Image, before: Image, rng: random.Random, limit: int) -> Iterat
     for name, byte, bit in bits:
         data = image[name]
         bad = data[:byte] + bytes((data[byte] ^ 1 << bit,)) + data[byte + 1 :]
-        yield Rotten(Rot.FLIP, name, byte, {**image, name: bad})
+        yield CorruptedImage(CorruptionKind.FLIP, name, byte, {**image, name: bad})
 
 
 def _some(
@@ -74,7 +74,7 @@ def _some(
     return list(bits) if len(bits) <= limit else rng.sample(bits, limit)
 
 
-def sectors(image: Image, rng: random.Random, limit: int) -> Iterator[Rotten]:
+def sectors(image: Image, rng: random.Random, limit: int) -> Iterator[CorruptedImage]:
     """Yield images with one sector zeroed, or overwritten with another sector's content."""
     places = [
         (name, at)
@@ -87,17 +87,17 @@ def sectors(image: Image, rng: random.Random, limit: int) -> Iterator[Rotten]:
     ]
     written = [(name, at) for name, at in places if any(image[name][at : at + SECTOR])]
     for name, at in written if len(written) <= limit else rng.sample(written, limit):
-        yield _overwritten(Rot.ZEROED, image, name, at, bytes(SECTOR))
+        yield _overwritten(CorruptionKind.ZEROED, image, name, at, bytes(SECTOR))
     pairs = [(to, source) for to in places for source in sources if to != source]
     if len(pairs) > limit:
         pairs = rng.sample(pairs, limit)
     for (name, at), (other, source) in pairs:
         data = image[other][source : source + SECTOR].ljust(SECTOR, b"\0")
         if data[: len(image[name]) - at] != image[name][at : at + SECTOR]:
-            yield _overwritten(Rot.MISDIRECTED, image, name, at, data)
+            yield _overwritten(CorruptionKind.MISDIRECTED, image, name, at, data)
 
 
-def cuts(image: Image, rng: random.Random) -> Iterator[Rotten]:
+def cuts(image: Image, rng: random.Random) -> Iterator[CorruptedImage]:
     """Yield images with one truncated file, as a faulty file system repair may leave."""
     for name, data in sorted(image.items()):
         if kind_of(name) == "spare" or not data:
@@ -105,10 +105,12 @@ def cuts(image: Image, rng: random.Random) -> Iterator[Rotten]:
         lengths = {0, len(data) - 1, *range(0, len(data), SECTOR)}
         lengths |= {rng.randrange(len(data)) for _ in range(8)}
         for length in sorted(lengths):
-            yield Rotten(Rot.CUT, name, length, {**image, name: data[:length]})
+            yield CorruptedImage(CorruptionKind.CUT, name, length, {**image, name: data[:length]})
 
 
-def _overwritten(rot: Rot, image: Image, name: str, at: int, sector: bytes) -> Rotten:
+def _overwritten(
+    rot: CorruptionKind, image: Image, name: str, at: int, sector: bytes
+) -> CorruptedImage:
     data = image[name]
     bad = data[:at] + sector[: len(data) - at] + data[at + SECTOR :]
-    return Rotten(rot, name, at, {**image, name: bad})
+    return CorruptedImage(rot, name, at, {**image, name: bad})

@@ -32,7 +32,7 @@ class _Inode:
 
     def __init__(self, content: bytes = b"") -> None:
         self.content = content
-        self.platter = content
+        self.durable = content
         self.dirty: dict[int, list[bytes]] = {}
         """For each unsynced sector, the contents that may survive besides the newest."""
 
@@ -53,30 +53,30 @@ class _Inode:
         now = _sector(self.content, sector)
         versions = self.dirty.get(sector)
         if versions is None:
-            self.dirty[sector] = [_sector(self.platter, sector)]
+            self.dirty[sector] = [_sector(self.durable, sector)]
             if now != self.dirty[sector][0]:
                 self.dirty[sector].append(now)
         elif now not in versions:
             versions.append(now)
 
     def sync(self) -> None:
-        self.platter = self.content
+        self.durable = self.content
         self.dirty.clear()
 
     def copy(self) -> _Inode:
-        twin = _Inode(self.content)
-        twin.platter = self.platter
-        twin.dirty = {sector: list(versions) for sector, versions in self.dirty.items()}
-        return twin
+        clone = _Inode(self.content)
+        clone.durable = self.durable
+        clone.dirty = {sector: list(versions) for sector, versions in self.dirty.items()}
+        return clone
 
     @property
     def clean(self) -> bool:
-        return self.content == self.platter and not self.dirty
+        return self.content == self.durable and not self.dirty
 
     def axes(self, rng: random.Random) -> tuple[list[int], list[tuple[int, list[bytes]]]]:
         """Return the possible lengths, and the possible contents of each unsynced sector."""
-        lengths = {len(self.platter), len(self.content)}
-        low, high = sorted((len(self.platter), len(self.content)))
+        lengths = {len(self.durable), len(self.content)}
+        low, high = sorted((len(self.durable), len(self.content)))
         if high - low > 1:
             lengths.add(rng.randrange(low + 1, high))
         sectors = []
@@ -107,7 +107,7 @@ _Pick = Callable[[int], int]
 """Chooses one of n alternatives; 0 means that the newest state survives."""
 
 
-class Platter:
+class DiskState:
     """The cached and durable state of a disk, from which crash images are derived."""
 
     def __init__(self, image: Mapping[str, bytes] | None = None) -> None:
@@ -149,19 +149,19 @@ class Platter:
             self._created.append(inode)
         return inode
 
-    def copy(self) -> Platter:
+    def copy(self) -> DiskState:
         """Return a copy with the same cached and durable state."""
-        twin = Platter()
+        clone = DiskState()
         inodes: dict[int, _Inode] = {}
 
         def of(inode: _Inode) -> _Inode:
             return inodes.setdefault(id(inode), inode.copy())
 
-        twin._names = {name: of(inode) for name, inode in self._names.items()}
-        twin._kept = {name: of(inode) for name, inode in self._kept.items()}
-        twin._changes = list(self._changes)
-        twin._created = [None if inode is None else of(inode) for inode in self._created]
-        return twin
+        clone._names = {name: of(inode) for name, inode in self._names.items()}
+        clone._kept = {name: of(inode) for name, inode in self._kept.items()}
+        clone._changes = list(self._changes)
+        clone._created = [None if inode is None else of(inode) for inode in self._created]
+        return clone
 
     @property
     def settled(self) -> bool:

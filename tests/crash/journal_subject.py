@@ -27,7 +27,7 @@ from corfu.journal.planner import Journal
 from corfu.journal.recovery import Damage, Recovered, create, recover
 from corfu.ports import Disk, DiskOperation
 from corfu.types import ClusterId, Incarnation
-from tests.crash.subject import Ever, Promised, Subject, Value, View
+from tests.crash.subject import Promised, Subject, Value, View, WriteHistory
 from tests.crash.trace import RecordingDisk, Trace
 
 DATA, STATE = 1, 2
@@ -55,7 +55,7 @@ def opening() -> list[JournalRecord]:
     return [JournalRecord(STATE, 0, 0, 0, bytes(16), b"small state")]
 
 
-def bring_back(
+def recover_records(
     disk: Disk, own: JournalIdentity, sizes: JournalSettings
 ) -> tuple[Recovered, dict[int, Value], dict[int, Location]]:
     """Recover the journal, and return the recovered records and their positions."""
@@ -103,7 +103,7 @@ class JournalSubject(Subject):
 
     def recover(self, disk: Disk) -> View:
         """See `Subject`."""
-        recovered, values, places = bring_back(disk, self._identity, self._settings)
+        recovered, values, places = recover_records(disk, self._identity, self._settings)
         journal = recovered.journal
         for offset, place in itertools.islice(reversed(places.items()), _READ_BACK):
             record = journal.parse(place, disk.read(*journal.locate(place)))
@@ -132,7 +132,7 @@ class _Owner:
     identity: JournalIdentity
     settings: JournalSettings
     disk: RecordingDisk = field(default_factory=RecordingDisk)
-    ever: Ever = field(default_factory=Ever)
+    ever: WriteHistory = field(default_factory=WriteHistory)
     promised: Promised = field(default_factory=Promised)
     places: dict[int, Location] = field(default_factory=dict)
     next_offset: int = 0
@@ -160,7 +160,7 @@ class _Owner:
         self._step(None)
 
     def _restart(self) -> None:
-        recovered, values, places = bring_back(self.disk, self.identity, self.settings)
+        recovered, values, places = recover_records(self.disk, self.identity, self.settings)
         self._journal = recovered.journal
         gone = {*self.ever.values} - {*values}
         # Recovered records are served from now on, whether or not they were acknowledged.

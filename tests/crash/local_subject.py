@@ -30,7 +30,7 @@ from corfu.tools.lab.sim.disk import Crashed
 from corfu.tools.lab.sim.disk_worker import DiskLatency, SimDiskWorker
 from corfu.tools.lab.sim.loop import ProcessTasks, VirtualLoop
 from corfu.types import ClusterId, Incarnation, Offset, SyncMode, UnitId
-from tests.crash.subject import TRIMMED, Ever, Promised, Subject, Value, View
+from tests.crash.subject import TRIMMED, Promised, Subject, Value, View, WriteHistory
 from tests.crash.trace import RecordingDisk, Trace
 from tests.unit.corfu.first_local_log import FirstLocalLog
 
@@ -91,9 +91,9 @@ class LocalSubject(Subject):
         return _bring_back(disk, self._seed)[1]
 
 
-def _ever(trace: Trace, incarnation: bytes) -> Ever:
+def _ever(trace: Trace, incarnation: bytes) -> WriteHistory:
     """Return every value ever written, parsed from the bytes that were sent to the disk."""
-    ever = Ever()
+    ever = WriteHistory()
     ever.note_mark(TRIMMED, (-1,))
     ever.note_mark("next", (0,))
     for step in trace.steps:

@@ -19,7 +19,7 @@ from corfu.storage_units.store import Store
 from corfu.types import Offset, Slot, State
 from tests.crash.cluster import recording
 from tests.crash.promises import CHOSEN_FROM, JUNK, OFFERED, STATE_FROM, data
-from tests.crash.subject import TRIMMED, Ever, Subject, Value, View
+from tests.crash.subject import TRIMMED, Subject, Value, View, WriteHistory
 from tests.crash.trace import Trace
 
 
@@ -38,7 +38,7 @@ class UnitSubject(Subject):
         done = recording(seed // 3)
         self._settings = done.unit_settings
         trace = done.units[seed % 3]
-        assert isinstance(trace.ever, Ever)
+        assert isinstance(trace.ever, WriteHistory)
         self._end = max(trace.ever.values, default=0) + 1
         return trace
 

@@ -37,7 +37,7 @@ from corfu.messages import (
 )
 from corfu.storage_units.index import entry_digest
 from corfu.types import Ballot, EntryId, Range, RequestId, Slot, State
-from tests.crash.subject import TRIMMED, Ever, Mark, Promised, Value
+from tests.crash.subject import TRIMMED, Mark, Promised, Value, WriteHistory
 from tests.crash.trace import RecordingDisk
 
 JUNK: Value = ("junk",)
@@ -63,11 +63,11 @@ def offered(value: Value) -> Value:
 
 
 @dataclass(slots=True)
-class Knowledge:
+class MessageFacts:
     """Facts collected from all messages of one cluster."""
 
-    units: Ever = field(default_factory=Ever)
-    replicas: Ever = field(default_factory=Ever)
+    units: WriteHistory = field(default_factory=WriteHistory)
+    replicas: WriteHistory = field(default_factory=WriteHistory)
     digests: dict[bytes, int] = field(default_factory=dict)
     proposed: dict[tuple[Slot, Ballot], bytes] = field(default_factory=dict)
     voted: dict[tuple[Slot, Ballot], set[int]] = field(default_factory=dict)
@@ -100,7 +100,7 @@ class Knowledge:
             case _:
                 pass
 
-    def hear_snapshot(self, data: bytes, rows: bytes) -> None:
+    def record_snapshot(self, data: bytes, rows: bytes) -> None:
         """Record a snapshot that is being written: its slot, digest and directory rows."""
         self.replicas.note(STATE_FROM + int.from_bytes(data[10:18], "little"), (data[10:26], rows))
 
@@ -115,11 +115,11 @@ class Knowledge:
 
 
 @dataclass(slots=True)
-class _Notes:
+class _PromiseTracker:
     """The promises that one host has made so far."""
 
     disk: RecordingDisk
-    known: Knowledge
+    known: MessageFacts
     promised: Promised = field(default_factory=Promised)
 
     def promise(
@@ -137,7 +137,7 @@ class _Notes:
             self.disk.promise(after)
 
 
-class UnitNotes(_Notes):
+class UnitPromiseTracker(_PromiseTracker):
     """The promises of a storage unit."""
 
     lives = 0
@@ -210,7 +210,7 @@ class UnitNotes(_Notes):
         self.promise((), {**marks, "lives": (self.lives,)})
 
 
-class ReplicaNotes(_Notes):
+class ReplicaPromiseTracker(_PromiseTracker):
     """The promises of a sequencer replica."""
 
     def sent(self, message: Message) -> None:

@@ -38,7 +38,7 @@ class Promised:
 
 
 @dataclass(slots=True)
-class Ever:
+class WriteHistory:
     """Everything that was written in one recording. Recovery must return nothing else."""
 
     values: dict[int, set[Value]] = field(default_factory=dict)
@@ -92,7 +92,7 @@ class Subject(abc.ABC):
 
     @abc.abstractmethod
     def record(self, seed: int) -> Trace:
-        """Run the production code and record its disk operations. `Trace.ever` is an `Ever`."""
+        """Run the production code and record its disk operations. `Trace.ever` is an `WriteHistory`."""
 
     @abc.abstractmethod
     def recover(self, disk: Disk) -> View:
@@ -107,7 +107,7 @@ class Subject(abc.ABC):
         return False
 
 
-def broken(subject: Subject, found: View, promised: Promised, ever: Ever) -> Iterator[str]:
+def broken(subject: Subject, found: View, promised: Promised, ever: WriteHistory) -> Iterator[str]:
     """Yield the violations in a recovery from a crash."""
     trimmed = _trimmed(found)
     for offset, value in promised.values.items():
@@ -126,7 +126,7 @@ def broken(subject: Subject, found: View, promised: Promised, ever: Ever) -> Ite
         yield f"a crash is taken for damage: {line}"
 
 
-def hidden(subject: Subject, found: View, promised: Promised, ever: Ever) -> Iterator[str]:
+def hidden(subject: Subject, found: View, promised: Promised, ever: WriteHistory) -> Iterator[str]:
     """Yield the violations in a recovery from corruption: damage that was not reported."""
     trimmed = _trimmed(found)
     yield from _invented(found, promised, ever)
@@ -151,7 +151,7 @@ def _trimmed(found: View) -> int:
     return found.marks.get(TRIMMED, (-1,))[0]
 
 
-def _invented(found: View, promised: Promised, ever: Ever) -> Iterator[str]:
+def _invented(found: View, promised: Promised, ever: WriteHistory) -> Iterator[str]:
     for offset, value in found.values.items():
         if value not in ever.values.get(offset, ()):
             yield f"at {offset} is {value}, which nobody ever wrote there"

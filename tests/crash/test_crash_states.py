@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.crash.campaign import Campaign, Effort
+from tests.crash.campaign import Campaign, Limits
 from tests.crash.plan import SHARES, SUBJECTS, first_seed
 from tests.size import sized
 
@@ -38,7 +38,7 @@ def test_portions_add_up_to_the_minimum_number_of_states() -> None:
 def test_recovery_from_a_damaged_disk_keeps_acknowledged_data(
     kind: str, damage: str, seed: int, states: int
 ) -> None:
-    tally = Campaign(SUBJECTS[kind](), damage, Effort()).run(seed, states)
+    tally = Campaign(SUBJECTS[kind](), damage, Limits()).run(seed, states)
     assert not tally.problems, "\n".join(map(str, tally.problems))
     assert tally.total >= states
     # It was compared with something, and rot was there to be found.
@@ -52,7 +52,7 @@ def test_problem_is_reproduced_by_its_seed_and_number(monkeypatch: pytest.Monkey
     from corfu.journal.folder import JournalFolder
 
     monkeypatch.setattr(JournalFolder, "_refuse_cut", lambda self, serial: None)
-    first = Campaign(SUBJECTS["journal"](), "cut", Effort()).run(1, 500).problems[0]
-    again = Campaign(SUBJECTS["journal"](), "cut", Effort(), first.number).run(first.seed, 500)
+    first = Campaign(SUBJECTS["journal"](), "cut", Limits()).run(1, 500).problems[0]
+    again = Campaign(SUBJECTS["journal"](), "cut", Limits(), first.number).run(first.seed, 500)
     assert first in again.problems
     assert {problem.number for problem in again.problems} == {first.number}

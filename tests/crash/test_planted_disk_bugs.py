@@ -32,7 +32,7 @@ from corfu.ports import Allocate, Disk, DiskOperation, Remove, Rename, Sync, Syn
 from corfu.storage_units.index_file import FileIndex
 from corfu.storage_units.unit import StorageUnit
 from corfu.types import Address
-from tests.crash.campaign import Campaign, Effort, Problem
+from tests.crash.campaign import Campaign, Limits, Problem
 from tests.crash.cluster import recording
 from tests.crash.plan import SUBJECTS
 from tests.size import sized
@@ -49,8 +49,8 @@ def _fresh_recordings() -> Iterator[None]:
 
 
 def found(kind: str, damage: str, states: int = 3000, seed: int = 1) -> list[Problem]:
-    effort = Effort(problems=8)
-    return Campaign(SUBJECTS[kind](), damage, effort).run(seed, states).problems
+    limits = Limits(problems=8)
+    return Campaign(SUBJECTS[kind](), damage, limits).run(seed, states).problems
 
 
 def without(

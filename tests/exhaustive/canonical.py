@@ -16,7 +16,7 @@ from typing import Any
 from msgspec import Struct
 
 Handler = Callable[[Any], object]
-Seen = dict[int, tuple[int, object]]
+GhostState = dict[int, tuple[int, object]]
 
 
 class Canonical:
@@ -33,7 +33,7 @@ class Canonical:
         """Return the canonical form as text."""
         return repr(self._form(value, {}))
 
-    def _form(self, value: Any, seen: Seen) -> object:  # noqa: C901
+    def _form(self, value: Any, seen: GhostState) -> object:  # noqa: C901
         kind = type(value)
         if value is None or kind in (bool, int, str, bytes, float):
             return value
@@ -78,7 +78,7 @@ class Canonical:
             *((name, self._form(getattr(value, name), seen)) for name in self._names(value, kind)),
         )
 
-    def _sorted_items(self, value: dict[Any, Any], seen: Seen) -> list[object]:
+    def _sorted_items(self, value: dict[Any, Any], seen: GhostState) -> list[object]:
         # The keys are immutable, so their order does not depend on what was visited earlier.
         keys = sorted(value, key=lambda key: repr(self._form(key, {})))
         return [(self._form(key, seen), self._form(value[key], seen)) for key in keys]
@@ -96,7 +96,7 @@ class Canonical:
             self._fields[kind] = names
         return names
 
-    def _coroutine(self, value: Any, seen: Seen) -> object:
+    def _coroutine(self, value: Any, seen: GhostState) -> object:
         """Describe a coroutine by its suspension point, its variables and what it awaits."""
         if value.cr_frame is None:
             return ("ended", value.__qualname__)

@@ -13,26 +13,26 @@ from .chain_clients import ClientNode, LeaderNode, filler, reader, writer
 from .chain_observations import (
     CLIENTS,
     OFFSETS,
-    TellActive,
-    TellAppended,
-    TellEmpty,
-    TellNever,
-    TellReading,
-    TellUnwritten,
-    TellValue,
+    AppendFailed,
+    AppendSucceeded,
+    EmptyReported,
+    EpochActivated,
+    ReadFoundNothing,
+    ReadStarted,
     Value,
+    ValueReported,
     values_of,
 )
 from .chain_unit import PARALLEL, SETTINGS, Facts, UnitNode
 from .machine import Envelope, Node
-from .model import Opening
+from .model import PrologueStep
 
 _SECOND_T = 4
 
 _DECIDED = (State.DATA, State.JUNK)
 
 
-class Seen(NamedTuple):
+class GhostState(NamedTuple):
     """Ghost state: the values ever reported to clients, and the newest activated epoch."""
 
     told: tuple[Value | None, ...] = (None,) * len(OFFSETS)
@@ -51,7 +51,7 @@ class Chain:
         *,
         first: tuple[int, ...] = (1, 2),
         parallel: bool = False,
-        spreads: bool = False,
+        fan_out_first: bool = False,
         second: tuple[int, ...] = (),
         clients: tuple[str, ...] = CLIENTS,
         tokens: int = 1,
@@ -66,7 +66,7 @@ class Chain:
             name: The model's name.
             first: The chain of the first epoch.
             parallel: Units forward before their own fsync.
-            spreads: The writer tries a fan-out write first, and then a write to the head alone.
+            fan_out_first: The writer tries a fan-out write first, and then a write to the head alone.
             second: The chain of a second epoch, which may begin at any moment; () for none.
             clients: The participating clients.
             tokens: Number of offsets that the writer may try.
@@ -79,9 +79,9 @@ class Chain:
         chain, opened = first, layout(1, first)
         new = layout(2, second, first_offset=_SECOND_T) if second else None
         self._chains = {Epoch(1): chain, Epoch(2): second}
-        self._spreads = spreads
+        self._fan_out_first = fan_out_first
         work = {
-            "writer": writer(OFFSETS[:tokens], spreads=spreads),
+            "writer": writer(OFFSETS[:tokens], fan_out_first=fan_out_first),
             "filler": filler(OFFSETS[0]),
             "reader": reader(OFFSETS[0]),
         }
@@ -106,41 +106,41 @@ class Chain:
             "patience": patience,
             "epoch": 1 if new is not None else 0,
         }
-        self.ghost: Hashable = Seen()
-        self.prologue: tuple[Opening, ...] = ()
+        self.ghost: Hashable = GhostState()
+        self.prologue: tuple[PrologueStep, ...] = ()
 
     def observe(self, ghost: Hashable, told: Hashable) -> Hashable | str:
         seen = cast("Seen", ghost)
         match told:
-            case TellValue(_, offset, value):
+            case ValueReported(_, offset, value):
                 return _value(seen, offset, value)
-            case TellAppended(offset, value):
+            case AppendSucceeded(offset, value):
                 if seen.told[offset] != value:
                     return f"appended {value} at {offset}, where {seen.told[offset]} stands"
                 return seen
-            case TellNever(offset, value):
+            case AppendFailed(offset, value):
                 if seen.told[offset] == value:
                     return f"{value} stands at {offset}, and its writer was told that it does not"
                 return seen._replace(never=seen.never | {(offset, value)})
-            case TellReading(offset):
+            case ReadStarted(offset):
                 if seen.told[offset] is None:
                     return seen
                 return seen._replace(reading_after=seen.reading_after | {offset})
-            case TellUnwritten(offset) if offset in seen.reading_after:
+            case ReadFoundNothing(offset) if offset in seen.reading_after:
                 return f"a read of {offset} found nothing, begun after {seen.told[offset]} stood"
-            case TellEmpty(unit, offset, epoch):
+            case EmptyReported(unit, offset, epoch):
                 return self._empty(seen, unit, offset, epoch)
-            case TellActive(epoch):
+            case EpochActivated(epoch):
                 return seen._replace(active=epoch)
             case _:
                 return seen
 
-    def _empty(self, seen: Seen, unit: str, offset: Offset, epoch: Epoch) -> Seen | str:
+    def _empty(self, seen: GhostState, unit: str, offset: Offset, epoch: Epoch) -> GhostState | str:
         # EMPTY is only a hint. From a removed unit or an older epoch it may be stale, so the reader
         # asks the head.
         tail = f"u{self._chains[epoch][-1]}"
         # It may also be stale at a tail unit that has an offered entry but no notice yet.
-        stale = self._spreads or unit != tail or epoch != seen.active
+        stale = self._fan_out_first or unit != tail or epoch != seen.active
         if not stale and seen.told[offset] is not None:
             return f"{unit} tells that {offset} is empty, where {seen.told[offset]} stands"
         return seen
@@ -164,7 +164,7 @@ class Chain:
                     return f"{told} was told of {offset}, u{number} durably holds {durable}"
         return ""
 
-    def wrong_message(self, facts: Hashable, envelope: Envelope) -> str:
+    def message_violation(self, facts: Hashable, envelope: Envelope) -> str:
         """Check that everything a unit's message claims is durable on its disk."""
         if not isinstance(facts, Facts):
             return ""
@@ -194,7 +194,7 @@ class Chain:
             return f"{envelope}: nothing was ever damaged"
         return ""
 
-    def wrong_at_rest(self, facts: tuple[Hashable, ...], ghost: Hashable) -> str:
+    def quiescent_violation(self, facts: tuple[Hashable, ...], ghost: Hashable) -> str:
         """Check that all units of the chain agree once every client has finished."""
         if not all(facts[at] for at in self._ends):
             return ""
@@ -207,7 +207,7 @@ class Chain:
         return ""
 
 
-def _value(seen: Seen, offset: Offset, value: Value) -> Seen | str:
+def _value(seen: GhostState, offset: Offset, value: Value) -> GhostState | str:
     known = seen.told[offset]
     if value.state not in _DECIDED:
         return f"{offset} was told to be {value}"
@@ -274,13 +274,15 @@ def models() -> dict[str, Chain]:
             crashes=1,
             patience=0,
         ),
-        Chain("offered-clients", spreads=True, losses=1, patience=1),
-        Chain("offered-crash", spreads=True, second=(1, 2), clients=two, crashes=1, patience=0),
-        Chain("offered-head-dropped", spreads=True, second=(2,), clients=two, patience=1),
+        Chain("offered-clients", fan_out_first=True, losses=1, patience=1),
+        Chain(
+            "offered-crash", fan_out_first=True, second=(1, 2), clients=two, crashes=1, patience=0
+        ),
+        Chain("offered-head-dropped", fan_out_first=True, second=(2,), clients=two, patience=1),
         Chain(
             "offered-three-dropped",
             first=(1, 2, 3),
-            spreads=True,
+            fan_out_first=True,
             second=(2, 3),
             clients=two,
             patience=0,

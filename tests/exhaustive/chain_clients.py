@@ -37,16 +37,16 @@ from tests.unit.storage_units.unit_bench import WINDOW_END
 from .canonical import Canonical
 from .chain_observations import (
     NAMES,
-    TellActive,
-    TellAppended,
-    TellNever,
-    TellReading,
-    TellUnwritten,
-    TellValue,
+    AppendFailed,
+    AppendSucceeded,
+    EpochActivated,
+    ReadFoundNothing,
+    ReadStarted,
     Value,
+    ValueReported,
 )
 from .chain_unit import install_message, seal_message
-from .machine import Envelope, Event, Outcome, Own
+from .machine import Envelope, Event, InternalAction, Outcome
 
 CODEC = EntryCodec(Compression())
 SETTINGS = ClientSettings(write_look_s=0.25, write_budget_s=0.5)
@@ -160,7 +160,7 @@ class ClientNode:
 
     def apply(self, event: Event) -> Outcome:
         world = self._world
-        if isinstance(event, Own):
+        if isinstance(event, InternalAction):
             self._begun = True
             self._resume(None)
         elif isinstance(event.message, Layout):
@@ -187,18 +187,18 @@ class ClientNode:
     def canonical(self) -> str:
         return _CANONICAL.text((self._begun, self._work, self._world))
 
-    def own(self) -> tuple[Own, ...]:
+    def own(self) -> tuple[InternalAction, ...]:
         if self._work is None:
             return ()
         if not self._begun:
-            return (Own(BEGIN),)
-        return (Own(GIVE_UP, "patience"),)
+            return (InternalAction(BEGIN),)
+        return (InternalAction(GIVE_UP, "patience"),)
 
     def facts(self) -> bool:
         """Return True if the procedure has ended."""
         return self._work is None
 
-    def calm(self) -> bool:
+    def is_idle(self) -> bool:
         return self._begun
 
 
@@ -235,28 +235,28 @@ def _encode(calls, id_, now_us):
 
 
 def writer(
-    offsets: tuple[Offset, ...], id_: EntryId = ENTRY, *, spreads: bool = False
+    offsets: tuple[Offset, ...], id_: EntryId = ENTRY, *, fan_out_first: bool = False
 ) -> Procedure:
     """Return a procedure that appends one entry, trying at most the given offsets.
 
-    With `spreads`, it tries a fan-out write before an ordinary Write.
+    With `fan_out_first`, it tries a fan-out write before an ordinary Write.
     """
 
     async def write(world: World) -> None:
         call = Call((b"record",), _LONG, cast("Any", None), 0.0)
         entry = OutgoingEntry([call], id_, 0, ordered=False, encode=_encode)
         tokens = _Tokens(world, offsets)
-        entry.alone = spreads
+        entry.alone = fan_out_first
         own = Value(State.DATA, entry.id)
 
         class Watched(Writer):
             async def _attempt(
                 self, entry: OutgoingEntry, granted: GrantedToken
             ) -> WriteOutcome | None:
-                fate = await super()._attempt(entry, granted)
-                if fate is WriteOutcome.OTHER:
-                    world.tell(TellNever(granted.token.offset, own))
-                return fate
+                outcome = await super()._attempt(entry, granted)
+                if outcome is WriteOutcome.OTHER:
+                    world.tell(AppendFailed(granted.token.offset, own))
+                return outcome
 
             async def _unless_epoch_changes(self, work, epoch, wait_s):  # type: ignore[no-untyped-def]
                 # Run sequentially, because there is no event loop.
@@ -283,7 +283,7 @@ def writer(
                     return False
                 if all(isinstance(reply, Stored) for reply in replies):
                     # A unit's reply confirms only its own copy.
-                    world.tell(TellValue("writer", offset, own))
+                    world.tell(ValueReported("writer", offset, own))
                     return True
                 return False
 
@@ -293,7 +293,7 @@ def writer(
             offset = await writer.append(entry)
         except (_NoMoreTokens, AppendError):
             return
-        world.tell(TellAppended(offset, own))
+        world.tell(AppendSucceeded(offset, own))
 
     return write
 
@@ -318,7 +318,7 @@ def reader(offset: Offset) -> Procedure:
     """Return a procedure that reads an offset, and finds a value or an empty head."""
 
     async def read(world: World) -> None:
-        world.tell(TellReading(offset))
+        world.tell(ReadStarted(offset))
         while True:
             try:
                 # Retry immediately: the head's partial write has been completed meanwhile.
@@ -341,7 +341,7 @@ async def _read_once(world: World, offset: Offset) -> bool:
     budget = SETTINGS.unit_budget_s
     answer = await ask_fill(cluster, offset, budget, only_if_written=True)
     if isinstance(answer, NotWritten):
-        world.tell(TellUnwritten(offset))
+        world.tell(ReadFoundNothing(offset))
         return True
     if isinstance(answer, Inconclusive):
         raise Retry(answer.text)
@@ -368,7 +368,7 @@ class LeaderNode:
         self._sealed: set[str] = set()
 
     def apply(self, event: Event) -> Outcome:
-        if isinstance(event, Own):
+        if isinstance(event, InternalAction):
             self._begun = True
             return Outcome(
                 tuple(Envelope("leader", f"u{n}", seal_message(n, self._new)) for n in self._units)
@@ -380,18 +380,18 @@ class LeaderNode:
             return Outcome()
         installs = [Envelope("leader", f"u{n}", install_message(n, self._new)) for n in self._units]
         news = [Envelope("leader", client, self._new) for client in self._clients]
-        return Outcome((*installs, *news), (TellActive(self._new.epoch),))
+        return Outcome((*installs, *news), (EpochActivated(self._new.epoch),))
 
     def canonical(self) -> str:
         return repr((self._begun, sorted(self._sealed)))
 
-    def own(self) -> tuple[Own, ...]:
-        return () if self._begun else (Own(SEAL, "epoch"),)
+    def own(self) -> tuple[InternalAction, ...]:
+        return () if self._begun else (InternalAction(SEAL, "epoch"),)
 
     def facts(self) -> None:
         return None
 
-    def calm(self) -> bool:
+    def is_idle(self) -> bool:
         return True
 
 

@@ -48,7 +48,7 @@ JUNK = Value(State.JUNK, JUNK_ID)
 
 
 @dataclass(frozen=True, slots=True)
-class TellValue:
+class ValueReported:
     """A unit reports the final value of an offset to a client."""
 
     unit: str
@@ -57,7 +57,7 @@ class TellValue:
 
 
 @dataclass(frozen=True, slots=True)
-class TellEmpty:
+class EmptyReported:
     """A unit reports to a reader that an offset seems empty, which is only a hint."""
 
     unit: str
@@ -66,7 +66,7 @@ class TellEmpty:
 
 
 @dataclass(frozen=True, slots=True)
-class TellNever:
+class AppendFailed:
     """A writer has concluded that its entry is not at an offset, and never will be."""
 
     offset: Offset
@@ -74,7 +74,7 @@ class TellNever:
 
 
 @dataclass(frozen=True, slots=True)
-class TellAppended:
+class AppendSucceeded:
     """A writer has concluded that its entry is at an offset."""
 
     offset: Offset
@@ -82,21 +82,21 @@ class TellAppended:
 
 
 @dataclass(frozen=True, slots=True)
-class TellReading:
+class ReadStarted:
     """A reader begins to read an offset."""
 
     offset: Offset
 
 
 @dataclass(frozen=True, slots=True)
-class TellUnwritten:
+class ReadFoundNothing:
     """A reader has concluded that an offset was unwritten at the time of the read."""
 
     offset: Offset
 
 
 @dataclass(frozen=True, slots=True)
-class TellActive:
+class EpochActivated:
     """The layout of an epoch is activated."""
 
     epoch: Epoch

@@ -37,9 +37,17 @@ from tests.unit.corfu.fake_disk import FakeDisk
 from tests.unit.storage_units.unit_bench import CLUSTER, LEADER, WINDOW_END, unit_value
 
 from .canonical import Canonical
-from .chain_observations import ADDRESSES, NAMES, OFFSETS, TellEmpty, TellValue, Value, values_of
+from .chain_observations import (
+    ADDRESSES,
+    NAMES,
+    OFFSETS,
+    EmptyReported,
+    Value,
+    ValueReported,
+    values_of,
+)
 from .disk import DiskSide
-from .machine import Envelope, Event, Outcome, Own
+from .machine import Envelope, Event, InternalAction, Outcome
 from .model import DISK_DONE
 
 SETTINGS = UnitSettings(journal_file_bytes=16 << 10, parallel_persist=False)
@@ -229,11 +237,11 @@ class UnitNode:
             return []
         told: list[Hashable] = []
         if isinstance(message, Written | Filled | Entries):
-            told += [TellValue(self.name, *each) for each in values_of(message)]
+            told += [ValueReported(self.name, *each) for each in values_of(message)]
         if isinstance(message, Entries):
             listed = {offset for offset, _ in values_of(message)}
             told += [
-                TellEmpty(self.name, offset, message.epoch)
+                EmptyReported(self.name, offset, message.epoch)
                 for offset in OFFSETS
                 if message.offset <= offset < message.end and offset not in listed
             ]
@@ -250,16 +258,16 @@ class UnitNode:
             )
         )
 
-    def own(self) -> tuple[Own, ...]:
-        moves = [Own(CRASH, "crash")]
+    def own(self) -> tuple[InternalAction, ...]:
+        moves = [InternalAction(CRASH, "crash")]
         if self._side.busy:
-            moves += [Own(CRASH_KEPT, "crash"), Own(DISK_DONE)]
+            moves += [InternalAction(CRASH_KEPT, "crash"), InternalAction(DISK_DONE)]
         return tuple(moves)
 
     def facts(self) -> Facts:
         return Facts(self._view(), self._durable)
 
-    def calm(self) -> bool:
+    def is_idle(self) -> bool:
         return not self._side.busy
 
 

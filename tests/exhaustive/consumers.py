@@ -35,7 +35,7 @@ from corfu.gateway.kafka.rebalance.subscriptions import TopicInfo, assignment_of
 from corfu.gateway.state.errors import Code, RefusedError
 from corfu.gateway.state.groups import CONSUMER, KafkaMember, Roster, RosterChange
 
-from .machine import Envelope, Outcome, Own
+from .machine import Envelope, InternalAction, Outcome
 
 FIRST = {"t": TopicInfo(b"t", 2)}
 LATER = FIRST | {"u": TopicInfo(b"u", 1)}
@@ -52,7 +52,7 @@ class Ask(Struct, frozen=True):
     plan: tuple = ()
 
 
-class Told(Struct, frozen=True):
+class ValueReported(Struct, frozen=True):
     code: Code = Code.NONE
     epoch: int | None = None
     given: tuple | None = None
@@ -98,10 +98,10 @@ class Coordinator:
 
     def own(self):
         return (
-            Own("is replaced", "failover"),
-            Own("sees a new topic", "topic"),
+            InternalAction("is replaced", "failover"),
+            InternalAction("sees a new topic", "topic"),
             *(
-                Own(f"ends the session of {each}", "expiry")
+                InternalAction(f"ends the session of {each}", "expiry")
                 for each in self.group.protocol._session_deadlines
             ),
         )
@@ -129,7 +129,7 @@ class Coordinator:
         return Outcome(sends)
 
     def _tell(self, to, *fields):
-        self.sends.append(Envelope("coordinator", to, Told(*fields)))
+        self.sends.append(Envelope("coordinator", to, ValueReported(*fields)))
 
     def _beat(self, ask, tell):
         request = Heartbeat("g", ask.member, ask.epoch, ask.instance)
@@ -178,7 +178,7 @@ class Coordinator:
     def facts(self):
         return _bytes(self.noted), self.later
 
-    def calm(self):
+    def is_idle(self):
         return True
 
 
@@ -212,14 +212,17 @@ class Client:
     def own(self):
         me = self.me
         if me.waits:
-            return () if me.deaf else (Own("loses its connection", "break"),)
-        moves = [Own("lets go")] if me.held != me.given else []
+            return () if me.deaf else (InternalAction("loses its connection", "break"),)
+        moves = [InternalAction("lets go")] if me.held != me.given else []
         if me.next:
-            moves.append(Own("asks"))
+            moves.append(InternalAction("asks"))
         if me.next == "beat" and me.epoch > JOIN_EPOCH:
-            moves += [Own("stops", "stop"), Own("subscribes to u alone", "subscribe")]
+            moves += [
+                InternalAction("stops", "stop"),
+                InternalAction("subscribes to u alone", "subscribe"),
+            ]
         if me.instance and me.next == "heartbeat":
-            moves.append(Own("restarts with the new protocol", "stop"))
+            moves.append(InternalAction("restarts with the new protocol", "stop"))
         return tuple(moves)
 
     def apply(self, event):
@@ -276,7 +279,7 @@ class Client:
     def facts(self):
         return self.me
 
-    def calm(self):
+    def is_idle(self):
         return not self.me.waits
 
 
@@ -297,7 +300,7 @@ class GroupModel:
     def observe(self, ghost, told):
         return ghost
 
-    def wrong_message(self, facts, envelope):
+    def message_violation(self, facts, envelope):
         return ""
 
     def wrong(self, facts, ghost):
@@ -307,7 +310,7 @@ class GroupModel:
         held = [place for each in programs if each.id in _members(noted) for place in each.held]
         return "two members hold one partition" if len(held) > len(set(held)) else ""
 
-    def wrong_at_rest(self, facts, ghost):
+    def quiescent_violation(self, facts, ghost):
         (noted, later), *programs = facts
         coordinator = Coordinator(noted, later=later)
         clients = {each.name: Client(each) for each in programs if each.next}

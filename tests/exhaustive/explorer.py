@@ -14,8 +14,8 @@ from array import array
 from collections import deque
 from collections.abc import Callable, Hashable, Iterator, Sequence
 
-from .machine import Envelope, Event, Machine, Outcome, Own
-from .model import DISK_DONE, Ghost, Model, Opening, Report, Violation
+from .machine import Envelope, Event, InternalAction, Machine, Outcome
+from .model import DISK_DONE, Ghost, Model, PrologueStep, Report, Violation
 
 _OWN = 1 << 24
 """Event numbers below this are messages; the others are nodes' internal actions."""
@@ -43,8 +43,8 @@ class Explorer:
         self._messages: dict[Envelope, int] = {}
         self._envelopes: list[Envelope] = []
         self._ends: list[tuple[int, int]] = []
-        self._owns: dict[tuple[int, Own], int] = {}
-        self._owned: list[tuple[int, Own]] = []
+        self._owns: dict[tuple[int, InternalAction], int] = {}
+        self._owned: list[tuple[int, InternalAction]] = []
         self._tells: dict[Hashable, int] = {}
         self._told: list[Hashable] = []
         self._ghosts: dict[Ghost, int] = {model.ghost: 0}
@@ -191,7 +191,7 @@ class Explorer:
                 return state, wrong
         return state, ""
 
-    def _open(self, state: State, opening: Opening) -> tuple[State, str]:
+    def _open(self, state: State, opening: PrologueStep) -> tuple[State, str]:
         head = self._head
         place = self._place[opening.node]
         number = _OWN + self._own_id(place, opening.own)
@@ -306,7 +306,7 @@ class Explorer:
         self._observed[ghost, tell] = result
         return result
 
-    def _own_id(self, place: int, own: Own) -> int:
+    def _own_id(self, place: int, own: InternalAction) -> int:
         number = self._owns.get((place, own))
         if number is None:
             number = self._owns[place, own] = len(self._owned)
@@ -345,20 +345,20 @@ class Explorer:
             pair = message * _OWN + facts[place]
             wrong = self._right_message.get(pair)
             if wrong is None:
-                wrong = self._right_message[pair] = self.model.wrong_message(
+                wrong = self._right_message[pair] = self.model.message_violation(
                     self.machines[place].facts[state[place]], self._envelopes[message]
                 )
             report.checks += 1
             if wrong:
                 return wrong
         if not in_flight and all(
-            machine.calm[state[place]] for place, machine in enumerate(self.machines)
+            machine.is_idle[state[place]] for place, machine in enumerate(self.machines)
         ):
             report.at_rest += 1
             report.checks += 1
             wrong = self._right_at_rest.get(key)
             if wrong is None:
-                wrong = self._right_at_rest[key] = self.model.wrong_at_rest(
+                wrong = self._right_at_rest[key] = self.model.quiescent_violation(
                     self._all_facts(state), self._ghost(state)
                 )
         return wrong

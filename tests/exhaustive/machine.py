@@ -29,14 +29,14 @@ class Envelope:
 
 
 @dataclass(frozen=True, slots=True)
-class Own:
+class InternalAction:
     """An internal action of a node. `budget` names the budget that it uses, or is ""."""
 
     name: str
     budget: str = ""
 
 
-Event = Envelope | Own
+Event = Envelope | InternalAction
 
 
 @dataclass(frozen=True, slots=True)
@@ -65,7 +65,7 @@ class Node(Protocol):
         """Return the canonical form of its state."""
         ...
 
-    def own(self) -> tuple[Own, ...]:
+    def own(self) -> tuple[InternalAction, ...]:
         """Return the internal actions that are possible now."""
         ...
 
@@ -73,7 +73,7 @@ class Node(Protocol):
         """Return the state that the invariants inspect."""
         ...
 
-    def calm(self) -> bool:
+    def is_idle(self) -> bool:
         """Return True if nothing is in progress inside the node."""
         ...
 
@@ -90,9 +90,9 @@ class Machine:
         self._make = make
         self._ids: dict[str, int] = {}
         self._paths: list[tuple[int, Event] | None] = []
-        self.own: list[tuple[Own, ...]] = []
+        self.own: list[tuple[InternalAction, ...]] = []
         self.facts: list[Hashable] = []
-        self.calm: list[bool] = []
+        self.is_idle: list[bool] = []
         self._spare: OrderedDict[int, Node] = OrderedDict()
         self.steps_run = 0
         """Number of transitions that were computed on a live core."""
@@ -146,7 +146,7 @@ class Machine:
         self._paths.append(path)
         self.own.append(node.own())
         self.facts.append(node.facts())
-        self.calm.append(node.calm())
+        self.is_idle.append(node.is_idle())
         return state
 
 

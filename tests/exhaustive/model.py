@@ -6,7 +6,7 @@ from collections.abc import Callable, Hashable
 from dataclasses import dataclass, field
 from typing import Protocol
 
-from .machine import Envelope, Node, Own
+from .machine import Envelope, InternalAction, Node
 
 DISK_DONE = "the disk batch is durable"
 """The name of the move that every node with a journal has."""
@@ -15,7 +15,7 @@ Ghost = Hashable
 
 
 @dataclass(frozen=True, slots=True)
-class Opening:
+class PrologueStep:
     """One action of the prologue, which runs to completion before the search begins.
 
     Resulting messages are delivered in order, and every disk batch completes. Messages to nodes
@@ -23,7 +23,7 @@ class Opening:
     """
 
     node: str
-    own: Own
+    own: InternalAction
     hears: frozenset[str]
 
 
@@ -36,7 +36,7 @@ class Model(Protocol):
     """Maximum count of each kind of fault. "loss" and "duplicate" apply to the network."""
     ghost: Ghost
     """Initial ghost state: history that only the invariants use. It is part of the state."""
-    prologue: tuple[Opening, ...]
+    prologue: tuple[PrologueStep, ...]
     """What happens before the search begins."""
 
     def observe(self, ghost: Ghost, told: Hashable) -> Ghost | str:
@@ -47,11 +47,11 @@ class Model(Protocol):
         """Return the invariant that the nodes violate, or ""."""
         ...
 
-    def wrong_message(self, facts: Hashable, envelope: Envelope) -> str:
+    def message_violation(self, facts: Hashable, envelope: Envelope) -> str:
         """Return the rule that a message in flight violates, given its sender's facts, or ""."""
         ...
 
-    def wrong_at_rest(self, facts: tuple[Hashable, ...], ghost: Ghost) -> str:
+    def quiescent_violation(self, facts: tuple[Hashable, ...], ghost: Ghost) -> str:
         """Return the rule that a quiescent state violates, or ""."""
         ...
 

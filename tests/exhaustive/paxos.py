@@ -9,17 +9,17 @@ from corfu.messages import Accept, Accepted, OpenSlot, Prepare, Promise
 from corfu.sequencer.paxos.proposer import majority
 from corfu.types import NO_BALLOT, Ballot, Slot
 
-from .machine import Envelope, Node, Own
-from .model import Opening
+from .machine import Envelope, InternalAction, Node
+from .model import PrologueStep
 from .paxos_node import (
     BALLOT,
     BEAT,
     PROPOSE,
     REPLICAS,
     Facts,
+    PromiseSent,
     ReplicaNode,
-    TellPromise,
-    TellVote,
+    VotePersisted,
     name_of,
 )
 
@@ -27,13 +27,13 @@ _MAJORITY = 2
 assert majority(len(REPLICAS)) == _MAJORITY
 
 
-class Seen(NamedTuple):
+class GhostState(NamedTuple):
     """Ghost state: every vote that was ever durable, and each replica's highest sent promise.
 
     Whether a value is chosen depends on the past, so a vote still counts after it is replaced.
     """
 
-    votes: frozenset[TellVote] = frozenset()
+    votes: frozenset[VotePersisted] = frozenset()
     promises: tuple[Ballot, ...] = (NO_BALLOT,) * len(REPLICAS)
 
     def chosen(self) -> dict[Slot, set[bytes]]:
@@ -55,7 +55,7 @@ class Paxos:
         self,
         name: str,
         *,
-        prologue: tuple[Opening, ...] = (),
+        prologue: tuple[PrologueStep, ...] = (),
         ballots: tuple[int, int] = (1, 1),
         values: tuple[int, int] = (2, 1),
         beats: int = 1,
@@ -91,15 +91,15 @@ class Paxos:
             "duplicate": duplicates,
             "crash": crashes,
         }
-        self.ghost: Hashable = Seen()
+        self.ghost: Hashable = GhostState()
         self.prologue = prologue
 
     def observe(self, ghost: Hashable, told: Hashable) -> Hashable | str:
         seen = cast("Seen", ghost)
         match told:
-            case TellVote():
+            case VotePersisted():
                 return _voted(seen, told)
-            case TellPromise():
+            case PromiseSent():
                 return _promised(seen, told)
             case _:
                 raise AssertionError(told)
@@ -115,7 +115,7 @@ class Paxos:
                     )
         return ""
 
-    def wrong_message(self, facts: Hashable, envelope: Envelope) -> str:
+    def message_violation(self, facts: Hashable, envelope: Envelope) -> str:
         """Check that everything a message claims is durable on its sender's disk."""
         durable = cast("Facts", facts).durable
         votes = {slot: ballot for slot, ballot, _ in durable.accepted}
@@ -130,12 +130,12 @@ class Paxos:
                 pass
         return ""
 
-    def wrong_at_rest(self, facts: tuple[Hashable, ...], ghost: Hashable) -> str:
+    def quiescent_violation(self, facts: tuple[Hashable, ...], ghost: Hashable) -> str:
         """Check nothing: liveness depends on timers, which the model omits."""
         return ""
 
 
-def _voted(seen: Seen, told: TellVote) -> Seen | str:
+def _voted(seen: GhostState, told: VotePersisted) -> GhostState | str:
     number, slot, ballot, value = told
     if ballot < seen.promises[number - 1]:
         return f"r{number} voted at {ballot} after it had promised {seen.promises[number - 1]}"
@@ -149,7 +149,7 @@ def _voted(seen: Seen, told: TellVote) -> Seen | str:
     return after
 
 
-def _promised(seen: Seen, told: TellPromise) -> Seen | str:
+def _promised(seen: GhostState, told: PromiseSent) -> GhostState | str:
     number, ballot, accepted = told
     by_slot = {vote.slot: vote for vote in accepted}
     for voter, slot, voted, _ in seen.votes:
@@ -168,12 +168,14 @@ def _fields(vote: OpenSlot) -> tuple[Slot, Ballot, bytes]:
     return vote.slot, vote.ballot, vote.value
 
 
-def _of(prologue: tuple[Opening, ...], number: int) -> list[Opening]:
+def _of(prologue: tuple[PrologueStep, ...], number: int) -> list[PrologueStep]:
     return [opening for opening in prologue if opening.node == name_of(number)]
 
 
-def _opening(number: int, own: str, budget: str, *hears: int) -> Opening:
-    return Opening(name_of(number), Own(own, budget), frozenset(map(name_of, hears)))
+def _opening(number: int, own: str, budget: str, *hears: int) -> PrologueStep:
+    return PrologueStep(
+        name_of(number), InternalAction(own, budget), frozenset(map(name_of, hears))
+    )
 
 
 ELECTED = (_opening(1, BALLOT, "ballot", 1, 2, 3), _opening(1, BEAT, "beat", 1, 2, 3))

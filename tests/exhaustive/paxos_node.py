@@ -32,7 +32,7 @@ from tests.unit.sequencer.replica_bench import CLUSTER, bootstrap, incarnation, 
 
 from .canonical import Canonical
 from .disk import DiskSide
-from .machine import Envelope, Event, Outcome, Own
+from .machine import Envelope, Event, InternalAction, Outcome
 from .model import DISK_DONE
 
 SETTINGS = SequencerSettings(journal=JournalSettings(file_bytes=32 << 10))
@@ -58,7 +58,7 @@ class Durable(NamedTuple):
     hint: Slot
 
 
-class TellVote(NamedTuple):
+class VotePersisted(NamedTuple):
     """A vote that is durable now."""
 
     number: int
@@ -67,7 +67,7 @@ class TellVote(NamedTuple):
     value: bytes
 
 
-class TellPromise(NamedTuple):
+class PromiseSent(NamedTuple):
     """A promise that is sent, with the votes that it reports."""
 
     number: int
@@ -193,10 +193,10 @@ class ReplicaNode:
         if self._paxos.phase not in TERM_PHASES:
             self._beaten = Slot(0)
         wrong = self._broken(before)
-        told += [TellVote(self.number, *vote) for vote in votes]
-        sends = self._sends(left, beat=isinstance(event, Own) and event.name == BEAT)
+        told += [VotePersisted(self.number, *vote) for vote in votes]
+        sends = self._sends(left, beat=isinstance(event, InternalAction) and event.name == BEAT)
         told += [
-            TellPromise(self.number, send.message.ballot, send.message.accepted)
+            PromiseSent(self.number, send.message.ballot, send.message.accepted)
             for send in sends
             if isinstance(send.message, Promise)
         ]
@@ -280,24 +280,24 @@ class ReplicaNode:
             )
         )
 
-    def own(self) -> tuple[Own, ...]:
-        moves = [Own(CRASH, "crash")]
+    def own(self) -> tuple[InternalAction, ...]:
+        moves = [InternalAction(CRASH, "crash")]
         if self._side.busy:
-            moves += [Own(CRASH_KEPT, "crash"), Own(DISK_DONE)]
+            moves += [InternalAction(CRASH_KEPT, "crash"), InternalAction(DISK_DONE)]
         if self._ballots and self._paxos.phase not in TERM_PHASES:
-            moves.append(Own(BALLOT, "ballot"))
+            moves.append(InternalAction(BALLOT, "ballot"))
         if self._paxos.leads:
             if self._proposed < self._proposals:
-                moves.append(Own(PROPOSE, "value"))
+                moves.append(InternalAction(PROPOSE, "value"))
             if self._beaten < self._paxos.applied:
-                moves.append(Own(BEAT, "beat"))
+                moves.append(InternalAction(BEAT, "beat"))
         return tuple(moves)
 
     def facts(self) -> Facts:
         kept = self._learner._kept
         return Facts(self.number, self._durable, tuple((slot, kept[slot]) for slot in sorted(kept)))
 
-    def calm(self) -> bool:
+    def is_idle(self) -> bool:
         return not self._side.busy
 
     def _drain(self) -> list[Effect]:

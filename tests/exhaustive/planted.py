@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from .explorer import Explorer
-from .fan_out.planted import TRIPS_BUGS
+from .fan_out.planted import FAN_OUT_BUGS
 from .model import Model, Report
 from .models import models
 from .planted_chain import CHAIN_BUGS
@@ -63,5 +63,7 @@ def _planted(patch: Patch) -> Iterator[None]:
 
 PLANTED = {
     name: Planted(name, model, patches)
-    for name, (model, patches) in (PAXOS_BUGS | CHAIN_BUGS | TRIPS_BUGS | TRANSACTION_BUGS).items()
+    for name, (model, patches) in (
+        PAXOS_BUGS | CHAIN_BUGS | FAN_OUT_BUGS | TRANSACTION_BUGS
+    ).items()
 }

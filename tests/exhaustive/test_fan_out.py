@@ -9,8 +9,8 @@ import pytest
 from tests.size import sized
 
 from .explorer import Explorer
-from .fan_out.model import Trips, large_models, models
-from .fan_out.planted import TRIPS_BUGS
+from .fan_out.model import FanOutModel, large_models, models
+from .fan_out.planted import FAN_OUT_BUGS
 from .planted import PLANTED
 
 STATES_MAX = sized(4_000, 8_000, 1_000_000)
@@ -38,7 +38,7 @@ def test_rules_hold_in_every_schedule(name: str) -> None:
 
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("model", large_models(), ids=lambda model: model.name)
-def test_rules_hold_along_random_schedules_of_larger_clusters(model: Trips) -> None:
+def test_rules_hold_along_random_schedules_of_larger_clusters(model: FanOutModel) -> None:
     explorer, rng = Explorer(model), random.Random(model.name)
     for _ in range(WALKS):
         broken = explorer.walk(rng, 200)
@@ -83,4 +83,4 @@ def test_schedule_shows_why_a_rule_is_needed(name: str) -> None:
 
 def test_every_planted_bug_is_linked_to_a_documented_rule() -> None:
     (marker,) = test_schedule_shows_why_a_rule_is_needed.pytestmark
-    assert sorted(row.values[0] for row in marker.args[1]) == sorted(TRIPS_BUGS)
+    assert sorted(row.values[0] for row in marker.args[1]) == sorted(FAN_OUT_BUGS)

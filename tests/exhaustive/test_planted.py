@@ -7,7 +7,7 @@ import pytest
 from tests.size import sized
 
 from .explorer import Explorer
-from .fan_out.planted import TRIPS_BUGS
+from .fan_out.planted import FAN_OUT_BUGS
 from .planted import PLANTED, STATES_MAX
 from .transactions import TRANSACTION_BUGS
 
@@ -15,7 +15,7 @@ SOON = 20_000
 """All of them are found within so many states."""
 
 
-IN_CORES = [name for name in PLANTED if name not in TRIPS_BUGS | TRANSACTION_BUGS]
+IN_CORES = [name for name in PLANTED if name not in FAN_OUT_BUGS | TRANSACTION_BUGS]
 """The others have tests of their own."""
 
 

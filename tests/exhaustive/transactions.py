@@ -45,7 +45,7 @@ from tests.unit.gateway.transaction_harness import (
     TransactionHarness,
 )
 
-from .machine import Envelope, Outcome, Own
+from .machine import Envelope, InternalAction, Outcome
 from .planting import Patch
 
 CLUSTER = "cluster"
@@ -87,10 +87,14 @@ class Producer:
 
     def own(self):
         if self.waits_for is None:
-            return (Own("starts"),) if self.steps else ()
+            return (InternalAction("starts"),) if self.steps else ()
         step = self.waits_for.step
-        moves = () if step == "connect" else (Own("asks again", "retry"),)
-        return (*moves, Own("gives up the transaction", "abort")) if step in PARTS else moves
+        moves = () if step == "connect" else (InternalAction("asks again", "retry"),)
+        return (
+            (*moves, InternalAction("gives up the transaction", "abort"))
+            if step in PARTS
+            else moves
+        )
 
     def apply(self, event):
         if isinstance(event, Envelope):
@@ -103,11 +107,11 @@ class Producer:
             self._recover()
         return self._go_on()
 
-    def _hear(self, said):
+    def _hear(self, reply):
         step = self.steps[0]
-        if said is Code.NOT_COORDINATOR:
+        if reply is Code.NOT_COORDINATOR:
             self.steps.insert(0, "connect")
-        elif isinstance(said, Code) and said is not Code.NONE:
+        elif isinstance(reply, Code) and reply is not Code.NONE:
             self._recover()
             if step == "init":
                 self.steps, self.numbers = [], []
@@ -116,11 +120,11 @@ class Producer:
         else:
             del self.steps[0]
             if step == "connect":
-                self.line = said
+                self.line = reply
             elif step in WRITES:
                 self.sequences[step] = self.sequences.get(step, 0) + 1
-            elif isinstance(said, ProducerIdentity) and said != self.by:
-                self.by, self.sequences = said, {}
+            elif isinstance(reply, ProducerIdentity) and reply != self.by:
+                self.by, self.sequences = reply, {}
             if step == "commit":
                 self.committed += (self.number,)
 
@@ -149,7 +153,7 @@ class Producer:
     def facts(self):
         return self.wanted, self.committed
 
-    def calm(self):
+    def is_idle(self):
         return not self.steps
 
 
@@ -174,7 +178,7 @@ class Gateway:
         self.state, self.on_slots, self.on_applied = state, [], []
         self.held, self.clock = None, 0
         self.queue = []
-        self.desk = TransactionHandler(self, lambda: self.clock)
+        self.handler = TransactionHandler(self, lambda: self.clock)
 
     def lead(self, clock):
         self.held = self.clock = clock
@@ -194,31 +198,31 @@ class Gateway:
     async def answer(self, ask):
         session = m.ClientSession(None, lambda: None, connection_number=ask.line.opened)
         caller = m.RequestContext(3 if ask.version == 1 else 5, "", "", session)
-        desk, by = self.desk, ask.by
+        handler, by = self.handler, ask.by
         match ask.step:
             case "init":
                 request = m.InitProducerIdRequest(NAME, TIMEOUT_MS, *by)
-                said = await desk.init_producer_id(request, caller)
+                reply = await handler.init_producer_id(request, caller)
             case "announce":
                 kind = m.AddPartitionsToTxnRequest
                 request = kind(NAME, *by, [kind.Topic(TOPIC, [0, 1])])
                 (topic,) = (
-                    await desk.add_partitions(request, caller)
+                    await handler.add_partitions(request, caller)
                 ).results_by_topic_v3_and_below
                 return topic.results_by_partition[0].partition_error_code
             case "announce group":
                 request = m.AddOffsetsToTxnRequest(NAME, *by, GROUP)
-                return (await desk.add_offsets(request, caller)).error_code
+                return (await handler.add_offsets(request, caller)).error_code
             case "hold":
                 kind = m.TxnOffsetCommitRequest
                 topics = [kind.Topic(TOPIC, [kind.Partition(ask.transaction, 1)])]
-                said = await desk.commit_offsets(kind(NAME, GROUP, *by, topics=topics), caller)
-                return said.topics[0].partitions[0].error_code
+                reply = await handler.commit_offsets(kind(NAME, GROUP, *by, topics=topics), caller)
+                return reply.topics[0].partitions[0].error_code
             case _:
-                said = await desk.end(m.EndTxnRequest(NAME, *by, ask.step == "commit"), caller)
+                reply = await handler.end(m.EndTxnRequest(NAME, *by, ask.step == "commit"), caller)
                 if ask.version == 1:
-                    return said.error_code
-        return said.error_code or ProducerIdentity(said.producer_id, said.producer_epoch)
+                    return reply.error_code
+        return reply.error_code or ProducerIdentity(reply.producer_id, reply.producer_epoch)
 
 
 class Cluster:
@@ -237,15 +241,17 @@ class Cluster:
 
     def own(self):
         moves = [
-            Own(f"a note lands from {n}") for n, each in enumerate(self.gateways) if each.queue
+            InternalAction(f"a note lands from {n}")
+            for n, each in enumerate(self.gateways)
+            if each.queue
         ]
-        moves.append(Own("the other gateway takes over", "takeover"))
+        moves.append(InternalAction("the other gateway takes over", "takeover"))
         if self.state.transactions.transactors:
-            moves.append(Own("time is over", "timeout"))
+            moves.append(InternalAction("time is over", "timeout"))
         if self.copying:
-            moves += [Own("the copies land"), Own("the copies fail", "retry")]
+            moves += [InternalAction("the copies land"), InternalAction("the copies fail", "retry")]
         elif self.copies and self.state.transactions.uncopied:
-            moves.append(Own("the leader copies"))
+            moves.append(InternalAction("the leader copies"))
         return tuple(moves)
 
     def apply(self, event):
@@ -274,8 +280,8 @@ class Cluster:
         if ask.step in WRITES:
             flags = BATCH_TRANSACTIONAL | BATCH_JOINS * (ask.version == 2)
             partition = WRITES.index(ask.step)
-            said = self.journal.produce(ask.by, partition, ask.sequence, ask.transaction, flags)
-            return _answered(source, ask, said if isinstance(said, Code) else Code.NONE)
+            reply = self.journal.produce(ask.by, partition, ask.sequence, ask.transaction, flags)
+            return _answered(source, ask, reply if isinstance(reply, Code) else Code.NONE)
         gateway = self.gateways[ask.line.gateway]
         return _resume(gateway, source, ask, gateway.answer(ask), None)
 
@@ -308,7 +314,7 @@ class Cluster:
     def canonical(self):
         state = self.state
         gateways = [
-            (each.held, [queued[:3] for queued in each.queue], vars(each.desk._stale_requests))
+            (each.held, [queued[:3] for queued in each.queue], vars(each.handler._stale_requests))
             for each in self.gateways
         ]
         kept = msgpack.encode((state.topics, state.groups, state.transactions))
@@ -321,7 +327,7 @@ class Cluster:
         )
         return self._seen(), self.stream, is_held_up and not self.state.transactions.open
 
-    def calm(self):
+    def is_idle(self):
         return all(own.budget for own in self.own())
 
 
@@ -335,11 +341,11 @@ def _resume(gateway, source, ask, work, result):
     return Outcome()
 
 
-def _answered(source, ask, said):
-    return Outcome((Envelope(CLUSTER, source, Answer(ask, said)),))
+def _answered(source, ask, reply):
+    return Outcome((Envelope(CLUSTER, source, Answer(ask, reply)),))
 
 
-class Transacting:
+class TransactionModel:
     """Model of producers with one transactional id. `scripts` lists each one's transactions."""
 
     ghost, prologue = (), ()
@@ -367,10 +373,10 @@ class Transacting:
             return f"native readers see too much: {stream}"
         return "a hanging transaction holds readers up" if hangs else ""
 
-    def wrong_message(self, *_):
+    def message_violation(self, *_):
         return ""
 
-    def wrong_at_rest(self, facts, _):
+    def quiescent_violation(self, facts, _):
         (seen, stream, _), *_ = facts
         by_partition = sorted(stream, key=lambda each: each[1])
         if self.copies and by_partition != [each for each in seen if each[1] in WRITES]:
@@ -386,14 +392,14 @@ def models():
     found = []
     for v in (1, 2):
         found += [
-            Transacting(f"txn{v}-late", v, one, {"retry": 1, "abort": 1}),
-            Transacting(f"txn{v}-timeout", v, one, {"retry": 1, "timeout": 1}),
-            Transacting(f"txn{v}-takeover", v, one, {"retry": 1, "takeover": 1}),
-            Transacting(f"txn{v}-and-back", v, one, {"retry": 1, "takeover": 2}),
-            Transacting(f"txn{v}-zombie", v, two, {"timeout": 1}),
-            Transacting(f"txn{v}-last-epoch", v, two, {"retry": 1}, epoch=EPOCH_MAX - 1),
-            Transacting(f"txn{v}-copies", v, one, {"abort": 1, "retry": 1}, copies=True),
-            Transacting(f"txn{v}-copier-moves", v, one, {"takeover": 2}, copies=True),
+            TransactionModel(f"txn{v}-late", v, one, {"retry": 1, "abort": 1}),
+            TransactionModel(f"txn{v}-timeout", v, one, {"retry": 1, "timeout": 1}),
+            TransactionModel(f"txn{v}-takeover", v, one, {"retry": 1, "takeover": 1}),
+            TransactionModel(f"txn{v}-and-back", v, one, {"retry": 1, "takeover": 2}),
+            TransactionModel(f"txn{v}-zombie", v, two, {"timeout": 1}),
+            TransactionModel(f"txn{v}-last-epoch", v, two, {"retry": 1}, epoch=EPOCH_MAX - 1),
+            TransactionModel(f"txn{v}-copies", v, one, {"abort": 1, "retry": 1}, copies=True),
+            TransactionModel(f"txn{v}-copier-moves", v, one, {"takeover": 2}, copies=True),
         ]
     return {model.name: model for model in found}
 
@@ -402,7 +408,7 @@ def large_models():
     """Return models with all faults at once, for random walks."""
     scripts = {"old": (0, 1), "new": (2, 3)}
     budgets = {"retry": 4, "abort": 1, "timeout": 2, "takeover": 3}
-    return [Transacting(f"txn{v}-all", v, scripts, budgets, copies=True) for v in (1, 2)]
+    return [TransactionModel(f"txn{v}-all", v, scripts, budgets, copies=True) for v in (1, 2)]
 
 
 # Planted bugs.

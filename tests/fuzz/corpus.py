@@ -39,7 +39,7 @@ from corfu.link.transfer import fragment_frame, fragments_of
 from corfu.messages import KINDS, Message
 from corfu.types import ClusterId, Epoch, Offset, RequestId
 
-from .values import Maker, Names
+from .values import MessageGenerator, Names
 
 DIGEST_AT = HEADER_BYTES - 8
 SMALL_DATAGRAM = 160
@@ -92,7 +92,7 @@ def build(
     """Build the corpus: `each` messages of every kind, and four times as many of some kinds."""
     favoured = frozenset(often)
     rng = random.Random(seed)
-    maker = Maker(names, rng)
+    maker = MessageGenerator(names, rng)
     corpus = Corpus([], [], [])
     for kind in sorted(KINDS):
         for number in range(4 * each if KINDS[kind] in favoured else each):

@@ -64,7 +64,7 @@ from tests.unit.storage_units.unit_bench import Bench
 
 from .bounds import LINK
 from .corpus import build, every_datagram
-from .values import Maker
+from .values import MessageGenerator
 from .world import LAYOUT, UNIT_NAMES
 
 Check = Callable[[bytes], None]
@@ -292,7 +292,7 @@ DECODERS: dict[str, Check] = {
 
 def seeds_of(name: str) -> list[bytes]:
     """Return valid seed inputs for a decoder."""
-    maker = Maker(UNIT_NAMES, random.Random(3))
+    maker = MessageGenerator(UNIT_NAMES, random.Random(3))
     families = {
         "data": DataMessage,
         "units": UnitMessage,
@@ -313,7 +313,7 @@ def seeds_of(name: str) -> list[bytes]:
     return _other_seeds(name, maker)
 
 
-def _other_seeds(name: str, maker: Maker) -> list[bytes]:
+def _other_seeds(name: str, maker: MessageGenerator) -> list[bytes]:
     match name:
         case "datagram":
             corpus = build(UNIT_NAMES, 1, each=2)

@@ -11,7 +11,7 @@ from .bounds import unstuck
 from .corpus import Corpus
 from .mutate import Mutator
 from .stages import Stages
-from .target_cipher import SealTarget
+from .target_cipher import CipherTarget
 from .target_client import ClientTarget
 from .target_group import GroupTarget
 from .target_link import LinkTarget
@@ -44,7 +44,7 @@ class Target(Protocol):
 
 TARGETS: dict[str, Callable[[int], Target]] = {
     "link": LinkTarget,
-    "seal": SealTarget,
+    "seal": CipherTarget,
     "unit": UnitTarget,
     "replica": GroupTarget,
     "client": ClientTarget,

@@ -45,7 +45,7 @@ def _in_the_name_of(key, datagram):
     return b"".join(map(encode_frame, named)) + rest
 
 
-class SealTarget:
+class CipherTarget:
     """Two encrypted links, which alternate between the Rust and the Python cipher."""
 
     name = "seal"
@@ -103,8 +103,8 @@ class SealTarget:
         yield "part of a datagram", sealed[: rng.randrange(len(sealed))]
         if rng.random() < 0.2:
             # Refer to the pending handshake, or the rest of the datagram would be ignored.
-            greeting = guard._handshakes.get(peer)
-            about = rng.choice((plain, guard.cipher.route(peer)[0], greeting and greeting.nonce))
+            handshake = guard._handshakes.get(peer)
+            about = rng.choice((plain, guard.cipher.route(peer)[0], handshake and handshake.nonce))
             number = rng.choice((rng.choice(EDGES) % 2**32, rng.randrange(1500), rng.randrange(8)))
             note = CONTROL_BODY.pack(rng.randrange(max(ControlType) + 2), about or b"", number)
             yield "a note", self._sealed(guard, key, cipher.CONTROL, peer, note)

@@ -127,6 +127,6 @@ class GroupTarget:
                 ):
                     raise BrokenRuleError(f"replica {number}, slot {slot}: {known} became {vote}")
                 self._votes[number, slot] = vote
-            desk_tail, window = core.tail, core.window_end
-            if desk_tail is not None and desk_tail > window:
-                raise BrokenRuleError(f"replica {number} granted up to {desk_tail} of {window}")
+            granted_tail, window = core.tail, core.window_end
+            if granted_tail is not None and granted_tail > window:
+                raise BrokenRuleError(f"replica {number} granted up to {granted_tail} of {window}")

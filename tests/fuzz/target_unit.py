@@ -67,7 +67,7 @@ class _Compiled(Bench):
     native = native()
 
 
-class _Look(NamedTuple):
+class _Snapshot(NamedTuple):
     """Snapshot of a unit's state, compared before and after a message."""
 
     sealed: Epoch
@@ -179,11 +179,11 @@ class UnitTarget:
 
     # The rules.
 
-    def _look(self) -> _Look:
+    def _look(self) -> _Snapshot:
         store = self.bench.unit.store
         unit_state = store.unit_state
         installed = unit_state.layout
-        return _Look(
+        return _Snapshot(
             unit_state.sealed,
             Epoch(0) if installed is None else installed.epoch,
             unit_state.trim_mark,
@@ -193,7 +193,7 @@ class UnitTarget:
             unit_state.frozen,
         )
 
-    def _judge(self, before: _Look, message: Message, sends: list[Send]) -> None:
+    def _judge(self, before: _Snapshot, message: Message, sends: list[Send]) -> None:
         """Check that the unit did only what a valid message with this content permits."""
         after = self._look()
         if after != before:
@@ -211,7 +211,7 @@ class UnitTarget:
             if offset not in listed and store.state(offset) not in (State.DATA, State.JUNK):
                 raise BrokenRuleError(f"{message} passed {offset}: {store.state(offset)}")
 
-    def _judge_change(self, before: _Look, after: _Look, message: Message) -> None:
+    def _judge_change(self, before: _Snapshot, after: _Snapshot, message: Message) -> None:
         own = unit_value(1)
         named = getattr(message, "unit", None) == own.id
         named = named and getattr(message, "incarnation", None) == own.incarnation

@@ -15,7 +15,7 @@ from corfu.sequencer.state.directory import Kind
 from tests.sim.test_directory import Scenario
 from tests.size import sized
 
-from .values import Maker, Names
+from .values import MessageGenerator, Names
 
 SEEDS = range(sized(1, 2, 40))
 
@@ -34,7 +34,7 @@ async def send_wild(scenario, role, kinds, count):
         entry_ids=(b"i" * 16,),
         extra={"label": labels, "names": (("new",), ("text",), ())},
     )
-    maker = Maker(names, rng)
+    maker = MessageGenerator(names, rng)
     driver = scenario.open_driver(None, scenario.client_key(role))
     driver.link.cluster = scenario.cluster
     for _ in range(count):

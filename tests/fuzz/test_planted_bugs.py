@@ -94,7 +94,7 @@ def window_is_not_looked_at(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(WriteHandler, "write", planted)
 
 
-def verdicts_reach_above_the_window(monkeypatch: pytest.MonkeyPatch) -> None:
+def resolutions_reach_above_the_window(monkeypatch: pytest.MonkeyPatch) -> None:
     """The bug that the fuzz found: kept here as a plant."""
     resolve = ResolveHandler.resolve
 
@@ -118,7 +118,7 @@ def paxos_values_are_not_screened(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(node, "message_problem", lambda message, known, applied: None)
 
 
-def desk_grants_an_offset_twice(monkeypatch: pytest.MonkeyPatch) -> None:
+def handler_grants_an_offset_twice(monkeypatch: pytest.MonkeyPatch) -> None:
     grant = Grants.grant
 
     def planted(self: Grants, request: Any, count: int, now: float) -> Any:
@@ -153,9 +153,9 @@ def _run_until_found(target: str) -> None:
         ("link", decoder_of_lists_raises),
         ("link", strangers_are_taken),
         ("unit", window_is_not_looked_at),
-        pytest.param("unit", verdicts_reach_above_the_window, marks=pytest.mark.long),
+        pytest.param("unit", resolutions_reach_above_the_window, marks=pytest.mark.long),
         pytest.param("replica", paxos_values_are_not_screened, marks=pytest.mark.more),
-        ("replica", desk_grants_an_offset_twice),
+        ("replica", handler_grants_an_offset_twice),
         pytest.param("client", slow_writers_are_believed, marks=pytest.mark.long),
     ],
 )

@@ -85,7 +85,7 @@ class Names:
         return (*units, *(replica.address for replica in self.replicas))
 
 
-class Maker:
+class MessageGenerator:
     """Deterministic generator of random messages."""
 
     def __init__(self, names: Names, rng: random.Random) -> None:

@@ -13,7 +13,7 @@ from tests.unit.corfu.client_world import make_layout
 from tests.unit.sequencer import replica_bench
 from tests.unit.storage_units.unit_bench import CLUSTER, entry_id, layout, unit_value
 
-from .values import Maker, Names
+from .values import MessageGenerator, Names
 
 FIRST = 64
 """T of the epoch that the unit serves: older offsets lie in a closed segment."""
@@ -86,7 +86,7 @@ def group_names(formatted: int) -> Names:
         slots=tuple(range(1, 16)),
         extra={"formatted": (formatted,), "count": (1, 2, 3), "detail": ("",)},
     )
-    maker = Maker(plain, random.Random(1))
+    maker = MessageGenerator(plain, random.Random(1))
     made = [maker.value(kind) for kind in state.KINDS.values() for _ in range(3)]
     values = tuple(state.encode(command) for command in made)
     return Names(

@@ -11,11 +11,11 @@ from tests.integration.running import DEADLINE_S
 GAP_S = 0.01
 """Pause between appends. These tests do not measure speed, and share the machine."""
 
-GOES_ON_S = 20.0
+RESUME_DEADLINE_S = 20.0
 """Deadline for appends to resume. An idle machine needs 2 s, but this one may be busy."""
 
 
-class Appending:
+class ContinuousAppender:
     """Appends numbered records one after the other, for as long as the block lasts."""
 
     def __init__(self, cluster: LocalCluster) -> None:
@@ -24,7 +24,7 @@ class Appending:
         self._stop = asyncio.Event()
         self._task: asyncio.Task[None] | None = None
 
-    async def __aenter__(self) -> Appending:
+    async def __aenter__(self) -> ContinuousAppender:
         self._task = asyncio.create_task(self._run())
         return self
 
@@ -33,7 +33,7 @@ class Appending:
         self._stop.set()
         await self._task
 
-    async def more(self, count: int, budget_s: float = GOES_ON_S) -> None:
+    async def more(self, count: int, budget_s: float = RESUME_DEADLINE_S) -> None:
         """Wait until `count` more appends were acknowledged."""
         assert self._task is not None
         enough = len(self.acknowledged) + count

@@ -19,7 +19,7 @@ from corfu.health import leader_of
 from corfu.messages import StatusIs
 from corfu.tools.cli.admin_client import ask_replicas
 from corfu.tools.cli.local_cluster import LocalCluster
-from tests.integration.appending import Appending, contents
+from tests.integration.appending import ContinuousAppender, contents
 from tests.integration.running import command, complaint, environment, local_cluster
 from tests.integration.running import corfu as run_corfu
 
@@ -80,7 +80,7 @@ async def _spares(cluster: LocalCluster, count: int) -> None:
 async def test_unit_drained_and_one_replaced_under_appends_lose_nothing(tmp_path: Path) -> None:
     async with local_cluster(tmp_path / "log", chains=1, replicas=2, spares=2) as cluster:
         await _spares(cluster, 2)
-        async with Appending(cluster) as appending:
+        async with ContinuousAppender(cluster) as appending:
             await appending.more(100)
             plan = await _done(cluster, "unit", "drain", "1", "--dry-run")
             assert "new entries go to 2-3 instead of 1-2" in plan
@@ -117,7 +117,7 @@ async def _done_status(cluster: LocalCluster) -> str:
 async def test_chain_added_takes_a_third_of_the_appends(tmp_path: Path) -> None:
     async with local_cluster(tmp_path / "log", chains=2, replicas=1, spares=1) as cluster:
         await _spares(cluster, 1)
-        async with Appending(cluster) as appending:
+        async with ContinuousAppender(cluster) as appending:
             await appending.more(50)
             result = json.loads(await _done(cluster, "chain", "add", "3", "-o", "json"))
             assert result["goal"]["status"] == "done"
@@ -131,7 +131,7 @@ async def test_chain_added_takes_a_third_of_the_appends(tmp_path: Path) -> None:
 
 async def test_chain_whose_disks_are_gone_is_abandoned_and_appends_continue(tmp_path: Path) -> None:
     async with local_cluster(tmp_path / "log", chains=2, replicas=2) as cluster:
-        async with Appending(cluster) as appending:
+        async with ContinuousAppender(cluster) as appending:
             await appending.more(100)
         assert "nothing to abandon" in await _refused(
             cluster, "chain", "abandon", "1", "2", "--yes"
@@ -147,7 +147,7 @@ async def test_chain_whose_disks_are_gone_is_abandoned_and_appends_continue(tmp_
         said = await _admin(cluster, "chain", "abandon", "1", "2", stdin=b"1 2\n")
         assert said.returncode == 0, said.stderr.decode()
         assert b"LOST: all that chain 1-2 held" in said.stdout
-        async with Appending(cluster) as more:
+        async with ContinuousAppender(cluster) as more:
             await more.more(20)
         acknowledged = appending.acknowledged | more.acknowledged
         first = (await _status(cluster)).layout.open_segment.start
@@ -171,7 +171,7 @@ async def test_interrupted_command_can_be_repeated_after_a_leader_kill(
 ) -> None:
     async with local_cluster(tmp_path / "log", chains=1, replicas=2, spares=1) as cluster:
         await _spares(cluster, 1)
-        async with Appending(cluster) as appending:
+        async with ContinuousAppender(cluster) as appending:
             await appending.more(50)
             process = await asyncio.create_subprocess_exec(
                 *command("unit", "drain", "2"),
@@ -214,7 +214,7 @@ async def _goal_is_stated(cluster: LocalCluster) -> None:
 
 async def test_impossible_requests_are_refused_and_change_nothing(tmp_path: Path) -> None:
     async with local_cluster(tmp_path / "log", sequencers=1, chains=1, replicas=2) as cluster:
-        async with Appending(cluster) as appending:
+        async with ContinuousAppender(cluster) as appending:
             await appending.more(10)
         before = await _status(cluster)
         refusals = {

@@ -22,7 +22,7 @@ from corfu.journal.scan import ScannedBatch, scan_file
 from corfu.tools.cli.admin_client import ask_replicas
 from corfu.tools.cli.local_cluster import LocalCluster
 from corfu.tools.cli.processes import Process
-from tests.integration.appending import Appending, contents
+from tests.integration.appending import ContinuousAppender, contents
 from tests.integration.bad_cases.selection import only
 from tests.integration.running import DEADLINE_S, command, environment, local_cluster, until
 
@@ -221,7 +221,7 @@ async def test_unit_that_lost_its_journal_refuses_to_start_until_reformatted(
         assert await contents(cluster) == known
         status = leader_of(await ask_replicas(parse_addresses(cluster.cluster), DEADLINE_S))
         assert status is not None
-        format_anew(data, "2", status.layout.cluster.hex())
+        reformat(data, "2", status.layout.cluster.hex())
         await cluster.restart(process)
         await until(lambda: holds(data, RECORDS - 1))
         await healed(cluster)
@@ -229,7 +229,7 @@ async def test_unit_that_lost_its_journal_refuses_to_start_until_reformatted(
         assert all(holds(data, number) for number in range(RECORDS))
 
 
-def format_anew(data: Path, unit: str, cluster: str) -> None:
+def reformat(data: Path, unit: str, cluster: str) -> None:
     argv = [sys.executable, "-m", "corfu.storage_units", "format", str(data)]
     options = ["--id", unit, "--cluster", cluster, "--force"]
     subprocess.run([*argv, *options], timeout=DEADLINE_S, check=True)
@@ -242,7 +242,7 @@ def holds(data: Path, number: int) -> bool:
 async def test_torn_end_of_a_journal_is_reported_and_loses_nothing(tmp_path: Path) -> None:
     async with local_cluster(tmp_path / "log", sequencers=1, chains=1) as cluster:
         process = cluster.process("storage", 2)
-        async with Appending(cluster) as appending:
+        async with ContinuousAppender(cluster) as appending:
             await appending.more(100)
             await process.kill()
             newest = max(process.program.data.glob("journal-*"))
@@ -325,7 +325,7 @@ async def test_replica_with_a_damaged_file_refuses_to_start_and_the_others_conti
     tmp_path: Path, harm: Callable[[Path], str]
 ) -> None:
     async with local_cluster(tmp_path / "log", chains=1, replicas=1) as cluster:
-        async with Appending(cluster) as appending:
+        async with ContinuousAppender(cluster) as appending:
             await appending.more(20)
             process = cluster.process("sequencer", 2)
             await process.kill()
@@ -344,7 +344,7 @@ async def test_unit_with_a_damaged_identity_refuses_to_start_and_is_replaced(
     async with local_cluster(
         tmp_path / "log", sequencers=1, chains=1, replicas=2, spares=1
     ) as cluster:
-        async with Appending(cluster) as appending:
+        async with ContinuousAppender(cluster) as appending:
             await appending.more(20)
             process = cluster.process("storage", 1)
             await process.kill()

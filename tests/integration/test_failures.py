@@ -16,7 +16,7 @@ import corfu
 from corfu.errors import AppendError
 from corfu.tools.cli.local_cluster import LocalCluster, free_base_port, open_cluster
 from corfu.tools.cli.processes import Process
-from tests.integration.appending import Appending, contents
+from tests.integration.appending import ContinuousAppender, contents
 from tests.integration.redundancy import leader_process, whole
 from tests.integration.running import DEADLINE_S, local_cluster
 
@@ -30,7 +30,7 @@ async def cluster(tmp_path: Path) -> AsyncIterator[LocalCluster]:
 
 
 async def test_leader_killed_during_appends_loses_nothing(cluster: LocalCluster) -> None:
-    async with Appending(cluster) as appending:
+    async with ContinuousAppender(cluster) as appending:
         await appending.more(50)
         killed = await leader_process(cluster)
         await killed.kill()
@@ -42,7 +42,7 @@ async def test_leader_killed_during_appends_loses_nothing(cluster: LocalCluster)
 
 async def test_permanently_killed_unit_is_replaced_by_a_spare(tmp_path: Path) -> None:
     async with local_cluster(tmp_path / "log", chains=1, replicas=3, spares=1) as cluster:
-        async with Appending(cluster) as appending:
+        async with ContinuousAppender(cluster) as appending:
             await appending.more(200)
             await cluster.process("storage", 1).kill()  # the head
             killed_at = time.monotonic()
@@ -63,7 +63,7 @@ async def test_permanently_killed_unit_is_replaced_by_a_spare(tmp_path: Path) ->
 async def test_cluster_continues_after_a_clean_shutdown(tmp_path: Path) -> None:
     folder = tmp_path / "log"
     async with local_cluster(folder, sequencers=1, chains=1, replicas=2) as cluster:
-        async with Appending(cluster) as appending:
+        async with ContinuousAppender(cluster) as appending:
             await appending.more(20)
         killed = await cluster.stop()
         assert killed == []
@@ -136,7 +136,7 @@ async def test_unit_of_another_cluster_at_the_same_address_is_not_accepted(
     async with local_cluster(tmp_path / "log", sequencers=1, chains=1, replicas=2) as cluster:
         other = replace(cluster.shape, base_port=free_base_port(3))
         open_cluster(tmp_path / "other", lambda _: other).close()
-        async with Appending(cluster) as appending:
+        async with ContinuousAppender(cluster) as appending:
             await appending.more(10)
         rightful = cluster.process("storage", 2)
         await rightful.kill()
@@ -156,7 +156,7 @@ async def test_unit_of_another_cluster_at_the_same_address_is_not_accepted(
         finally:
             await stranger.kill()
         await cluster.restart(rightful)
-        async with Appending(cluster) as again:
+        async with ContinuousAppender(cluster) as again:
             await again.more(10)
         found = await contents(cluster)
         # The unanswered append may have got its place since, as its error said.

@@ -19,7 +19,7 @@ import pytest
 from corfu import connect
 from corfu.errors import AppendUnknownError
 from corfu.tools.cli.local_cluster import LocalCluster, free_base_port
-from tests.integration.appending import Appending
+from tests.integration.appending import ContinuousAppender
 from tests.integration.running import DEADLINE_S, command, corfu, environment, local_cluster
 
 pytestmark = pytest.mark.processes
@@ -75,7 +75,7 @@ async def test_unit_replaced_by_a_spare_shows_in_units_and_layouts(tmp_path: Pat
         before = await _ask(cluster, "layout", "show")
         assert before["segments"][-1]["chains"] == [[1, 2]]
         assert before["wanted"] == {"chains": 1, "replicas": 2}
-        async with Appending(cluster) as appending:
+        async with ContinuousAppender(cluster) as appending:
             await appending.more(50)
             await cluster.process("storage", 2).kill()
             await appending.more(20)
@@ -201,7 +201,7 @@ async def test_chains_are_shown_and_compared(tmp_path: Path) -> None:
 async def test_busy_cluster_is_shown(tmp_path: Path) -> None:
     async with (
         local_cluster(tmp_path / "log", sequencers=1, chains=1, replicas=1) as cluster,
-        Appending(cluster) as appending,
+        ContinuousAppender(cluster) as appending,
     ):
         await appending.more(20)
         text = await _text(cluster, "top", "-n", "1", "--every", "0.5")

@@ -15,7 +15,7 @@ import pytest
 from corfu.tools.cli.local_cluster import HOST, LocalCluster, free_base_port
 from corfu.tools.cli.processes import Process, Program
 from corfu.types import Address
-from tests.integration.appending import Appending, contents
+from tests.integration.appending import ContinuousAppender, contents
 from tests.integration.running import DEADLINE_S, complaint, corfu, local_cluster
 
 pytestmark = pytest.mark.processes
@@ -79,7 +79,7 @@ async def test_replica_replaced_under_appends_counts_for_a_majority(tmp_path: Pa
     async with (
         local_cluster(tmp_path / "log", chains=1, replicas=2) as cluster,
         _joined(cluster, 4, tmp_path / "replica-4") as new,
-        Appending(cluster) as appending,
+        ContinuousAppender(cluster) as appending,
     ):
         await appending.more(20)
         old = await asyncio.to_thread(_leader, cluster)
@@ -123,7 +123,7 @@ async def test_replica_replaced_under_appends_counts_for_a_majority(tmp_path: Pa
 @pytest.mark.long
 async def test_permanently_killed_replica_is_replaced(tmp_path: Path) -> None:
     async with local_cluster(tmp_path / "log", chains=1, replicas=2) as cluster:
-        async with Appending(cluster) as appending:
+        async with ContinuousAppender(cluster) as appending:
             await appending.more(20)
             await cluster.process("sequencer", 2).kill()
             async with _joined(cluster, 7, tmp_path / "replica-7") as new:
@@ -146,7 +146,7 @@ async def test_permanently_killed_replica_is_replaced(tmp_path: Path) -> None:
 
 async def test_transfer_and_sigterm_hand_over(tmp_path: Path) -> None:
     async with local_cluster(tmp_path / "log", chains=1, replicas=2) as cluster:
-        async with Appending(cluster) as appending:
+        async with ContinuousAppender(cluster) as appending:
             await appending.more(20)
             before = await asyncio.to_thread(_leader, cluster)
             heir = next(n for n in (1, 2, 3) if n != before)

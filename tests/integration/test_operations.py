@@ -21,7 +21,7 @@ from corfu.tools.cli.admin_client import ask_replicas
 from corfu.tools.cli.local_cluster import LocalCluster, free_base_port
 from corfu.tools.cli.processes import Process
 from corfu.types import SyncMode, UnitId
-from tests.integration.appending import Appending, contents
+from tests.integration.appending import ContinuousAppender, contents
 from tests.integration.running import (
     DEADLINE_S,
     SMALL,
@@ -67,7 +67,7 @@ async def test_rolling_restart_of_every_process_under_appends_loses_nothing(
     tmp_path: Path,
 ) -> None:
     async with local_cluster(tmp_path / "log", chains=2, replicas=2) as cluster:
-        async with Appending(cluster) as appending:
+        async with ContinuousAppender(cluster) as appending:
             await appending.more(50)
             for process in list(cluster.processes):
                 health = await _healthy(cluster)
@@ -88,7 +88,7 @@ async def test_unit_shut_down_under_load_has_persisted_what_it_accepted(
     tmp_path: Path,
 ) -> None:
     async with local_cluster(tmp_path / "log", sequencers=1, chains=1, replicas=1) as cluster:
-        async with Appending(cluster) as appending:
+        async with ContinuousAppender(cluster) as appending:
             await appending.more(200)
             unit = cluster.process("storage", 1)
             await _stop(unit)
@@ -104,7 +104,7 @@ async def test_unit_whose_machine_lost_power_under_sync_os_comes_back_by_itself(
     async with local_cluster(
         tmp_path / "log", sequencers=1, chains=1, replicas=3, sync=SyncMode.OS
     ) as cluster:
-        async with Appending(cluster) as appending:
+        async with ContinuousAppender(cluster) as appending:
             await appending.more(50)
             unit = cluster.process("storage", 2)
             await unit.kill()

@@ -14,13 +14,13 @@ from tests.integration.running import local_cluster
 
 pytestmark = pytest.mark.processes
 
-NONE_IS_NEAR = ClientSettings(spread_path_s=0.0)
+ALL_DISTANT = ClientSettings(spread_path_s=0.0)
 
 
 async def test_relayed_entries_are_in_the_log_once(tmp_path: Path) -> None:
     async with local_cluster(tmp_path / "log", chains=2, replicas=3) as cluster:
         acknowledged = {}
-        async with corfu.connect(cluster.cluster, settings=NONE_IS_NEAR) as log:
+        async with corfu.connect(cluster.cluster, settings=ALL_DISTANT) as log:
             for number in range(200):
                 acknowledged[await log.append(b"%d" % number)] = b"%d" % number
             assert isinstance(log, LogClient)

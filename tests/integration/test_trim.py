@@ -23,7 +23,7 @@ from corfu.tools.cli.admin_client import ask_replicas
 from corfu.tools.cli.local_cluster import LocalCluster
 from corfu.types import UnitId
 from tests.integration import running
-from tests.integration.appending import Appending
+from tests.integration.appending import ContinuousAppender
 from tests.integration.running import DEADLINE_S, JOURNAL_MB, local_cluster, remove_journals, until
 
 pytestmark = pytest.mark.processes
@@ -90,7 +90,7 @@ async def _all_below_is_trimmed(log: LogClient, mark: int) -> None:
 
 async def test_trim_under_load_frees_journal_files_and_counts_them(tmp_path: Path) -> None:
     async with _cluster(tmp_path / "log", sequencers=1, replicas=2) as cluster:
-        async with corfu.connect(cluster.cluster) as log, Appending(cluster) as appending:
+        async with corfu.connect(cluster.cluster) as log, ContinuousAppender(cluster) as appending:
             await _append(log, 100)
             await appending.more(5)
             mark = await log.tail()

@@ -190,10 +190,10 @@ async def test_unreachable_cluster_never_makes_a_topic_unknown(scenario):
 @scenario_test()
 async def test_broker_configs_are_stored_but_effective_values_are_reported(scenario):
     broker = ResourceType.BROKER
-    wishes = ("log.retention.ms", SET, "5"), ("background.threads", SET, "9")
-    assert not await alter(scenario, "1", *wishes, kind=broker)
+    changes = ("log.retention.ms", SET, "5"), ("background.threads", SET, "9")
+    assert not await alter(scenario, "1", *changes, kind=broker)
     reply = await configs(scenario, "1", broker)
-    assert [reply[name].value for name, *_ in wishes] == ["-1", "9"]
+    assert [reply[name].value for name, *_ in changes] == ["-1", "9"]
     assert not await alter(scenario, "1", ("background.threads", DELETE), kind=broker)
     assert "background.threads" not in await configs(scenario, "1", broker)
     assert (

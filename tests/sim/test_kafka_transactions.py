@@ -9,7 +9,7 @@ from corfu.entry import encode_entry
 from corfu.gateway.core import commit_copier as copies
 from corfu.gateway.core.commit_copier import CommitCopier
 from corfu.gateway.kafka import messages as m
-from corfu.gateway.kafka.handlers import transactions as transaction_desk
+from corfu.gateway.kafka.handlers import transactions as transaction_handler
 from corfu.gateway.state import transactions
 from corfu.gateway.state.errors import Code
 from corfu.labels import batch_labels, encode_batch_headers
@@ -112,7 +112,7 @@ async def test_producer_that_announces_offsets_and_sends_none_is_disconnected(sc
 @scenario_test(gateways=2)
 async def test_next_coordinator_aborts_on_time_and_forgets_the_idle_id(scenario, monkeypatch):
     monkeypatch.setattr(transactions, "IDLE_MS", 4000)
-    monkeypatch.setattr(transaction_desk, "_CHECKS_PER_SWEEP", 2)
+    monkeypatch.setattr(transaction_handler, "_CHECKS_PER_SWEEP", 2)
     producer = await started(scenario, timeout_ms=3000)
     await producer.write(0, b"x")
     await producer.commit_offset(1)

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Hashable
 
-from tests.exhaustive.machine import Envelope, Event, Outcome, Own
+from tests.exhaustive.machine import Envelope, Event, InternalAction, Outcome
 
 from .messages import (
     AlreadyWritten,
+    AppendFailed,
     Entries,
     Fill,
     Filled,
@@ -17,11 +18,10 @@ from .messages import (
     NotWritten,
     Offer,
     Read,
+    ReadFoundNothing,
+    ReadStarted,
     Stored,
-    TellNever,
-    TellReading,
-    TellUnwritten,
-    Told,
+    ValueReported,
     Write,
     Written,
 )
@@ -31,7 +31,7 @@ AGAIN = "sends again"
 SETTLE = "settles the offset"
 ASK_AGAIN = "asks again for its token"
 
-SPREAD, CHAIN, DIES = "spread", "chain", "dies"
+FAN_OUT, CHAIN, DIES = "spread", "chain", "dies"
 """Ways to send an entry. With `DIES`, the client sends the offers and dies before the Write."""
 
 
@@ -79,8 +79,8 @@ class Client:
     # The `Node` interface.
 
     def apply(self, event: Event) -> Outcome:
-        if isinstance(event, Own):
-            self.by_itself(event.name)
+        if isinstance(event, InternalAction):
+            self.perform(event.name)
         elif isinstance(event.message, Layout):
             if event.message.epoch > self.layout.epoch:
                 self.layout = event.message
@@ -92,7 +92,7 @@ class Client:
         told, self._told = tuple(self._told), []
         return Outcome(sends, told)
 
-    def by_itself(self, what: str) -> None:
+    def perform(self, what: str) -> None:
         """Perform one of the internal actions that `own` returns."""
         assert what == BEGIN
         self.begun = True
@@ -103,13 +103,13 @@ class Client:
             return "ended"
         return repr((self.layout.epoch, self.begun, self.state()))
 
-    def own(self) -> tuple[Own, ...]:
-        return () if self.begun or self.ended else (Own(BEGIN),)
+    def own(self) -> tuple[InternalAction, ...]:
+        return () if self.begun or self.ended else (InternalAction(BEGIN),)
 
     def facts(self) -> bool:
         return self.ended
 
-    def calm(self) -> bool:
+    def is_idle(self) -> bool:
         """Return True if the client has no internal action left, and only awaits replies."""
         return not self.own()
 
@@ -142,20 +142,20 @@ class Writer(Client):
         way, self.ways = self.ways[0], self.ways[1:]
         (offset,) = self.offsets
         if way != DIES:
-            self.ask(self.chain[0], Write(1, offset, self.name, spread=way == SPREAD))
+            self.ask(self.chain[0], Write(1, offset, self.name, fan_out=way == FAN_OUT))
         if way != CHAIN:
             self.offered = True
             for unit in self.chain[1:]:
                 self.ask(unit, Offer(1, offset, self.name))
         self.ended = way == DIES
 
-    def by_itself(self, what: str) -> None:
+    def perform(self, what: str) -> None:
         if what == SETTLE:
             self.settle()
         elif what == AGAIN:
             self.send_entry()
         else:
-            super().by_itself(what)
+            super().perform(what)
 
     def settle(self) -> None:
         """Stop sending Writes, and learn the offset's value by filling it."""
@@ -192,7 +192,7 @@ class Writer(Client):
         """Record a unit's Stored. The append is complete once all units of its epoch replied."""
         self._stored |= {(offset, unit)}
         if all((offset, each) in self._stored for each in self.chain):
-            self.tell(Told(offset, self.name))
+            self.tell(ValueReported(offset, self.name))
 
     def refused(self) -> None:
         """Handle the head's refusal. An offered entry may still win at a unit that becomes head."""
@@ -205,21 +205,25 @@ class Writer(Client):
 
     def failed(self) -> None:
         """Conclude that the entry was not written, and never will be."""
-        self.tell(*(TellNever(offset, self.name) for offset in self.offsets))
+        self.tell(*(AppendFailed(offset, self.name) for offset in self.offsets))
 
     def state(self) -> Hashable:
         known = (self.offsets, sorted(self._stored), sorted(self._others))
         return (*known, self.granted, self.ways, self.offered, self.settling)
 
-    def own(self) -> tuple[Own, ...]:
+    def own(self) -> tuple[InternalAction, ...]:
         if not self.begun or self.ended:
             return super().own()
         if self.settling or not self.granted:
             return ()
-        return (Own(AGAIN), Own(SETTLE)) if self.ways else (Own(SETTLE),)
+        return (
+            (InternalAction(AGAIN), InternalAction(SETTLE))
+            if self.ways
+            else (InternalAction(SETTLE),)
+        )
 
 
-class Carried(Writer):
+class RelayedWriter(Writer):
     """A writer that sends its entry with the token request, for the leader to relay."""
 
     def __init__(
@@ -237,27 +241,27 @@ class Carried(Writer):
             self.granted, self.offered = False, True
             self.ask("granter", GetToken(1))
 
-    def by_itself(self, what: str) -> None:
+    def perform(self, what: str) -> None:
         if what == ASK_AGAIN:
             self._asked_again = True
             self.ask("granter", GetToken(1))
         else:
-            super().by_itself(what)
+            super().perform(what)
 
     def hear(self, source: str, message: Hashable) -> None:
         if isinstance(message, Grant) and not self.granted:
             self.learn(message.offset)
-            self.offered = message.carried
-            if not (message.carried or self.settling) and self.ways:
+            self.offered = message.relayed
+            if not (message.relayed or self.settling) and self.ways:
                 self.send_entry()
         super().hear(source, message)
 
     def state(self) -> Hashable:
         return (super().state(), self._asked_again)
 
-    def own(self) -> tuple[Own, ...]:
+    def own(self) -> tuple[InternalAction, ...]:
         asks = self.begun and not (self.ended or self.settling or self._asked_again)
-        return (*super().own(), Own(ASK_AGAIN)) if asks else super().own()
+        return (*super().own(), InternalAction(ASK_AGAIN)) if asks else super().own()
 
 
 class Filler(Client):
@@ -276,7 +280,7 @@ class Reader(Client):
     """Reads the offset from the tail unit, and from the head if the tail unit reports EMPTY."""
 
     def begin(self) -> None:
-        self._told.append(TellReading(0))
+        self._told.append(ReadStarted(0))
         self.renew()
 
     def renew(self) -> None:
@@ -289,6 +293,6 @@ class Reader(Client):
             case Entries(value=""):
                 self.fill(0, only_if_written=True)
             case NotWritten():
-                self.tell(TellUnwritten(0))
+                self.tell(ReadFoundNothing(0))
             case _:
                 self.ended = True

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from tests.exhaustive.machine import Envelope, Event, Outcome, Own
+from tests.exhaustive.machine import Envelope, Event, InternalAction, Outcome
 
 from .messages import (
     NOTHING,
+    EpochActivated,
     Fill,
     Filled,
     Grant,
@@ -17,7 +18,6 @@ from .messages import (
     RebuildDone,
     Seal,
     Sealed,
-    TellActive,
     Write,
 )
 
@@ -41,7 +41,7 @@ class Leader:
         self._rebuilt = False
 
     def apply(self, event: Event) -> Outcome:
-        if isinstance(event, Own):
+        if isinstance(event, InternalAction):
             if event.name == CLOSE:
                 return Outcome((Envelope("leader", self._chain[0], Fill(self._epoch, 0)),))
             self._epoch += 1
@@ -73,12 +73,12 @@ class Leader:
     def _activate(self) -> Outcome:
         assert self._sealed is not None
         witnesses = zip(*(self._sealed[unit] for unit in self._chain), strict=True)
-        verdicts = tuple(verdict(states) for states in witnesses)
+        resolutions = tuple(resolution(states) for states in witnesses)
         self._sealed = None
-        installed = self._to_all(Install(self._epoch, self._chain, verdicts))
+        installed = self._to_all(Install(self._epoch, self._chain, resolutions))
         news = Layout(self._epoch, self._chain)
         told = tuple(Envelope("leader", client, news) for client in self._clients)
-        return Outcome((*installed.sends, *told), (TellActive(self._epoch),))
+        return Outcome((*installed.sends, *told), (EpochActivated(self._epoch),))
 
     def _to_all(self, message: Seal | Install) -> Outcome:
         return Outcome(tuple(Envelope("leader", unit, message) for unit in self._chain))
@@ -87,27 +87,31 @@ class Leader:
         sealed = None if self._sealed is None else sorted(self._sealed.items())
         return repr((self._epoch, sealed, self._rebuilt))
 
-    def own(self) -> tuple[Own, ...]:
+    def own(self) -> tuple[InternalAction, ...]:
         if self._sealed is not None or self._epoch == len(self._chains):
             return ()
         # Only what is closed is rebuilt: every offset is decided on the whole chain.
-        return (Own(CLOSE, "close"),) if self._joining and not self._rebuilt else (Own(SEAL),)
+        return (
+            (InternalAction(CLOSE, "close"),)
+            if self._joining and not self._rebuilt
+            else (InternalAction(SEAL),)
+        )
 
     def facts(self) -> None:
         return None
 
-    def calm(self) -> bool:
+    def is_idle(self) -> bool:
         return True
 
 
-def verdict(places: tuple[Place, ...]) -> str:
+def resolution(places: tuple[Place, ...]) -> str:
     """Return the value for a head in doubt: a held value if any, else an offered one."""
     held = [place.held for place in places if place.held]
     unsettled = [place.value for place in places if place.unsettled]
     return next(iter((*held, *unsettled)), NOTHING)
 
 
-class Granter:
+class TokenGranter:
     """The leader of epoch 1, which keeps running unaware of its successor."""
 
     def __init__(self, chain: tuple[str, ...], offsets: int) -> None:
@@ -120,7 +124,7 @@ class Granter:
         self.forgot = False
 
     def apply(self, event: Event) -> Outcome:
-        if not isinstance(event, Own):
+        if not isinstance(event, InternalAction):
             return self._answer()
         self.busy |= event.name == BUSY
         self.next += event.name == OTHER
@@ -133,41 +137,41 @@ class Granter:
         if self.answer is None:
             if self.next == self._window_end:
                 return Outcome()
-            self.answer = Grant(1, self.next, carried=not self.busy and self.may_carry())
+            self.answer = Grant(1, self.next, relayed=not self.busy and self.may_relay())
             self.next, self.busy = self.next + 1, False
         sends = [Envelope("granter", "writer", self.answer)]
         if self.sends_entry(is_first=is_first):
             # Sent on behalf of the client, to which the units reply.
             offset, (head, *later) = self.answer.offset, self._chain
-            sends.append(Envelope("granter", head, Write(1, offset, "writer", spread=True)))
+            sends.append(Envelope("granter", head, Write(1, offset, "writer", fan_out=True)))
             sends += [Envelope("granter", unit, Offer(1, offset, "writer")) for unit in later]
         return Outcome(tuple(sends))
 
-    def may_carry(self) -> bool:
+    def may_relay(self) -> bool:
         """Return True if no client was forgotten, so that an unknown request is certainly new."""
         return not self.forgot
 
     def sends_entry(self, *, is_first: bool) -> bool:
         """Return True if the entry is relayed with this reply: only ever with the first."""
-        return is_first and self.answer is not None and self.answer.carried
+        return is_first and self.answer is not None and self.answer.relayed
 
     def may_forget(self) -> bool:
         """Return True if the client may be forgotten, because its entry was not relayed."""
-        return self.answer is not None and not self.answer.carried
+        return self.answer is not None and not self.answer.relayed
 
     def canonical(self) -> str:
         return repr((self.next, self.answer, self.busy, self.forgot))
 
-    def own(self) -> tuple[Own, ...]:
-        moves = [Own(BUSY, "busy")]
+    def own(self) -> tuple[InternalAction, ...]:
+        moves = [InternalAction(BUSY, "busy")]
         if self.next < self._window_end:
-            moves.append(Own(OTHER, "other"))
+            moves.append(InternalAction(OTHER, "other"))
         if self.may_forget():
-            moves.append(Own(FORGET, "forget"))
+            moves.append(InternalAction(FORGET, "forget"))
         return tuple(moves)
 
     def facts(self) -> None:
         return None
 
-    def calm(self) -> bool:
+    def is_idle(self) -> bool:
         return True

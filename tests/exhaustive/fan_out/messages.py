@@ -52,10 +52,10 @@ class Message(Struct, frozen=True):
 
 
 class Write(Message, frozen=True):
-    """Client to head. With `spread`, the client also sends the entry to the other units."""
+    """Client to head. With `fan_out`, the client also sends the entry to the other units."""
 
     entry: str
-    spread: bool
+    fan_out: bool
 
 
 class Offer(Message, frozen=True):
@@ -129,9 +129,9 @@ class GetToken(Struct, frozen=True):
 
 
 class Grant(Message, frozen=True):
-    """Leader to client. With `carried`, the leader has relayed the entry to the units."""
+    """Leader to client. With `relayed`, the leader has relayed the entry to the units."""
 
-    carried: bool
+    relayed: bool
 
 
 class Seal(Struct, frozen=True):
@@ -152,7 +152,7 @@ class Install(Struct, frozen=True):
 
     epoch: int
     chain: tuple[str, ...]
-    verdicts: tuple[str, ...]
+    resolutions: tuple[str, ...]
 
 
 class Rebuild(Message, frozen=True):
@@ -172,33 +172,33 @@ class Layout(Struct, frozen=True):
     chain: tuple[str, ...]
 
 
-class Told(Struct, frozen=True):
+class ValueReported(Struct, frozen=True):
     """A client learns the final value of an offset."""
 
     offset: int
     value: str
 
 
-class TellNever(Struct, frozen=True):
+class AppendFailed(Struct, frozen=True):
     """A writer has concluded that its entry will never be at an offset."""
 
     offset: int
     entry: str
 
 
-class TellReading(Struct, frozen=True):
+class ReadStarted(Struct, frozen=True):
     """A read of an offset begins."""
 
     offset: int
 
 
-class TellUnwritten(Struct, frozen=True):
+class ReadFoundNothing(Struct, frozen=True):
     """A read has found nothing."""
 
     offset: int
 
 
-class TellActive(Struct, frozen=True):
+class EpochActivated(Struct, frozen=True):
     """An epoch is activated."""
 
     epoch: int

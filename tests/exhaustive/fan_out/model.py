@@ -6,15 +6,24 @@ from collections.abc import Callable, Hashable
 from typing import NamedTuple, cast
 
 from tests.exhaustive.machine import Envelope, Node
-from tests.exhaustive.model import Opening
+from tests.exhaustive.model import PrologueStep
 
-from .clients import CHAIN, DIES, SPREAD, Carried, Filler, Reader, Writer
-from .leader import Granter, Leader
-from .messages import JUNK, NOTHING, State, TellActive, TellNever, TellReading, TellUnwritten, Told
+from .clients import CHAIN, DIES, FAN_OUT, Filler, Reader, RelayedWriter, Writer
+from .leader import Leader, TokenGranter
+from .messages import (
+    JUNK,
+    NOTHING,
+    AppendFailed,
+    EpochActivated,
+    ReadFoundNothing,
+    ReadStarted,
+    State,
+    ValueReported,
+)
 from .unit import Facts, Unit
 
 
-class Seen(NamedTuple):
+class GhostState(NamedTuple):
     """Ghost state: the values ever reported to clients, and the newest activated epoch."""
 
     told: tuple[str, ...]
@@ -24,7 +33,7 @@ class Seen(NamedTuple):
     active: int = 1
 
 
-class Trips:
+class FanOutModel:
     """Model of a chain, its clients and the leaders."""
 
     def __init__(
@@ -33,8 +42,8 @@ class Trips:
         clients: str = "writer filler reader",
         *,
         chains: str = "123",
-        ways: tuple[str, ...] = (SPREAD,),
-        rival: tuple[str, ...] = (SPREAD,),
+        ways: tuple[str, ...] = (FAN_OUT,),
+        rival: tuple[str, ...] = (FAN_OUT,),
         offsets: int = 1,
         filled: bool = False,
         **budgets: int,
@@ -63,7 +72,7 @@ class Trips:
 
         makers: dict[str, Callable[[], Node]] = {
             "writer": lambda: Writer("writer", first, ways),
-            "carried": lambda: Carried("writer", first, ways, offsets),
+            "carried": lambda: RelayedWriter("writer", first, ways, offsets),
             "rival": lambda: Writer("rival", first, rival),
             "filler": lambda: Filler("filler", first),
             "reader": lambda: Reader("reader", first),
@@ -74,29 +83,29 @@ class Trips:
         if len(self.chains) > 1:
             self.nodes["leader"] = lambda: Leader(self.chains, who)
         if "carried" in clients:
-            self.nodes["granter"] = lambda: Granter(first, offsets)
+            self.nodes["granter"] = lambda: TokenGranter(first, offsets)
         self._ends = slice(len(first), len(first) + len(who))
         # A request to a newly sealed unit gets no reply, and the model does not retry it.
         self._all_answered = len(self.chains) == 1 and not budgets.keys() - {"duplicate"}
         self.budgets = {"close": 1, **budgets}
-        self.ghost: Hashable = Seen((NOTHING,) * offsets)
-        self.prologue: tuple[Opening, ...] = ()
+        self.ghost: Hashable = GhostState((NOTHING,) * offsets)
+        self.prologue: tuple[PrologueStep, ...] = ()
 
     def observe(self, ghost: Hashable, told: Hashable) -> Hashable | str:
         seen = cast("Seen", ghost)
         match told:
-            case Told(offset, value):
+            case ValueReported(offset, value):
                 known = seen.told[offset]
                 if known not in (NOTHING, value):
                     return f"{offset} was told to be {known}, and now {value}"
                 return seen._replace(told=(*seen.told[:offset], value, *seen.told[offset + 1 :]))
-            case TellNever(offset, entry):
+            case AppendFailed(offset, entry):
                 return seen._replace(never=seen.never | {(offset, entry)})
-            case TellReading(offset) if seen.told[offset]:
+            case ReadStarted(offset) if seen.told[offset]:
                 return seen._replace(reading_after=seen.reading_after | {offset})
-            case TellUnwritten(offset) if offset in seen.reading_after:
+            case ReadFoundNothing(offset) if offset in seen.reading_after:
                 return f"a read of {offset} found nothing, begun after {seen.told[offset]} stood"
-            case TellActive(epoch):
+            case EpochActivated(epoch):
                 return seen._replace(active=epoch)
             case _:
                 return seen
@@ -114,10 +123,10 @@ class Trips:
             return "the writer's entry stands at two offsets"
         return "".join(_wrong_at(chain, offset, told) for offset, told in enumerate(seen.told))
 
-    def wrong_message(self, facts: Hashable, envelope: Envelope) -> str:
+    def message_violation(self, facts: Hashable, envelope: Envelope) -> str:
         return ""
 
-    def wrong_at_rest(self, facts: tuple[Hashable, ...], ghost: Hashable) -> str:
+    def quiescent_violation(self, facts: tuple[Hashable, ...], ghost: Hashable) -> str:
         """Check that every client eventually gets a reply if no message is lost."""
         waits = self._all_answered and not all(facts[self._ends])
         return "a client waits for ever" if waits else ""
@@ -141,39 +150,47 @@ def _show(place: object) -> str:
     return f"{state} {value}".strip()
 
 
-def models() -> dict[str, Trips]:
+def models() -> dict[str, FanOutModel]:
     """Return all fan-out and relay models by name."""
     two = "writer filler"
     found = (
-        Trips("spread-clients"),
-        Trips("spread-again", two, chains="12", ways=(CHAIN, SPREAD, CHAIN), duplicate=1),
-        Trips("spread-dies", "writer reader", chains="12", ways=(DIES,)),
-        Trips("spread-dropped", two, chains="12 2"),
-        Trips("spread-reader", "writer reader", chains="12 2"),
-        Trips("spread-three-dropped", two, chains="123 23"),
-        Trips("spread-crash", two, chains="12 12", ways=(SPREAD, CHAIN), crash=1),
-        Trips("spread-damage", chains="12 12", clients="writer", damage=1),
-        Trips("spread-three-damage", two, chains="123 123", ways=(DIES,), damage=1),
-        Trips("spread-back", two, chains="12 1 12", ways=(DIES,)),
-        Trips("spread-rival", "writer rival", chains="12 2"),
-        Trips(
+        FanOutModel("spread-clients"),
+        FanOutModel("spread-again", two, chains="12", ways=(CHAIN, FAN_OUT, CHAIN), duplicate=1),
+        FanOutModel("spread-dies", "writer reader", chains="12", ways=(DIES,)),
+        FanOutModel("spread-dropped", two, chains="12 2"),
+        FanOutModel("spread-reader", "writer reader", chains="12 2"),
+        FanOutModel("spread-three-dropped", two, chains="123 23"),
+        FanOutModel("spread-crash", two, chains="12 12", ways=(FAN_OUT, CHAIN), crash=1),
+        FanOutModel("spread-damage", chains="12 12", clients="writer", damage=1),
+        FanOutModel("spread-three-damage", two, chains="123 123", ways=(DIES,), damage=1),
+        FanOutModel("spread-back", two, chains="12 1 12", ways=(DIES,)),
+        FanOutModel("spread-rival", "writer rival", chains="12 2"),
+        FanOutModel(
             "carried-forgotten", "carried", chains="12", offsets=2, busy=1, forget=1, duplicate=1
         ),
-        Trips("carried-dropped", "carried", chains="12 2", offsets=2, other=1),
-        Trips("carried-filled", "carried", chains="12 2", ways=(CHAIN,), filled=True, busy=1),
+        FanOutModel("carried-dropped", "carried", chains="12 2", offsets=2, other=1),
+        FanOutModel("carried-filled", "carried", chains="12 2", ways=(CHAIN,), filled=True, busy=1),
     )
     return {model.name: model for model in found}
 
 
-def large_models() -> list[Trips]:
+def large_models() -> list[FanOutModel]:
     """Return models that are too large for an exhaustive search, for random walks."""
     four = "writer rival filler reader"
-    spread, chain = (SPREAD, CHAIN, SPREAD), (CHAIN, SPREAD)
-    carried = {"offsets": 2, "other": 1, "busy": 1, "forget": 1, "duplicate": 3}
+    fan_out, chain = (FAN_OUT, CHAIN, FAN_OUT), (CHAIN, FAN_OUT)
+    relayed = {"offsets": 2, "other": 1, "busy": 1, "forget": 1, "duplicate": 3}
     return [
-        Trips("rival", four, chains="123 23 3", ways=spread, rival=chain, duplicate=3, crash=2),
-        Trips("damage", four, chains="123 123 23", ways=chain, duplicate=1, damage=1, crash=1),
-        Trips("back", "writer filler reader", chains="123 13 132 32", ways=spread, duplicate=2),
-        Trips("carried", "carried filler reader", chains="123 23 3", ways=chain, **carried),
-        Trips("carried-crash", "carried filler", chains="12 12 2", ways=chain, crash=1, **carried),
+        FanOutModel(
+            "rival", four, chains="123 23 3", ways=fan_out, rival=chain, duplicate=3, crash=2
+        ),
+        FanOutModel(
+            "damage", four, chains="123 123 23", ways=chain, duplicate=1, damage=1, crash=1
+        ),
+        FanOutModel(
+            "back", "writer filler reader", chains="123 13 132 32", ways=fan_out, duplicate=2
+        ),
+        FanOutModel("carried", "carried filler reader", chains="123 23 3", ways=chain, **relayed),
+        FanOutModel(
+            "carried-crash", "carried filler", chains="12 12 2", ways=chain, crash=1, **relayed
+        ),
     ]

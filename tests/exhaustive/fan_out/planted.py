@@ -9,8 +9,8 @@ from msgspec.structs import replace
 from tests.exhaustive.planting import Patch
 
 from . import leader as leader_module
-from .clients import Carried, Writer
-from .leader import Granter
+from .clients import RelayedWriter, Writer
+from .leader import TokenGranter
 from .messages import (
     NOTHING,
     Durable,
@@ -22,7 +22,7 @@ from .messages import (
     Rebuild,
     State,
     Stored,
-    Told,
+    ValueReported,
 )
 from .unit import Unit
 
@@ -56,29 +56,29 @@ def _read_waits() -> Patches:
 def _sent_and_forgotten() -> Patches:
     """A leader forgets a client whose entry it has sent to the units."""
 
-    def may_forget(self: Granter) -> bool:
+    def may_forget(self: TokenGranter) -> bool:
         return self.answer is not None
 
-    return (Patch(Granter, "may_forget", may_forget),)
+    return (Patch(TokenGranter, "may_forget", may_forget),)
 
 
 def _forgotten_and_sent() -> Patches:
     """A leader relays the entry of a client whose earlier grant it has forgotten."""
 
-    def may_carry(self: Granter) -> bool:
+    def may_relay(self: TokenGranter) -> bool:
         return True
 
-    return (Patch(Granter, "may_carry", may_carry),)
+    return (Patch(TokenGranter, "may_carry", may_relay),)
 
 
 def _sent_when_asked_again() -> Patches:
     """A leader that was too busy to relay an entry relays it on a retransmission."""
-    sends_entry = Granter.sends_entry
+    sends_entry = TokenGranter.sends_entry
 
-    def late(self: Granter, *, is_first: bool) -> bool:
+    def late(self: TokenGranter, *, is_first: bool) -> bool:
         return not is_first or sends_entry(self, is_first=is_first)
 
-    return (Patch(Granter, "sends_entry", late),)
+    return (Patch(TokenGranter, "sends_entry", late),)
 
 
 def _silence_is_no_grant() -> Patches:
@@ -93,15 +93,15 @@ def _silence_is_no_grant() -> Patches:
     return (Patch(Writer, "renew", hasty),)
 
 
-def _carried_is_not_offered() -> Patches:
+def _relayed_is_not_offered() -> Patches:
     """A client considers only its own offers, not those that the leader may have sent."""
-    begin = Carried.begin
+    begin = RelayedWriter.begin
 
-    def forgetful(self: Carried) -> None:
+    def forgetful(self: RelayedWriter) -> None:
         begin(self)
         self.offered = False
 
-    return (Patch(Carried, "begin", forgetful),)
+    return (Patch(RelayedWriter, "begin", forgetful),)
 
 
 # Violations of the protocol's other rules.
@@ -145,7 +145,7 @@ def _epochs_added_up() -> Patches:
     def careless(self: Writer, unit: str, offset: int) -> None:
         self._stored |= {(offset, unit)}
         if all((offset, each) in self._stored for each in self.layout.chain):
-            self.tell(Told(offset, self.name))
+            self.tell(ValueReported(offset, self.name))
 
     return (Patch(Writer, "add", careless),)
 
@@ -188,30 +188,30 @@ def _new_head_drops_offer() -> Patches:
     """A unit that becomes head forgets what it was offered."""
     become_head = Unit.become_head
 
-    def forgetful(self: Unit, offset: int, verdict: str) -> None:
+    def forgetful(self: Unit, offset: int, resolution: str) -> None:
         if self.places[offset].state is State.OFFERED:
             self.put(offset, Place())
-        become_head(self, offset, verdict)
+        become_head(self, offset, resolution)
 
     return (Patch(Unit, "become_head", forgetful),)
 
 
 def _doubt_takes_offer() -> Patches:
     """A head in doubt takes an offered entry where another unit holds junk."""
-    verdict = leader_module.verdict
+    resolution = leader_module.resolution
 
     def careless(places: tuple[Place, ...]) -> str:
-        return next((place.value for place in places if place.unsettled), verdict(places))
+        return next((place.value for place in places if place.unsettled), resolution(places))
 
     return (Patch(leader_module, "verdict", careless),)
 
 
 def _doubt_drops_offer() -> Patches:
     """A head in doubt takes no offered entry: its damaged record counts as never acknowledged."""
-    verdict = leader_module.verdict
+    resolution = leader_module.resolution
 
     def careless(places: tuple[Place, ...]) -> str:
-        return verdict(tuple(place for place in places if not place.unsettled))
+        return resolution(tuple(place for place in places if not place.unsettled))
 
     return (Patch(leader_module, "verdict", careless),)
 
@@ -288,14 +288,14 @@ def _offer_after_seal() -> Patches:
 
 Bugs = dict[str, tuple[str, Callable[[], Patches]]]
 
-TRIPS_BUGS: Bugs = {
+FAN_OUT_BUGS: Bugs = {
     "spread-refusal-settles": ("spread-dropped", _refusal_settles),
     "spread-read-waits": ("spread-dies", _read_waits),
     "carried-sent-and-forgotten": ("carried-forgotten", _sent_and_forgotten),
     "carried-forgotten-and-sent": ("carried-forgotten", _forgotten_and_sent),
     "carried-silence-settles": ("carried-dropped", _silence_is_no_grant),
     "carried-sent-when-asked-again": ("carried-filled", _sent_when_asked_again),
-    "carried-is-not-offered": ("carried-filled", _carried_is_not_offered),
+    "carried-is-not-offered": ("carried-filled", _relayed_is_not_offered),
     "spread-offer-read": ("spread-clients", _offer_read),
     "spread-stored-before-sync": ("spread-crash", _stored_before_sync),
     "spread-stored-other-entry": ("spread-rival", _stored_other_entry),

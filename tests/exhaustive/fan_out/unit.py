@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Hashable
 from typing import NamedTuple
 
-from tests.exhaustive.machine import Envelope, Event, Outcome, Own
+from tests.exhaustive.machine import Envelope, Event, InternalAction, Outcome
 from tests.exhaustive.model import DISK_DONE
 
 from .messages import (
@@ -30,7 +30,7 @@ from .messages import (
     Sealed,
     State,
     Stored,
-    Told,
+    ValueReported,
     Write,
     Written,
 )
@@ -127,18 +127,18 @@ class Unit:
             return
         if place.state is State.EMPTY:
             self.put(offset, Place(State.HELD, entry, epoch))
-            if not message.spread and self.below is not None:
+            if not message.fan_out and self.below is not None:
                 forward = Forward(epoch, offset, entry, durable_above=False)
                 self.send(self.below, forward, late=False)
-            self.pass_notice(epoch, offset, entry, answered=not message.spread)
+            self.pass_notice(epoch, offset, entry, answered=not message.fan_out)
         elif place.value != entry:
             self.send(entry, AlreadyWritten(epoch, offset))
             return
-        elif message.spread:
+        elif message.fan_out:
             self.pass_notice(epoch, offset, entry, answered=False)
         else:
             self.pass_entry(epoch, offset, entry)
-        if message.spread:
+        if message.fan_out:
             self.stored(epoch, offset, entry)
 
     def fill(self, message: Fill, source: str) -> None:
@@ -235,17 +235,17 @@ class Unit:
         self.chain = message.chain
         self._dirty = True
         if self.serves(self.sealed) and self.above is None:
-            for offset, verdict in enumerate(message.verdicts):
-                self.become_head(offset, verdict)
+            for offset, resolution in enumerate(message.resolutions):
+                self.become_head(offset, resolution)
 
-    def become_head(self, offset: int, verdict: str) -> None:
+    def become_head(self, offset: int, resolution: str) -> None:
         """Hold an offered or tentative entry, since no upstream unit can hold another value."""
         place = self.places[offset]
         if place.unsettled:
             self.hold(offset, place.value, self.sealed)
         elif place.state is State.DAMAGED:
-            state = State.HELD if verdict else State.EMPTY
-            self.put(offset, Place(state, verdict, self.sealed))
+            state = State.HELD if resolution else State.EMPTY
+            self.put(offset, Place(state, resolution, self.sealed))
 
     def rebuild(self, message: Rebuild) -> None:
         """Store the chain's value, replacing any from the unit's earlier incarnation."""
@@ -305,8 +305,8 @@ class Unit:
     # The `Node` interface.
 
     def apply(self, event: Event) -> Outcome:
-        if isinstance(event, Own):
-            self._by_itself(event.name)
+        if isinstance(event, InternalAction):
+            self._perform(event.name)
         else:
             match event.message:
                 case Rebuild() as message:
@@ -324,7 +324,7 @@ class Unit:
         told = tuple(each for send in sends for each in _told(send))
         return Outcome(sends, told, self._wrong)
 
-    def _by_itself(self, what: str) -> None:
+    def _perform(self, what: str) -> None:
         if what == DAMAGE:
             self._note(0, Place(State.DAMAGED))
         elif what != DISK_DONE:
@@ -348,16 +348,20 @@ class Unit:
         disk = (self._durable, self._dirty, self._held_back) if self._syncs else ()
         return repr((self.places, unit_state, disk))
 
-    def own(self) -> tuple[Own, ...]:
+    def own(self) -> tuple[InternalAction, ...]:
         if self._dirty:
-            return (Own(RESTART, "crash"), Own(TORN, "crash"), Own(DISK_DONE))
-        damage = (Own(DAMAGE, "damage"),) if self.places[0].value else ()
-        return (Own(RESTART, "crash"), *damage)
+            return (
+                InternalAction(RESTART, "crash"),
+                InternalAction(TORN, "crash"),
+                InternalAction(DISK_DONE),
+            )
+        damage = (InternalAction(DAMAGE, "damage"),) if self.places[0].value else ()
+        return (InternalAction(RESTART, "crash"), *damage)
 
     def facts(self) -> Facts:
         return Facts(self.places, self._durable[0])
 
-    def calm(self) -> bool:
+    def is_idle(self) -> bool:
         return not self._dirty
 
 
@@ -373,8 +377,8 @@ def _journalled(places: tuple[Place, ...]) -> tuple[Place, ...]:
 def _told(send: Envelope) -> list[Hashable]:
     match send.message:
         case Written(offset=offset):
-            return [Told(offset, send.to)]
+            return [ValueReported(offset, send.to)]
         case Filled(offset=offset, value=value) | Entries(offset=offset, value=value) if value:
-            return [Told(offset, value)]
+            return [ValueReported(offset, value)]
         case _:
             return []

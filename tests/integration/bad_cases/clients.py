@@ -27,7 +27,7 @@ from corfu.tools.lab.workload.options import WorkloadOptions
 from corfu.tools.lab.workload.recorder import Recorder
 from corfu.tools.lab.workload.records import make_record
 from corfu.tools.lab.workload.workload import Workload
-from tests.integration.appending import GOES_ON_S
+from tests.integration.appending import RESUME_DEADLINE_S
 from tests.integration.redundancy import status_of
 from tests.integration.running import DEADLINE_S
 
@@ -95,7 +95,7 @@ class Clients:
         assert self._log is not None
         await self._log.close()
 
-    async def more(self, count: int = 10, budget_s: float = GOES_ON_S) -> float:
+    async def more(self, count: int = 10, budget_s: float = RESUME_DEADLINE_S) -> float:
         """Wait until `count` appends begun after now were acknowledged; return the seconds."""
         since = time.monotonic()
         async with asyncio.timeout(budget_s):

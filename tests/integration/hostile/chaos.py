@@ -15,7 +15,7 @@ from tests.integration.hostile.proxy import MARK, Chaos, as_json
 from tests.integration.running import DEADLINE_S, ROOT
 
 
-class Chaotic:
+class ProxyStats:
     """The proxy's fault counts, available after it has stopped."""
 
     def __init__(self) -> None:
@@ -23,7 +23,7 @@ class Chaotic:
 
 
 @contextlib.contextmanager
-def chaos(network: OwnNetwork, options: Chaos) -> Iterator[Chaotic]:
+def chaos(network: OwnNetwork, options: Chaos) -> Iterator[ProxyStats]:
     """Send every datagram of the network through the proxy."""
     process = subprocess.Popen(
         [sys.executable, "-m", "tests.integration.hostile.proxy", as_json(options)],
@@ -34,7 +34,7 @@ def chaos(network: OwnNetwork, options: Chaos) -> Iterator[Chaotic]:
         preexec_fn=terminate_with_parent(),
     )
     assert process.stdout is not None
-    told = Chaotic()
+    told = ProxyStats()
     try:
         assert select.select((process.stdout,), (), (), DEADLINE_S)[0], "the proxy said nothing"
         assert process.stdout.readline() == b"ready\n"

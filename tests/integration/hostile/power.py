@@ -51,11 +51,11 @@ class Power:
         """Restore power to all folders."""
         self._tell({"power": True})
 
-    def _tell(self, wish: dict[str, object]) -> dict[str, int]:
+    def _tell(self, request: dict[str, object]) -> dict[str, int]:
         process = self._process
         assert process.stdin is not None
         assert process.stdout is not None
-        process.stdin.write(json.dumps(wish).encode() + b"\n")
+        process.stdin.write(json.dumps(request).encode() + b"\n")
         process.stdin.flush()
         assert select.select((process.stdout,), (), (), DEADLINE_S)[0], "the disk does not answer"
         answer = process.stdout.readline()

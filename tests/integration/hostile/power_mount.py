@@ -42,17 +42,17 @@ class Mounted(mfusepy.Operations):  # type: ignore[misc]
 
     def command(self, line: str) -> dict[str, int]:
         """Execute one command from stdin."""
-        wish = json.loads(line)
+        request = json.loads(line)
         with self._lock:
-            if "settle" in wish:
+            if "settle" in request:
                 self._disk.settle()
                 return {}
-            if "power" in wish:
+            if "power" in request:
                 self._disk.restore_power()
                 return {}
-            seed = wish["seed"]
+            seed = request["seed"]
             rng = None if seed is None else random.Random(seed)
-            return dict(self._disk.cut(wish["cut"], rng))
+            return dict(self._disk.cut(request["cut"], rng))
 
     def getattr(self, path: str, fh: int | None = None) -> dict[str, Any]:
         with self._lock:

@@ -92,9 +92,9 @@ def test_torn_power_cut_keeps_some_sectors_and_a_prefix_of_folder_operations(
 def test_disk_without_power_does_nothing(disk: PowerDisk) -> None:
     disk.make_file("a/file")
     disk.cut(["a"], None)
-    for wish in (lambda: disk.make_file("a/x"), lambda: disk.require_power("a/file")):
+    for request in (lambda: disk.make_file("a/x"), lambda: disk.require_power("a/file")):
         with pytest.raises(OSError, match=os.strerror(errno.EIO)):
-            wish()
+            request()
     disk.restore_power()
     disk.make_file("a/x")
 
