@@ -28,7 +28,7 @@ _SUBSETS_OF_NAMES_MAX = 6
 class _Inode:
     """One file: its cached content, its durable content, and intermediate sector versions."""
 
-    __slots__ = ("content", "dirty", "platter")
+    __slots__ = ("content", "dirty", "durable")
 
     def __init__(self, content: bytes = b"") -> None:
         self.content = content

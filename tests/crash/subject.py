@@ -92,7 +92,7 @@ class Subject(abc.ABC):
 
     @abc.abstractmethod
     def record(self, seed: int) -> Trace:
-        """Run the production code and record its disk operations. `Trace.ever` is an `WriteHistory`."""
+        """Run the production code and record a trace, whose `ever` is a `WriteHistory`."""
 
     @abc.abstractmethod
     def recover(self, disk: Disk) -> View:

@@ -66,7 +66,7 @@ class Chain:
             name: The model's name.
             first: The chain of the first epoch.
             parallel: Units forward before their own fsync.
-            fan_out_first: The writer tries a fan-out write first, and then a write to the head alone.
+            fan_out_first: The writer tries a fan-out write before an ordinary Write.
             second: The chain of a second epoch, which may begin at any moment; () for none.
             clients: The participating clients.
             tokens: Number of offsets that the writer may try.
@@ -110,7 +110,7 @@ class Chain:
         self.prologue: tuple[PrologueStep, ...] = ()
 
     def observe(self, ghost: Hashable, told: Hashable) -> Hashable | str:
-        seen = cast("Seen", ghost)
+        seen = cast("GhostState", ghost)
         match told:
             case ValueReported(_, offset, value):
                 return _value(seen, offset, value)
@@ -146,7 +146,7 @@ class Chain:
         return seen
 
     def wrong(self, facts: tuple[Hashable, ...], ghost: Hashable) -> str:
-        seen = cast("Seen", ghost)
+        seen = cast("GhostState", ghost)
         units = {n: cast("Facts", facts[n - 1]) for n in self._chains[Epoch(1)]}
         chain = self._chains[seen.active]
         for offset in OFFSETS:
@@ -198,7 +198,7 @@ class Chain:
         """Check that all units of the chain agree once every client has finished."""
         if not all(facts[at] for at in self._ends):
             return ""
-        chain = self._chains[cast("Seen", ghost).active]
+        chain = self._chains[cast("GhostState", ghost).active]
         units = [cast("Facts", facts[number - 1]) for number in chain]
         for offset in OFFSETS:
             values = {unit.durable.kept(offset) for unit in units}

@@ -54,8 +54,8 @@ SETTINGS = UnitSettings(journal_file_bytes=16 << 10, parallel_persist=False)
 PARALLEL = UnitSettings(journal_file_bytes=16 << 10, parallel_persist=True)
 UNITS = (1, 2, 3)
 
-CRASH = "crashes and restarts, the batch under way lost"
-CRASH_KEPT = "crashes and restarts, the batch under way on disk"
+CRASH = "crashes and restarts, the batch in flight lost"
+CRASH_KEPT = "crashes and restarts, the batch in flight on disk"
 
 
 class View(NamedTuple):

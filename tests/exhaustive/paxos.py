@@ -95,7 +95,7 @@ class Paxos:
         self.prologue = prologue
 
     def observe(self, ghost: Hashable, told: Hashable) -> Hashable | str:
-        seen = cast("Seen", ghost)
+        seen = cast("GhostState", ghost)
         match told:
             case VotePersisted():
                 return _voted(seen, told)
@@ -106,7 +106,7 @@ class Paxos:
 
     def wrong(self, facts: tuple[Hashable, ...], ghost: Hashable) -> str:
         """Check that only chosen values are applied, and that each slot has only one."""
-        chosen = cast("Seen", ghost).chosen()
+        chosen = cast("GhostState", ghost).chosen()
         for each in cast("tuple[Facts, ...]", facts):
             for slot, value in each.applied:
                 if chosen.get(slot) != {value}:

@@ -41,8 +41,8 @@ REPLICAS = (1, 2, 3)
 BALLOT = "starts a ballot"
 PROPOSE = "proposes a value"
 BEAT = "sends a heartbeat"
-CRASH = "crashes and restarts, the batch under way lost"
-CRASH_KEPT = "crashes and restarts, the batch under way on disk"
+CRASH = "crashes and restarts, the batch in flight lost"
+CRASH_KEPT = "crashes and restarts, the batch in flight on disk"
 
 Vote = tuple[Slot, Ballot, bytes]
 

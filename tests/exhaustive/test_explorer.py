@@ -173,7 +173,7 @@ def test_two_processes_with_other_hash_seeds_see_the_same_states() -> None:
 def test_internal_actions_and_messages_are_printed_readably() -> None:
     explorer = Explorer(small())
     shown = {explorer.show(move) for move, _, _ in explorer.successors(explorer.begin()[0])}
-    crash = "crashes and restarts, the batch under way lost"
+    crash = "crashes and restarts, the batch in flight lost"
     assert shown == {"writer: begins", "filler: begins"}
     crashing = Explorer(Chain("crashing", clients=("writer",), crashes=1))
     shown = {crashing.show(move) for move, _, _ in crashing.successors(crashing.begin()[0])}

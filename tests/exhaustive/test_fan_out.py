@@ -16,7 +16,7 @@ from .planted import PLANTED
 STATES_MAX = sized(4_000, 8_000, 1_000_000)
 """Most models have fewer than a million states in all."""
 
-UNENDED = {"spread-crash"}
+UNENDED = {"fan-out-crash"}
 
 WALKS = sized(20, 60, 50_000)
 
@@ -48,29 +48,33 @@ def test_rules_hold_along_random_schedules_of_larger_clusters(model: FanOutModel
 @pytest.mark.parametrize(
     "name",
     [
-        pytest.param("spread-refusal-settles", marks=pytest.mark.rule("refusal-is-not-enough")),
-        pytest.param("spread-offer-repairs", marks=pytest.mark.rule("offer-where-empty")),
-        pytest.param("spread-offer-replaces", marks=pytest.mark.rule("offer-where-empty")),
-        pytest.param("spread-offer-survives", marks=pytest.mark.rule("offered-gives-way")),
-        pytest.param("spread-offer-is-tentative", marks=pytest.mark.rule("offered-gives-way")),
-        pytest.param("spread-stored-before-sync", marks=pytest.mark.rule("stored-is-durable")),
-        pytest.param("spread-stored-other-entry", marks=pytest.mark.rule("stored-is-durable")),
-        pytest.param("spread-notice-of-other-entry", marks=pytest.mark.rule("offered-until-named")),
-        pytest.param("spread-notice-without-entry", marks=pytest.mark.rule("offered-until-named")),
-        pytest.param("spread-notice-before-sync", marks=pytest.mark.rule("offered-until-named")),
-        pytest.param("spread-offer-read", marks=pytest.mark.rule("offered-hidden")),
-        pytest.param("spread-read-waits", marks=pytest.mark.rule("offered-hidden")),
-        pytest.param("spread-offer-after-seal", marks=pytest.mark.rule("offer-in-its-epoch")),
-        pytest.param("spread-new-head-drops-offer", marks=pytest.mark.rule("new-head-keeps-offer")),
-        pytest.param("spread-doubt-drops-offer", marks=pytest.mark.rule("new-head-keeps-offer")),
-        pytest.param("spread-doubt-takes-offer", marks=pytest.mark.rule("new-head-keeps-offer")),
-        pytest.param("spread-offer-comes-back", marks=pytest.mark.rule("offer-ends-with-leaving")),
-        pytest.param("spread-epochs-added-up", marks=pytest.mark.rule("stored-by-all")),
-        pytest.param("carried-is-not-offered", marks=pytest.mark.rule("carried-is-offered")),
-        pytest.param("carried-sent-when-asked-again", marks=pytest.mark.rule("carried-once")),
-        pytest.param("carried-sent-and-forgotten", marks=pytest.mark.rule("carried-once")),
-        pytest.param("carried-forgotten-and-sent", marks=pytest.mark.rule("carried-once")),
-        pytest.param("carried-silence-settles", marks=pytest.mark.rule("ungranted-is-unsettled")),
+        pytest.param("fan-out-refusal-settles", marks=pytest.mark.rule("refusal-is-not-enough")),
+        pytest.param("fan-out-offer-repairs", marks=pytest.mark.rule("offer-where-empty")),
+        pytest.param("fan-out-offer-replaces", marks=pytest.mark.rule("offer-where-empty")),
+        pytest.param("fan-out-offer-survives", marks=pytest.mark.rule("offered-gives-way")),
+        pytest.param("fan-out-offer-is-tentative", marks=pytest.mark.rule("offered-gives-way")),
+        pytest.param("fan-out-stored-before-sync", marks=pytest.mark.rule("stored-is-durable")),
+        pytest.param("fan-out-stored-other-entry", marks=pytest.mark.rule("stored-is-durable")),
+        pytest.param(
+            "fan-out-notice-of-other-entry", marks=pytest.mark.rule("offered-until-named")
+        ),
+        pytest.param("fan-out-notice-without-entry", marks=pytest.mark.rule("offered-until-named")),
+        pytest.param("fan-out-notice-before-sync", marks=pytest.mark.rule("offered-until-named")),
+        pytest.param("fan-out-offer-read", marks=pytest.mark.rule("offered-hidden")),
+        pytest.param("fan-out-read-waits", marks=pytest.mark.rule("offered-hidden")),
+        pytest.param("fan-out-offer-after-seal", marks=pytest.mark.rule("offer-in-its-epoch")),
+        pytest.param(
+            "fan-out-new-head-drops-offer", marks=pytest.mark.rule("new-head-keeps-offer")
+        ),
+        pytest.param("fan-out-doubt-drops-offer", marks=pytest.mark.rule("new-head-keeps-offer")),
+        pytest.param("fan-out-doubt-takes-offer", marks=pytest.mark.rule("new-head-keeps-offer")),
+        pytest.param("fan-out-offer-comes-back", marks=pytest.mark.rule("offer-ends-with-leaving")),
+        pytest.param("fan-out-epochs-added-up", marks=pytest.mark.rule("stored-by-all")),
+        pytest.param("relay-is-not-offered", marks=pytest.mark.rule("carried-is-offered")),
+        pytest.param("relay-sent-when-asked-again", marks=pytest.mark.rule("carried-once")),
+        pytest.param("relay-sent-and-forgotten", marks=pytest.mark.rule("carried-once")),
+        pytest.param("relay-forgotten-and-sent", marks=pytest.mark.rule("carried-once")),
+        pytest.param("relay-silence-settles", marks=pytest.mark.rule("ungranted-is-unsettled")),
     ],
 )
 def test_schedule_shows_why_a_rule_is_needed(name: str) -> None:

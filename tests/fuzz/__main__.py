@@ -36,7 +36,7 @@ class Part:
 
 
 def run_part(target: str, seed: int, datagrams: int) -> Part:
-    """Run one part in this process. The first part's memory growth includes its warm-up."""
+    """Run one part in this process, and measure its memory growth after a warm-up."""
     try:
         warm_up(target, seed)
         before = rss_bytes()

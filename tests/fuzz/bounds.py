@@ -38,14 +38,14 @@ def check_link(link: Link) -> None:
     partials = reassembly._partials
     held = sum(len(partial.buffer) + PARTIAL_BYTES_MIN for partial in partials.values())
     rules = (
-        ("bytes of bodies under way as counted", link.reassembly_bytes == held),
+        ("bytes of bodies in flight as counted", link.reassembly_bytes == held),
         # A single body may exceed the limit; a second one evicts it.
-        ("bodies under way", held <= LINK.reassembly_bytes_max or len(partials) == 1),
+        ("bodies in flight", held <= LINK.reassembly_bytes_max or len(partials) == 1),
         ("completed transfers", len(reassembly._completed) <= COMPLETED_MAX),
         ("peers", len(sending._peers) <= PEERS_MAX),
         ("asks", link.pending_count <= LINK.asks_max),
         ("answers that wait for a proof", link.deferred_bytes <= DEFERRED_BYTES_MAX),
-        ("large messages under way", link.transfer_bytes <= LINK.transfers_bytes_max),
+        ("large messages in flight", link.transfer_bytes <= LINK.transfers_bytes_max),
     )
     for what, holds in rules:
         if not holds:

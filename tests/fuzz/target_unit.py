@@ -172,10 +172,10 @@ class UnitTarget:
         """Check that the fast path also rejects a datagram that the link has rejected."""
         frames, _ = codec.decode_untrusted(datagram)
         if not datagram or any(frame.fragments > 1 for frame in frames):
-            # Nothing leaves nothing; and a set that the link has given up may be whole there.
+            # Skip empty datagrams, and fragments, which the fast path may still reassemble.
             return
         if not fast_path.arrive(self.bench.unit, datagram, sender, self._now):
-            raise BrokenRuleError("the compiled path took what is no message")
+            raise BrokenRuleError("the fast path accepted an invalid datagram")
 
     # The rules.
 
@@ -269,9 +269,9 @@ class UnitTarget:
             if before == now or before[0] is State.EMPTY:
                 continue
             gone = now[0] in (State.TRIMMED, State.LOST)
-            # A name that is not in memory is none that changed.
+            # An entry id that is not in memory does not count as changed.
             same = now[0] is before[0] and None in (now[1], before[1])
-            # What is closed, and is not here, was named as missing; or is found and copied.
+            # A damaged or missing closed offset may be repaired by a copy.
             found = before[0] is State.DAMAGED
             if not (gone or same or found):
                 raise BrokenRuleError(f"offset {offset}: {before} became {now}")

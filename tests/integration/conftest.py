@@ -1,4 +1,4 @@
-"""What all integration tests share: each leaves its logs for a look, but not its journals."""
+"""Selects integration tests by run size, and removes each test's journals but not its logs."""
 
 from __future__ import annotations
 

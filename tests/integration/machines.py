@@ -24,7 +24,7 @@ import pytest
 from tests.integration.running import DEADLINE_S, environment, remove_journals
 
 NETWORK = f"198.18.{os.getpid() % 250}."
-"""Of the addresses that are set aside for measuring (RFC 2544), so of nobody else's network."""
+"""From the range reserved for benchmarking (RFC 2544), to avoid conflicts with real networks."""
 
 SYSTEMCTL = r"""#!/bin/sh
 # systemctl enable --now | start | stop | restart SERVICE...: as the service files say, but once.

@@ -46,7 +46,7 @@ while :; do kill -STOP $0; sleep 0.3; kill -CONT $0; sleep 0.03; done
 
 @pytest.fixture(scope="module")
 def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
-    with installed_site(tmp_path_factory.mktemp("trouble"), (1, 1, 2), options=PATIENT) as made:
+    with installed_site(tmp_path_factory.mktemp("site"), (1, 1, 2), options=PATIENT) as made:
         yield made
 
 

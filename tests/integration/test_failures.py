@@ -1,4 +1,4 @@
-"""Killed processes and foreign folders: nothing acknowledged is lost, everything goes on."""
+"""Killed processes and wrong data folders: the cluster continues without losing data."""
 
 from __future__ import annotations
 

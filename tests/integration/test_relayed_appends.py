@@ -24,6 +24,6 @@ async def test_relayed_entries_are_in_the_log_once(tmp_path: Path) -> None:
             for number in range(200):
                 acknowledged[await log.append(b"%d" % number)] = b"%d" % number
             assert isinstance(log, LogClient)
-            # It knows of a leader that sends them on.
+            # The client has found that the leader can relay.
             assert log._backend.appender._features.can_relay
         assert await contents(cluster) == acknowledged

@@ -1,4 +1,4 @@
-"""Fetches and builds what others wrote, once, into `$CORFU_DOWNLOADS` (or build/downloads)."""
+"""Downloads and builds third-party software once, in `$CORFU_DOWNLOADS` (or build/downloads)."""
 
 import json
 import os

@@ -31,7 +31,7 @@ AGAIN = "sends again"
 SETTLE = "settles the offset"
 ASK_AGAIN = "asks again for its token"
 
-FAN_OUT, CHAIN, DIES = "spread", "chain", "dies"
+FAN_OUT, CHAIN, DIES = "fan-out", "chain", "dies"
 """Ways to send an entry. With `DIES`, the client sends the offers and dies before the Write."""
 
 

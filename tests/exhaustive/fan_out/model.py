@@ -64,7 +64,7 @@ class FanOutModel:
         self.name = name
         self.chains = tuple(tuple(f"u{number}" for number in chain) for chain in chains.split())
         self._units = first = self.chains[0]
-        who = tuple(clients.replace("carried", "writer").split())
+        who = tuple(clients.replace("relayed", "writer").split())
 
         def unit(name: str) -> Callable[[], Node]:
             holds = JUNK if filled and name == first[0] else NOTHING
@@ -72,7 +72,7 @@ class FanOutModel:
 
         makers: dict[str, Callable[[], Node]] = {
             "writer": lambda: Writer("writer", first, ways),
-            "carried": lambda: RelayedWriter("writer", first, ways, offsets),
+            "relayed": lambda: RelayedWriter("writer", first, ways, offsets),
             "rival": lambda: Writer("rival", first, rival),
             "filler": lambda: Filler("filler", first),
             "reader": lambda: Reader("reader", first),
@@ -82,7 +82,7 @@ class FanOutModel:
         self.nodes.update(zip(who, made, strict=True))
         if len(self.chains) > 1:
             self.nodes["leader"] = lambda: Leader(self.chains, who)
-        if "carried" in clients:
+        if "relayed" in clients:
             self.nodes["granter"] = lambda: TokenGranter(first, offsets)
         self._ends = slice(len(first), len(first) + len(who))
         # A request to a newly sealed unit gets no reply, and the model does not retry it.
@@ -92,7 +92,7 @@ class FanOutModel:
         self.prologue: tuple[PrologueStep, ...] = ()
 
     def observe(self, ghost: Hashable, told: Hashable) -> Hashable | str:
-        seen = cast("Seen", ghost)
+        seen = cast("GhostState", ghost)
         match told:
             case ValueReported(offset, value):
                 known = seen.told[offset]
@@ -111,7 +111,7 @@ class FanOutModel:
                 return seen
 
     def wrong(self, facts: tuple[Hashable, ...], ghost: Hashable) -> str:
-        seen = cast("Seen", ghost)
+        seen = cast("GhostState", ghost)
         by_name = dict(zip(self._units, cast("tuple[Facts, ...]", facts), strict=False))
         chain = [(name, by_name[name]) for name in self.chains[seen.active - 1]]
         # Every later read will return the value that the head holds.
@@ -129,7 +129,7 @@ class FanOutModel:
     def quiescent_violation(self, facts: tuple[Hashable, ...], ghost: Hashable) -> str:
         """Check that every client eventually gets a reply if no message is lost."""
         waits = self._all_answered and not all(facts[self._ends])
-        return "a client waits for ever" if waits else ""
+        return "a client waits forever" if waits else ""
 
 
 def _wrong_at(chain: list[tuple[str, Facts]], offset: int, told: str) -> str:
@@ -154,22 +154,22 @@ def models() -> dict[str, FanOutModel]:
     """Return all fan-out and relay models by name."""
     two = "writer filler"
     found = (
-        FanOutModel("spread-clients"),
-        FanOutModel("spread-again", two, chains="12", ways=(CHAIN, FAN_OUT, CHAIN), duplicate=1),
-        FanOutModel("spread-dies", "writer reader", chains="12", ways=(DIES,)),
-        FanOutModel("spread-dropped", two, chains="12 2"),
-        FanOutModel("spread-reader", "writer reader", chains="12 2"),
-        FanOutModel("spread-three-dropped", two, chains="123 23"),
-        FanOutModel("spread-crash", two, chains="12 12", ways=(FAN_OUT, CHAIN), crash=1),
-        FanOutModel("spread-damage", chains="12 12", clients="writer", damage=1),
-        FanOutModel("spread-three-damage", two, chains="123 123", ways=(DIES,), damage=1),
-        FanOutModel("spread-back", two, chains="12 1 12", ways=(DIES,)),
-        FanOutModel("spread-rival", "writer rival", chains="12 2"),
+        FanOutModel("fan-out-clients"),
+        FanOutModel("fan-out-again", two, chains="12", ways=(CHAIN, FAN_OUT, CHAIN), duplicate=1),
+        FanOutModel("fan-out-dies", "writer reader", chains="12", ways=(DIES,)),
+        FanOutModel("fan-out-dropped", two, chains="12 2"),
+        FanOutModel("fan-out-reader", "writer reader", chains="12 2"),
+        FanOutModel("fan-out-three-dropped", two, chains="123 23"),
+        FanOutModel("fan-out-crash", two, chains="12 12", ways=(FAN_OUT, CHAIN), crash=1),
+        FanOutModel("fan-out-damage", chains="12 12", clients="writer", damage=1),
+        FanOutModel("fan-out-three-damage", two, chains="123 123", ways=(DIES,), damage=1),
+        FanOutModel("fan-out-back", two, chains="12 1 12", ways=(DIES,)),
+        FanOutModel("fan-out-rival", "writer rival", chains="12 2"),
         FanOutModel(
-            "carried-forgotten", "carried", chains="12", offsets=2, busy=1, forget=1, duplicate=1
+            "relay-forgotten", "relayed", chains="12", offsets=2, busy=1, forget=1, duplicate=1
         ),
-        FanOutModel("carried-dropped", "carried", chains="12 2", offsets=2, other=1),
-        FanOutModel("carried-filled", "carried", chains="12 2", ways=(CHAIN,), filled=True, busy=1),
+        FanOutModel("relay-dropped", "relayed", chains="12 2", offsets=2, other=1),
+        FanOutModel("relay-filled", "relayed", chains="12 2", ways=(CHAIN,), filled=True, busy=1),
     )
     return {model.name: model for model in found}
 
@@ -189,8 +189,8 @@ def large_models() -> list[FanOutModel]:
         FanOutModel(
             "back", "writer filler reader", chains="123 13 132 32", ways=fan_out, duplicate=2
         ),
-        FanOutModel("carried", "carried filler reader", chains="123 23 3", ways=chain, **relayed),
+        FanOutModel("relayed", "relayed filler reader", chains="123 23 3", ways=chain, **relayed),
         FanOutModel(
-            "carried-crash", "carried filler", chains="12 12 2", ways=chain, crash=1, **relayed
+            "relay-crash", "relayed filler", chains="12 12 2", ways=chain, crash=1, **relayed
         ),
     ]

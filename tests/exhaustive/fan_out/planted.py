@@ -68,7 +68,7 @@ def _forgotten_and_sent() -> Patches:
     def may_relay(self: TokenGranter) -> bool:
         return True
 
-    return (Patch(TokenGranter, "may_carry", may_relay),)
+    return (Patch(TokenGranter, "may_relay", may_relay),)
 
 
 def _sent_when_asked_again() -> Patches:
@@ -203,7 +203,7 @@ def _doubt_takes_offer() -> Patches:
     def careless(places: tuple[Place, ...]) -> str:
         return next((place.value for place in places if place.unsettled), resolution(places))
 
-    return (Patch(leader_module, "verdict", careless),)
+    return (Patch(leader_module, "resolution", careless),)
 
 
 def _doubt_drops_offer() -> Patches:
@@ -213,7 +213,7 @@ def _doubt_drops_offer() -> Patches:
     def careless(places: tuple[Place, ...]) -> str:
         return resolution(tuple(place for place in places if not place.unsettled))
 
-    return (Patch(leader_module, "verdict", careless),)
+    return (Patch(leader_module, "resolution", careless),)
 
 
 def _offer_repairs() -> Patches:
@@ -289,27 +289,27 @@ def _offer_after_seal() -> Patches:
 Bugs = dict[str, tuple[str, Callable[[], Patches]]]
 
 FAN_OUT_BUGS: Bugs = {
-    "spread-refusal-settles": ("spread-dropped", _refusal_settles),
-    "spread-read-waits": ("spread-dies", _read_waits),
-    "carried-sent-and-forgotten": ("carried-forgotten", _sent_and_forgotten),
-    "carried-forgotten-and-sent": ("carried-forgotten", _forgotten_and_sent),
-    "carried-silence-settles": ("carried-dropped", _silence_is_no_grant),
-    "carried-sent-when-asked-again": ("carried-filled", _sent_when_asked_again),
-    "carried-is-not-offered": ("carried-filled", _relayed_is_not_offered),
-    "spread-offer-read": ("spread-clients", _offer_read),
-    "spread-stored-before-sync": ("spread-crash", _stored_before_sync),
-    "spread-stored-other-entry": ("spread-rival", _stored_other_entry),
-    "spread-notice-of-other-entry": ("spread-rival", _notice_of_other_entry),
-    "spread-epochs-added-up": ("spread-dropped", _epochs_added_up),
-    "spread-offer-survives": ("spread-clients", _offer_survives),
-    "spread-offer-is-tentative": ("spread-clients", _offer_is_tentative),
-    "spread-new-head-drops-offer": ("spread-dropped", _new_head_drops_offer),
-    "spread-doubt-takes-offer": ("spread-three-damage", _doubt_takes_offer),
-    "spread-doubt-drops-offer": ("spread-damage", _doubt_drops_offer),
-    "spread-offer-repairs": ("spread-damage", _offer_repairs),
-    "spread-offer-replaces": ("spread-rival", _offer_replaces),
-    "spread-offer-comes-back": ("spread-back", _offer_comes_back),
-    "spread-notice-without-entry": ("spread-clients", _notice_without_entry),
-    "spread-notice-before-sync": ("spread-crash", _notice_before_sync),
-    "spread-offer-after-seal": ("spread-damage", _offer_after_seal),
+    "fan-out-refusal-settles": ("fan-out-dropped", _refusal_settles),
+    "fan-out-read-waits": ("fan-out-dies", _read_waits),
+    "relay-sent-and-forgotten": ("relay-forgotten", _sent_and_forgotten),
+    "relay-forgotten-and-sent": ("relay-forgotten", _forgotten_and_sent),
+    "relay-silence-settles": ("relay-dropped", _silence_is_no_grant),
+    "relay-sent-when-asked-again": ("relay-filled", _sent_when_asked_again),
+    "relay-is-not-offered": ("relay-filled", _relayed_is_not_offered),
+    "fan-out-offer-read": ("fan-out-clients", _offer_read),
+    "fan-out-stored-before-sync": ("fan-out-crash", _stored_before_sync),
+    "fan-out-stored-other-entry": ("fan-out-rival", _stored_other_entry),
+    "fan-out-notice-of-other-entry": ("fan-out-rival", _notice_of_other_entry),
+    "fan-out-epochs-added-up": ("fan-out-dropped", _epochs_added_up),
+    "fan-out-offer-survives": ("fan-out-clients", _offer_survives),
+    "fan-out-offer-is-tentative": ("fan-out-clients", _offer_is_tentative),
+    "fan-out-new-head-drops-offer": ("fan-out-dropped", _new_head_drops_offer),
+    "fan-out-doubt-takes-offer": ("fan-out-three-damage", _doubt_takes_offer),
+    "fan-out-doubt-drops-offer": ("fan-out-damage", _doubt_drops_offer),
+    "fan-out-offer-repairs": ("fan-out-damage", _offer_repairs),
+    "fan-out-offer-replaces": ("fan-out-rival", _offer_replaces),
+    "fan-out-offer-comes-back": ("fan-out-back", _offer_comes_back),
+    "fan-out-notice-without-entry": ("fan-out-clients", _notice_without_entry),
+    "fan-out-notice-before-sync": ("fan-out-crash", _notice_before_sync),
+    "fan-out-offer-after-seal": ("fan-out-damage", _offer_after_seal),
 }

@@ -133,8 +133,8 @@ async def test_mtu_black_hole_causes_timeouts_and_loses_nothing(
 ) -> None:
     """With too large a datagram size, long datagrams are silently dropped.
 
-    Short entries succeed. Long ones fail with an unknown outcome, and the error names the server
-    that does not reply. Everything works again once the path is repaired.
+    Short entries succeed. Long ones time out with an unknown outcome. Everything works again once
+    the path is repaired.
     """
     async with local_cluster(tmp_path / "log", chains=1) as cluster:
         async with Clients(cluster, working=False) as clients:

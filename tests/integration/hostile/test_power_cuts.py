@@ -50,7 +50,7 @@ async def test_power_cut_of_a_whole_small_cluster_loses_nothing_acknowledged(
                         break
                 await clients.more(20)
             await judge(cluster, clients.history)
-    assert disks.met, "something was under way at one of the cuts"
+    assert disks.met, "something was unsynced at one of the cuts"
     figures.add(clients.history, **disks.lost)
 
 
