@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import pytest
 
-from corfu.storage_units.writes import Writes
+from corfu.storage_units.writes import WriteHandler
 from corfu.tools.lab.sim.draw import draw_without_streams
 from corfu.tools.lab.sim.seed import simulate
 from tests.size import sized
@@ -24,14 +24,14 @@ def test_simulate_fan_out_writes_break_no_rule(first: int, monkeypatch: pytest.M
     A quarter run without the fast path, because the writes that it handles are not counted.
     """
     offered = 0
-    take = Writes._store_offer
+    take = WriteHandler._store_offer
 
     def counted(*args: object) -> object:
         nonlocal offered
         offered += 1
         return take(*args)  # type: ignore[arg-type]
 
-    monkeypatch.setattr(Writes, "_store_offer", counted)
+    monkeypatch.setattr(WriteHandler, "_store_offer", counted)
     for seed in range(first, first + BATCH):
         mixed = {"spread_share": 0.5, "older_share": 0.3} if seed % 2 else {"spread_share": 1.0}
         if seed % 4 == 0:
