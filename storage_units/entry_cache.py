@@ -12,7 +12,7 @@ _CACHED_OVERHEAD_BYTES = 400
 """Memory overhead of one cached entry, for its objects and dictionary slots."""
 
 
-class Memory:
+class EntryCache:
     """Cache of recent entries, bounded in bytes, and of entry names (id, digest, length).
 
     It keeps all names at and above `closed_until`, and a bounded number below. An uncommitted entry

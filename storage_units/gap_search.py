@@ -7,7 +7,7 @@ from corfu.types import Offset
 from .damage import DamageTracker
 from .index import OffsetIndex
 from .state import ChainPosition, UnitState
-from .tentative import Tentatives
+from .tentative import TentativeEntries
 
 _DAMAGED_MAX = 4096
 """The search pauses at this many damaged offsets, because each probe and report visits all."""
@@ -34,7 +34,7 @@ class GapSearch:
         unit_state: UnitState,
         index: OffsetIndex,
         damage: DamageTracker,
-        tentative: Tentatives,
+        tentative: TentativeEntries,
     ) -> None:
         self._unit_state = unit_state
         self._index = index

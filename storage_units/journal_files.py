@@ -11,10 +11,10 @@ from corfu.journal.planner import Journal
 from corfu.types import Offset, State
 
 from .damage import DamageTracker
-from .entry_cache import Memory
+from .entry_cache import EntryCache
 from .index import INDEX_BLOCK_OFFSETS, JUNK_NAME, SERIAL_AT, STATE_MASK, OffsetIndex
 from .index_file import FileIndex, JunkRun
-from .tentative import Tentatives
+from .tentative import TentativeEntries
 
 
 class FileContents(Struct):
@@ -35,8 +35,8 @@ class JournalFiles:
         journal: Journal,
         index: OffsetIndex,
         damage: DamageTracker,
-        memory: Memory,
-        tentative: Tentatives,
+        memory: EntryCache,
+        tentative: TentativeEntries,
         *,
         unindexed: dict[int, FileContents],
         indexed: set[int],

@@ -7,22 +7,22 @@ implementation. The Rust code also imports the tables' element types from this m
 from __future__ import annotations
 
 from .confirmations import Confirmation, Confirmations, EarlyNotices
-from .entry_cache import Memory
+from .entry_cache import EntryCache
 from .index import OffsetIndex
 from .parked_reads import ParkedRead, ParkedReads
 from .recent_streams import RecentStreams
-from .tentative import ConfirmTo, TentativeEntry, Tentatives
+from .tentative import ConfirmTo, TentativeEntries, TentativeEntry
 
 __all__ = [
     "ConfirmTo",
     "Confirmation",
     "Confirmations",
     "EarlyNotices",
-    "Memory",
+    "EntryCache",
     "OffsetIndex",
     "ParkedRead",
     "ParkedReads",
     "RecentStreams",
+    "TentativeEntries",
     "TentativeEntry",
-    "Tentatives",
 ]

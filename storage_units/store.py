@@ -25,7 +25,7 @@ from corfu.types import OFFSET_MAX, Digest, EntryId, Epoch, Offset, Range, State
 
 from . import memory
 from .damage import DamageTracker
-from .entry_cache import Memory
+from .entry_cache import EntryCache
 from .gap_search import GapSearch
 from .index import (
     JUNK_NAME,
@@ -51,7 +51,7 @@ from .records import (
     trim_record,
 )
 from .state import UnitState
-from .tentative import ConfirmTo, TentativeEntry, Tentatives
+from .tentative import ConfirmTo, TentativeEntries, TentativeEntry
 
 _RECLAIM_BLOCKS = 8
 """Index blocks dropped per step after a trim: about 6 ms of work in Python."""
@@ -94,10 +94,10 @@ class Store:
         self.unit_state = unit_state
         self.index = index
         self.damage = damage
-        self.memory: Memory = implementation.Memory(
+        self.memory: EntryCache = implementation.EntryCache(
             names, cache_bytes_max=cache_bytes_max, names_loaded_max=names_loaded_max
         )
-        self.tentative: Tentatives = implementation.Tentatives(tentative)
+        self.tentative: TentativeEntries = implementation.TentativeEntries(tentative)
         self.streams: RecentStreams = implementation.RecentStreams(index.end, _STREAM_KEYS_MAX)
         self.gaps = GapSearch(unit_state, index, damage, self.tentative)
         self.files = JournalFiles(

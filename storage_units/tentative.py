@@ -62,7 +62,7 @@ class TentativeEntry(Struct):
     offered: bool = False
 
 
-class Tentatives:
+class TentativeEntries:
     """Table of tentative entries, and of confirmations that are not yet journalled."""
 
     def __init__(self, recovered: dict[Offset, TentativeEntry]) -> None:

@@ -218,7 +218,7 @@ def decode_untrusted(
 _Name = tuple[bytes, int, int]
 
 @final
-class Memory:
+class EntryCache:
     """Cache of recent entries and their names; see `storage_units/entry_cache.py`."""
 
     def __init__(
@@ -360,8 +360,8 @@ class Unit:
         self,
         tail: JournalTail,
         index: OffsetIndex,
-        memory: Memory,
-        tentative: Tentatives,
+        memory: EntryCache,
+        tentative: TentativeEntries,
         streams: RecentStreams,
         confirmations: Confirmations,
         early_notices: EarlyNotices,
@@ -428,7 +428,7 @@ class _Tentative(Protocol):
     def offered(self) -> bool: ...
 
 @final
-class Tentatives:
+class TentativeEntries:
     """Entries not known to be durable upstream; see `storage_units/tentative.py`."""
 
     flushed_commit: int

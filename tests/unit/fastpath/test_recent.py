@@ -8,7 +8,7 @@ from typing import Any
 from hypothesis import given
 from hypothesis import strategies as st
 
-from corfu.storage_units.entry_cache import Memory
+from corfu.storage_units.entry_cache import EntryCache
 from corfu.storage_units.index import EntryName, StoredEntry
 from corfu.types import Digest, EntryId, Offset
 
@@ -45,8 +45,8 @@ def test_recent_entries_are_the_same_in_both(
     calls: list[tuple[str, tuple[Any, ...]]],
     room: int,
 ) -> None:
-    one = Memory(dict(names), cache_bytes_max=room, names_loaded_max=3)
-    other = fast_path.Memory(names, cache_bytes_max=room, names_loaded_max=3)
+    one = EntryCache(dict(names), cache_bytes_max=room, names_loaded_max=3)
+    other = fast_path.EntryCache(names, cache_bytes_max=room, names_loaded_max=3)
     commit = closed_until = 0
     for name, arguments in calls:
         for memory in (one, other):

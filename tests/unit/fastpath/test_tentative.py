@@ -9,7 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from corfu.storage_units.index import EntryName
-from corfu.storage_units.tentative import ConfirmTo, TentativeEntry, Tentatives
+from corfu.storage_units.tentative import ConfirmTo, TentativeEntries, TentativeEntry
 from corfu.types import Address, Digest, EntryId, Epoch, Incarnation, Offset, RequestId
 
 OFFSETS = st.integers(0, 30).map(Offset)
@@ -51,8 +51,8 @@ def test_tentative_entries_are_the_same_in_both(
     recovered: dict[Offset, TentativeEntry],
     calls: list[tuple[str, tuple[Any, ...]]],
 ) -> None:
-    other = fast_path.Tentatives(recovered)
-    one = Tentatives(recovered)
+    other = fast_path.TentativeEntries(recovered)
+    one = TentativeEntries(recovered)
     for name, arguments in calls:
         # `wait` and `confirm` need an existing entry, and `add` needs an empty offset.
         if name in ("wait", "confirm", "add") and (arguments[0] in one) is (name == "add"):

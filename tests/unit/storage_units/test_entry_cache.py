@@ -20,7 +20,7 @@ def test_replacement_entry_waits_for_its_own_commit(
     implementation: ModuleType,
 ) -> None:
     """Otherwise it could be read, or evicted, before it is on disk."""
-    cache = implementation.Memory({}, cache_bytes_max=0, names_loaded_max=9)
+    cache = implementation.EntryCache({}, cache_bytes_max=0, names_loaded_max=9)
     cache.put(AT, stored(1), 0, closed=True)
     cache.put(AT, stored(2), 1, closed=True)
     cache.committed(1)
@@ -33,7 +33,7 @@ def test_replacement_entry_waits_for_its_own_commit(
 
 
 def test_oldest_entries_are_evicted_once_committed(implementation: ModuleType) -> None:
-    cache = implementation.Memory({}, cache_bytes_max=2000, names_loaded_max=9)
+    cache = implementation.EntryCache({}, cache_bytes_max=2000, names_loaded_max=9)
     for offset in range(3):
         cache.put(Offset(offset), stored(offset), offset, closed=False)
     assert [cache.length(offset) for offset in range(3)] == [600, 600, 600]
