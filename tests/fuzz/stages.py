@@ -21,7 +21,7 @@ _FRAGMENT_FAULTS = ("fragment", "late", "evicted")
 
 @dataclass(slots=True)
 class Stages:
-    """Totals. Each datagram of a run is counted once in `datagrams`; frames may be more.
+    """Counts by stage of the receive path. One datagram may hold several frames.
 
     Attributes:
         datagrams: Mutants handed to the receive path.
@@ -32,9 +32,9 @@ class Stages:
         fragments: Fragments dropped: contradicting, late, or evicted.
         fixed: Bodies of fixed form that their decoder refused.
         schema: CBOR bodies (and link control) that are not one canonical value of their type.
-        decoded: Messages that came out whole.
-        dispatched: Messages that a core or a waiting ask took.
-        replies: What the cores sent, each encoded by a link.
+        decoded: Messages that were decoded.
+        dispatched: Messages delivered to a core or to a pending request.
+        replies: Messages that the cores sent, each encoded by a link.
     """
 
     datagrams: int = 0
