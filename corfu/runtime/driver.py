@@ -625,15 +625,15 @@ class Driver:
             self._report_foreign_peers(now)
 
     def _report_foreign_peers(self, now: float) -> None:
-        for stranger in self.link.foreign_peers.take():
-            future = self._asks.pop(stranger.request, None)
+        for peer in self.link.foreign_peers.take():
+            future = self._asks.pop(peer.request, None)
             if future is not None and not future.done():
-                self.link.complete(stranger.request, now)
-                future.set_result(stranger)
+                self.link.complete(peer.request, now)
+                future.set_result(peer)
             local_cluster = self.link.cluster
-            if stranger.new and self._log is not None and local_cluster is not None:
+            if peer.new and self._log is not None and local_cluster is not None:
                 self._log(
-                    f"{stranger.address} belongs to cluster {stranger.cluster.hex()}, and this "
+                    f"{peer.address} belongs to cluster {peer.cluster.hex()}, and this "
                     f"server to {local_cluster.hex()}: one of them was formatted with a wrong "
                     "--cluster, or was given an address of the other cluster"
                 )

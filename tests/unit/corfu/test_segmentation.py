@@ -1,4 +1,4 @@
-"""Which datagrams leave together."""
+"""Batching of datagrams for UDP segmentation offload (GSO)."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from corfu.types import Address
 A, B = Address("127.0.0.1", 1), Address("127.0.0.1", 2)
 
 
-def test_equal_lengths_and_a_shorter_last_one_leave_together() -> None:
+def test_batch_has_equal_lengths_and_may_end_with_a_shorter_datagram() -> None:
     datagrams = [(b"aaaa", A), (b"bbbb", A), (b"cc", A), (b"dd", A), (b"eeee", B), (b"ffff", A)]
     assert list(gso_batches(datagrams)) == [
         GsoBatch(b"aaaabbbbcc", A, 4, 3),
@@ -31,14 +31,14 @@ def test_equal_lengths_and_a_shorter_last_one_leave_together() -> None:
     ]
 
 
-def test_longer_one_begins_a_new_run() -> None:
+def test_longer_datagram_starts_a_new_batch() -> None:
     assert list(gso_batches([(b"a", A), (b"bb", A)])) == [
         GsoBatch(b"a", A, 0, 1),
         GsoBatch(b"bb", A, 0, 1),
     ]
 
 
-def test_run_keeps_to_what_one_call_takes() -> None:
+def test_batch_respects_the_limits_of_one_system_call() -> None:
     many = list(gso_batches([(b"x", A)] * 150))
     assert [batch.datagrams for batch in many] == [64, 64, 22]
     large = list(gso_batches([(bytes(30_000), A)] * 5))
@@ -53,7 +53,7 @@ def test_run_keeps_to_what_one_call_takes() -> None:
         max_size=200,
     )
 )
-def test_runs_cut_again_are_the_datagrams_in_their_order(
+def test_splitting_the_batches_restores_the_datagrams_in_order(
     datagrams: list[tuple[bytes, Address]],
 ) -> None:
     again: list[tuple[bytes, Address]] = []
@@ -68,7 +68,7 @@ def test_runs_cut_again_are_the_datagrams_in_their_order(
 
 
 class Options:
-    """A socket that knows UDP_SEGMENT, keeps what it is told, or neither."""
+    """Fake socket that may accept UDP_SEGMENT, and may store its value."""
 
     def __init__(self, *, knows: bool, keeps: bool) -> None:
         self.knows, self.keeps = knows, keeps
@@ -84,7 +84,7 @@ class Options:
         return self.value
 
 
-def test_system_that_cuts_nothing_is_not_believed() -> None:
+def test_gso_is_supported_only_if_the_option_can_be_read_back() -> None:
     assert not supports_gso(Options(knows=False, keeps=False))
     assert not supports_gso(Options(knows=True, keeps=False))
     good = Options(knows=True, keeps=True)
@@ -94,7 +94,7 @@ def test_system_that_cuts_nothing_is_not_believed() -> None:
         assert not supports_gso(stream)
 
 
-def test_address_whose_datagrams_leave_alone_is_tried_again_later() -> None:
+def test_gso_is_retried_after_a_backoff() -> None:
     backoff = GsoBackoff()
     assert not backoff.applies(A, 10)
     backoff.start(A)
