@@ -523,4 +523,6 @@ class KeyDistributor:
         for cluster_key in self._key_manager.keys:
             if name is not None and cluster_key.id == cluster_key_of(name):
                 return cluster_key.key(role_of(name), number_of(name)).text()
-        raise UsageError(f"the key {order.label} cannot be handed out: revoke it, create it again")
+        raise UsageError(
+            f"the key {order.label} cannot be delivered: revoke it and create it again"
+        )

@@ -226,12 +226,12 @@ class ReplicaReplacer:
         steps: list[str] = []
         if not is_listed(state.replicas, new):
             if old == self._context.core.identity.replica:
-                steps.append(f"replica {old}, which leads, hands over to another")
+                steps.append(f"replica {old} is the leader, and transfers leadership first")
             steps.append(f"replica {new.id} at {new.address} takes the place of replica {old}")
-            steps.append(f"replica {old} ends when it hears of it")
+            steps.append(f"replica {old} stops when it learns of the change")
         if not is_listed(state.active.replicas, new):
-            steps.append("a new epoch tells clients and units; appends wait for it, well below 1 s")
-        return (*steps, f"replica {new.id} gets the state, and votes")
+            steps.append("a new epoch informs clients and units; appends pause for well under 1 s")
+        return (*steps, f"replica {new.id} copies the state and starts to vote")
 
     async def advance(self, goal: Goal) -> None:
         """Take the next step of a replacement goal that is not yet reached."""
@@ -268,7 +268,9 @@ class ReplicaReplacer:
         # The new replica counts: it is reachable, and needs no vote to fetch the state.
         if len(reachable) + 1 < majority(len(state.replicas)):
             silent = [replica.id for replica in others if replica not in reachable]
-            return f"replicas {silent} do not answer: no majority would be sure to be left"
+            return (
+                f"replicas {silent} do not answer: the remaining replicas might not be a majority"
+            )
         return None
 
     def _is_reachable(self, replica: Replica) -> bool:

@@ -266,7 +266,7 @@ class KeyPlan:
                 "--key cluster.key"
             )
         if requester is None:
-            raise UsageError("this takes an admin's key: set CORFU_KEY=admin.key")
+            raise UsageError("this requires an admin key: set CORFU_KEY=admin.key")
         if not self._revoked.isdisjoint((requester, cluster_key_of(requester))):
             raise UsageError("the key of this order was revoked while the order waited")
         if isinstance(order, RequireKeys) and order.undo and not self.rules.required:
@@ -332,7 +332,10 @@ class KeyPlan:
             return
         self._need_everywhere(self.rules.current)
         self.rules = replace(self.rules, required=True)
-        self.steps += ["servers refuse programs without a key", "servers seal all that they send"]
+        self.steps += [
+            "servers refuse programs without a key",
+            "servers encrypt everything that they send",
+        ]
         self.warnings += [
             f"this locks out a program at {use.address.host}, last heard {_ago(use)}"
             for use in self._inventory.keyless
@@ -340,8 +343,8 @@ class KeyPlan:
 
     def _open(self) -> None:
         self.rules = replace(self.rules, required=False)
-        self.steps.append("servers let programs without a key in again")
-        self.warnings.append("whoever reaches a server can read and delete the log")
+        self.steps.append("servers accept programs without a key again")
+        self.warnings.append("anyone who can reach a server can read and delete the log")
 
     def _revoke(self, order: RevokeKey, requester: KeyName) -> None:
         known = {cluster_key_of(key.name) for key in self._keys}
@@ -362,7 +365,9 @@ class KeyPlan:
         else:
             self._revoke_keys({key.name for key in named if self._is_accepted(key)}, requester)
         if not order.undo and not self.rules.required:
-            self.warnings.append("anybody still gets in without a key: run `corfu key require`")
+            self.warnings.append(
+                "programs without a key are still accepted: run `corfu key require`"
+            )
 
     def _revoke_keys(self, names: set[KeyName], requester: KeyName) -> None:
         if requester in names:
@@ -377,8 +382,8 @@ class KeyPlan:
         self.steps += [f"servers refuse the key {e.label}" for e in live if e.name in names]
         if made := [each.label for each in live if each.name in exposed - names]:
             self.warnings.append(
-                "whoever has it can read the keys that it made from recorded traffic; "
-                f"revoke these, too: {', '.join(made)}"
+                "its holder can recover the keys that it created from recorded traffic; "
+                f"revoke these too: {', '.join(made)}"
             )
         self.rules = replace(self.rules, revoked=(*self.rules.revoked, *sorted(names)))
 
@@ -406,7 +411,7 @@ class KeyPlan:
             raise UsageError(f"the servers still need {what}: {advice}")
         if cluster_key_of(requester) != current:
             raise UsageError(
-                "this takes an admin's key of the cluster key in use: see `corfu key ls`"
+                "this requires an admin key of the current cluster key: see `corfu key ls`"
             )
         if order.undo:
             self._accept_again(id_, what)

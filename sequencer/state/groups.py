@@ -41,7 +41,7 @@ PACKED_RANGE = struct.Struct("<HHQQI")
 _RANGE_COUNT, _FENCE_FLOOR, _ROUND, _REPLICA = b"runs", b"fence", b"round", b"replica"
 
 NO_GROUP = "the group has been removed"
-OLD_FENCE = "the group's slots have changed hands meanwhile: try again"
+OLD_FENCE = "the group's slots were reassigned meanwhile: try again"
 HAS_MEMBERS = "the group has members: stop them first"
 TOO_MANY_RANGES = str(LimitError("runs", SLOT_RANGES_MAX))
 TOO_MANY_GROUPS = str(LimitError("groups", GROUPS_MAX))
@@ -259,7 +259,7 @@ class ChangeRanges(DirectoryCommand, frozen=True):
         if self.ballot < leasing:
             # A vote that the next leader never saw can be recovered, and chosen, by the one after
             # it. It must not take slots from a member whose lease was renewed in between.
-            return "a later leader has given leases"
+            return "a later leader has granted leases"
         if self.ballot > leasing:
             directory.put_number(Kind.OWN, _ROUND, self.ballot.round)
             directory.put_number(Kind.OWN, _REPLICA, self.ballot.replica)

@@ -59,7 +59,7 @@ def replace_replica(
     """Apply ReplaceReplica."""
     old = find_replica(state, command.old)
     if old is None or old.incarnation != command.incarnation:
-        return rejected(state, f"replica {command.old} is no member, or another incarnation")
+        return rejected(state, f"replica {command.old} is not a member, or has another incarnation")
     reason = replacement_problem(state, command.old, command.new) or _cancelled(state, command.new)
     if reason is not None:
         return rejected(state, reason)
@@ -73,7 +73,9 @@ def move_replica(state: ReplicaState, command: MoveReplica) -> tuple[ReplicaStat
     """Apply MoveReplica."""
     old = find_replica(state, command.replica)
     if old is None or old.incarnation != command.incarnation:
-        return rejected(state, f"replica {command.replica} is no member, or another incarnation")
+        return rejected(
+            state, f"replica {command.replica} is not a member, or has another incarnation"
+        )
     if any(other.address == command.address for other in state.replicas if other != old):
         return rejected(state, f"another member is at {command.address}")
     moved = replace(old, address=command.address)
@@ -89,7 +91,7 @@ def find_replica(state: ReplicaState, id_: ReplicaId) -> Replica | None:
 def replacement_problem(state: ReplicaState, old: ReplicaId, new: Replica) -> str | None:
     """Return why `new` cannot replace the replica `old`; None if it can."""
     if find_replica(state, old) is None:
-        return f"replica {old} is no member"
+        return f"replica {old} is not a member"
     if len(state.replicas) == 1:
         # Once it stepped down, no replica would be left to tell the new one what was chosen.
         return "the only replica cannot be replaced"
@@ -107,7 +109,7 @@ def _cancelled(state: ReplicaState, new: Replica) -> str | None:
     """Return a rejection reason if the replacement's goal has been cancelled; else None."""
     stated = [record.status for record in state.goals if record.goal.replica == new]
     if stated and all(status is GoalStatus.CANCELLED for status in stated):
-        return f"replica {new.id} is not to become a member any more"
+        return f"replica {new.id} is no longer being added as a member"
     return None
 
 
@@ -144,7 +146,7 @@ def propose(state: ReplicaState, command: ProposeLayout) -> tuple[ReplicaState, 
     if leader.ballot.replica != leader.replica:
         return rejected(state, "the leader's ballot is another replica's")
     if leader.replica not in {replica.id for replica in state.replicas}:
-        return rejected(state, "the leader is no member")
+        return rejected(state, "the leader is not a member")
     layout = successor(state, command)
     reason = _first(
         _below_problems(state, command),
@@ -207,7 +209,7 @@ def _unit_problems(state: ReplicaState, command: ProposeLayout) -> list[str]:
         elif key not in old and key not in registered:
             found.append(f"unit {unit.id}: this incarnation is not registered")
         elif unit.id in gone_ids and key in old:
-            found.append(f"unit {unit.id} is given up and listed at once")
+            found.append(f"unit {unit.id} is both abandoned and listed")
     return found
 
 
@@ -432,10 +434,10 @@ def _conflict(state: ReplicaState, goal: Goal) -> str | None:
     for other in active:
         shared = sorted({*goal.units} & {*other.units})
         if shared:
-            return f"unit {shared[0]} stands in a goal under way: {other}"
+            return f"unit {shared[0]} is part of an active goal: {other}"
         single = goal.kind not in _DRAINS
         if single and other.kind is goal.kind:
-            return f"one at a time: the {other} is under way"
+            return f"only one such goal can be active: wait for the {other}"
     return None
 
 
@@ -447,7 +449,7 @@ def _goal_problem(state: ReplicaState, goal: Goal) -> str | None:
         return replacement_problem(state, goal.replaced, goal.replica)
     least, most = _COUNTS[goal.kind]
     if not least <= len(goal.units) <= most or len({*goal.units}) != len(goal.units):
-        return "it names too few units, too many, or one twice"
+        return "it names the wrong number of units, or one unit twice"
     listed = {unit.id for unit in state.active.units}
     registered = {unit.id for unit in state.registered}
     unknown = [id_ for id_ in goal.units if id_ not in listed | registered]
@@ -472,7 +474,7 @@ def _spares_problem(state: ReplicaState, incoming: tuple[UnitId, ...]) -> str | 
     listed = {unit.id for unit in state.active.units}
     for id_ in incoming:
         if id_ in listed:
-            return f"unit {id_} is no spare: it stands in the layout"
+            return f"unit {id_} is not a spare: it is in the layout"
         if id_ in state.drained:
             return f"unit {id_} is drained: undo that first"
     return None
@@ -482,11 +484,11 @@ def _abandon_problem(state: ReplicaState, gone: tuple[UnitId, ...]) -> str | Non
     listed = {unit.id for unit in state.active.units}
     for id_ in gone:
         if id_ not in listed:
-            return f"unit {id_} stands in no chain"
+            return f"unit {id_} is not in any chain"
     chains = (chain for segment in state.active.segments for chain in segment.chains)
     # A unit that is merely dead is dropped automatically, without loss of data.
     if not any(chain and {*chain} <= {*gone} for chain in chains):
-        return "no chain is made of nothing but these units"
+        return "no chain consists only of these units"
     return None
 
 
@@ -526,7 +528,7 @@ def cancel_problem(state: ReplicaState, record: GoalRecord) -> str | None:
     pending = [state.active] if intent is None else [state.active, intent.layout]
     if goal.kind is GoalKind.ADD_CHAIN:
         if any(len(each.open_segment.chains) >= state.wanted_chains for each in pending):
-            return "the chain is there, or about to be"
+            return "the chain exists, or is about to be activated"
     elif goal.kind is GoalKind.REPLACE_REPLICA:
         if is_listed(state.replicas, goal.replica):
             return "the new replica is a member already"

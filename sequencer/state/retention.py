@@ -100,7 +100,7 @@ class RecordTailSample(DirectoryCommand, frozen=True):
         """Advance the clock and add the sample, unless the clock has moved since `before_ms`."""
         # Otherwise two leaders could count the same time twice.
         if not recorded_ms(directory) == self.before_ms < self.now_ms:
-            return f"the clock stands at {recorded_ms(directory)}"
+            return f"the recorded time is {recorded_ms(directory)}"
         samples = [each for each in samples_of(directory) if each[1] > self.trim_mark]
         if self.tail > (samples[-1][1] if samples else self.trim_mark):
             samples.append((self.now_ms, self.tail))

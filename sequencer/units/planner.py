@@ -484,15 +484,15 @@ def _units_refusal(state: ReplicaState, survey: UnitSurvey, goal: Goal) -> str |
         case GoalKind.ABANDON_CHAIN:
             return _abandon_refusal(state, survey, goal)
         case GoalKind.REPLACE_REPLICA:
-            raise AssertionError("what becomes of it is not told by running ahead")
+            raise AssertionError("the outcome of this goal cannot be predicted")
 
 
 def _peers_refusal(state: ReplicaState, survey: UnitSurvey, outgoing: UnitId) -> str | None:
     peers = {id_ for _, chain in _chains_of(state.active, outgoing) for id_ in chain}
     for id_ in sorted(peers & survey.frozen):
-        return f"unit {id_} saw a conflict: find out first which of its chain is right"
+        return f"unit {id_} saw a conflict: first find out which unit of its chain is correct"
     for id_ in sorted(peers & survey.doubtful):
-        return f"unit {id_} is in doubt about what it holds: wait until that is settled"
+        return f"unit {id_} is in doubt about its entries: wait until the doubt is resolved"
     return None
 
 
@@ -515,7 +515,7 @@ def _abandon_refusal(state: ReplicaState, survey: UnitSurvey, goal: Goal) -> str
             for unit in state.active.units:
                 key = (unit.id, unit.incarnation)
                 if unit.id not in goal.units and is_rebuilt(state, key, segment, index):
-                    return f"unit {unit.id} holds all that chain {_name(chain)} held, and joins it"
+                    return f"unit {unit.id} has all entries of chain {_name(chain)}, and joins it"
     return None
 
 
@@ -569,7 +569,7 @@ def _rebuild_all(state: ReplicaState, survey: UnitSurvey) -> tuple[ReplicaState,
             state, outcome = apply(state, done)
             if outcome.accepted:
                 steps.append(
-                    f"unit {each.unit.id} gets what chain {_name(each.sources)} holds in "
+                    f"unit {each.unit.id} copies the entries of chain {_name(each.sources)} at "
                     f"{_range(each.start, each.end)}"
                 )
     return state, steps
@@ -587,7 +587,7 @@ def _describe_changes(before: ReplicaState, after: ReplicaState) -> list[str]:
         for chain in _gone_chains(segment, new):
             mark = max(segment.start, after.trim_mark)
             if mark < end:
-                steps.append(f"LOST: all that chain {_name(chain)} held in {_range(mark, end)}")
+                steps.append(f"LOST: all entries of chain {_name(chain)} at {_range(mark, end)}")
     listed = {unit.id for unit in new.units}
     steps += [f"unit {unit.id} leaves" for unit in old.units if unit.id not in listed]
     if len(new.segments) < len(old.segments):
@@ -615,7 +615,7 @@ def _why_stuck(state: ReplicaState, survey: UnitSurvey, end: ReplicaState, goal:
         case GoalKind.DRAIN_UNIT | GoalKind.REPLACE_UNIT:
             outgoing = goal.units[0]
             if any(outgoing in chain for chain in end.active.open_segment.chains):
-                return f"no spare is there to take the place of unit {outgoing}"
+                return f"no spare is available to replace unit {outgoing}"
             for segment, chain in _chains_of(state.active, outgoing):
                 if survey.dead.issuperset(chain):
                     return (
@@ -624,7 +624,7 @@ def _why_stuck(state: ReplicaState, survey: UnitSurvey, end: ReplicaState, goal:
                     )
             return f"too few units are left for the old entries of unit {outgoing}"
         case _:
-            return f"the {goal} would not come to an end"
+            return f"the {goal} would never complete"
 
 
 def _final_steps(state: ReplicaState, goal: Goal) -> tuple[str, ...]:
@@ -636,7 +636,7 @@ def _final_steps(state: ReplicaState, goal: Goal) -> tuple[str, ...]:
                 return (f"unit {outgoing} is a spare: it is not used any more",)
             return (step,)
         case GoalKind.ABANDON_CHAIN:
-            return ("the units abandoned return only when they are formatted anew",)
+            return ("abandoned units can rejoin only after they are reformatted",)
         case _:
             return ()
 

@@ -146,7 +146,7 @@ async def test_chain_whose_disks_are_gone_is_abandoned_and_appends_continue(tmp_
         assert before.goals == ()
         said = await _admin(cluster, "chain", "abandon", "1", "2", stdin=b"1 2\n")
         assert said.returncode == 0, said.stderr.decode()
-        assert b"LOST: all that chain 1-2 held" in said.stdout
+        assert b"LOST: all entries of chain 1-2" in said.stdout
         async with ContinuousAppender(cluster) as more:
             await more.more(20)
         acknowledged = appending.acknowledged | more.acknowledged
@@ -218,16 +218,16 @@ async def test_impossible_requests_are_refused_and_change_nothing(tmp_path: Path
             await appending.more(10)
         before = await _status(cluster)
         refusals = {
-            ("unit", "drain", "1"): "no spare is there to take the place of unit 1",
+            ("unit", "drain", "1"): "no spare is available to replace unit 1",
             ("unit", "drain", "1", "--dry-run"): "no spare is there",
             ("unit", "drain", "9"): "unit 9 is not known",
-            ("unit", "replace", "1", "2"): "unit 2 is no spare",
+            ("unit", "replace", "1", "2"): "unit 2 is not a spare",
             ("unit", "drain", "1", "--undo"): "there is no drain of unit 1",
             ("chain", "add", "1"): "chains in this cluster have 2 units",
             ("chain", "add", "1", "--force"): "a chain has at least 2 units",
             ("chain", "add", "8", "9"): "unit 8 is not known",
             ("chain", "abandon", "1", "2", "--yes"): "answers: nothing to abandon",
-            ("chain", "abandon", "1", "--yes"): "no chain is made of nothing but these",
+            ("chain", "abandon", "1", "--yes"): "no chain consists only of these",
         }
         for arguments, reason in refusals.items():
             assert reason in await _refused(cluster, *arguments)

@@ -134,7 +134,7 @@ def test_running_cluster_gets_keys_and_requires_them_without_a_pause():
             status = await key_status(world.asking(None), world.follower.address, 2)
             assert [each.server for each in status.servers if not each.cluster_keys] == ["unit 2"]
             await world.restart(world.hosts[-1], world.first)
-            await world.refused("takes an admin's key", "require", by=None)
+            await world.refused("requires an admin key", "require", by=None)
             plan = await world.order("require", dry_run=True)
             assert [each for each in plan.warnings if "at 10.0.3.2," in each]
             assert all("at 10.0.3." in each for each in plan.warnings)

@@ -197,7 +197,7 @@ class Operator:
                 record = await self._wait_for_goal(reply.record.goal.id)
                 if record is GoalStatus.DONE:
                     return
-            elif reply is not None and "stands in no chain" in reply.reason:
+            elif reply is not None and "is not in any chain" in reply.reason:
                 # An earlier attempt succeeded, but its reply was lost.
                 return
             await asyncio.sleep(0.5)

@@ -249,7 +249,7 @@ def test_drain_without_a_spare_is_refused() -> None:
         admin = await admin_of(world)
         reply = await admin.ask(KINDS["drain"])
         assert not reply.accepted
-        assert reply.reason == "no spare is there to take the place of unit 1"
+        assert reply.reason == "no spare is available to replace unit 1"
         assert core(await leader(world)).state.goals == ()
 
     in_world(steps, spares=0)

@@ -50,13 +50,13 @@ def test_goal_stated_twice_is_one() -> None:
         (GoalKind.DRAIN_UNIT, (), "too few"),
         (GoalKind.DRAIN_UNIT, (1, 2), "too many"),
         (GoalKind.REPLACE_UNIT, (1, 1), "one twice"),
-        (GoalKind.REPLACE_UNIT, (1, 2), "unit 2 is no spare"),
+        (GoalKind.REPLACE_UNIT, (1, 2), "unit 2 is not a spare"),
         (GoalKind.REPLACE_UNIT, (1, 5), "unit 5 is not known"),
-        (GoalKind.ADD_CHAIN, (7, 1), "unit 1 is no spare"),
+        (GoalKind.ADD_CHAIN, (7, 1), "unit 1 is not a spare"),
         (GoalKind.ADD_CHAIN, (7,), "at least 2 units"),
         (GoalKind.ADD_CHAIN, (7, 8, 9), "at most 2"),
-        (GoalKind.ABANDON_CHAIN, (1, 7), "unit 7 stands in no chain"),
-        (GoalKind.ABANDON_CHAIN, (1, 3), "no chain is made of nothing but these"),
+        (GoalKind.ABANDON_CHAIN, (1, 7), "unit 7 is not in any chain"),
+        (GoalKind.ABANDON_CHAIN, (1, 3), "no chain consists only of these"),
         (GoalKind.REPLACE_REPLICA, (), "no replica"),
     ],
 )
@@ -73,8 +73,8 @@ def test_departed_unit_is_distinguished_from_an_unknown_one() -> None:
 
 def test_unit_is_in_at_most_one_active_goal() -> None:
     state = stated(spare_cluster(), 1, GoalKind.REPLACE_UNIT, 1, 7)
-    bad(state, AddGoal(goal(2, GoalKind.DRAIN_UNIT, 1)), "unit 1 stands in a goal")
-    bad(state, AddGoal(goal(2, GoalKind.ADD_CHAIN, 7, 8)), "unit 7 stands in a goal")
+    bad(state, AddGoal(goal(2, GoalKind.DRAIN_UNIT, 1)), "unit 1 is part of an active goal")
+    bad(state, AddGoal(goal(2, GoalKind.ADD_CHAIN, 7, 8)), "unit 7 is part of an active goal")
     state = stated(state, 2, GoalKind.DRAIN_UNIT, 3)
     assert state.drained == (1, 3)
 

@@ -33,7 +33,7 @@ def test_drain_preview_lists_every_epoch() -> None:
     state = begun(((1, 2), (3, 4)), 7)
     assert steps(state, survey(spares=(7,)), GoalKind.DRAIN_UNIT, 1) == (
         "new entries go to 2-7 3-4 instead of 1-2 3-4",
-        "unit 7 gets what chain 1-2 holds in offsets 0 to 99",
+        "unit 7 copies the entries of chain 1-2 at offsets 0 to 99",
         "unit 1 leaves",
         "old segments with equal chains are merged",
         "unit 1 is not used any more, and can be switched off",
@@ -62,10 +62,10 @@ def test_abandon_preview_lists_the_loss_from_the_trim_mark_to_the_end() -> None:
     gone = survey(dead=(1, 2), keep=(1, 2), spares=(7, 8))
     assert steps(state, gone, GoalKind.ABANDON_CHAIN, 1, 2) == (
         "new entries go to 7-8 3-4 instead of 1-2 3-4",
-        "LOST: all that chain 1-2 held in offsets 0 to 99",
+        "LOST: all entries of chain 1-2 at offsets 0 to 99",
         "unit 1 leaves",
         "unit 2 leaves",
-        "the units abandoned return only when they are formatted anew",
+        "abandoned units can rejoin only after they are reformatted",
     )
 
 
@@ -82,11 +82,11 @@ def test_abandon_preview_completes_when_its_units_return_reformatted() -> None:
 @pytest.mark.parametrize(
     ("found", "kind", "units", "reason"),
     [
-        (survey(), GoalKind.DRAIN_UNIT, (1,), "no spare is there to take the place of unit 1"),
+        (survey(), GoalKind.DRAIN_UNIT, (1,), "no spare is available to replace unit 1"),
         (survey(), GoalKind.DRAIN_UNIT, (5,), "unit 5 is not known"),
         (survey(), GoalKind.REPLACE_UNIT, (1, 7), "unit 7 does not answer"),
         (survey(spares=(7,)), GoalKind.ADD_CHAIN, (7, 8), "unit 8 does not answer"),
-        (survey(spares=(7, 8)), GoalKind.ADD_CHAIN, (1, 7), "unit 1 is no spare"),
+        (survey(spares=(7, 8)), GoalKind.ADD_CHAIN, (1, 7), "unit 1 is not a spare"),
         (
             survey(dead=(4,), spares=(7, 8)),
             GoalKind.ADD_CHAIN,
@@ -136,7 +136,7 @@ def test_abandon_of_a_chain_that_another_unit_holds_whole_by_now_is_refused() ->
     assert refusal(state, dead, GoalKind.ABANDON_CHAIN, 1) is None
     state = good(state, RecordRebuilt(state.active.epoch, *place, 1, 0))
     said = refusal(state, dead, GoalKind.ABANDON_CHAIN, 1)
-    assert said == "unit 7 holds all that chain 1 held, and joins it"
+    assert said == "unit 7 has all entries of chain 1, and joins it"
 
 
 def test_steps_left_shrink_as_a_goal_goes_on() -> None:
