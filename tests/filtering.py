@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from contextlib import aclosing
 
+from msgspec.structs import replace
+
 from corfu.entry import encode_entry
 from corfu.errors import UnavailableError
 from corfu.filters import Filter, slot_bits
@@ -58,7 +60,7 @@ class Seen:
                     assert value.offset >= self.reached
                     self.reached = value.offset + 1
                     if value.records or value.state is not State.DATA:
-                        self.values.append(value._replace(records=tuple(value.records)))
+                        self.values.append(replace(value, records=tuple(value.records)))
         assert self.reached == end
         return self
 

@@ -244,7 +244,7 @@ class _SegmentScan:
             while chain.values and chain.values[0].offset < reached:
                 taken.append(chain.values.popleft())
                 chain.size -= memory_cost(taken[-1])
-        taken.sort()
+        taken.sort(key=lambda value: value.offset)
         if not taken or taken[-1].offset < reached - 1:
             state = State.TRIMMED if reached <= self._trimmed_until(taken) else State.DATA
             taken.append(Value(Offset(reached - 1), state))

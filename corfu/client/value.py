@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import NamedTuple
+
+from msgspec import Struct
 
 from corfu.compression import EntryCodec, MissingCodec
 from corfu.entry import (
@@ -18,10 +19,10 @@ from corfu.errors import WireError
 from corfu.types import Offset, State
 
 
-class Value(NamedTuple):
+class Value(Struct, frozen=True, gc=False):
     """The final value of one offset: records for DATA, none for JUNK, TRIMMED and LOST.
 
-    This is a tuple for speed, because one is created for every offset read.
+    One is created for every offset read, so it is not tracked by the garbage collector.
 
     Attributes:
         size: Approximate memory use in bytes: the length of the uncompressed entry.

@@ -381,7 +381,7 @@ class Broker:
         except AppendUnknownError:
             await retry_until_available(self.log, self.catch_up)
         else:
-            self._replayer.apply_if_next(sent.value._replace(offset=offset))
+            self._replayer.apply_if_next(replace(sent.value, offset=offset))
             await self._replayer.wait_until(offset + 1)
         if sent.results is None and self.state is not state:
             sent.results = []
@@ -402,7 +402,7 @@ class Broker:
         value = applied.value
         sent = self._in_flight.get(value.timestamp_us)
         if sent is not None and sent.value.headers == value.headers:
-            applied.value = sent.value._replace(offset=value.offset)
+            applied.value = replace(sent.value, offset=value.offset)
             sent.results = sent.results or applied.results
         elif any(map(self.leads, applied.grown)):
             self._unthrottled_until = self.now() + _NO_THROTTLE_S

@@ -16,6 +16,7 @@ from operator import attrgetter
 from typing import NamedTuple
 
 from msgspec import Struct, field
+from msgspec.structs import replace
 
 from corfu.batches import BATCH_HEAD_BYTES, make_batch, make_marker
 from corfu.client.cache import memory_cost
@@ -185,7 +186,7 @@ class ReadCache:
         elif records:
             if not isinstance(records, list | tuple):
                 # A freshly read entry copies a record on each access. Copy once, and share it.
-                entry.value = entry.value._replace(records=tuple(records))
+                entry.value = replace(entry.value, records=tuple(records))
             if len(batch := entry.value.records[extent.index]) >= BATCH_HEAD_BYTES:
                 return batch
         self._report_loss(led, extent)
