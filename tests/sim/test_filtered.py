@@ -146,7 +146,7 @@ def test_trim_is_reported_to_lagging_readers_but_not_to_waiting_ones(older_share
         await asyncio.sleep(0.05)
         assert seen.offsets == [6]
         late = await Seen().read(reader, only(1), 3, 7)
-        assert late.values[0][:2] == (3, State.TRIMMED)
+        assert (late.values[0].offset, late.values[0].state) == (3, State.TRIMMED)
         assert late.values[-1] == seen.values[0]
 
     run(steps, older_share=older_share)
@@ -157,7 +157,8 @@ def test_end_of_a_trimmed_range_is_not_mistaken_for_an_entry():
         for _ in range(6):
             await put(writer, OTHER)
         await writer.trim(6)
-        assert (await Seen().read(reader, only(1), 0, 5)).values[-1][:2] == (4, State.TRIMMED)
+        last = (await Seen().read(reader, only(1), 0, 5)).values[-1]
+        assert (last.offset, last.state) == (4, State.TRIMMED)
 
     run(steps)
 

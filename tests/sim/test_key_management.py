@@ -407,7 +407,7 @@ async def test_cluster_key_is_rotated(world):
     shop = await world.create("shop", by=admin)
     labels = [each.label for each in (await world.order("list")).keys]
     assert labels == [f"admin@{old}", f"shop@{old}", "admin", "shop"]
-    await world.refused("cluster key in use", "revoke", old)
+    await world.refused("current cluster key", "revoke", old)
     world.clients_key = second
     async with world.appending(0.3):
         for undo, let_in in ((False, 0), (True, 5), (False, 0)):

@@ -264,7 +264,10 @@ def test_read_abandoned_chain_is_lost_and_below_the_mark_trimmed() -> None:
             await log.read(0)
         assert not cluster.requests(Read)
         seen = await Seen().read(log, only(1), 2, 6)
-        assert [value[:2] for value in seen.values] == [(2, State.LOST), (4, State.LOST)]
+        assert [(value.offset, value.state) for value in seen.values] == [
+            (2, State.LOST),
+            (4, State.LOST),
+        ]
 
     abandoned = Segment(Offset(0), Offset(6), ((), CHAINS[1]))
     layout = make_layout(2, 6, (abandoned, Segment(Offset(6), None, CHAINS)))

@@ -47,9 +47,9 @@ def test_goal_stated_twice_is_one() -> None:
     ("kind", "units", "reason"),
     [
         (GoalKind.DRAIN_UNIT, (5,), "unit 5 is not known"),
-        (GoalKind.DRAIN_UNIT, (), "too few"),
-        (GoalKind.DRAIN_UNIT, (1, 2), "too many"),
-        (GoalKind.REPLACE_UNIT, (1, 1), "one twice"),
+        (GoalKind.DRAIN_UNIT, (), "wrong number"),
+        (GoalKind.DRAIN_UNIT, (1, 2), "wrong number"),
+        (GoalKind.REPLACE_UNIT, (1, 1), "one unit twice"),
         (GoalKind.REPLACE_UNIT, (1, 2), "unit 2 is not a spare"),
         (GoalKind.REPLACE_UNIT, (1, 5), "unit 5 is not known"),
         (GoalKind.ADD_CHAIN, (7, 1), "unit 1 is not a spare"),
@@ -82,9 +82,9 @@ def test_unit_is_in_at_most_one_active_goal() -> None:
 def test_one_chain_is_added_or_abandoned_at_a_time() -> None:
     state = registered(spare_cluster(), 10)
     state = stated(state, 1, GoalKind.ADD_CHAIN, 7, 8)
-    bad(state, AddGoal(goal(2, GoalKind.ADD_CHAIN, 9, 10)), "one at a time")
+    bad(state, AddGoal(goal(2, GoalKind.ADD_CHAIN, 9, 10)), "only one such goal")
     state = stated(state, 3, GoalKind.ABANDON_CHAIN, 1, 2)
-    bad(state, AddGoal(goal(4, GoalKind.ABANDON_CHAIN, 3, 4)), "one at a time")
+    bad(state, AddGoal(goal(4, GoalKind.ABANDON_CHAIN, 3, 4)), "only one such goal")
 
 
 def test_drained_unit_is_no_spare_for_other_goals() -> None:
@@ -130,7 +130,7 @@ def test_new_chain_that_is_lifted_is_wanted_no_more_unless_it_is_there() -> None
     bad(pending, ended(1, done=False), "about to be")
     opened = activated(state, proposal)
     assert len(opened.active.open_segment.chains) == 3
-    bad(opened, ended(1, done=False), "is there")
+    bad(opened, ended(1, done=False), "the chain exists")
     opened = good(opened, ended(1, done=True))
     bad(opened, ended(1, done=False), "it is done")
 

@@ -197,7 +197,7 @@ def test_intent_computed_from_a_stale_state_is_rejected() -> None:
 def test_intent_of_a_leader_outside_the_cluster_is_rejected() -> None:
     state = fresh()
     stranger = Leader(ReplicaId(9), Ballot(4, ReplicaId(9)))
-    bad(state, proposal(state, leader=stranger), "no member")
+    bad(state, proposal(state, leader=stranger), "not a member")
     mixed = Leader(ReplicaId(1), Ballot(4, ReplicaId(2)))
     bad(state, proposal(state, leader=mixed), "another replica's")
 
@@ -345,7 +345,7 @@ def test_unit_left_out_after_a_conflict_gets_no_bound() -> None:
         units=(unit(1), unit(2)), conflicted=(UnitId(3),),
     )  # fmt: skip
     assert activated(state, command).left[0].bound is None
-    bad(state, replace(command, units=(unit(1), unit(2), unit(3))), "given up")
+    bad(state, replace(command, units=(unit(1), unit(2), unit(3))), "both abandoned and listed")
 
 
 # Activations.
@@ -465,7 +465,7 @@ def test_replace_replica_swaps_one_replica_and_records_the_removed_one() -> None
 
 
 def test_replace_replica_of_another_incarnation_is_rejected() -> None:
-    bad(fresh(), ReplaceReplica(ReplicaId(2), incarnation(9), member(4)), "no member")
+    bad(fresh(), ReplaceReplica(ReplicaId(2), incarnation(9), member(4)), "not a member")
 
 
 @pytest.mark.rule("ids-used-once")
@@ -481,7 +481,7 @@ def test_replace_replica_whose_goal_was_lifted_meanwhile_is_rejected() -> None:
     goal = Goal(GoalId(bytes(16)), GoalKind.REPLACE_REPLICA, (), member(4), ReplicaId(2))
     state = good(good(fresh(), AddGoal(goal)), EndGoal(goal.id, done=False, detail=""))
     command = ReplaceReplica(ReplicaId(2), incarnation(2), member(4))
-    bad(state, command, "not to become a member")
+    bad(state, command, "no longer being added")
     # Submitting the goal again allows the change again.
     good(good(state, AddGoal(replace(goal, id=GoalId(bytes([1]) * 16)))), command)
 

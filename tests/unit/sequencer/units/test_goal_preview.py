@@ -117,7 +117,7 @@ def test_abandon_preview_completes_when_its_units_return_reformatted() -> None:
             (1, 2),
             "unit 2 answers: nothing to abandon",
         ),
-        (survey(dead=(1,)), GoalKind.ABANDON_CHAIN, (1,), "no chain is made of nothing but"),
+        (survey(dead=(1,)), GoalKind.ABANDON_CHAIN, (1,), "no chain consists only of"),
     ],
 )
 def test_goal_that_cannot_be_reached_or_would_do_harm_is_refused(
