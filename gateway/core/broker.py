@@ -30,6 +30,7 @@ from corfu.errors import (
 )
 from corfu.gateway.state.commands import (
     COMMAND_BYTES_MAX,
+    COMMAND_LEVELS,
     FENCED,
     SERIAL,
     AppliedEntry,
@@ -40,7 +41,7 @@ from corfu.gateway.state.commands import (
     ReleaseSlots,
     encode_command,
 )
-from corfu.gateway.state.errors import Code
+from corfu.gateway.state.errors import Code, LevelTooLowError
 from corfu.gateway.state.model import NO_NODE, GatewayNode, GatewayState
 from corfu.gateway.state.partitions import PartitionKey
 from corfu.labels import (
@@ -250,10 +251,13 @@ class Broker:
 
         Raises:
             FencedError: This gateway does not lead `slot` at the command's log position.
+            LevelTooLowError: The command does not exist at the cluster's gateway level.
             UnavailableError: The command was not applied. If the outcome is `unknown`, a state
                 rebuild intervened; the gateway then lost all slots, and regains them only after
                 this error is raised.
         """
+        if (level := COMMAND_LEVELS[type(command)]) > self.state.level:
+            raise LevelTooLowError(f"the command {type(command).__name__}", level)
         fence = 0 if slot is None else self.fence(slot)
         if fence is None:
             raise FencedError

@@ -18,6 +18,7 @@ from corfu.client.log_client import LogClient
 from corfu.entry import encode_entry
 from corfu.errors import ConflictError
 from corfu.gateway.state.errors import NewerFormatError
+from corfu.gateway.state.levels import LATEST_LEVEL
 from corfu.gateway.state.model import GatewayState
 from corfu.labels import Label, encode_headers
 from corfu.messages import Cell
@@ -29,7 +30,6 @@ REQUEST_TIMEOUT_S = 10.0
 """Timeout of one request to the cluster."""
 
 _CELL = "ledger"
-_VERSION = 1
 _POINTER = struct.Struct(">HQQQqQ")
 _PREVIOUS = struct.Struct(">q")
 _NO_PART = -1
@@ -46,6 +46,8 @@ class CheckpointPointer(NamedTuple):
         at: The checkpoint includes all entries below this log offset.
         last_part: The log offset of the checkpoint's last part.
         work: The checkpoint's `GatewayState.work`.
+        level: The cluster's gateway level, stored as the pointer's version so that older gateways
+            cannot start. The checkpoint's own level may be lower.
     """
 
     era: int = 0
@@ -53,6 +55,7 @@ class CheckpointPointer(NamedTuple):
     at: int = 0
     last_part: int = _NO_PART
     work: int = 0
+    level: int = LATEST_LEVEL
 
 
 class CheckpointStore:
@@ -74,20 +77,21 @@ class CheckpointStore:
     async def update(self, transform: Callable[[CheckpointPointer], CheckpointPointer]) -> None:
         """Update the pointer by compare-and-set, until `transform` leaves it unchanged."""
         while (new := transform(self.pointer)) != self.pointer:
-            cell = Cell(_CELL, self._number + 1, _POINTER.pack(_VERSION, *new))
+            cell = Cell(_CELL, self._number + 1, _POINTER.pack(new.level, *new[:-1]))
             self._update_from(
                 await self._log.directory.raise_cell(cell, request_deadline(self._log))
             )
 
     def _update_from(self, cell: Cell) -> None:
-        version = int.from_bytes(cell.value[:2])
-        if version != _VERSION or len(cell.value) != _POINTER.size:
-            raise NewerFormatError(f"a checkpoint of version {version}")
-        if cell.number > self._number:
-            self._number, self.pointer = (
-                cell.number,
-                CheckpointPointer(*_POINTER.unpack(cell.value)[1:]),
+        if (level := int.from_bytes(cell.value[:2])) > LATEST_LEVEL:
+            raise NewerFormatError(level, "the checkpoint pointer")
+        if len(cell.value) != _POINTER.size:
+            raise ConflictError(
+                f"the gateways' checkpoint pointer has {len(cell.value)} bytes, not {_POINTER.size}"
             )
+        if cell.number > self._number:
+            _, *fields = _POINTER.unpack(cell.value)
+            self._number, self.pointer = cell.number, CheckpointPointer._make([*fields, level])
 
     async def write(self, packed: bytes, stream: StreamId, part_bytes: int, time_us: int) -> int:
         """Append a serialized state; return its last part's offset. May raise AppendError."""

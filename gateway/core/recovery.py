@@ -25,6 +25,7 @@ from corfu.client.value import Value
 from corfu.compression import dictionary_id
 from corfu.entry import encode_entry
 from corfu.gateway.state.commands import RequestRebuild, apply_entry, encode_command
+from corfu.gateway.state.levels import LATEST_LEVEL
 from corfu.gateway.state.model import GatewayState, InternalStreams, ParsedEntry
 from corfu.gateway.state.partitions import ApplyContext
 from corfu.gateway.state.topics import TopicSpec, stream_of
@@ -61,6 +62,7 @@ class BrokerSettings:
             at the same interval.
         checkpoint_poll_s: The interval at which the broker checks whether a checkpoint is due.
         page_extents: The number of extents at which an index page is created; at least 2.
+        initial_level: The gateway level of the cluster, if this is its first gateway.
     """
 
     floor_step: int = 1 << 22
@@ -69,6 +71,7 @@ class BrokerSettings:
     maintenance_s: float = 30.0
     checkpoint_poll_s: float = 1.0
     page_extents: int = 128
+    initial_level: int = LATEST_LEVEL
 
 
 class RecoveringReplayer(StateReplayer):
@@ -140,7 +143,9 @@ class RecoveringReplayer(StateReplayer):
     # Checkpoints.
 
     def needs_checkpoint(self) -> bool:
-        """Return True if the newest checkpoint was trimmed or is far behind."""
+        """Return True if the newest checkpoint was trimmed, is far behind or has a lower level."""
+        if self.state.level > self.checkpoints.pointer.level:
+            return True
         is_trimmed = self.trim_mark > self.checkpoints.pointer.at
         return is_trimmed or self._excess_work() >= self._settings.checkpoint_work
 
@@ -171,15 +176,15 @@ class RecoveringReplayer(StateReplayer):
 
         def moved(pointer: CheckpointPointer) -> CheckpointPointer:
             is_newer = pointer.era == new.era and pointer.at < new.at
-            return new._replace(floor=pointer.floor) if is_newer else pointer
+            level = max(new.level, pointer.level)
+            return new._replace(floor=pointer.floor, level=level) if is_newer else pointer
 
         await self.checkpoints.update(moved)
 
     async def _write(self, state: GatewayState) -> CheckpointPointer:
         settings, packed = self._settings, state.pack()
-        new = CheckpointPointer(
-            state.era, state.highest + settings.floor_step, state.at, work=state.work
-        )
+        floor = state.highest + settings.floor_step
+        new = CheckpointPointer(state.era, floor, state.at, work=state.work, level=state.level)
         self._checkpoint_bytes = len(packed)
         last_part = await self.checkpoints.write(
             packed, state.streams.checkpoints, settings.part_bytes, self._wall_ms() * 1000
@@ -203,6 +208,10 @@ class RecoveringReplayer(StateReplayer):
         draft = GatewayState.unpack(self.state.pack())
         is_exact = draft.is_closed and draft.era == pointer.era
         draft.era = pointer.era + 1
+        # The `RaiseLevel` command may be among the entries that the draft has not applied.
+        draft.level = max(
+            draft.level, pointer.level if pointer.era else self._settings.initial_level
+        )
         if not is_exact:
             await self._rebuild(draft, pointer)
         draft.is_closed = False

@@ -32,6 +32,7 @@ from .groups import (
     OffsetsDeleted,
     RosterChange,
 )
+from .levels import FIRST_LEVEL, LATEST_LEVEL
 from .model import CommandWriter, GatewayNode, GatewayState, ParsedEntry, find_partition
 from .partitions import (
     PAGE_EXTENTS_MAX,
@@ -97,17 +98,21 @@ class DecodedCommand(NamedTuple):
 
 COMMAND_TYPES: dict[int, type[GatewayCommand[object]]] = {}
 _TYPE_NUMBERS: dict[type[GatewayCommand[object]], int] = {}
+COMMAND_LEVELS: dict[type[GatewayCommand[object]], int] = {}
+"""The lowest gateway level at which each command may be written and applied."""
 
 
-def register_command(number: int) -> Callable[[type[C]], type[C]]:
+def register_command(number: int, level: int = FIRST_LEVEL) -> Callable[[type[C]], type[C]]:
     """Register a command class under its stored type number.
 
-    The fields of a registered command never change; a new field needs a new type number.
+    The fields of a registered command never change; a new field needs a new type number. A new
+    command needs an unreleased `level`, because the gateways of earlier releases cannot apply it.
     """
 
     def register(command_type: type[C]) -> type[C]:
         assert number not in COMMAND_TYPES
         COMMAND_TYPES[number], _TYPE_NUMBERS[command_type] = command_type, number
+        COMMAND_LEVELS[command_type] = level
         return command_type
 
     return register
@@ -127,16 +132,15 @@ def decode_command(record: bytes) -> DecodedCommand:
     """Decode a record of the command stream.
 
     Raises:
-        WireError: The record is not a well-formed command.
-        NewerFormatError: The command's type number is unknown.
+        WireError: The record is not a well-formed command of a known type.
     """
     if len(record) <= _HEADER.size or not record.startswith(_MAGIC):
-        raise WireError("a record that is no note")
+        raise WireError("a record of kafka:notes is not a command")
     _, number, slot, fence = _HEADER.unpack_from(record)
     if SLOTS <= slot < _NO_SLOT:
-        raise WireError(f"a note of slot {slot}")
+        raise WireError(f"a command has the invalid hash slot {slot}")
     if number not in COMMAND_TYPES:
-        raise NewerFormatError(f"a note of kind {number}")
+        raise WireError(f"a command has the unknown type {number}")
     try:
         command = _decoder(number).decode(memoryview(record)[_HEADER.size :])
     except (DecodeError, UnicodeDecodeError, RecursionError) as error:
@@ -204,6 +208,7 @@ def _apply_commands(state: GatewayState, applied: AppliedEntry, key: bytes, time
             command, slot, fence = decode_command(record)
             if isinstance(command, CommandChunk) and (encoded := command.reassemble(writer)):
                 command, slot, fence = decode_command(encoded)
+            _check_level(command, state.level)
         except WireError as error:
             applied.problem = str(error)
             applied.results.append(error)
@@ -214,6 +219,19 @@ def _apply_commands(state: GatewayState, applied: AppliedEntry, key: bytes, time
             at = ApplyContext(Position(applied.value.offset, index), time_ms)
             applied.results.append(command.apply(state, at))
             applied.commands.append(command)
+            if state.level > LATEST_LEVEL:
+                raise NewerFormatError(state.level, f"the command at offset {at.position.offset}")
+
+
+def _check_level(command: GatewayCommand[object], level: int) -> None:
+    """Raise WireError unless the command exists at this level.
+
+    A gateway that supports no higher level skips the command as unknown, so all must skip it.
+    """
+    if COMMAND_LEVELS[type(command)] > level:
+        raise WireError(f"the command {type(command).__name__} does not exist at level {level}")
+    if isinstance(command, RaiseLevel) and command.level > level + 1:
+        raise WireError(f"a command would raise the level from {level} to {command.level}")
 
 
 # Gateways, slots and the command stream itself.
@@ -315,7 +333,7 @@ class CommandChunk(GatewayCommand[None], frozen=True):
         """
         chunks, writer.chunks = writer.chunks if self.number else [], []
         if self.number != len(chunks) or sum(map(len, chunks)) > COMMAND_BYTES_MAX:
-            raise WireError("a chunk of a note whose beginning is missing")
+            raise WireError("the preceding chunk of a command is missing")
         chunks.append(self.data)
         if len(chunks) == self.count:
             return b"".join(chunks)
@@ -324,6 +342,20 @@ class CommandChunk(GatewayCommand[None], frozen=True):
 
     def apply(self, state: GatewayState, at: ApplyContext) -> None:
         """Do nothing: only the reassembled command has an effect."""
+
+
+@register_command(11)
+class RaiseLevel(GatewayCommand[None], frozen=True):
+    """Raises the gateway level by one. Gateways that do not support the new level exit.
+
+    Only `corfu gateway upgrade` writes it. Gateways of level 1 exit because its type is unknown.
+    """
+
+    level: int
+
+    def apply(self, state: GatewayState, at: ApplyContext) -> None:
+        """Raise the level, unless an earlier command did."""
+        state.level = max(state.level, self.level)
 
 
 # Topics and configs.

@@ -9,6 +9,8 @@ import enum
 
 from corfu.errors import PortableError, UsageError
 
+from .levels import LATEST_LEVEL, UPGRADE_ADVICE
+
 
 class Code(enum.IntEnum):
     """The subset of Kafka's error codes that a gateway returns."""
@@ -90,10 +92,20 @@ class RefusedError(PortableError):
 
 
 class NewerFormatError(UsageError):
-    """A newer gateway version wrote data that this version cannot read.
+    """The cluster's gateway level is higher than this release supports.
 
-    This error is fatal: skipping the data would make this gateway's state diverge from the others'.
+    This error is fatal: replaying further would make this gateway's state diverge from the others'.
     """
 
-    def __init__(self, what: str) -> None:
-        super().__init__(f"a newer Kafka gateway has written {what}: upgrade corfu-log here")
+    def __init__(self, level: int, source: str) -> None:
+        super().__init__(
+            f"{source} sets the gateway level to {level}, but this release supports at most "
+            f"level {LATEST_LEVEL}: upgrade corfu-log here"
+        )
+
+
+class LevelTooLowError(RefusedError):
+    """A feature needs a higher gateway level than the cluster has."""
+
+    def __init__(self, feature: str, needed: int, code: Code = Code.POLICY_VIOLATION) -> None:
+        super().__init__(code, f"{feature} needs gateway level {needed}: {UPGRADE_ADVICE}")

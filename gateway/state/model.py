@@ -37,6 +37,7 @@ from corfu.types import Offset, StreamId
 
 from .errors import Code
 from .groups import KafkaGroups
+from .levels import FIRST_LEVEL
 from .partitions import (
     ALL_PRODUCERS,
     ApplyContext,
@@ -103,6 +104,7 @@ class GatewayState(Struct, kw_only=True):
     Attributes:
         at: All entries below this log offset have been applied.
         era: The number of state rebuilds so far; see `CheckpointPointer`.
+        level: The gateway level, which selects the rules for applying entries; see `levels.py`.
         is_closed: Whether a `RequestRebuild` command has ended this era.
         work: Grows with each entry by roughly the cost of replaying it.
         highest: The highest end offset that any partition has had.
@@ -125,6 +127,7 @@ class GatewayState(Struct, kw_only=True):
     streams: InternalStreams = field(default_factory=InternalStreams)
     at: Offset = Offset(0)
     era: int = 0
+    level: int = FIRST_LEVEL
     is_closed: bool = False
     work: int = 0
     highest: int = 0

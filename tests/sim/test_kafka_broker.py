@@ -13,8 +13,9 @@ from corfu.gateway.core.broker import Broker, FencedError
 from corfu.gateway.core.recovery import BrokerSettings
 from corfu.gateway.core.replay import StateReplayer
 from corfu.gateway.core.topics import configure_topic, create_topic, delete_topic, discover_topics
-from corfu.gateway.state.commands import ConfigureTopic, encode_command
+from corfu.gateway.state.commands import ConfigureTopic, RaiseLevel, encode_command
 from corfu.gateway.state.errors import Code, NewerFormatError, RefusedError
+from corfu.gateway.state.levels import LATEST_LEVEL
 from corfu.gateway.state.topics import PARTITIONS_MAX
 from corfu.labels import SLOTS, BatchLabel, Label, encode_headers
 from corfu.messages import KeyHash, Shape
@@ -329,7 +330,7 @@ async def test_append_with_unknown_outcome_is_applied_exactly_once(world, log, a
 
 
 @simulated
-async def test_malformed_entries_are_skipped_and_a_newer_command_stops_the_gateway(world, log, a):
+async def test_malformed_entries_are_skipped_and_a_newer_level_stops_the_gateway(world, log, a):
     notes = encode_headers([Label(a.broker.state.streams.notes)])
     native = encode_headers([Label(a.broker.state.topic("t").stream)])
     note = encode_command(ConfigureTopic(1, {}, False))
@@ -338,11 +339,14 @@ async def test_malformed_entries_are_skipped_and_a_newer_command_stops_the_gatew
         encode_entry([b"x", b"y"], 0, native),
         encode_entry([note[:-1]], 0, notes),
         encode_entry([note], 0, notes)[:-1],
+        encode_entry([note[:2] + b"\xff" + note[3:]], 0, notes),
+        encode_entry([encode_command(RaiseLevel(LATEST_LEVEL + 2))], 0, notes),
     ):
         await log.append_entry(entry)
     assert await a.produce(1) == 7
-    await log.append_entry(encode_entry([note[:2] + b"\xff" + note[3:]], 0, notes))
-    with pytest.raises(NewerFormatError, match="upgrade"):
+    upgrade = encode_command(RaiseLevel(LATEST_LEVEL + 1))
+    offset = await log.append_entry(encode_entry([upgrade], 0, notes))
+    with pytest.raises(NewerFormatError, match=f"offset {offset} .* upgrade"):
         await a.task
 
 

@@ -8,7 +8,8 @@ from rich.console import Console
 from corfu.gateway.core import monitor
 from corfu.gateway.core.monitor import GatewayMonitor, GatewaySnapshot, TopicStatus
 from corfu.gateway.kafka import messages as m
-from corfu.gateway.state.commands import ConfigureTopic, encode_command
+from corfu.gateway.state.commands import RaiseLevel, encode_command
+from corfu.gateway.state.levels import LATEST_LEVEL
 from corfu.keys import Role
 from corfu.messages import COMMANDS_STREAM
 from corfu.tools.cli.polling import GatewayPoller
@@ -116,7 +117,6 @@ async def test_replay_failure_is_reported_at_every_poll(scenario):
     poller, log = await poller_of(scenario), await scenario.log()
     assert (await poller.poll(1)).gateways
     scenario.gateways[0].kill()
-    note = encode_command(ConfigureTopic(1, {}, False))
-    await log._new_stream(COMMANDS_STREAM).append(note[:2] + b"\xff" + note[3:])
+    await log._new_stream(COMMANDS_STREAM).append(encode_command(RaiseLevel(LATEST_LEVEL + 1)))
     for _ in range(3):
         assert "upgrade" in (await poller.poll(1)).problem

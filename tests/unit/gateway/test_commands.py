@@ -18,12 +18,14 @@ from corfu.gateway.state.commands import (
     CommandChunk,
     CreateTopic,
     DeleteTopic,
+    RaiseLevel,
     RegisterNode,
     ReleaseSlots,
     apply_entry,
     encode_command,
 )
 from corfu.gateway.state.errors import Code
+from corfu.gateway.state.levels import LATEST_LEVEL
 from corfu.gateway.state.model import GatewayState, InternalStreams
 from corfu.gateway.state.partitions import ApplyContext
 from corfu.labels import BatchLabel, Label, encode_batch_headers, encode_headers
@@ -146,10 +148,10 @@ def arbitrary(kind, rng):
 
 @pytest.mark.parametrize("seed", range(sized(4, 20, 1000)))
 def test_random_entries_affect_a_state_and_its_checkpoint_identically(state, seed):
-    rng, kinds = (
-        random.Random(seed),
-        [inspect.type_info(COMMAND_TYPES[n]) for n in sorted(COMMAND_TYPES)],
-    )
+    rng = random.Random(seed)
+    types = [each for _, each in sorted(COMMAND_TYPES.items()) if each is not RaiseLevel]
+    kinds = [inspect.type_info(each) for each in types]
+    state.level = 1 + seed % LATEST_LEVEL
     for _ in range(150):
         entry = command_entry(arbitrary(rng.choice(kinds), rng))
         if rng.random() < 0.3:
