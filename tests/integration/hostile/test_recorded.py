@@ -114,7 +114,8 @@ async def gain_of_copies(cluster, datagrams, recorded):
     for each in recorded():
         got[each.target] += len(each.data)
     assert len(sent) > 20
-    return max(got[port] / size for port, size in sent.items())
+    # A probe for a closed port is an empty datagram.
+    return max(got[port] / max(size, 1) for port, size in sent.items())
 
 
 def small_cluster(folder, *, keys):
