@@ -12,6 +12,7 @@ from collections.abc import Callable
 from typing import Protocol
 
 from corfu.effects import Send, SendEncoded
+from corfu.messages import Entries
 from corfu.ports import DiskOperation, DiskWorker
 
 MARK_IDLE_S = 0.05
@@ -23,6 +24,11 @@ SPARE_RETRY_S = 1.0
 DEFERRED_SENDS_MAX = 65536
 """Maximum number of messages waiting for a commit. More are dropped, like lost datagrams."""
 
+DEFERRED_READ_BYTES_MAX = 128 << 10
+"""Bulk work pauses while read replies of this size wait, since a commit releases them at once."""
+
+_READ_REPLY_BYTES = 512
+"""Added to the size of each read reply, for the cost of sending it."""
 
 COMMIT_BOUNDS_US = (
     *(100, 200, 500, 1_000, 2_000, 5_000, 10_000, 20_000, 50_000, 100_000, 200_000, 500_000),
@@ -137,6 +143,9 @@ class Committer:
         self._begin_fast_path = begin_fast_path
         # Each send waits until the journal's `commits_done` reaches the number stored with it.
         self._deferred: deque[tuple[int, Send | SendEncoded]] = deque()
+        self._deferred_read_bytes = 0
+        self.is_backlogged = False
+        """True while the deferred read replies exceed `DEFERRED_READ_BYTES_MAX`."""
         self._busy = False
         self._started_at = 0.0
         self._finishing = False
@@ -164,6 +173,9 @@ class Committer:
             self._release(send)
         elif len(self._deferred) < DEFERRED_SENDS_MAX:
             self._deferred.append((needed, send))
+            if type(send) is not Send or type(send.message) is Entries:
+                self._deferred_read_bytes += _read_reply_bytes(send)
+                self.is_backlogged = self._deferred_read_bytes > DEFERRED_READ_BYTES_MAX
         else:
             self.sends_dropped += 1
 
@@ -243,7 +255,11 @@ class Committer:
     def _release_durable(self) -> None:
         deferred, done = self._deferred, self._journal.commits_done
         while deferred and deferred[0][0] <= done:
-            self._release(deferred.popleft()[1])
+            send = deferred.popleft()[1]
+            if self._deferred_read_bytes:
+                self._deferred_read_bytes -= _read_reply_bytes(send)
+                self.is_backlogged = self._deferred_read_bytes > DEFERRED_READ_BYTES_MAX
+            self._release(send)
 
     def _schedule_mark(self) -> None:
         done = self._journal.commits_done
@@ -293,3 +309,12 @@ class Committer:
     def _end_spare_wait(self) -> None:
         self._spare_wait = False
         self._flush()
+
+
+def _read_reply_bytes(send: Send | SendEncoded) -> int:
+    """Return what a send counts towards `DEFERRED_READ_BYTES_MAX`: 0 unless it answers a read."""
+    if isinstance(send, SendEncoded):
+        return _READ_REPLY_BYTES + send.wire.size
+    if isinstance(send.message, Entries):
+        return _READ_REPLY_BYTES + sum(len(each.entry) for each in send.message.entries)
+    return 0

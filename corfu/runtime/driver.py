@@ -835,7 +835,13 @@ class Driver:
         if self._sleepers and min(self._sleepers.values()) <= self._loop.time():
             self._wake_sleepers()
         scheduling = self._scheduling_core
-        if scheduling is not None and scheduling.has_work and self._work_handle is None:
+        if (
+            scheduling is not None
+            and scheduling.has_work
+            and self._work_handle is None
+            # The commit that releases the backlog ends in another flush.
+            and not (committer is not None and committer.is_backlogged)
+        ):
             self._schedule_work()
         self._arm_timer()
 

@@ -20,10 +20,7 @@ pytestmark = pytest.mark.rule("bulk-work-yields")
 @pytest.mark.sized
 @pytest.mark.parametrize("native_share", [0.0, 1.0])
 @pytest.mark.parametrize("seed", range(sized(1, 3, 30)))
-def test_units_keep_reading_their_sockets_during_reader_storms(native_share, seed, request):
-    if native_share == 0.0 and seed in (1, 2):
-        reason = "known defect: replies that wait for a commit are sent together, without a budget"
-        request.applymarker(pytest.mark.xfail(reason=reason, strict=True, raises=AssertionError))
+def test_units_keep_reading_their_sockets_during_reader_storms(native_share, seed):
     options = replace(with_storms(sim_options(native_share=native_share)), kinds=("reader_storm",))
     report = simulate(seed, options)
     assert report.problem is None

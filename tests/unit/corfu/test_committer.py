@@ -8,11 +8,11 @@ from collections.abc import Callable, Iterator
 import pytest
 
 from corfu.effects import Send
-from corfu.messages import Pong
+from corfu.messages import Entries, Entry, Pong
 from corfu.ports import DiskOperation, Sync
-from corfu.runtime.committer import MARK_IDLE_S, Committer
+from corfu.runtime.committer import DEFERRED_READ_BYTES_MAX, MARK_IDLE_S, Committer
 from corfu.tools.lab.sim.loop import VirtualLoop
-from corfu.types import Address, Incarnation, RequestId, UnitId
+from corfu.types import Address, Incarnation, RequestId, State, UnitId
 from tests.unit.corfu.fake_commits import FakeJournal, FakeWorker
 
 REPLY = Send(Address("10.0.0.2", 2), Pong(RequestId(Incarnation(b"p" * 16), 1), UnitId(1)))
@@ -114,3 +114,19 @@ def test_mark_is_written_once_the_disk_thread_is_idle(make: MakeBench) -> None:
     bench.advance(2 * MARK_IDLE_S)
     ((operations, _),) = bench.worker.runs
     assert operations == (Sync("mark"),)
+
+
+def test_backlog_of_read_replies_lasts_until_their_commit(make: MakeBench) -> None:
+    bench = make(False)
+    entry = Entry(0, State.DATA, bytes(16), 0, bytes(DEFERRED_READ_BYTES_MAX // 2))
+    reply = Send(REPLY.to, Entries(REPLY.message.request, 1, 0, 1, 0, (entry,)))
+    bench.append("a")
+    for _ in range(1000):
+        bench.committer.send_when_durable(REPLY)
+    bench.committer.send_when_durable(reply)
+    assert not bench.committer.is_backlogged
+    bench.append("b")
+    bench.committer.send_when_durable(reply)
+    assert bench.committer.is_backlogged
+    assert bench.worker.finish() == "a"
+    assert not bench.committer.is_backlogged
