@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, TypeVar
 
+from corfu.client.stream_listing import StreamListing
 from corfu.errors import (
     CorfuError,
     LimitError,
@@ -20,6 +21,7 @@ from corfu.messages import (
     DIRECTORY_VERSION,
     GATEWAYS_VERSION,
     NAMES_PER_MESSAGE_MAX,
+    REMOVAL_VERSION,
     RETENTION_IS_SET,
     SHAPES_PER_COMMAND_MAX,
     STREAMS_MAX,
@@ -38,6 +40,7 @@ from corfu.messages import (
     RaiseCell,
     Rejected,
     Rejection,
+    RemoveStreams,
     Retention,
     RetentionIs,
     SetRetention,
@@ -65,7 +68,7 @@ _MEASURE_S = 5.0
 _SURVEY_S, _SURVEY_TRIES = 0.3, 3
 
 SHAPES_EVERY_S = 10.0
-"""Interval of the check for topics that were recreated with different partitions."""
+"""Interval of the check for topics that were removed, or recreated with different partitions."""
 
 _Reply = TypeVar("_Reply", bound=Message)
 
@@ -137,19 +140,24 @@ def replica_names(replicas: Iterable[Replica]) -> tuple[str, ...]:
 
 
 class DirectoryClient:
-    """Queries the leader's directory and caches stream ids, which never change."""
+    """Queries the leader's directory and caches stream ids.
+
+    The stream of a deleted Kafka topic may be removed, and its name may then get a new id. `known`
+    follows within `SHAPES_EVERY_S`. Appends use only the ids in `permanent`, which never change.
+    """
 
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
         self.known: dict[str, StreamId] = {}
         self.names: dict[StreamId, str] = {}
+        self.permanent: dict[str, StreamId] = {}
+        """The known streams that no gateway created, or that were looked up with `create`."""
         self.shapes: dict[str, Shape] = {}
         """Shapes of the known streams that have one. Set before a stream enters `known`."""
         self._reshaped = 0
         """The `ShapesAre.reshaped` counter up to which `shapes` is known to be current."""
-        self._watches = False
-        self._listed = 0
-        """Number of streams already listed, counted from the oldest."""
+        self._watches = self._has_removal = False
+        self._listing = StreamListing()
         self._lookup_lock = asyncio.Lock()
         self._refusal: OldReplicaError | None = None
 
@@ -164,9 +172,9 @@ class DirectoryClient:
             UsageError: A name is invalid.
             UnavailableError: See `ask`.
         """
-        if self._unknown_names(names):
+        if self._unknown_names(names, create=create):
             await self._find_serialized(names, deadline, create=create)
-        if missing := self._unknown_names(names):
+        if missing := self._unknown_names(names, create=create):
             if create:
                 raise LimitError("streams", STREAMS_MAX)
             others = (await self.streams(deadline)).keys() - missing
@@ -175,17 +183,19 @@ class DirectoryClient:
 
     async def streams(self, deadline: float) -> dict[str, StreamId]:
         """Return all user streams created before this call. Raises the errors of `ask`."""
-        skip = self._listed
-        found: list[NamedStream] = []
-        while True:
-            message = ListStreams(self._cluster.endpoint.new_request(), skip + len(found))
-            reply = await self.expect(StreamsAre, message, deadline, "list the streams")
-            found += reply.streams
-            if skip + len(found) >= reply.total:
-                break
-        await self._learn(found, deadline)
-        self._listed = max(self._listed, skip + len(found))
+        await self.learn_new_streams(deadline)
         return {name: id_ for name, id_ in self.known.items() if not is_internal(name)}
+
+    async def learn_new_streams(self, deadline: float) -> None:
+        """Cache the streams that were created since the last listing. Raises as `ask` does."""
+        listing, is_complete = self._listing.resume(), False
+        while not is_complete:
+            message = ListStreams(self._cluster.endpoint.new_request(), listing.skip)
+            reply = await self.expect(StreamsAre, message, deadline, "list the streams")
+            is_complete = listing.add_page(reply)
+        await self._learn(listing.found, deadline)
+        if listing.last_id >= self._listing.last_id:
+            self._listing = listing.resume()
 
     async def retention(
         self, deadline: float, trial: Retention | None = None, *, measure: bool = False
@@ -238,6 +248,26 @@ class DirectoryClient:
             message = ShapeStreams(self._cluster.endpoint.new_request(), part)
             doing = f"shape stream {part[0].name!r}"
             self._apply_shapes(await self.expect(ShapesAre, message, deadline, doing))
+
+    async def open_removal(self, deadline: float) -> None:
+        """Enable `remove_streams`. The first call in a cluster needs every replica."""
+        if self._has_removal:
+            return
+        versions = VersionSurvey(REMOVAL_VERSION)
+        await versions.survey(self._cluster.endpoint, self._cluster.layout.replicas)
+        if versions.old:
+            raise OldReplicaError(replica_names(versions.old), "removable streams")
+        await self.remove_streams((), deadline)
+        self._has_removal = True
+
+    async def remove_streams(
+        self, streams: Sequence[NamedStream], deadline: float
+    ) -> set[StreamId]:
+        """Send `RemoveStreams`, and return the ids of the streams that the leader has kept."""
+        message = RemoveStreams(self._cluster.endpoint.new_request(), tuple(streams))
+        reply = await self.expect(StreamsAre, message, deadline, "remove deleted topics")
+        self._forget(set(streams).difference(reply.streams))
+        return {each.id for each in set(streams).intersection(reply.streams)}
 
     async def refresh_shapes(self, deadline: float, names: Sequence[str] = ()) -> None:
         """Fetch the shapes of the named streams again; by default, of all known streams."""
@@ -320,8 +350,9 @@ class DirectoryClient:
             self._refusal = OldReplicaError(replica_names(versions.old))
             raise self._refusal
 
-    def _unknown_names(self, names: Sequence[str]) -> list[str]:
-        missing = (name for name in dict.fromkeys(names) if name not in self.known)
+    def _unknown_names(self, names: Sequence[str], *, create: bool) -> list[str]:
+        cached = self.permanent if create else self.known
+        missing = (name for name in dict.fromkeys(names) if name not in cached)
         return [name if is_internal(name) else checked_name(name) for name in missing]
 
     async def _find_serialized(
@@ -329,7 +360,8 @@ class DirectoryClient:
     ) -> None:
         """Look up ids one caller at a time, so concurrent first appends share one request."""
         endpoint, refusal = self._cluster.endpoint, self._refusal
-        doing = f"{'create' if create else 'find'} stream {self._unknown_names(names)[0]!r}"
+        first = self._unknown_names(names, create=create)[0]
+        doing = f"{'create' if create else 'find'} stream {first!r}"
         try:
             async with asyncio.timeout(deadline - endpoint.now()):
                 await self._lookup_lock.acquire()
@@ -338,7 +370,7 @@ class DirectoryClient:
         try:
             if self._refusal is not None and self._refusal is not refusal:
                 raise OldReplicaError(self._refusal.replicas)
-            missing = self._unknown_names(names)
+            missing = self._unknown_names(names, create=create)
             for at in range(0, len(missing), NAMES_PER_MESSAGE_MAX):
                 part = tuple(missing[at : at + NAMES_PER_MESSAGE_MAX])
                 await self._find(part, deadline, doing, create=create)
@@ -351,6 +383,8 @@ class DirectoryClient:
         message = FindStreams(self._cluster.endpoint.new_request(), names, create)
         reply = await self.expect(StreamsAre, message, deadline, doing)
         await self._learn(reply.streams, deadline)
+        if create:
+            self.permanent.update((each.name, each.id) for each in reply.streams)
 
     async def expect(
         self,
@@ -369,23 +403,38 @@ class DirectoryClient:
     # Updating the cache.
 
     async def _learn(self, streams: Sequence[NamedStream], deadline: float) -> None:
-        new = tuple(each.name for each in streams if each.name not in self.known)
+        new = tuple(each.name for each in streams if each.id not in self.names)
         if new and (COMMANDS_STREAM in new or COMMANDS_STREAM in self.known):
             await self._get_shapes(new, deadline)
-        else:
+        elif new:
             self._remember(streams)
 
     def _remember(self, streams: Iterable[NamedStream]) -> None:
         for stream in streams:
+            old = self.known.get(stream.name, stream.id)
+            # Replies can arrive out of order, and a name's newer stream has the higher id.
+            if old > stream.id:
+                continue
+            if stream.name in self.permanent or stream.name not in self.shapes:
+                self.permanent[stream.name] = stream.id
+            else:
+                self.names.pop(old, None)
             self.known[stream.name], self.names[stream.id] = stream.id, stream.name
+
+    def _forget(self, removed: Iterable[NamedStream]) -> None:
+        for stream in removed:
+            if self.known.get(stream.name) == stream.id and stream.name not in self.permanent:
+                del self.known[stream.name], self.names[stream.id], self.shapes[stream.name]
 
     async def _get_shapes(self, names: tuple[str, ...], deadline: float) -> int:
         """Fetch and cache streams with their shapes. Return the lowest `ShapesAre.reshaped`."""
         revisions = []
         for at in range(0, max(1, len(names)), NAMES_PER_MESSAGE_MAX):
             part = names[at : at + NAMES_PER_MESSAGE_MAX]
+            cached = {NamedStream(name, self.known[name]) for name in part if name in self.known}
             message = GetShapes(self._cluster.endpoint.new_request(), part)
             reply = await self.expect(ShapesAre, message, deadline, "get the shapes of streams")
+            self._forget(cached.difference(reply.streams))
             self._apply_shapes(reply)
             revisions.append(reply.reshaped)
         return min(revisions)

@@ -195,7 +195,7 @@ class FastPathAppender:
             ),
             self._session,
             timeout_s=settings.timeout_s,
-            streams=directory.known,
+            streams=directory.permanent,
             shapes=directory.shapes,
             in_loop=here,
             create_future=self._create_future,

@@ -16,8 +16,8 @@ from corfu.types import StreamId
 class StreamNames(Protocol):
     """A log's mapping from stream names to ids."""
 
-    known: dict[str, StreamId]
-    """The ids resolved so far. They never change."""
+    permanent: dict[str, StreamId]
+    """The ids that appends may use. They never change."""
 
     shapes: dict[str, Shape]
     """Shapes of the known streams to which a gateway has given one."""
@@ -57,7 +57,7 @@ class StreamResolver:
         """Start resolving the unknown streams of a call that was just queued."""
         names = dict.fromkeys(each.stream for each in call.records if isinstance(each, NewRecord))
         for name in names:
-            if name not in self._names.known:
+            if name not in self._names.permanent:
                 call.unresolved += 1
                 if name not in self._waiting:
                     self._waiting[name] = []

@@ -70,7 +70,7 @@ class LocalNames:
 
     def __init__(self, known: Mapping[str, StreamId], worker: DiskWorker) -> None:
         """`known` holds the existing streams, and `worker` writes the names file."""
-        self.known = dict(known)
+        self.known = self.permanent = dict(known)
         self.shapes: dict[str, Shape] = {}
         self._ids = dict(known)
         """All ids, including those that are not durable yet."""

@@ -112,6 +112,7 @@ _ACTIONS: dict[type[messages.Message], str] = {
     messages.Fill: "filling",
     messages.FindStreams: "creating a stream",
     messages.ShapeStreams: "running a gateway",
+    messages.RemoveStreams: "running a gateway",
     messages.GroupHeartbeat: "running a gateway",
     messages.Trim: "trimming",
     messages.SetGoal: "changing the cluster",

@@ -75,7 +75,10 @@ class ImagePart(SequencerMessage, frozen=True):
 
 @numbered(134, Role.READER)
 class FindStreams(SequencerMessage, frozen=True):
-    """Client to leader: look up the ids of streams. With `create`, create missing ones."""
+    """Client to leader: look up the ids of streams.
+
+    With `create`, create missing ones, and make all of them permanent: see `RemoveStreams`.
+    """
 
     names: tuple[str, ...]
     create: bool

@@ -18,6 +18,9 @@ from corfu.messages.sequencer import SequencerMessage
 GATEWAYS_VERSION = 3
 """The version of the directory commands that added gateway support."""
 
+REMOVAL_VERSION = 4
+"""The version of the directory commands that added `RemoveStreams`."""
+
 COMMANDS_STREAM = "kafka:notes"
 GATEWAYS_GROUP = "kafka:gateways"
 
@@ -85,7 +88,8 @@ class GetShapes(SequencerMessage, frozen=True):
 class ShapesAre(SequencerMessage, frozen=True):
     """Leader to client: the requested streams that exist, and the shapes of those with one.
 
-    `reshaped` increases whenever an existing stream's partition count or hash changes.
+    `reshaped` increases whenever an existing stream's partition count or hash changes, and
+    whenever a stream is removed.
     """
 
     streams: tuple[NamedStream, ...]
@@ -146,3 +150,14 @@ class LoginsAre(SequencerMessage, frozen=True):
     revision: int
     salt: bytes
     logins: tuple[Login, ...]
+
+
+@numbered(204, Role.WRITER)
+class RemoveStreams(SequencerMessage, frozen=True):
+    """Gateway to leader: remove the streams of deleted topics, except those in native use.
+
+    The reply is a `StreamsAre` with the streams that have these names afterwards. Even with an
+    empty list, this raises the directory to `REMOVAL_VERSION`. An older leader does not reply.
+    """
+
+    streams: tuple[NamedStream, ...]

@@ -15,6 +15,7 @@ from corfu.messages import (
     DIRECTORY_VERSION,
     GATEWAYS_VERSION,
     NAMES_PER_MESSAGE_MAX,
+    REMOVAL_VERSION,
     SHAPES_PER_COMMAND_MAX,
     CellsAre,
     CreateKey,
@@ -33,6 +34,7 @@ from corfu.messages import (
     NamedStream,
     RaiseCell,
     Rejection,
+    RemoveStreams,
     RequireKeys,
     RevokeKey,
     SetKeyRules,
@@ -41,6 +43,7 @@ from corfu.messages import (
     ShapesAre,
     ShapeStreams,
     StreamsAre,
+    name_problem,
 )
 from corfu.sequencer.events import KeysRequested, PendingEffects, RetentionRequested
 from corfu.sequencer.paxos.proposer import ProposalCallback
@@ -54,6 +57,7 @@ from corfu.sequencer.state.gateways import (
     shape_of,
 )
 from corfu.sequencer.state.model import ApplyResult
+from corfu.sequencer.state.removal import DeleteStreams, OpenRemoval
 from corfu.sequencer.state.retention import retention_problem
 from corfu.types import Address, Incarnation, RequestId
 
@@ -90,6 +94,7 @@ class DirectoryHandler:
             FindStreams: self._on_find_streams,
             ListStreams: self._on_list_streams,
             ShapeStreams: self._on_shape_streams,
+            RemoveStreams: self._on_remove_streams,
             GetShapes: self._on_get_shapes,
             RaiseCell: self._on_raise_cell,
             GetCells: self._on_get_cells,
@@ -151,8 +156,11 @@ class DirectoryHandler:
         if not core.leads:
             core.not_leader(message.request, sender)
             return
-        of_gateway = isinstance(message, ShapeStreams | RaiseCell)
-        is_open = core.directory.has_gateways if of_gateway else core.directory.is_open
+        is_open = core.directory.is_open
+        if isinstance(message, ShapeStreams | RaiseCell):
+            is_open = core.directory.has_gateways
+        elif isinstance(message, RemoveStreams):
+            is_open = core.directory.has_removal
         why = "too many wait" if is_open else "not every replica has answered it"
         core.reject(message.request, sender, Rejection.BUSY, why)
 
@@ -175,6 +183,10 @@ class DirectoryHandler:
     # Opening the directory. Every replica must support a version first, because an old replica
     # drops an unknown command and applies nothing after it.
 
+    def open_removal(self) -> None:
+        """Start raising the directory to `REMOVAL_VERSION`. Gateways must already be enabled."""
+        self._poll_replicas(OpenRemoval(REMOVAL_VERSION))
+
     def _poll_replicas(self, opening: OpenDirectory) -> None:
         paxos = self._core.paxos
         if opening not in self._polls:
@@ -184,7 +196,7 @@ class DirectoryHandler:
 
     def _on_get_directory(self, message: GetDirectory, sender: Address, _now: float) -> None:
         own, is_open = self._core.identity.incarnation, self._core.directory.is_open
-        self.send(sender, DirectoryIs(message.request, own, GATEWAYS_VERSION, is_open))
+        self.send(sender, DirectoryIs(message.request, own, REMOVAL_VERSION, is_open))
 
     def _on_directory_is(self, message: DirectoryIs, _sender: Address, now: float) -> None:
         replicas = {replica.incarnation for replica in self._core.state.replicas}
@@ -251,16 +263,30 @@ class DirectoryHandler:
             self._changing.discard(message.request)
             self._send_streams(message, sender, (*names, COMMANDS_STREAM), is_newest=is_newest)
 
-        new = tuple(name for name in names if directory.stream_id(name) is None)
+        def created(outcome: ApplyResult | None) -> None:
+            if outcome is None or outcome.accepted or not directory.has_removal:
+                answer(outcome is not None)
+                return
+            # The directory is full. Report only the streams that the sender may append to.
+            self._changing.discard(message.request)
+            usable = filter(self._core.directory.is_permanent, (*names, COMMANDS_STREAM))
+            self._send_streams(message, sender, usable, is_newest=True)
+
+        # Rule `used-streams-stay`: the sender will append with these ids for its lifetime.
+        if message.create and directory.has_removal:
+            new = tuple(name for name in names if not directory.is_permanent(name))
+        else:
+            new = tuple(name for name in names if directory.stream_id(name) is None)
         if not new:
-            # A stream's id never changes, so no confirmation is needed.
+            # No confirmation is needed: a permanent stream's id never changes, and readers refresh
+            # the others.
             answer(True)
         elif not message.create:
             # A successor that this leader does not know of may have created the stream.
             self.confirm(answer, now)
         elif message.request not in self._changing:
             self._changing.add(message.request)
-            self.propose(CreateStreams(new), lambda outcome: answer(outcome is not None), now)
+            self.propose(CreateStreams(new), created, now)
 
     def _on_list_streams(self, message: ListStreams, sender: Address, now: float) -> None:
         def answer(is_newest: bool) -> None:
@@ -293,6 +319,27 @@ class DirectoryHandler:
         else:
             command = ChangeShapes(message.streams)
             self._change(command, message, sender, lambda: self._shapes(message, names), now)
+
+    def _on_remove_streams(self, message: RemoveStreams, sender: Address, now: float) -> None:
+        def done(outcome: ApplyResult | None) -> None:
+            self._changing.discard(message.request)
+            names = (each.name for each in message.streams)
+            self._send_streams(message, sender, names, is_newest=outcome is not None)
+
+        if not self.admits(message, sender, changes=False):
+            return
+        if len(message.streams) > NAMES_PER_MESSAGE_MAX:
+            self.refuse(message, sender, f"more than {NAMES_PER_MESSAGE_MAX} names")
+        elif problem := next(filter(None, (name_problem(e.name) for e in message.streams)), None):
+            self.refuse(message, sender, problem)
+        elif not self._core.directory.has_gateways:
+            self.refuse(message, sender, "no gateway has run in this cluster")
+        elif not self._core.directory.has_removal:
+            self.open_removal()
+            self.ask_to_retry(message, sender)
+        elif message.request not in self._changing:
+            self._changing.add(message.request)
+            self.propose(DeleteStreams(message.streams), done, now)
 
     def _on_get_shapes(self, message: GetShapes, sender: Address, now: float) -> None:
         if len(message.names) > NAMES_PER_MESSAGE_MAX:

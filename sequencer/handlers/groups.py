@@ -6,7 +6,7 @@ No I/O. The handler is part of `ReplicaCore`. It forwards member heartbeats to t
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Sequence
 from heapq import nsmallest
 from typing import Any
 
@@ -283,9 +283,10 @@ class ConsumerGroupHandler:
         offsets = max(0, self._tail - cursor.offset)
         return offsets, round(self._core.ages.age_s(cursor.offset) * 1000) if offsets else 0
 
-    def _names(self, streams: Iterable[StreamId]) -> tuple[str, ...]:
+    def _names(self, streams: Sequence[StreamId]) -> tuple[str, ...]:
         directory = self._core.directory
-        names = directory.entries(Kind.STREAM)
-        if len(names) != len(self._stream_names):
+        # A stream that a group reads is never removed, so a cached name stays valid.
+        if not self._stream_names.keys() >= set(streams):
+            names = directory.entries(Kind.STREAM)
             self._stream_names = {directory.number(Kind.STREAM, n): n.decode() for n in names}
         return tuple(sorted(self._stream_names.get(id_, str(id_)) for id_ in streams))

@@ -296,6 +296,8 @@ class ReplicaReplacer:
                 return f"replica {new.id} runs a version without streams: upgrade it first"
             if context.core.directory.has_gateways and answer.version < GATEWAYS_VERSION:
                 return f"replica {new.id} runs a version without Kafka gateways: upgrade it first"
+            if answer.version < context.core.directory.version:
+                return f"replica {new.id} runs an older version than the cluster: upgrade it first"
         return await self._keys.refusal(new)
 
     def _log_once(self, text: str) -> None:

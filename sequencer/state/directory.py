@@ -20,6 +20,7 @@ from corfu.messages import (
     CELLS_MAX,
     GATEWAYS_VERSION,
     GROUPS_MAX,
+    REMOVAL_VERSION,
     SLOT_RANGES_MAX,
     STREAMS_MAX,
     is_internal,
@@ -42,6 +43,7 @@ class Kind(enum.IntEnum):
     SHAPE = 8
     COMPACTED = 9
     CELL = 10
+    PERMANENT = 11
 
 
 KEYS_VERSION = 2
@@ -139,6 +141,26 @@ class Directory:
         """Whether the commands for gateways may be proposed."""
         return self.version >= GATEWAYS_VERSION
 
+    @property
+    def has_removal(self) -> bool:
+        """Whether streams may be removed."""
+        return self.version >= REMOVAL_VERSION
+
+    def is_permanent(self, name: str) -> bool:
+        """Return True if a stream is recorded as one that must never be removed."""
+        return name.encode() in self.entries(Kind.PERMANENT)
+
+    def add_streams(self, names: Iterable[str]) -> str | None:
+        """Assign an id to each name that has none, or change nothing and return the reason."""
+        new = [name for name in dict.fromkeys(names) if self.stream_id(name) is None]
+        # The gateways' streams still fit when users have filled the directory.
+        spare = _INTERNAL_STREAMS if all(map(is_internal, new)) else 0
+        refusal = self.names_problem(new) or self.full(Kind.STREAM, len(new), spare)
+        if refusal is None:
+            for name in new:
+                self.put_number(Kind.STREAM, name.encode(), self.new_id())
+        return refusal
+
     def names_problem(self, names: Iterable[str]) -> str | None:
         """Return why one of these is not a valid stream name; None if all are valid."""
         of_users = (name for name in names if not (is_internal(name) and self.has_gateways))
@@ -198,17 +220,14 @@ class OpenKeys(OpenDirectory, frozen=True):
 
 
 class CreateStreams(DirectoryCommand, frozen=True):
-    """Command that assigns an id to each name that has none, atomically."""
+    """Command that assigns an id to each name that has none, and makes the streams permanent."""
 
     names: tuple[str, ...]
 
     def apply(self, directory: Directory) -> str | None:
         """Create the missing streams, unless a name is invalid or the directory is full."""
-        new = [name for name in dict.fromkeys(self.names) if directory.stream_id(name) is None]
-        # The gateways' streams still fit when users have filled the directory.
-        spare = _INTERNAL_STREAMS if all(map(is_internal, new)) else 0
-        refusal = directory.names_problem(new) or directory.full(Kind.STREAM, len(new), spare)
-        if refusal is None:
-            for name in new:
-                directory.put_number(Kind.STREAM, name.encode(), directory.new_id())
+        refusal = directory.add_streams(self.names)
+        if refusal is None and directory.has_removal:
+            for name in self.names:
+                directory.put(Kind.PERMANENT, name.encode(), b"")
         return refusal

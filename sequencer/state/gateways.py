@@ -23,7 +23,7 @@ from corfu.messages import (
 )
 from corfu.types import Offset, Position, StreamId
 
-from .directory import CreateStreams, Directory, DirectoryCommand, Kind, OpenDirectory
+from .directory import Directory, DirectoryCommand, Kind, OpenDirectory
 from .groups import add_group
 from .retention import retention_of
 
@@ -54,8 +54,13 @@ def shape_of(directory: Directory, name: str) -> Shape | None:
 
 
 def reshaped(directory: Directory) -> int:
-    """Return how often an existing stream's partition count or key hash has changed."""
+    """Return how often a stream was removed, or its partition count or key hash has changed."""
     return directory.number(Kind.OWN, _RESHAPED)
+
+
+def count_reshapes(directory: Directory, changes: int) -> None:
+    """Add to `reshaped`, which makes clients refresh their cached streams."""
+    directory.put_number(Kind.OWN, _RESHAPED, reshaped(directory) + changes)
 
 
 class ChangeShapes(DirectoryCommand, frozen=True):
@@ -81,7 +86,7 @@ class ChangeShapes(DirectoryCommand, frozen=True):
         # Rule `compacted-or-retention`.
         if retention_of(directory).trims and any(each.compacted for each in shapes.values()):
             return RETENTION_IS_SET
-        if refusal := self.problem() or CreateStreams(tuple(shapes)).apply(directory):
+        if refusal := self.problem() or directory.add_streams(shapes):
             return refusal
         for name, shape in shapes.items():
             row = _SHAPE.pack(shape.partitions, shape.hash, shape.revision)
@@ -90,7 +95,7 @@ class ChangeShapes(DirectoryCommand, frozen=True):
                 directory.put(Kind.COMPACTED, name.encode(), b"")
             else:
                 directory.remove(Kind.COMPACTED, name.encode())
-        directory.put_number(Kind.OWN, _RESHAPED, reshaped(directory) + changes)
+        count_reshapes(directory, changes)
         return None
 
 

@@ -40,6 +40,7 @@ from .credentials import ChangeKeys
 from .directory import CreateStreams, Directory, DirectoryCommand, OpenDirectory, OpenKeys
 from .gateways import ChangeCell, ChangeShapes, OpenGateways
 from .groups import ChangeRanges, CreateGroup, DeleteGroup, ResetRanges
+from .removal import DeleteStreams, OpenRemoval
 from .retention import ChangeRetention, RecordTailSample
 
 HISTORY_MAX = 64
@@ -409,6 +410,8 @@ KINDS: dict[int, type[Command]] = {
     26: OpenGateways,
     27: ChangeShapes,
     28: ChangeCell,
+    32: OpenRemoval,
+    33: DeleteStreams,
 }
 KIND_OF: dict[type[Command], int] = {command: number for number, command in KINDS.items()}
 

@@ -11,6 +11,7 @@ from dataclasses import dataclass, field
 import click
 
 from corfu.addresses import parse_addresses
+from corfu.client.stream_listing import StreamListing
 from corfu.compression import Compression, EntryCodec, MissingCodec
 from corfu.display import timestamp_text
 from corfu.entry import (
@@ -290,13 +291,12 @@ async def inspect_offset(
 
 async def _names(client: AdminClient, health: Health, budget_s: float) -> dict[StreamId, str]:
     """Return the stream names by id. The result is incomplete if no leader responds."""
-    names: dict[StreamId, str] = {}
+    listing = StreamListing()
     while (leader := health.leader_address) is not None:
-        reply = await client.ask(leader, ListStreams(client.new_request(), len(names)), budget_s)
-        if not isinstance(reply, StreamsAre) or not reply.streams:
+        reply = await client.ask(leader, ListStreams(client.new_request(), listing.skip), budget_s)
+        if not isinstance(reply, StreamsAre) or listing.add_page(reply):
             break
-        names.update((stream.id, stream.name) for stream in reply.streams)
-    return names
+    return {stream.id: stream.name for stream in listing.found}
 
 
 async def _inspect_unit(client: AdminClient, unit: Unit, offset: Offset) -> UnitCopy:

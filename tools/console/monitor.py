@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any
 
 import corfu
 from corfu.client.log_client import LogClient
+from corfu.client.stream_listing import StreamListing
 from corfu.errors import CorfuError
 from corfu.keys import AccessKey, Role
 from corfu.messages import (
@@ -185,17 +186,17 @@ async def _ask_listing(client: AdminClient, leader: Address) -> Listing | None:
     The timeout is short, because the rest of the page waits and a leader of an old version never
     replies.
     """
-    streams: list[str] = []
+    listing = StreamListing()
     groups: list[GroupSummary] = []
     while True:
         page = await client.ask(
-            leader, ListStreams(client.new_request(), len(streams)), SERVER_TIMEOUT_S
+            leader, ListStreams(client.new_request(), listing.skip), SERVER_TIMEOUT_S
         )
         if not isinstance(page, StreamsAre):
             return None
-        streams += [each.name for each in page.streams]
-        if len(streams) >= page.total:
+        if listing.add_page(page):
             break
+    streams = [each.name for each in listing.found]
     more = bool(streams)
     while more:
         after = groups[-1].name if groups else ""

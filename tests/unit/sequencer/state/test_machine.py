@@ -12,7 +12,16 @@ from corfu.config import WINDOW_OFFSETS_MAX
 from corfu.errors import WireError
 from corfu.goals import Goal, GoalKind
 from corfu.layout import Layout, Leader, Replica, Unit, problems
-from corfu.messages import Cell, KeyHash, KeyRules, RangeCursor, Retention, Shape, ShapedStream
+from corfu.messages import (
+    Cell,
+    KeyHash,
+    KeyRules,
+    NamedStream,
+    RangeCursor,
+    Retention,
+    Shape,
+    ShapedStream,
+)
 from corfu.sequencer.state.credentials import ChangeKeys
 from corfu.sequencer.state.directory import CreateStreams, OpenDirectory, OpenKeys
 from corfu.sequencer.state.gateways import ChangeCell, ChangeShapes, OpenGateways
@@ -48,6 +57,7 @@ from corfu.sequencer.state.model import (
     encode,
     first_state,
 )
+from corfu.sequencer.state.removal import DeleteStreams, OpenRemoval
 from corfu.sequencer.state.retention import ChangeRetention, RecordTailSample
 from corfu.types import Address, Ballot, Epoch, GoalId, Offset, Position, Range, ReplicaId, UnitId
 from tests.size import some
@@ -528,6 +538,8 @@ def test_command_of_every_kind_survives_its_encoding() -> None:
         OpenGateways(3),
         ChangeShapes((ShapedStream("a", Shape(4, KeyHash.MURMUR2, True, 9)),)),
         ChangeCell(Cell("a", 9, b"b")),
+        OpenRemoval(4),
+        DeleteStreams((NamedStream("a", 7),)),
     ]
     assert {type(command) for command in commands} == set(KINDS.values())
     for command in commands:

@@ -1,0 +1,51 @@
+"""Directory commands that remove the streams of deleted Kafka topics.
+
+No I/O. A native writer caches a stream's id for its lifetime, and a group stores it. A stream that
+either of them may use is therefore *permanent* (rule `used-streams-stay`). Ids are never reused, so
+a topic that is created again after the removal gets a new stream.
+"""
+
+from __future__ import annotations
+
+from corfu.messages import NamedStream
+
+from .directory import Directory, DirectoryCommand, Kind, OpenDirectory
+from .gateways import count_reshapes
+from .groups import find_group
+
+
+class OpenRemoval(OpenDirectory, frozen=True):
+    """Command that enables `DeleteStreams`, and the recording of permanent streams."""
+
+    def apply(self, directory: Directory) -> str | None:
+        """Make the streams that no gateway has shaped permanent, and raise the version."""
+        shaped = directory.entries(Kind.SHAPE)
+        for name in directory.entries(Kind.STREAM):
+            if name not in shaped:
+                directory.put(Kind.PERMANENT, name, b"")
+        return super().apply(directory)
+
+
+class DeleteStreams(DirectoryCommand, frozen=True):
+    """Command for `RemoveStreams`. It tolerates being applied late or twice."""
+
+    streams: tuple[NamedStream, ...]
+
+    def apply(self, directory: Directory) -> str | None:
+        """Remove each stream that still has this id, unless it is permanent or a group reads it."""
+        groups = (find_group(directory, name.decode()) for name in directory.entries(Kind.GROUP))
+        read_by_groups = {stream for _, streams in filter(None, groups) for stream in streams}
+        removed = 0
+        for stream in self.streams:
+            name = stream.name.encode()
+            if directory.stream_id(stream.name) != stream.id or directory.is_permanent(stream.name):
+                continue
+            if stream.id in read_by_groups:
+                # The gateway may now use the stream again, so a late duplicate must not remove it.
+                directory.put(Kind.PERMANENT, name, b"")
+                continue
+            for kind in (Kind.STREAM, Kind.SHAPE, Kind.COMPACTED):
+                directory.remove(kind, name)
+            removed += 1
+        count_reshapes(directory, removed)
+        return None
