@@ -42,6 +42,7 @@ from corfu.gateway.state.commands import (
     encode_command,
 )
 from corfu.gateway.state.errors import Code, LevelTooLowError
+from corfu.gateway.state.levels import member_label
 from corfu.gateway.state.model import NO_NODE, GatewayNode, GatewayState
 from corfu.gateway.state.partitions import PartitionKey
 from corfu.labels import (
@@ -147,7 +148,7 @@ class Broker:
             wall_ms: Returns Unix time in milliseconds.
             node: The node id. By default, the id that this address had before, or else the lowest
                 free one.
-            label: The name that `live_gateways` reports. By default, the address.
+            label: The name in this gateway's member label. By default, the address.
             settings: Overrides for tests.
         """
         self.log, self.host, self.port, self.rng, self.wall_ms = log, host, port, rng, wall_ms
@@ -168,7 +169,7 @@ class Broker:
         self._membership = GatewayMembership(
             log,
             self.member,
-            label or f"{host}:{port}",
+            member_label(label or f"{host}:{port}"),
             lambda gained, lost: self._slots_changed(),
             lambda slots: self._drain(),
         )

@@ -14,6 +14,7 @@ from typing import NamedTuple
 
 from msgspec import DecodeError
 
+from corfu.client.gateway_level import POINTER_CELL
 from corfu.client.log_client import LogClient
 from corfu.entry import encode_entry
 from corfu.errors import ConflictError
@@ -29,7 +30,6 @@ CHECKPOINTS_STREAM = "kafka:checkpoints"
 REQUEST_TIMEOUT_S = 10.0
 """Timeout of one request to the cluster."""
 
-_CELL = "ledger"
 _POINTER = struct.Struct(">HQQQqQ")
 _PREVIOUS = struct.Struct(">q")
 _NO_PART = -1
@@ -70,14 +70,14 @@ class CheckpointStore:
     async def refresh(self) -> CheckpointPointer:
         """Fetch and return the current pointer."""
         cells = await self._log.directory.cells(request_deadline(self._log))
-        if _CELL in cells:
-            self._update_from(cells[_CELL])
+        if POINTER_CELL in cells:
+            self._update_from(cells[POINTER_CELL])
         return self.pointer
 
     async def update(self, transform: Callable[[CheckpointPointer], CheckpointPointer]) -> None:
         """Update the pointer by compare-and-set, until `transform` leaves it unchanged."""
         while (new := transform(self.pointer)) != self.pointer:
-            cell = Cell(_CELL, self._number + 1, _POINTER.pack(new.level, *new[:-1]))
+            cell = Cell(POINTER_CELL, self._number + 1, _POINTER.pack(new.level, *new[:-1]))
             self._update_from(
                 await self._log.directory.raise_cell(cell, request_deadline(self._log))
             )

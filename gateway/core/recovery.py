@@ -144,7 +144,7 @@ class RecoveringReplayer(StateReplayer):
 
     def needs_checkpoint(self) -> bool:
         """Return True if the newest checkpoint was trimmed, is far behind or has a lower level."""
-        if self.state.level > self.checkpoints.pointer.level:
+        if self.state.level > self.state.level_at(self.checkpoints.pointer.at):
             return True
         is_trimmed = self.trim_mark > self.checkpoints.pointer.at
         return is_trimmed or self._excess_work() >= self._settings.checkpoint_work
@@ -209,9 +209,7 @@ class RecoveringReplayer(StateReplayer):
         is_exact = draft.is_closed and draft.era == pointer.era
         draft.era = pointer.era + 1
         # The `RaiseLevel` command may be among the entries that the draft has not applied.
-        draft.level = max(
-            draft.level, pointer.level if pointer.era else self._settings.initial_level
-        )
+        draft.raise_level(pointer.level if pointer.era else self._settings.initial_level, draft.at)
         if not is_exact:
             await self._rebuild(draft, pointer)
         draft.is_closed = False

@@ -355,7 +355,7 @@ class RaiseLevel(GatewayCommand[None], frozen=True):
 
     def apply(self, state: GatewayState, at: ApplyContext) -> None:
         """Raise the level, unless an earlier command did."""
-        state.level = max(state.level, self.level)
+        state.raise_level(self.level, at.position.offset + 1)
 
 
 # Topics and configs.

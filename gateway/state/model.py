@@ -105,6 +105,7 @@ class GatewayState(Struct, kw_only=True):
         at: All entries below this log offset have been applied.
         era: The number of state rebuilds so far; see `CheckpointPointer`.
         level: The gateway level, which selects the rules for applying entries; see `levels.py`.
+        level_offsets: The log offset from which each level applies, for levels above the first.
         is_closed: Whether a `RequestRebuild` command has ended this era.
         work: Grows with each entry by roughly the cost of replaying it.
         highest: The highest end offset that any partition has had.
@@ -128,6 +129,7 @@ class GatewayState(Struct, kw_only=True):
     at: Offset = Offset(0)
     era: int = 0
     level: int = FIRST_LEVEL
+    level_offsets: dict[int, int] = {}
     is_closed: bool = False
     work: int = 0
     highest: int = 0
@@ -156,7 +158,17 @@ class GatewayState(Struct, kw_only=True):
         """Deserialize the state from the bytes of a checkpoint."""
         return msgpack.decode(packed, type=GatewayState)
 
+    def raise_level(self, level: int, offset: int) -> None:
+        """Apply the entries from the log offset `offset` on at this level, if it is higher."""
+        while self.level < level:
+            self.level += 1
+            self.level_offsets[self.level] = offset
+
     # Queries.
+
+    def level_at(self, offset: int) -> int:
+        """Return the level at which the entry at a log offset was, or will be, applied."""
+        return self.level - sum([offset < first for first in self.level_offsets.values()])
 
     def topic(self, name: str) -> Topic | None:
         """Return the topic with this name, if it exists."""

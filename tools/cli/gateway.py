@@ -1,11 +1,14 @@
-"""The command `corfu gateway kafka`."""
+"""The commands `corfu gateway kafka` and `corfu gateway upgrade`."""
 
 from __future__ import annotations
 
 import importlib.util
+import json
+import time
 
 import click
 
+import corfu
 from corfu.addresses import (
     LOOPBACK_HOSTS,
     is_unspecified,
@@ -13,13 +16,15 @@ from corfu.addresses import (
     parse_addresses,
     parse_reachable,
 )
+from corfu.gateway.state.levels import LATEST_LEVEL
 from corfu.keys import Role
 from corfu.labels import SLOTS
 from corfu.messages import KeyHash
 
 from .compression_options import dictionary_option
 from .failure import CommandError, Status
-from .options import TIMEOUT_S, cluster_option, own_key, require_role
+from .options import TIMEOUT_S, cluster_option, output_option, own_key, require_role, timeout_option
+from .runner import run
 
 MECHANISMS = ("PLAIN", "SCRAM-SHA-256", "SCRAM-SHA-512")
 
@@ -178,6 +183,45 @@ def kafka(
         serve(options)
     except ListenError as error:
         raise CommandError(str(error), Status.LOCAL) from error
+
+
+@gateway.command(
+    epilog="""\
+\b
+Examples:
+  corfu gateway upgrade
+  corfu status                 shows the gateway level
+
+Gateways keep to the cluster's level, so that old and new versions can run together. Run this
+command after you have upgraded all of them, to enable the features of the new level. It refuses
+while an older gateway runs. It cannot be undone: older gateways can no longer start.
+"""
+)
+@cluster_option
+@timeout_option
+@output_option
+def upgrade(cluster: str, timeout: float, output: str) -> None:
+    """Raise the gateway level after upgrading all gateways."""
+    require_role(Role.ADMIN, "raising the gateway level")
+    before = run(_raise_level(cluster, timeout))
+    if output == "json":
+        level = None if before is None else LATEST_LEVEL
+        click.echo(json.dumps({"level_before": before, "level": level}))
+    elif before is None:
+        click.echo("no gateway has run in this cluster: the first one sets the level")
+    elif before == LATEST_LEVEL:
+        click.echo(f"the gateway level is already {LATEST_LEVEL}")
+    else:
+        click.echo(f"raised the gateway level from {before} to {LATEST_LEVEL}")
+
+
+async def _raise_level(cluster: str, timeout_s: float) -> int | None:
+    from corfu.client.log_client import LogClient
+    from corfu.gateway.core.upgrade import raise_level
+
+    async with corfu.connect(cluster, timeout=timeout_s) as log:
+        assert isinstance(log, LogClient)
+        return await raise_level(log, time.time_ns() // 1000)
 
 
 def _authentication(

@@ -22,6 +22,7 @@ from .admin_client import COMMIT_US, AdminClient, with_any_key
 from .failure import Status
 from .goal_text import goal_as_json
 from .key_status import key_lines, keys_json
+from .level_status import read_level, with_level
 from .options import STATUS_TIMEOUT_S, cluster_option, output_option, own_key, timeout_option
 from .runner import run
 from .tables import gigabytes, place_text, plain_table, table_console
@@ -51,6 +52,7 @@ class StatusReport:
     commit_s: Mapping[Address, float]
     left: tuple[DepartedUnit, ...]
     keys: KeysAre | None
+    gateway_level: int | None = None
 
 
 @click.command(
@@ -97,9 +99,11 @@ async def _collect(client: AdminClient, cluster: str, budget_s: float) -> Status
     commit_s = {to: us / 1e6 for to in units if (us := counts.get(to, {}).get(COMMIT_US))}
     health = with_overload(with_disk_usage(health, counts), counts)
     health = with_slow(with_refused(health, refused), answer_s, commit_s)
+    level = await read_level(client, health, counts)
+    health = with_level(health, level)
     if client.key is None and own_key() is not None:
         health = replace(health, remarks=(*health.remarks, _UNAUTHENTICATED_NOTE))
-    return StatusReport(health, compiled, answer_s, commit_s, left, keys)
+    return StatusReport(health, compiled, answer_s, commit_s, left, keys, level)
 
 
 async def missing_units(
@@ -185,6 +189,7 @@ def as_json(report: StatusReport) -> dict[str, object]:
         ],
         "drained": list(best.drained),
         "keys": None if report.keys is None else keys_json(report.keys),
+        "gateway_level": report.gateway_level,
     }
 
 
@@ -202,6 +207,8 @@ def _print(report: StatusReport) -> None:
     console.print(_unit_table(health, compiled))
     for line in () if report.keys is None else key_lines(report.keys):
         console.print(f"keys: {line}", soft_wrap=True, emoji=False)
+    if report.gateway_level is not None:
+        console.print(f"gateway level: {report.gateway_level}")
     for record in best.goals:
         if record.status is GoalStatus.ACTIVE:
             console.print(f"under way: {record.goal}", style="yellow", soft_wrap=True)
