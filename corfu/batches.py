@@ -39,6 +39,7 @@ from corfu.labels import (
     batch_headers_bytes,
     encode_batch_headers,
 )
+from corfu.steps import Steps, finish
 
 T = TypeVar("T")
 Args = TypeVarTuple("Args")
@@ -68,8 +69,22 @@ _CODEC, _APPEND_TIME, _TRANSACTIONAL, _CONTROL = 7, 8, 16, 32
 _XERIAL, _XERIAL_HEAD_BYTES = b"\x82SNAPPY\0", 16
 _CHUNK_BYTES = 256 << 10
 
-_ZSTD_FEED_BYTES = 1024
-"""Input per zstd call. zstandard has no output limit, but this expands to at most 32 MiB."""
+_GZIP_FEED_BYTES = 64 << 10
+_ZSTD_MAGIC, _ZSTD_HEAD_BYTES_MAX, _ZSTD_RLE = b"\x28\xb5\x2f\xfd", 18, 1
+
+_BYTES_PER_US = 1024
+"""Estimated speed of decompressing, and of scanning records on the fast path."""
+
+_COPIED_BYTES_PER_US = 4096
+"""Estimated speed of copying a batch and computing its checksum."""
+
+_ITEM_US = 3
+"""Estimated cost of decoding one record or header in Python."""
+
+_HEADERS_PER_STEP = 256
+
+_DECODED_BYTES_MAX = 1 << 20
+"""Records up to this size are turned into objects in one step, if the fast path is built."""
 
 
 class Codec(enum.IntEnum):
@@ -174,6 +189,12 @@ def check_batch(batch: bytes | memoryview) -> BatchInfo:
     Raises:
         BadBatchError: The data is not exactly one valid batch that a producer may send.
     """
+    return finish(check_batch_steps(batch))
+
+
+def check_batch_steps(batch: bytes | memoryview) -> Steps[BatchInfo]:
+    """Like `check_batch`, but in steps: a batch of two kilobytes can expand to 64 MiB."""
+    yield len(batch) // _COPIED_BYTES_PER_US
     batch = bytes(batch)
     head = _head_of(batch)
     if len(batch) > BATCH_BYTES_MAX:
@@ -189,9 +210,16 @@ def check_batch(batch: bytes | memoryview) -> BatchInfo:
         raise BadBatchError("a batch that asks for LogAppendTime", BatchErrorCode.INVALID_TIMESTAMP)
     if head.producer >= 0 > head.sequence:
         raise BadBatchError(f"a batch of producer {head.producer} with sequence {head.sequence}")
+    expanded = yield from _expand(batch, head)
+    if native() is None:
+        survey = yield from _survey_steps(*expanded[:4])
+    else:
+        # Headers may fill a batch of few records, so a large batch is charged by its size.
+        yield head.count // 64 + len(expanded.data) // _COPIED_BYTES_PER_US
+        survey = _call_native(survey_records, *expanded[:4])
     return BatchInfo(
         head.count,
-        *_call_native(survey_records, *_expanded(batch, head)[:4]),
+        *survey,
         head.producer,
         head.epoch,
         head.sequence,
@@ -207,12 +235,33 @@ def expand_batch(batch: bytes) -> ExpandedBatch:
         BadBatchError: The batch is malformed, or expands beyond the limit.
         ImportError: The codec's library is not installed.
     """
-    return _expanded(batch, _head_of(batch))
+    return finish(_expand(batch, _head_of(batch)))
 
 
 def open_batch(batch: bytes) -> list[BatchRecord]:
     """Decode the records of a batch. Raises the same errors as `expand_batch`."""
     return list(map(BatchRecord, *fields_of(expand_batch(batch))))
+
+
+def visit_records(batch: bytes, visit: Callable[[int, bytes | None, int], object]) -> Steps[None]:
+    """Call `visit` with the index, key and timestamp of each record, in steps.
+
+    Raises the same errors as `expand_batch`.
+    """
+    expanded = yield from _expand(batch, _head_of(batch))
+    if native() is not None and len(expanded.data) <= _DECODED_BYTES_MAX:
+        yield len(expanded.data) // 64
+        keys, _, _, times = fields_of(expanded)
+        for index, (key, time_ms) in enumerate(zip(keys, times, strict=True)):
+            yield 1
+            visit(index, key, time_ms)
+        return
+    index, stamp_ms = 0, expanded.stamp_ms
+    for record in _decode_steps(*expanded[:4]):
+        yield _cost_us(record)
+        if record is not None:
+            visit(index, record.key, record.time_ms if stamp_ms is None else stamp_ms)
+            index += 1
 
 
 def fields_of(expanded: ExpandedBatch) -> Fields:
@@ -324,7 +373,7 @@ def _head_of(batch: bytes) -> _Head:
     return head
 
 
-def _expanded(batch: bytes, head: _Head) -> ExpandedBatch:
+def _expand(batch: bytes, head: _Head) -> Steps[ExpandedBatch]:
     if not 0 < head.count == head.last + 1:
         raise BadBatchError(f"a batch of {head.count} records and {head.last + 1} offsets")
     if head.count > BATCH_RECORDS_MAX:
@@ -341,6 +390,7 @@ def _expanded(batch: bytes, head: _Head) -> ExpandedBatch:
         if size > EXPANDED_BYTES_MAX:
             raise _too_large(EXPANDED_BYTES_MAX, "bytes")
         chunks.append(chunk)
+        yield 2 + len(chunk) // _BYTES_PER_US
     return ExpandedBatch(b"".join(chunks), 0, head.count, head.first_ms, stamp_ms)
 
 
@@ -364,8 +414,22 @@ def _call_native(function: Callable[[*Args], T], *args: *Args) -> T:
 
 def survey_records(data: bytes, at: int, count: int, first_ms: int) -> tuple[int, int, int]:
     """Return the oldest and newest timestamps of the records, and how many have no key."""
-    keys, _, _, times = record_fields(data, at, count, first_ms)
-    return min(times), max(times), keys.count(None)
+    return finish(_survey_steps(data, at, count, first_ms))
+
+
+def _survey_steps(data: bytes, at: int, count: int, first_ms: int) -> Steps[tuple[int, int, int]]:
+    oldest_ms, newest_ms, keyless = 2**63, -(2**63), 0
+    for record in _decode_steps(data, at, count, first_ms):
+        yield _cost_us(record)
+        if record is not None:
+            oldest_ms, newest_ms = min(oldest_ms, record.time_ms), max(newest_ms, record.time_ms)
+            keyless += record.key is None
+    return oldest_ms, newest_ms, keyless
+
+
+def _cost_us(step: BatchRecord | None) -> int:
+    """Return the estimated cost of a step of `_decode_steps`."""
+    return _ITEM_US * (_HEADERS_PER_STEP if step is None else 1 + len(step.headers))
 
 
 def record_fields(data: bytes, at: int, count: int, first_ms: int) -> Fields:
@@ -376,6 +440,11 @@ def record_fields(data: bytes, at: int, count: int, first_ms: int) -> Fields:
 
 def decode_records(data: bytes, at: int, count: int, first_ms: int) -> Iterator[BatchRecord]:
     """Yield the records. Raises BadBatchError unless exactly `count` fill the data exactly."""
+    return filter(None, _decode_steps(data, at, count, first_ms))
+
+
+def _decode_steps(data: bytes, at: int, count: int, first_ms: int) -> Iterator[BatchRecord | None]:
+    """Like `decode_records`, but also yield None after each `_HEADERS_PER_STEP` of a record."""
     headers_left = _HEADERS_MAX
     for number in range(count):
         length, at = _read_varint(data, at)
@@ -384,11 +453,19 @@ def decode_records(data: bytes, at: int, count: int, first_ms: int) -> Iterator[
         declared, at = _read_varint(data, at)
         key, at = _read_bytes(data, at)
         value, at = _read_bytes(data, at)
-        headers, at = _read_headers(data, at, headers_left)
-        headers_left -= len(headers)
+        wanted, at = _read_varint(data, at)
+        if not 0 <= wanted <= headers_left:
+            raise BadBatchError(f"a record of {wanted} headers; a batch may have {_HEADERS_MAX:,}")
+        headers_left -= wanted
+        headers = []
+        for header_number in range(1, wanted + 1):
+            header, at = _read_header(data, at)
+            headers.append(header)
+            if not header_number % _HEADERS_PER_STEP:
+                yield None
         if at != end or declared != number or not -(2**63) <= first_ms + since_ms < 2**63:
             raise BadBatchError(f"record {number} of a batch has a wrong length, offset or time")
-        yield BatchRecord(key, value, headers, first_ms + since_ms)
+        yield BatchRecord(key, value, tuple(headers), first_ms + since_ms)
     if at != len(data):
         raise BadBatchError(f"a batch with bytes behind its {count} records")
 
@@ -416,19 +493,13 @@ def _read_bytes(data: bytes, at: int) -> tuple[bytes | None, int]:
     return data[at : at + length], at + length
 
 
-def _read_headers(data: bytes, at: int, limit: int) -> tuple[Headers, int]:
-    count, at = _read_varint(data, at)
-    if not 0 <= count <= limit:
-        raise BadBatchError(f"a record of {count} headers; a batch may have {_HEADERS_MAX:,}")
-    headers = []
-    for _ in range(count):
-        name, at = _read_bytes(data, at)
-        value, at = _read_bytes(data, at)
-        if name is None:
-            raise BadBatchError("a batch with a header whose name is null")
-        # Kafka accepts any bytes as a header name, and Java replaces invalid UTF-8 in the same way.
-        headers.append((name.decode(errors="replace"), value))
-    return tuple(headers), at
+def _read_header(data: bytes, at: int) -> tuple[tuple[str, bytes | None], int]:
+    name, at = _read_bytes(data, at)
+    value, at = _read_bytes(data, at)
+    if name is None:
+        raise BadBatchError("a batch with a header whose name is null")
+    # Kafka accepts any bytes as a header name, and Java replaces invalid UTF-8 in the same way.
+    return (name.decode(errors="replace"), value), at
 
 
 def encode_records(records: Sequence[Row]) -> tuple[bytes, int]:
@@ -485,13 +556,20 @@ def _decompression_error(codec: str, why: object) -> BadBatchError:
 
 
 def _gzip_chunks(data: bytes) -> Iterator[bytes]:
-    frame = zlib.decompressobj(wbits=31)
+    frame, at = zlib.decompressobj(wbits=31), 0
     try:
-        yield frame.decompress(data, EXPANDED_BYTES_MAX + 1)
+        while not frame.eof:
+            if not (fed := frame.unconsumed_tail):
+                fed = data[at : at + _GZIP_FEED_BYTES]
+                at += len(fed)
+            chunk = frame.decompress(fed, _CHUNK_BYTES)
+            if not (chunk or fed):
+                break
+            yield chunk
     except zlib.error as error:
         raise _decompression_error("gzip", error) from error
     # librdkafka would miss the records in a second gzip member.
-    if not frame.eof or frame.unused_data:
+    if not frame.eof or frame.unused_data or at < len(data):
         raise _decompression_error("gzip", "it is not exactly one member")
 
 
@@ -541,13 +619,30 @@ def _zstd_chunks(data: bytes) -> Iterator[bytes]:
     try:
         while at < len(data):
             frame = decompressor.decompressobj()
-            while not frame.eof:
-                if not (fed := data[at : at + _ZSTD_FEED_BYTES]):
-                    raise _decompression_error("zstd", "a frame is cut short")
-                yield frame.decompress(fed)
-                at += len(fed) - len(frame.unused_data)
+            # zstandard has no output limit, but one block expands to at most 128 KiB.
+            for end in _zstd_block_ends(data, at):
+                yield frame.decompress(data[at:end])
+                at = end
+            if not frame.eof:
+                raise _decompression_error("zstd", "a frame is cut short")
     except zstandard.ZstdError as error:
         raise _decompression_error("zstd", error) from error
+
+
+def _zstd_block_ends(data: bytes, at: int) -> Iterator[int]:
+    """Yield the index after each block of the frame that starts at `at` (RFC 8878, section 3.1)."""
+    head = data[at : at + _ZSTD_HEAD_BYTES_MAX]
+    if not head.startswith(_ZSTD_MAGIC):
+        # This is a skippable frame, or else the decompressor rejects it.
+        yield at + 8 + int.from_bytes(head[4:8], "little")
+        return
+    at += _library("zstandard").frame_header_size(head)
+    checksum_bytes, is_last = head[4] & 4, 0
+    while not is_last and at < len(data):
+        fields = int.from_bytes(data[at : at + 3], "little")
+        is_last, kind, size = fields & 1, fields >> 1 & 3, fields >> 3
+        at += 3 + (1 if kind == _ZSTD_RLE else size) + is_last * checksum_bytes
+        yield at
 
 
 _DECOMPRESSORS: dict[int, Callable[[bytes], Iterator[bytes]]] = {

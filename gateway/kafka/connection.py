@@ -3,6 +3,9 @@
 As in Kafka, a request starts only when all earlier requests on its connection have been answered.
 The exception is Produce, which may start behind other Produce requests so that their batches can
 share a log entry.
+
+Decoding, handling and encoding are charged to the connection's `WorkBudget`. While one of them
+waits for a time slice, the later requests or responses of that connection wait behind it.
 """
 
 from __future__ import annotations
@@ -15,9 +18,11 @@ from typing import cast
 from msgspec import Struct
 
 from corfu.errors import CorfuError
+from corfu.gateway.core.scheduler import Scheduler, WorkBudget
 from corfu.gateway.core.tasks import LOG
 from corfu.gateway.state.errors import RefusedError
 from corfu.keys import Role
+from corfu.steps import Steps
 
 from . import wire
 from .messages import (
@@ -34,7 +39,8 @@ from .messages import (
     SaslAuthenticateResponse,
 )
 
-REQUEST_BYTES_MAX = 16 << 20
+REQUEST_BYTES_MAX = 100 << 20
+"""The default of Kafka's `socket.request.max.bytes`. It must fit in `RESERVED_BYTES_MAX`."""
 SMALL_BYTES_MAX = 64 << 10
 """Each connection may always have one request of this size, so heartbeats never wait for memory."""
 RESERVED_BYTES_MAX = 128 << 20
@@ -50,6 +56,8 @@ CLIENT_TIMEOUT_S = 30.0
 _SIZE_BYTES = 4
 _OVERHEAD_BYTES = 4096
 """Estimated memory use of a request in addition to its bytes."""
+_REQUEST_US = 20
+"""Estimated cost of starting a request, in addition to that of its items."""
 _TLS_HELLO = b"\x16\x03"
 _WARNING_INTERVAL_S = 1.0
 _BARE_SASL = wire.RequestHeader(SaslAuthenticateRequest.api_key, 0, 0, "", 0)
@@ -67,6 +75,7 @@ class ConnectionManager:
         offered: Iterable[type[Request]],
         handle: Callable[[Request, RequestContext], Awaitable[Response]],
     ) -> None:
+        self.scheduler = Scheduler()
         self.offered = {kind.api_key: kind for kind in offered}
         self.handle = handle
         self.open: dict[ClientConnection, None] = {}
@@ -115,11 +124,22 @@ class ConnectionManager:
             LOG.warning("closed a connection from %s: %s", host, error)
 
 
+class _DecodingRequest(Struct):
+    """A request whose decoding has exceeded the connection's budget."""
+
+    header: wire.RequestHeader
+    request: asyncio.Task[Request]
+    reserved_bytes: int
+
+
 class _InFlightRequest(Struct):
+    """A request that has started. `encoding` is set if encoding its response exceeds the budget."""
+
     header: wire.RequestHeader
     request: Request
     response: asyncio.Future[Response]
     reserved_bytes: int
+    encoding: asyncio.Task[list[Buffer]] | None = None
 
 
 class ClientConnection(asyncio.BufferedProtocol):
@@ -138,6 +158,8 @@ class ClientConnection(asyncio.BufferedProtocol):
         self._large: memoryview | None = None
         """The dedicated buffer into which a large request is being received."""
         self._missing_bytes = 0
+        self._budget = WorkBudget(manager.scheduler)
+        self._decoding: _DecodingRequest | None = None
         self._in_flight: deque[_InFlightRequest] = deque()
         self._reserved_bytes = 0
         self._unsent_bytes = 0
@@ -189,6 +211,7 @@ class ClientConnection(asyncio.BufferedProtocol):
 
     def buffer_updated(self, nbytes: int) -> None:
         """Account for received bytes, and start the requests that are complete."""
+        self._budget.refill()
         if self._missing_bytes:
             self._missing_bytes -= nbytes
         elif not self._closing:
@@ -208,13 +231,13 @@ class ClientConnection(asyncio.BufferedProtocol):
         """Send the responses that are ready, in order, and start the requests that may start."""
         self._send_responses()
         try:
-            while not self._closing and self._start_next():
+            while self._start_decoded() and not self._closing and self._start_next():
                 pass
         except Exception as error:  # noqa: BLE001 - logged; it must not harm other clients
             self._close_with_error(error)
         if self._transport is None:
             return
-        if self._closing and not self._in_flight:
+        if self._closing and not self._in_flight and self._decoding is None:
             self._close_transport()
         elif self._reading != (len(self._unread) < _SIZE_BYTES + SMALL_BYTES_MAX):
             self._reading = not self._reading
@@ -283,22 +306,50 @@ class ClientConnection(asyncio.BufferedProtocol):
         )
 
     def _start(self, frame: memoryview, reserved: int) -> None:
+        if not self._in_flight:
+            self._budget.refill()
         try:
             header = _BARE_SASL if self.session.sends_bare_sasl else wire.read_header(frame)
-            request = self._read(header, frame)
-            response = self._dispatch(request, header)
+            request = self._budget.start(self._read(header, frame))
+            if isinstance(request, asyncio.Task):
+                self._decoding = _DecodingRequest(header, request, reserved)
+                request.add_done_callback(self.advance)
+            else:
+                self._handle(header, request, reserved)
         except BaseException:
             self._release(reserved)
             raise
+
+    def _start_decoded(self) -> bool:
+        """Start the request that was being decoded, if any. Return False if it has to wait."""
+        if (decoding := self._decoding) is None:
+            return True
+        if not decoding.request.done():
+            return False
+        self._decoding = None
+        try:
+            self._handle(decoding.header, decoding.request.result(), decoding.reserved_bytes)
+        except asyncio.CancelledError:
+            # Only the shutdown of the event loop cancels the task.
+            self._release(decoding.reserved_bytes)
+            self.close()
+        except BaseException:
+            self._release(decoding.reserved_bytes)
+            raise
+        return True
+
+    def _handle(self, header: wire.RequestHeader, request: Request, reserved: int) -> None:
+        response = self._dispatch(request, header)
         self._in_flight.append(_InFlightRequest(header, request, response, reserved))
         response.add_done_callback(self.advance)
 
-    def _read(self, header: wire.RequestHeader, frame: memoryview) -> Request:
+    def _read(self, header: wire.RequestHeader, frame: memoryview) -> Steps[Request]:
+        yield _REQUEST_US
         if header is _BARE_SASL:
             return SaslAuthenticateRequest(bytes(frame))
         kind = self._manager.offered.get(header.api_key)
         if kind is not None and kind.versions[0] <= header.version <= kind.versions[1]:
-            return wire.read_request(kind, header, frame)
+            return (yield from wire.read_request(kind, header, frame))
         if kind is ApiVersionsRequest:
             return ApiVersionsRequest()
         name = f"request {header.api_key}" if kind is None else kind.__name__
@@ -311,7 +362,9 @@ class ClientConnection(asyncio.BufferedProtocol):
             if self._transport is None:
                 # The client is gone, so do not read any records.
                 request.topics = ()
-        context = RequestContext(header.version, header.client_id, self._host, self.session)
+        context = RequestContext(
+            header.version, header.client_id, self._host, self.session, self._budget
+        )
         try:
             return asyncio.ensure_future(self._manager.handle(request, context), loop=self._loop)
         except RefusedError as error:
@@ -325,10 +378,9 @@ class ClientConnection(asyncio.BufferedProtocol):
         buffers: list[Buffer] = []
         failed = False
         while self._in_flight and self._in_flight[0].response.done():
-            in_flight = self._in_flight.popleft()
-            self._release(in_flight.reserved_bytes)
             try:
-                written = self._encode_response(in_flight)
+                if (written := self._encoded(self._in_flight[0])) is None:
+                    break
             except asyncio.CancelledError:
                 failed |= self._transport is not None
             except Exception as error:  # noqa: BLE001 - logged; it must not harm other clients
@@ -337,25 +389,36 @@ class ClientConnection(asyncio.BufferedProtocol):
             else:
                 # After a failure, drop later responses: they would be taken for the missing one.
                 buffers += () if failed else written
+            self._release(self._in_flight.popleft().reserved_bytes)
         if buffers and self._transport is not None and not self._transport.is_closing():
             self._transport.writelines(buffers)
         if failed:
             self.close()
             self._close_transport()
 
-    def _encode_response(self, in_flight: _InFlightRequest) -> list[Buffer]:
+    def _encoded(self, in_flight: _InFlightRequest) -> list[Buffer] | None:
+        """Return a completed request's encoded response, or None while it is being encoded."""
+        if in_flight.encoding is None:
+            written = self._budget.start(self._encode_response(in_flight))
+            if not isinstance(written, asyncio.Task):
+                return written
+            in_flight.encoding = written
+            written.add_done_callback(self.advance)
+        return in_flight.encoding.result() if in_flight.encoding.done() else None
+
+    def _encode_response(self, in_flight: _InFlightRequest) -> Steps[list[Buffer]]:
         request = in_flight.request
         try:
             response = in_flight.response.result()
         except RefusedError as error:
-            response = wire.error_response(request, error)
+            response = yield from wire.error_response(request, error)
         if in_flight.header is _BARE_SASL:
             assert isinstance(response, SaslAuthenticateResponse)
             # Raw SASL has no way to report an error, so the connection is just closed.
             payload = response.auth_bytes
             return [] if response.error_code else [len(payload).to_bytes(_SIZE_BYTES) + payload]
         if not isinstance(request, ProduceRequest) or request.acks != 0:
-            return wire.write_response(type(request), in_flight.header, response)
+            return (yield from wire.write_response(type(request), in_flight.header, response))
         assert isinstance(response, ProduceResponse)
         for topic in response.responses:
             for partition in topic.partition_responses:

@@ -12,6 +12,7 @@ from typing import ClassVar
 
 from msgspec import Struct
 
+from corfu.gateway.core.scheduler import WorkBudget
 from corfu.gateway.state.errors import Code
 from corfu.keys import Role
 
@@ -46,6 +47,8 @@ class RequestContext(Struct, frozen=True):
     client_id: str
     host: str
     session: ClientSession
+    budget: WorkBudget
+    """The connection's budget. A handler charges it for work that grows with a request or state."""
 
 
 class Request(Struct):

@@ -4,6 +4,8 @@ The `kio` package provides Kafka's schemas. When a message version is first used
 generates a reader and a writer function from its schema and the class in `messages`. It does not
 use kio's own readers and writers, because they need separate classes for each version, copy the
 records, and take longer than an append. The tests compare the two implementations.
+
+A message may list many items, so the generated functions work in steps (see `corfu.steps`).
 """
 
 from __future__ import annotations
@@ -26,6 +28,7 @@ from kio.static.primitive import i16, i32Timedelta, i64
 from msgspec import Struct
 
 from corfu.gateway.state.errors import Code, RefusedError
+from corfu.steps import Steps, finish
 
 from .messages import (
     FEATURES,
@@ -43,6 +46,10 @@ from .messages import (
 
 ITEMS_MAX = 200_000
 """Limit on all list items in one message. One byte on the wire can become a 100-byte object."""
+
+_ITEMS_PER_STEP, _STEP_US = 128, 128
+_ERROR_ITEM_US = 5
+"""Estimated cost of one item in an error response."""
 
 _SIZE = struct.Struct(">i")
 _REQUEST_HEADER = struct.Struct(">hhih")
@@ -89,26 +96,28 @@ def read_header(frame: memoryview) -> RequestHeader:
     return RequestHeader(api_key, version, correlation_id, client_id, end)
 
 
-def read_request(kind: type[Request], header: RequestHeader, frame: memoryview) -> Request:
+def read_request(kind: type[Request], header: RequestHeader, frame: memoryview) -> Steps[Request]:
     """Decode a request of a supported version. Its records are views into `frame`.
 
     Raises:
         MalformedError: The frame is not a valid request.
     """
     try:
-        request: Request = _reader(kind, header.version, False)(frame, header.end)
+        request: Request = yield from _reader(kind, header.version, False)(frame, header.end)
     except (struct.error, IndexError, ValueError) as error:
         raise MalformedError(f"{kind.__name__} {header.version} is malformed: {error}") from None
     return request
 
 
-def write_response(kind: type[Request], header: RequestHeader, response: Response) -> list[Buffer]:
+def write_response(
+    kind: type[Request], header: RequestHeader, response: Response
+) -> Steps[list[Buffer]]:
     """Encode a response, with its size prefix, as buffers to send in order."""
     # An unknown version of ApiVersions is answered in version 0, which every client can read.
     version = header.version if 0 <= header.version <= kind.versions[1] else 0
     message = _for_version(response, version)
     start = bytearray(_RESPONSE_START.size)
-    buffers = _writer(kind, version, type(message))(message, start)
+    buffers = yield from _writer(kind, version, type(message))(message, start)
     if kind is ApiVersionsRequest and version >= 3:
         start[-1:] = _feature_tags()
     _RESPONSE_START.pack_into(start, 0, sum(map(len, buffers)) - _SIZE.size, header.correlation_id)
@@ -149,13 +158,14 @@ def write_request(request: Request, version: int, correlation_id: int, client_id
     """Encode a request, with its size prefix, as a client sends it."""
     name = client_id.encode()
     start = _REQUEST_HEADER.pack(request.api_key, version, correlation_id, len(name)) + name
-    frame = b"".join(_writer(type(request), version, type(request))(request, bytearray(start)))
+    write = _writer(type(request), version, type(request))
+    frame = b"".join(finish(write(request, bytearray(start))))
     return _SIZE.pack(len(frame)) + frame
 
 
 def read_response(kind: type[Request], version: int, frame: memoryview) -> Response:
     """Decode a response frame without its size prefix, as a client does."""
-    response: Response = _reader(kind, version, True)(frame, _SIZE.size)
+    response: Response = finish(_reader(kind, version, True)(frame, _SIZE.size))
     return response
 
 
@@ -180,16 +190,17 @@ _KEY_FIELDS = {
 """The fields that identify which part of the request a part of a response belongs to."""
 
 
-def error_response(request: Request, error: RefusedError) -> Response:
+def error_response(request: Request, error: RefusedError) -> Steps[Response]:
     """Return the response that rejects a whole request.
 
     If the response has no top-level error code, each requested topic, partition or group gets one.
     """
-    response: Response = _error_struct(RESPONSES[type(request)], request, error)
+    response: Response = yield from _error_struct(RESPONSES[type(request)], request, error)
     return response
 
 
-def _error_struct(kind: type[Struct], requested: Any, error: RefusedError) -> Any:
+def _error_struct(kind: type[Struct], requested: Any, error: RefusedError) -> Steps[Any]:
+    yield _ERROR_ITEM_US
     names = kind.__struct_fields__
     # The top-level error code of Fetch is only for fetch session errors.
     codes = [name for name in names if name.endswith("error_code") and kind is not FetchResponse]
@@ -206,7 +217,9 @@ def _error_struct(kind: type[Struct], requested: Any, error: RefusedError) -> An
         name, part = list(_nested_structs(kind).items())[-1]
         values = (getattr(requested, field) for field in requested.__struct_fields__)
         items = next((value for value in values if isinstance(value, list | tuple)), ())
-        fields[name] = [_error_struct(part, item, error) for item in items]
+        parts = fields[name] = []
+        for item in items:
+            parts.append((yield from _error_struct(part, item, error)))  # noqa: PERF401 - it yields
     return kind(**fields)
 
 
@@ -298,6 +311,20 @@ class _CodeGenerator:
         yield
         self._depth -= 1
 
+    @contextlib.contextmanager
+    def generator(self, line: str) -> Iterator[None]:
+        """Open the definition of a function that returns `Steps`, even if it has no loop."""
+        with self.block(line):
+            self.add(f"left = {_ITEMS_PER_STEP}", "if False: yield")
+            yield
+
+    @contextlib.contextmanager
+    def loop(self, line: str) -> Iterator[None]:
+        """Open a loop over items. A step ends after every `_ITEMS_PER_STEP` items of all loops."""
+        with self.block(line):
+            self.add(f"if not (left := left - 1): left = {_ITEMS_PER_STEP}; yield {_STEP_US}")
+            yield
+
     def function(self, name: str) -> Any:
         code = compile("\n".join(self._lines), f"<{self.schema.__module__}>", "exec")
         exec(code, self._values)  # noqa: S102 - made of kio's schemas alone
@@ -308,16 +335,18 @@ class _CodeGenerator:
 
 
 @functools.cache
-def _reader(kind: type[Request], version: int, response: bool) -> Callable[[memoryview, int], Any]:
+def _reader(
+    kind: type[Request], version: int, response: bool
+) -> Callable[[memoryview, int], Steps[Any]]:
     source = _ReaderGenerator(kind, version, response=response)
-    with source.block("def read(data, at):"):
+    with source.generator("def read(data, at):"):
         source.add("items = 0")
         if source.header_has_tags:
             source.tags()
         message = source.part(source.schema, RESPONSES[kind] if response else kind)
         source.fail_if("at > len(data)", "it ends too early")
         source.add(f"return {message}")
-    return typing.cast("Callable[[memoryview, int], Any]", source.function("read"))
+    return typing.cast("Callable[[memoryview, int], Steps[Any]]", source.function("read"))
 
 
 class _ReaderGenerator(_CodeGenerator):
@@ -339,7 +368,8 @@ class _ReaderGenerator(_CodeGenerator):
         with self.block("else:"):
             self.add(f"tags, at = {self.name(_read_varint)}(data, at)")
             self.count("tags")
-            self.add(f"at = {self.name(_skip_tags)}(data, at, tags)")
+            with self.loop("for _ in range(tags):"):
+                self.add(f"at = {self.name(_skip_tag)}(data, at)")
 
     def fixed(self, layout: str) -> str:
         value, packing = self.name(), struct.Struct(">" + layout)
@@ -373,7 +403,7 @@ class _ReaderGenerator(_CodeGenerator):
         with self.unless_null(count, field.name, field.nullable) as value:
             self.count(count)
             self.add(f"{value} = []")
-            with self.block(f"for _ in range({count}):"):
+            with self.loop(f"for _ in range({count}):"):
                 self.add(f"{value}.append({self.one(field, kind)})")
         return value
 
@@ -422,29 +452,28 @@ def _read_varint(data: memoryview, at: int) -> tuple[int, int]:
     raise ValueError("a number is too long")
 
 
-def _skip_tags(data: memoryview, at: int, count: int) -> int:
-    for _ in range(count):
-        _, at = _read_varint(data, at)
-        length, at = _read_varint(data, at)
-        at += length
-    return at
+def _skip_tag(data: memoryview, at: int) -> int:
+    _, at = _read_varint(data, at)
+    length, at = _read_varint(data, at)
+    return at + length
 
 
 # Writing
 
 
+_Writer = Callable[[Struct, bytearray], Steps[list[Buffer]]]
+
+
 @functools.cache
-def _writer(
-    kind: type[Request], version: int, written: type[Struct]
-) -> Callable[[Struct, bytearray], list[Buffer]]:
+def _writer(kind: type[Request], version: int, written: type[Struct]) -> _Writer:
     source = _WriterGenerator(kind, version, response=written is not kind)
-    with source.block("def write(message, out):"):
+    with source.generator("def write(message, out):"):
         source.add("buffers = [out]")
         if source.header_has_tags:
             source.add("out.append(0)")
         source.part(source.schema, written, "message")
         source.add("return buffers")
-    return typing.cast("Callable[[Struct, bytearray], list[Buffer]]", source.function("write"))
+    return typing.cast("_Writer", source.function("write"))
 
 
 class _WriterGenerator(_CodeGenerator):
@@ -488,7 +517,7 @@ class _WriterGenerator(_CodeGenerator):
     def many(self, field: _Field, kind: type[Struct], value: str) -> None:
         self.length("i", f"({-field.nullable} if {value} is None else len({value}))")
         item = self.name()
-        with self.block(f"for {item} in {value} or ():"):
+        with self.loop(f"for {item} in {value} or ():"):
             if field.schema:
                 self.part(field.schema, kind, item)
             else:

@@ -3,12 +3,16 @@
 Each partition has at most one entry in flight, and the batches that arrive meanwhile share the next
 entry. A partition's batches therefore reach the log in arrival order, and each is validated against
 all earlier ones, so native readers never see a duplicate.
+
+Validation is charged to the connection's budget, and may take many turns of the event loop. The
+connection's later requests wait until it has ended.
 """
 
 from __future__ import annotations
 
 import asyncio
 from collections import deque
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from typing import NamedTuple
 
@@ -19,10 +23,10 @@ from corfu.batches import (
     BadBatchError,
     BatchInfo,
     Codec,
-    check_batch,
+    check_batch_steps,
     fit_entry,
-    open_batch,
     stamped,
+    visit_records,
 )
 from corfu.errors import UnavailableError
 from corfu.gateway.core.broker import Broker
@@ -39,6 +43,7 @@ from corfu.gateway.state.errors import Code, RefusedError
 from corfu.gateway.state.model import find_partition
 from corfu.gateway.state.partitions import NO_TIME, PartitionKey, sequence_after
 from corfu.labels import BATCH_JOINS, BATCH_TRANSACTIONAL, BatchLabel, first_slot
+from corfu.steps import Steps, finish
 
 from .config_defs import TOPIC_CONFIGS
 
@@ -49,6 +54,10 @@ _SHARED_BYTES = 256 << 10
 """An entry of this size gets no further partitions, since a consumer of one must read it all."""
 
 _RECORD_ERRORS_MAX = 10_000
+"""Limit on the rejected records that one response lists."""
+
+_LOOKUP_US, _BATCH_US = 2, 15
+"""Estimated costs of finding a partition, and of queueing a batch apart from validating it."""
 
 _ZSTD_SINCE, _JOINS_SINCE = 7, 12
 """The Produce versions that introduced zstd, and implicit joining of transactions."""
@@ -73,18 +82,28 @@ class _BadRecordsError(RefusedError):
 
 
 class _PendingRequest(Struct):
-    """A Produce request in progress. `left` counts its batches that have no result yet."""
+    """A Produce request in progress.
+
+    `left` counts its batches that have no result yet, plus one until all have been queued.
+    """
 
     done: asyncio.Future[ProduceResponse]
     response: ProduceResponse
-    left: int = 0
+    left: int = 1
+    record_errors_left: int = _RECORD_ERRORS_MAX
+
+    def count_down(self) -> None:
+        self.left -= 1
+        if not self.left and not self.done.done():
+            self.done.set_result(self.response)
 
 
 class _QueuedBatch(Struct):
     """A batch awaiting its result. `is_caught_up`: the state has caught up since it arrived."""
 
     label: BatchLabel
-    batch: bytes
+    batch: bytes | memoryview
+    """A view of the request, so that a queued batch needs no memory beyond what is reserved."""
     response: ProduceResponse.Partition
     pending: _PendingRequest
     is_caught_up: bool = False
@@ -94,9 +113,7 @@ class _QueuedBatch(Struct):
             self.response.error_code, self.response.log_append_time_ms = result, NO_TIME
         else:
             self.response.base_offset = result
-        self.pending.left -= 1
-        if not self.pending.left and not self.pending.done.done():
-            self.pending.done.set_result(self.pending.response)
+        self.pending.count_down()
 
 
 class ProduceHandler:
@@ -127,93 +144,110 @@ class ProduceHandler:
         self, request: ProduceRequest, context: RequestContext
     ) -> asyncio.Future[ProduceResponse]:
         """Handle Produce. Respond once every batch is durable or rejected, whatever `acks` is."""
-        found, before = self._find(request), self._delayed.get(context.session)
-        if before is None and Code not in map(type, found):
-            return self._enqueue_request(request, context, found)
+        loop, before = asyncio.get_running_loop(), self._delayed.get(context.session)
+        pending = _PendingRequest(loop.create_future(), ProduceResponse([]))
+        queueing = None
+        lookups = sum([1 + len(topic.partition_data) for topic in request.topic_data])
+        if (
+            before is None
+            and context.budget.try_spend(_LOOKUP_US * lookups)
+            and finish(self._is_led(request))
+        ):
+            queueing = context.budget.start_all(self._enqueue_request(request, context, pending))
+            if queueing is None:
+                return pending.done
         own = self._delayed[context.session] = asyncio.Event()
-        return asyncio.get_running_loop().create_task(
-            self._catch_up_and_produce(request, context, before, own)
-        )
 
-    def _find(self, request: ProduceRequest) -> list[LedPartition | Code]:
-        is_valid = request.acks in (-1, 0, 1)
-        return [
-            find_led_partition(self._broker, topic.name, each.index)
-            if is_valid
-            else Code.INVALID_REQUIRED_ACKS
-            for topic in request.topic_data
-            for each in topic.partition_data
-        ]
+        async def delayed() -> ProduceResponse:
+            try:
+                await (queueing or self._catch_up_and_enqueue(request, context, pending, before))
+            finally:
+                own.set()
+                if self._delayed.get(context.session) is own:
+                    del self._delayed[context.session]
+            return await pending.done
 
-    async def _catch_up_and_produce(
+        return loop.create_task(delayed())
+
+    def _find(self, request: ProduceRequest, topic: str, number: int) -> LedPartition | Code:
+        if request.acks not in (-1, 0, 1):
+            return Code.INVALID_REQUIRED_ACKS
+        return find_led_partition(self._broker, topic, number)
+
+    def _is_led(self, request: ProduceRequest) -> Steps[bool]:
+        """Return True if this gateway leads all partitions of a request."""
+        for topic in request.topic_data:
+            yield _LOOKUP_US
+            for each in topic.partition_data:
+                yield _LOOKUP_US
+                if isinstance(self._find(request, topic.name, each.index), Code):
+                    return False
+        return True
+
+    async def _catch_up_and_enqueue(
         self,
         request: ProduceRequest,
         context: RequestContext,
+        pending: _PendingRequest,
         before: asyncio.Event | None,
-        own: asyncio.Event,
-    ) -> ProduceResponse:
-        """Catch up first, since the client may have newer metadata. Later requests wait."""
-        try:
-            if Code in map(type, self._find(request)):
-                # If the log is unavailable, use the current state; the client will retry.
-                with suppress(UnavailableError):
-                    await self._broker.catch_up()
-            if before is not None:
-                await before.wait()
-        finally:
-            own.set()
-            if self._delayed.get(context.session) is own:
-                del self._delayed[context.session]
-        return await self._enqueue_request(request, context, self._find(request))
+    ) -> None:
+        """Catch up if the client may have newer metadata, and wait for the previous request."""
+        if not await context.budget.run(self._is_led(request)):
+            # If the log is unavailable, use the current state; the client will retry.
+            with suppress(UnavailableError):
+                await self._broker.catch_up()
+        if before is not None:
+            await before.wait()
+        for steps in self._enqueue_request(request, context, pending):
+            await context.budget.run(steps)
 
     def _enqueue_request(
-        self, request: ProduceRequest, context: RequestContext, found: list[LedPartition | Code]
-    ) -> asyncio.Future[ProduceResponse]:
+        self, request: ProduceRequest, context: RequestContext, pending: _PendingRequest
+    ) -> Iterator[Steps[None]]:
+        """Yield the computations that queue a request's batches. Run each before the next."""
         topics: list[ProduceResponse.Topic] = []
-        pending = _PendingRequest(
-            asyncio.get_running_loop().create_future(), ProduceResponse(topics)
-        )
-        led_partitions = iter(found)
+        pending.response.responses = topics
         for topic in request.topic_data:
-            responses = [
-                self._enqueue_batch(next(led_partitions), each, context, pending)
-                for each in topic.partition_data
-            ]
+            responses: list[ProduceResponse.Partition] = []
             topics.append(ProduceResponse.Topic(topic.name, responses))
-        if pending.left:
-            self._wake()
-        else:
-            pending.done.set_result(pending.response)
-        return pending.done
+            for each in topic.partition_data:
+                responses.append(response := ProduceResponse.Partition(each.index))
+                led = self._find(request, topic.name, each.index)
+                yield self._enqueue_batch(led, each.records or b"", response, context, pending)
+        pending.count_down()
 
     def _enqueue_batch(
         self,
         led: LedPartition | Code,
-        requested: ProduceRequest.Partition,
+        batch: bytes | memoryview,
+        response: ProduceResponse.Partition,
         context: RequestContext,
         pending: _PendingRequest,
-    ) -> ProduceResponse.Partition:
-        """Validate and queue a batch. Return its response, which its result completes later."""
+    ) -> Steps[None]:
+        """Validate and queue a batch, whose result completes `response` later.
+
+        `led` may become stale between steps. The batch then carries an old fence, and is rejected.
+        """
+        yield _BATCH_US
         if isinstance(led, Code):
-            return ProduceResponse.Partition(requested.index, led)
-        response = ProduceResponse.Partition(
-            requested.index, log_start_offset=self._cache.start(led)
-        )
-        batch = bytes(requested.records or b"")
+            response.error_code = led
+            return
+        response.log_start_offset = self._cache.start(led)
         limits = _limits_from(led.topic.configs) if led.topic.configs else _DEFAULT_LIMITS
         now_ms = self._broker.wall_ms()
         try:
-            checked = _validate_batch(batch, limits, context.version, now_ms)
+            checked = yield from _validate_batch(batch, limits, context.version, now_ms)
         except RefusedError as error:
             response.error_code, response.error_message = error.code, error.text
             if isinstance(error, _BadRecordsError):
-                indexes = error.indexes[:_RECORD_ERRORS_MAX]
+                indexes = error.indexes[: pending.record_errors_left]
+                pending.record_errors_left -= len(indexes)
                 response.record_errors = [
                     ProduceResponse.RecordError(n, error.text) for n in indexes
                 ]
-            return response
+            return
         if limits.uses_append_time:
-            batch, checked = stamped(batch, now_ms), replace(checked, newest_ms=now_ms)
+            batch, checked = stamped(bytes(batch), now_ms), replace(checked, newest_ms=now_ms)
             response.log_append_time_ms = now_ms
         if led.key not in self._queues:
             self._queues[led.key] = deque()
@@ -221,7 +255,7 @@ class ProduceHandler:
         label = _label_of(led, checked, len(batch), context.version)
         self._queues[led.key].append(_QueuedBatch(label, batch, response, pending))
         pending.left += 1
-        return response
+        self._wake()
 
     def _wake(self) -> None:
         if self._ready and self._idle and not self._is_waking and not self._idle[-1].cancelled():
@@ -237,7 +271,8 @@ class ProduceHandler:
             keys, entry = self._build_entry()
             self._wake()
             if entry:
-                results = await self._broker.append([(each.label, each.batch) for each in entry])
+                batches = [(each.label, bytes(each.batch)) for each in entry]
+                results = await self._broker.append(batches)
                 for each, result in zip(entry, results, strict=True):
                     each.complete(result)
             elif unverified := [key for key in keys if self._queues[key]]:
@@ -380,13 +415,15 @@ def _limits_from(own: dict[str, str]) -> _BatchLimits:
 _DEFAULT_LIMITS = _limits_from({})
 
 
-def _validate_batch(batch: bytes, limits: _BatchLimits, version: int, now_ms: int) -> BatchInfo:
+def _validate_batch(
+    batch: bytes | memoryview, limits: _BatchLimits, version: int, now_ms: int
+) -> Steps[BatchInfo]:
     """Validate a batch and return its summary. Raise RefusedError if the topic rejects it."""
     if len(batch) > limits.bytes_max:
         text = f"a batch of {len(batch):,} bytes exceeds max.message.bytes ({limits.bytes_max:,})"
         raise RefusedError(Code.MESSAGE_TOO_LARGE, text)
     try:
-        checked = check_batch(batch)
+        checked = yield from check_batch_steps(batch)
     except BadBatchError as error:
         raise RefusedError(Code(error.error_code), str(error)) from error
     if checked.codec is Codec.ZSTD and version < _ZSTD_SINCE:
@@ -397,15 +434,31 @@ def _validate_batch(batch: bytes, limits: _BatchLimits, version: int, now_ms: in
     if not limits.uses_append_time and (
         checked.oldest_ms < oldest_ms or checked.newest_ms > newest_ms
     ):
-        times = enumerate([record.time_ms for record in open_batch(batch)])
-        if bad := [n for n, ms in times if ms != NO_TIME and not oldest_ms <= ms <= newest_ms]:
+        bad = yield from _find_records(
+            batch, lambda _, ms: ms != NO_TIME and not oldest_ms <= ms <= newest_ms
+        )
+        if bad:
             text = f"timestamp outside [{oldest_ms}, {newest_ms}]: see message.timestamp.*.max.ms"
             raise _BadRecordsError(Code.INVALID_TIMESTAMP, text, bad)
     if checked.keyless and limits.needs_keys:
-        bad = [n for n, record in enumerate(open_batch(batch)) if record.key is None]
+        bad = yield from _find_records(batch, lambda key, _: key is None)
         text = "Compacted topic cannot accept message without key"
         raise _BadRecordsError(Code.INVALID_RECORD, text, bad)
     return checked
+
+
+def _find_records(
+    batch: bytes | memoryview, is_bad: Callable[[bytes | None, int], bool]
+) -> Steps[list[int]]:
+    """Return the indexes of the first records whose key and timestamp satisfy `is_bad`."""
+    found: list[int] = []
+
+    def visit(index: int, key: bytes | None, time_ms: int) -> None:
+        if len(found) < _RECORD_ERRORS_MAX and is_bad(key, time_ms):
+            found.append(index)
+
+    yield from visit_records(bytes(batch), visit)
+    return found
 
 
 def _label_of(led: LedPartition, checked: BatchInfo, size: int, version: int) -> BatchLabel:

@@ -137,6 +137,19 @@ def test_zstd_may_come_in_several_frames():
     assert open_batch(with_body(Codec.ZSTD, body)) == RECORDS
 
 
+@pytest.mark.parametrize("checksum", [False, True])
+def test_zstd_blocks_of_every_kind_are_read_and_a_truncated_frame_is_refused(checksum):
+    values = [random.Random(1).randbytes(300_000), bytes(300_000), b"abc" * 100_000]
+    records = [(None, value, (), 0) for value in values]
+    compressor = zstandard.ZstdCompressor(write_checksum=checksum)
+    skippable = b"\x50\x2a\x4d\x18\x02\0\0\0ab"
+    body = skippable + compressor.compress(make_batch(records)[BATCH_HEAD_BYTES:])
+    assert open_batch(with_body(Codec.ZSTD, body, records)) == records
+    for end in (3, 9, 14, 15, 20, 200_000, -4, -1):
+        cut = with_body(Codec.ZSTD, body[:end], records)
+        assert error_code_of(cut) is BatchErrorCode.INVALID_RECORD
+
+
 def test_lz4_that_would_stop_java_consumers_is_refused():
     records = [(None, bytes(200_000), (), 0)]
     body = lz4.frame.compress(make_batch(records)[BATCH_HEAD_BYTES:], block_linked=True)
@@ -146,7 +159,6 @@ def test_lz4_that_would_stop_java_consumers_is_refused():
 @pytest.mark.parametrize("kind", ["GZIP", "SNAPPY", "xerial", "LZ4", "ZSTD"])
 def test_bomb_is_refused_before_it_is_expanded(kind, monkeypatch):
     monkeypatch.setattr(batches, "EXPANDED_BYTES_MAX", 100_000)
-    monkeypatch.setattr(batches, "_ZSTD_FEED_BYTES", 16)
     if kind == "xerial":
         bomb = with_body(Codec.SNAPPY, xerial_frame([bytes(1 << 15)] * 256))
     else:

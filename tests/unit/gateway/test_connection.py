@@ -176,8 +176,8 @@ def test_bug_in_a_handler_is_reported_and_closes_only_its_connection(harness):
 @pytest.mark.parametrize(
     ("data", "why"),
     [
-        (b"GET / HTTP/1.1\r\n", "the limit is 16777216"),
-        (b"\xff" * 4, "the limit is 16777216"),
+        (b"GET / HTTP/1.1\r\n", "the limit is 104857600"),
+        (b"\xff" * 4, "the limit is 104857600"),
         (b"\x16\x03\x01\x02\x00", "it speaks TLS"),
         (bytes(4), "shorter than its header"),
         (b"\0\0\0\x0a\x03\xe7" + bytes(8), "request 999 is not offered"),

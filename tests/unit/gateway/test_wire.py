@@ -18,6 +18,7 @@ from corfu.gateway.kafka import messages as m
 from corfu.gateway.kafka import wire
 from corfu.gateway.kafka.messages import RESPONSES
 from corfu.gateway.state.errors import Code, RefusedError
+from corfu.steps import finish
 
 pytestmark = pytest.mark.xdist_group("kafka wire")
 each_kind = pytest.mark.parametrize("kind", RESPONSES, ids=lambda kind: kind.__name__)
@@ -107,13 +108,12 @@ def assert_same(ours, theirs, met):
 
 def read(kind, frame):
     frame = memoryview(frame)
-    return wire.read_request(kind, wire.read_header(frame), frame)
+    return finish(wire.read_request(kind, wire.read_header(frame), frame))
 
 
 def answered(kind, version, response):
-    buffers = wire.write_response(
-        kind, wire.RequestHeader(kind.api_key, version, 7, "", 0), response
-    )
+    header = wire.RequestHeader(kind.api_key, version, 7, "", 0)
+    buffers = finish(wire.write_response(kind, header, response))
     return read_by_kio(load_response_schema(kind.api_key, version), b"".join(buffers))
 
 
@@ -144,7 +144,7 @@ def test_error_response_of_each_version_carries_the_code(kind):
         asked = arbitrary(load_request_schema(kind.api_key, version), rng)
         if getattr(asked, "topics", ()) is not None:
             error = RefusedError(Code.POLICY_VIOLATION, "no")
-            refusal = wire.error_response(read(kind, written_by_kio(asked)), error)
+            refusal = finish(wire.error_response(read(kind, written_by_kio(asked)), error))
             if kind is not m.DescribeLogDirsRequest or version >= 3:
                 assert "policy_violation" in repr(answered(kind, version, refusal))
 
@@ -160,8 +160,8 @@ def test_api_versions_reports_the_features(version):
 def test_error_response_names_each_partition():
     topic = m.FetchRequest.Topic("t", [m.FetchRequest.Partition(3)])
     code = Code.TOPIC_AUTHORIZATION_FAILED
-    assert wire.error_response(
-        m.FetchRequest(topics=[topic]), RefusedError(code)
+    assert finish(
+        wire.error_response(m.FetchRequest(topics=[topic]), RefusedError(code))
     ) == m.FetchResponse(
         responses=[m.FetchResponse.Topic("t", [m.FetchResponse.Partition(3, code)])]
     )
@@ -209,6 +209,6 @@ def test_large_records_are_not_copied():
     topic = m.FetchResponse.Topic("t", [m.FetchResponse.Partition(records=[records])])
     header = wire.RequestHeader(1, 12, 7, "", 0)
     assert (
-        wire.write_response(m.FetchRequest, header, m.FetchResponse(responses=[topic]))[1]
+        finish(wire.write_response(m.FetchRequest, header, m.FetchResponse(responses=[topic])))[1]
         is records
     )

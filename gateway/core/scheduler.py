@@ -1,0 +1,135 @@
+"""The scheduler, which limits the work that clients cause in one turn of the event loop.
+
+Each client has a `WorkBudget`. Code that works for a client charges estimated costs to it, so no
+clock is read. An ordinary request fits in the client's allowance and never waits. A client that
+exhausts its budget waits for a time slice. The scheduler grants one slice per turn, round robin, so
+other clients, replay and heartbeats run between any two slices.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import AsyncIterator, Iterable, Iterator
+from typing import TypeVar
+
+from corfu.steps import Steps
+
+T = TypeVar("T")
+
+ALLOWANCE_US = 500
+"""The work that a client may cause without waiting, each time that its budget is refilled."""
+
+SLICE_US = 2000
+"""The work in one time slice. A step that costs more takes a whole slice."""
+
+LONG_JOBS_MAX = 2
+"""Limit on suspended computations that have used a whole slice. Each may hold 64 MiB or more."""
+
+
+class Scheduler:
+    """Grants time slices to the clients of one gateway, in the order in which they ask."""
+
+    def __init__(self) -> None:
+        self.long_jobs = asyncio.Semaphore(LONG_JOBS_MAX)
+        self._waiting: deque[asyncio.Future[None]] = deque()
+
+    def next_slice(self) -> asyncio.Future[None]:
+        """Return a future that resolves when the caller may use a time slice."""
+        loop = asyncio.get_running_loop()
+        if not self._waiting:
+            loop.call_soon(self._grant)
+        self._waiting.append(loop.create_future())
+        return self._waiting[-1]
+
+    def _grant(self) -> None:
+        if not (first := self._waiting.popleft()).cancelled():
+            first.set_result(None)
+        if self._waiting:
+            asyncio.get_running_loop().call_soon(self._grant)
+
+
+class WorkBudget:
+    """The work that one client, or one background task, may still cause before it must wait."""
+
+    __slots__ = ("_left_us", "_scheduler")
+
+    def __init__(self, scheduler: Scheduler) -> None:
+        self._scheduler = scheduler
+        self._left_us = ALLOWANCE_US
+
+    def refill(self) -> None:
+        """Restore the allowance. Call this when new input has arrived from the client."""
+        self._left_us = max(self._left_us, ALLOWANCE_US)
+
+    def try_spend(self, cost_us: int) -> bool:
+        """Charge a cost and return True, or return False if it exceeds what is left."""
+        if cost_us > self._left_us:
+            return False
+        self._left_us -= cost_us
+        return True
+
+    async def spend(self, cost_us: int) -> None:
+        """Charge a cost, after waiting for a time slice if it exceeds what is left."""
+        if not self.try_spend(cost_us):
+            await self.next_slice()
+            self._left_us = max(SLICE_US - cost_us, 0)
+
+    async def next_slice(self) -> None:
+        """Wait for a time slice, which replaces what is left of the budget."""
+        await self._scheduler.next_slice()
+        self._left_us = SLICE_US
+
+    async def paced(self, items: Iterable[T], cost_us: int) -> AsyncIterator[T]:
+        """Yield items, and charge `cost_us` for each. They must not change during the iteration."""
+        for item in items:
+            await self.spend(cost_us)
+            yield item
+
+    async def run(self, steps: Steps[T]) -> T:
+        """Run a computation, in as many time slices as it needs."""
+        return await self._resume(steps, 0)
+
+    def start(self, steps: Steps[T]) -> T | asyncio.Task[T]:
+        """Run a computation and return its result, or a task if it exceeds the budget.
+
+        An exception is raised either here or by the task.
+        """
+        try:
+            while (cost_us := next(steps)) <= self._left_us:
+                self._left_us -= cost_us
+        except StopIteration as end:
+            result: T = end.value
+            return result
+        return asyncio.get_running_loop().create_task(self._resume(steps, cost_us))
+
+    def start_all(self, jobs: Iterator[Steps[None]]) -> asyncio.Task[None] | None:
+        """Run computations in order. Return None, or a task for those that exceed the budget.
+
+        Unlike one long computation, these let other clients' long computations run between them.
+        """
+        for steps in jobs:
+            if (first := self.start(steps)) is not None:
+                return asyncio.get_running_loop().create_task(self._run_all(first, jobs))
+        return None
+
+    async def _run_all(self, first: asyncio.Task[None], others: Iterator[Steps[None]]) -> None:
+        await first
+        for steps in others:
+            await self.run(steps)
+
+    async def _resume(self, steps: Steps[T], cost_us: int) -> T:
+        spent_us, is_long = 0, False
+        try:
+            while True:
+                spent_us += cost_us
+                if spent_us > SLICE_US and not is_long:
+                    is_long = await self._scheduler.long_jobs.acquire()
+                await self.spend(cost_us)
+                cost_us = next(steps)
+        except StopIteration as end:
+            result: T = end.value
+            return result
+        finally:
+            if is_long:
+                self._scheduler.long_jobs.release()
