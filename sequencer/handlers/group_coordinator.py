@@ -8,10 +8,8 @@ memory, and each term rebuilds them from the replicated slot ranges.
 from __future__ import annotations
 
 import math
-from bisect import bisect_right
 from collections import OrderedDict
-from collections.abc import Iterable, Iterator, Sequence
-from itertools import groupby, pairwise
+from collections.abc import Iterable, Sequence
 from typing import Protocol
 
 from corfu.errors import LimitError
@@ -30,14 +28,12 @@ from corfu.messages import (
     GroupRefused,
     MemberId,
     RangeCursor,
-    SlotRange,
 )
 from corfu.sequencer.settings import SequencerSettings
 from corfu.sequencer.state.groups import (
     PACKED_RANGE,
     TOO_MANY_RANGES,
     ChangeRanges,
-    OwnedRange,
     RangeTable,
     RangeUpdate,
     are_valid_ranges,
@@ -53,6 +49,8 @@ from corfu.types import Address, Offset
 
 from .context import HandlerContext
 from .directory import DirectoryHandler
+from .target_assignment import NO_SLOTS as NO_SLOTS
+from .target_assignment import TargetAssignment
 
 COMMAND_BYTES_MAX = 16_000
 CURSORS_EVERY_S = 0.25
@@ -78,8 +76,6 @@ _PROMPTS, _PROMPT_INTERVAL_S = 5, 0.02
 
 _FULL_S = 0.01
 
-NO_SLOTS = SlotRange(0, 0)
-
 
 class GroupHandlerContext(HandlerContext, Protocol):
     """The replica as the consumer group handlers see it."""
@@ -92,73 +88,6 @@ class GroupHandlerContext(HandlerContext, Protocol):
     def tail(self) -> Offset | None:
         """The first offset not yet granted; None unless this replica grants tokens."""
         ...
-
-
-class TargetAssignment:
-    """The target assignment of a group: one contiguous range of hash slots per member.
-
-    Together the ranges cover all slots, unless the group has no members.
-    """
-
-    def __init__(self, ranges: Iterable[OwnedRange]) -> None:
-        """Give each owner its longest current range, and split the gaps between neighbours."""
-        longest: dict[MemberId, SlotRange] = {}
-        for member, neighbours in groupby(ranges, lambda slots: slots.member):
-            own, known = list(neighbours), longest.get(member, NO_SLOTS)
-            if member != NO_MEMBER and own[-1].end - own[0].first > known.end - known.first:
-                longest[member] = SlotRange(own[0].first, own[-1].end)
-        self._of = longest
-        self._order = sorted(longest, key=longest.__getitem__)
-        self._close_gaps()
-
-    def __len__(self) -> int:
-        return len(self._order)
-
-    def of(self, member: MemberId) -> SlotRange:
-        """Return a member's target range; `NO_SLOTS` if it has none."""
-        return self._of.get(member, NO_SLOTS)
-
-    def join(self, member: MemberId) -> MemberId:
-        """Give a new member half of the largest range; return the member that gives it up."""
-        if not self._order:
-            self._order, self._of = [member], {member: SlotRange(0, GROUP_SLOTS)}
-            return NO_MEMBER
-        donor = max(self._order, key=lambda each: self._of[each].end - self._of[each].first)
-        first, end = self._of[donor]
-        middle = (first + end) // 2
-        self._of[donor], self._of[member] = SlotRange(first, middle), SlotRange(middle, end)
-        self._order.insert(self._order.index(donor) + 1, member)
-        return donor
-
-    def leave(self, member: MemberId) -> None:
-        """Give a member's range, if it has one, to its neighbours."""
-        if self._of.pop(member, None) is not None:
-            self._order.remove(member)
-            self._close_gaps()
-
-    def split_by_owner(self, slots: RangeCursor) -> Iterator[tuple[MemberId, RangeCursor]]:
-        """Split a range at the assignment's boundaries; yield each target owner with its part."""
-        if not self._order:
-            yield NO_MEMBER, slots
-            return
-        first = slots.first
-        while first < slots.end:
-            new_owner = self._order[bisect_right(self._order, first, key=lambda m: self._of[m].end)]
-            end = min(slots.end, self._of[new_owner].end)
-            yield new_owner, slots._replace(first=first, end=end)
-            first = end
-
-    def _close_gaps(self) -> None:
-        """Split each gap so that its two neighbours become as equal in size as possible."""
-        order, of = self._order, self._of
-        if order:
-            of[order[0]] = of[order[0]]._replace(first=0)
-            of[order[-1]] = of[order[-1]]._replace(end=GROUP_SLOTS)
-        for left, right in pairwise(order):
-            (first, gap), (gap_end, end) = of[left], of[right]
-            if gap < gap_end:
-                border = min(max((first + end) // 2, gap), gap_end)
-                of[left], of[right] = SlotRange(first, border), SlotRange(border, end)
 
 
 class GroupSessions:
@@ -321,10 +250,15 @@ class GroupCoordinator:
 
     def _drop(self, member: MemberSession) -> None:
         del self._by_silence[member], member.group.members[member.id]
-        member.group.targets.leave(member.id)
         member.last = None
+        self._remove_target(member)
         self._unsettled[member.group.id] = None
         self._arm()
+
+    def _remove_target(self, member: MemberSession) -> None:
+        """Give a member's target to the others, and prompt those that must release slots."""
+        for donor in member.group.targets.leave(member.id):
+            self.request_heartbeat(member.group.members.get(donor))
 
     def tick(self, now: float) -> None:
         """Expire members, propose a due command and send due prompts."""
@@ -411,7 +345,7 @@ class GroupCoordinator:
         self._confirmed.pop(member, None)
         self._prompts.pop(member, None)
         if heartbeat.leaving:
-            group.targets.leave(member.id)
+            self._remove_target(member)
         stored = set(group.owned.get(member.id, ()))
         if stored and heartbeat.released:
             self._released[member] = heartbeat.released

@@ -1,5 +1,8 @@
 """Consumer groups on three replicas in virtual time, with members that only send heartbeats."""
 
+import random
+from itertools import pairwise
+
 import pytest
 
 from corfu.journal.format import JournalSettings
@@ -20,7 +23,7 @@ from corfu.messages import (
     RemoveGroup,
     ResetGroup,
 )
-from corfu.sequencer.handlers.group_coordinator import TargetAssignment
+from corfu.sequencer.handlers.target_assignment import TargetAssignment
 from corfu.sequencer.settings import SequencerSettings
 from corfu.sequencer.state import groups
 from corfu.sequencer.state.groups import ChangeRanges, OwnedRange, RangeTable
@@ -308,3 +311,39 @@ def test_assignment_of_a_new_leader_finishes_a_hand_over():
     owned = [(0, 512, 1), (512, 700, 2), (700, 701, 1), (701, 1024, 2)]
     targets = TargetAssignment(OwnedRange(*each, 1, Position(0, 0)) for each in owned)
     assert (targets.of(1), targets.of(2)) == ((0, 512), (512, 1024))
+
+
+@pytest.mark.parametrize("count", [3, 16, 100])
+@pytest.mark.parametrize("leaves", ["last", "first", "any"])
+def test_assignment_is_even_after_each_member_that_leaves(count, leaves):
+    targets, members, rng = TargetAssignment([]), list(range(1, count + 1)), random.Random(count)
+    for member in members:
+        targets.join(member)
+    members.sort(key=targets.of)
+    while len(members) > 1:
+        before = {member: set(range(*targets.of(member))) for member in members}
+        index = {"last": -1, "first": 0, "any": rng.randrange(len(members))}[leaves]
+        donors = targets.leave(members.pop(index))
+        ranges, average = [targets.of(member) for member in members], 1024 / len(members)
+        assert all(a[1] == b[0] for a, b in pairwise([(0, 0), *ranges, (1024, 1024)]))
+        assert all(abs(end - first - average) < average / 4 + 1 for first, end in ranges)
+        assert set(donors) == {m for m in members if before[m] - set(range(*targets.of(m)))}
+
+
+def test_assignment_of_a_new_leader_evens_out_only_a_skew_that_joins_cannot_cause():
+    def sizes(*borders):
+        owned = [(*each, member) for member, each in enumerate(pairwise(borders), 1)]
+        targets = TargetAssignment(OwnedRange(*each, 1, Position(0, 0)) for each in owned)
+        return [len(range(*targets.of(member))) for _, _, member in owned]
+
+    assert sizes(0, 256, 512, 1024) == [256, 256, 512]
+    assert max(sizes(0, 64, 128, 192, 1024)) <= 320
+
+
+def test_member_that_must_give_up_slots_after_a_leave_is_prompted(bench):
+    for member in (1, 2, 3, 4, 5, 1, 2, 3, 4, 5):
+        bench.send_heartbeat(member)
+    assert bench.send_heartbeat(3).target == (256, 512)
+    bench.send_heartbeat(4, leaving=True)
+    assert bench.is_called(3)
+    assert bench.send_heartbeat(3).target.first > 256
