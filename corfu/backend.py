@@ -50,6 +50,8 @@ class Backend(abc.ABC):
     codec: EntryCodec
     cache: ValueCache
     """Final values that were recently read or appended."""
+    allows_large = False
+    """Whether `append` accepts records that need a large append (`corfu.large`)."""
 
     @property
     @abc.abstractmethod
@@ -64,7 +66,7 @@ class Backend(abc.ABC):
 
     @abc.abstractmethod
     async def append(self, records: tuple[AnyRecord, ...], deadline: float) -> tuple[Position, ...]:
-        """Append records that fit in one entry, as one entry. See `Log.append`."""
+        """Append records atomically. They fit in one entry, unless `allows_large`."""
 
     @abc.abstractmethod
     def submit(self, record: AnyRecord, deadline: float) -> Submitted:

@@ -154,9 +154,15 @@ class EntryCodec:
         self, records: Sequence[bytes], timestamp_us: int, labels: Sequence[Label]
     ) -> bytes:
         """Encode an entry that holds `records` and their labels."""
+        pack = None if self._compressor is None else self._compressor.pack
+        return self.encode_with_headers(records, timestamp_us, encode_headers(labels, pack))
+
+    def encode_with_headers(
+        self, records: Sequence[bytes], timestamp_us: int, headers: bytes
+    ) -> bytes:
+        """Encode an entry that holds `records` and headers that are already encoded."""
         if self._compressor is None:
-            return encode_entry(records, timestamp_us, encode_headers(labels))
-        headers = encode_headers(labels, self._compressor.pack)
+            return encode_entry(records, timestamp_us, headers)
         return self._compressor.encode(records, timestamp_us, headers)
 
     def decode(self, data: bytes) -> EntryBody | MissingCodec:

@@ -14,7 +14,8 @@ column is:
     column number u8, its length u32, its bytes
 
 Readers skip unknown columns and any bytes after the runs, which leaves room for later versions.
-Column 7 marks the records as Kafka record batches (`corfu.batches`).
+Column 7 marks the records as Kafka record batches (`corfu.batches`). `CODEC_LARGE` marks the
+entries of a large append (`corfu.large`), and column 8 of its main entry lists the parts.
 """
 
 from __future__ import annotations
@@ -52,6 +53,13 @@ BATCH_RECORDS_MAX = 1 << 20
 
 BATCH_TRANSACTIONAL, BATCH_COPY, BATCH_JOINS = 1, 2, 4
 
+CODEC_LARGE = 128
+"""The column codec of a large append's entries. Their columns are not compressed.
+
+Versions without large appends refuse this codec, so they never deliver the empty records of a main
+entry as records of a stream.
+"""
+
 _FORM = 1
 _GROUP_SLOTS = SLOTS // 64
 _SUMMARY = struct.Struct(">BBHQ")
@@ -72,6 +80,7 @@ class _Column(enum.IntEnum):
     TIMES = 5
     NULLS = 6
     BATCHES = 7
+    PARTS = 8
 
 
 _LABELLED, _KEYED, _HEADED, _TIMED = 1, 2, 4, 8
@@ -81,8 +90,8 @@ _WIDTHS = [
 ]
 """Bytes per record for each combination of key, header and time columns in an entry."""
 
-_FIXED_BYTES = _SUMMARY.size + 1 + (len(_Column) - 1) * _COLUMN.size + 2
-"""The size of the summary, the codec, all column headers but BATCHES, and one shared slot."""
+_FIXED_BYTES = _SUMMARY.size + 1 + _Column.NULLS * _COLUMN.size + 2
+"""The size of the summary, the codec, the column headers up to NULLS, and one shared slot."""
 
 Headers = tuple[tuple[str, bytes | None], ...]
 
@@ -310,10 +319,50 @@ def _encode(
         (_Column.SLOTS, b"" if slots == [0] else struct.pack(f">{len(slots)}H", *slots)),
         *more,
     ]
-    columns = b"".join([_COLUMN.pack(number, len(data)) + data for number, data in every if data])
+    columns = _encode_columns(every)
     codec, dictionary, data = (CODEC_NONE, 0, columns) if pack is None else pack(columns)
     sizes = encode_sizes(codec, len(columns), dictionary)
     return b"".join((summary, *listed, bytes((codec,)), sizes, data))
+
+
+def _encode_columns(columns: Iterable[tuple[int, bytes]]) -> bytes:
+    return b"".join([_COLUMN.pack(number, len(data)) + data for number, data in columns if data])
+
+
+def counted_headers(headers: bytes) -> bytes:
+    """Reduce uncompressed headers to what gateways count: streams, slots, times and batches.
+
+    Raises:
+        WireError: The headers are malformed or compressed, or have more than RUNS_MAX runs.
+    """
+    summary, found = _split(headers, CODEC_NONE)
+    counted = _Column.SLOTS, _Column.TIMES, _Column.BATCHES
+    columns = _encode_columns((number, found.get(number, b"")) for number in counted)
+    return b"".join((summary, bytes((CODEC_NONE,)), columns))
+
+
+def encode_main_headers(counted: bytes, parts: bytes) -> bytes:
+    """Encode a main entry's headers from the result of `counted_headers` and its list of parts."""
+    summary, found = _split(counted, CODEC_NONE)
+    columns = _encode_columns([*found.items(), (_Column.PARTS, parts)])
+    return b"".join((summary, bytes((CODEC_LARGE,)), columns))
+
+
+def split_main_headers(headers: bytes) -> tuple[bytes, bytes]:
+    """Return the arguments that `encode_main_headers` was given. May raise WireError."""
+    summary, found = _split(headers, CODEC_LARGE)
+    counted = counted_headers(
+        b"".join((summary, bytes((CODEC_NONE,)), headers[len(summary) + 1 :]))
+    )
+    return counted, found.get(_Column.PARTS, b"")
+
+
+def _split(headers: bytes, codec: int) -> tuple[bytes, dict[int, bytes]]:
+    """Return the encoded summary and the columns of headers that list their runs in the summary."""
+    runs, at = summary_of(headers).runs, int.from_bytes(headers[2:4])
+    if runs is None or headers[at] != codec:
+        raise WireError(f"labels with more than {RUNS_MAX} runs, or without codec {codec}")
+    return headers[:at], _by_number(headers[at + 1 :])
 
 
 def _columns(labels: Sequence[Label]) -> list[tuple[_Column, bytes]]:

@@ -19,6 +19,8 @@ from typing import Self, TypeVar, assert_never, overload
 
 from corfu.backend import Backend, Edges
 from corfu.client.directory import checked_name
+from corfu.client.large_limits import check_large, check_record_size
+from corfu.client.large_reader import join, with_joined
 from corfu.client.packing import AnyRecord, Submitted, chunks
 from corfu.client.value import Value
 from corfu.config import ENTRY_BYTES_MAX
@@ -38,6 +40,7 @@ from corfu.errors import (
 )
 from corfu.filters import ALL_SLOTS, Filter, slot_bits
 from corfu.labels import NewRecord
+from corfu.large import is_main, is_part
 from corfu.member import GroupOptions, Member, OnSlots
 from corfu.places import (
     EARLIEST,
@@ -166,10 +169,11 @@ class Log:
         `appended` attribute holds the positions of the records before the entry that failed.
 
         Each record is either bytes or a value returned by `Stream.record`. A call with records of
-        several streams is always atomic, so it must fit in one entry.
+        several streams is always atomic, so it must fit in one entry or, if the log was opened with
+        `large=True`, in 16 MiB and 4,096 records.
 
         Raises:
-            UsageError: The records belong to several streams and do not fit in one entry.
+            UsageError: The records belong to several streams and exceed these limits.
             NotAppendedError: The remaining records are not in the log.
             AppendUnknownError: The records of one entry may be in the log. Later records are not.
         """
@@ -178,13 +182,20 @@ class Log:
         return await self._append_all(checked_records(records), deadline)
 
     async def _append_all(self, records: tuple[AnyRecord, ...], deadline: float) -> list[Position]:
-        parts = chunks(records, ENTRY_BYTES_MAX)
+        parts, large = chunks(records, ENTRY_BYTES_MAX), self._backend.allows_large
         if len(parts) > 1 and len({getattr(each, "stream", None) for each in records}) > 1:
-            raise UsageError(
-                "records of several streams must fit in one entry (1 MiB, and 64 KB of keys and "
-                f"headers), which holds only {len(parts[0]):,} of these {len(records):,}: "
-                "append fewer at a time"
-            )
+            if not large:
+                raise UsageError(
+                    "records of several streams must fit in one entry (1 MiB, and 64 KB of keys "
+                    f"and headers), which holds only {len(parts[0]):,} of these {len(records):,}: "
+                    "append fewer at a time, or connect with large=True"
+                )
+            check_large(records)
+            parts = [records]
+        for first in [part[0] for part in parts if len(part) == 1]:
+            # The record may come from the `Stream.record` of a log that allows large appends.
+            if isinstance(first, NewRecord):
+                check_record_size(first, large=large)
         appended: list[Position] = []
         for part in parts:
             try:
@@ -230,7 +241,8 @@ class Log:
         """Return the record at a position, or all records of the entry at an offset.
 
         If a Kafka producer wrote the entry, its records are raw Kafka record batches. To read a
-        record inside such a batch, pass the position that a stream reader reported for it.
+        record inside such a batch, pass the position that a stream reader reported for it. The
+        parts of a large append have no records of their own.
 
         Raises:
             UnwrittenError: The offset is at or above a tail that was confirmed after the call
@@ -241,8 +253,10 @@ class Log:
             MissingCodecError: The entry is compressed, and the required library or dictionary is
                 missing.
         """
-        offset = offset_of(place)
-        value = await self._read_value(offset, self._deadline(timeout))
+        offset, deadline = offset_of(place), self._deadline(timeout)
+        value = await self._joined(await self._read_value(offset, deadline), deadline)
+        if is_part(value.headers):
+            value = Value(offset, State.DATA, size=ENTRY_HEAD_BYTES)
         self._require_data(value)
         if not isinstance(place, Position):
             batch = Batch([_slice_from(0, value)])
@@ -651,6 +665,29 @@ class Log:
             backend.cache.put(value, backend.known.trim_mark)
         return value
 
+    async def _joined(self, value: Value, deadline: float) -> Value:
+        """Join a main entry with its parts. Return any other value unchanged."""
+        if not is_main(value.headers):
+            return value
+        return await join(value, lambda offset: self._backend.read(offset, deadline))
+
+    def _joined_values(
+        self, start: Offset, end: Offset | None, timeout_s: float, only: Filter | None = None
+    ) -> AsyncGenerator[list[Value], None]:
+        """Like `Backend.scan`, but join each main entry with its parts."""
+
+        async def read_part(offset: Offset) -> Value:
+            while True:
+                try:
+                    return await self._backend.read(offset, self._deadline(timeout_s))
+                except UnavailableError:
+                    # A follower waits while the cluster is unreachable.
+                    if end is not None or self._fatal_error:
+                        raise
+
+        values = self._backend.scan(start, end, timeout_s, only)
+        return with_joined(values, lambda main: join(main, read_part))
+
     async def _next(self, values: AsyncGenerator[list[Value], None]) -> list[Value] | None:
         """Return the next list, or None at the end. Raises UsageError if the log is closed."""
         self._enter()
@@ -676,7 +713,7 @@ class Log:
         begin, stop = await self._scan_range(start, end, timeout_s)
         if begin >= stop:
             return
-        values = self._backend.scan(begin, stop, timeout_s)
+        values = self._joined_values(begin, stop, timeout_s)
         async with aclosing(self._batches(values, start, on_lost)) as batches:
             async for batch in batches:
                 kept = batch.before(end) if isinstance(end, Position) else batch
@@ -718,7 +755,7 @@ class Log:
     async def _follow(self, start: Place | Edge, on_lost: OnLost) -> AsyncGenerator[Batch, None]:
         self._enter()
         begin = await self._follow_begin(start)
-        values = self._backend.scan(begin, None, self._timeout_s)
+        values = self._joined_values(begin, None, self._timeout_s)
         async with aclosing(self._batches(values, start, on_lost)) as batches:
             async for batch in batches:
                 self._count_read(batch)
@@ -755,7 +792,7 @@ class Log:
         if stop is not None and begin >= stop:
             return
         only = Filter(frozenset(wanted), ALL_SLOTS if slots is None else slot_bits(slots))
-        values = self._backend.scan(begin, stop, timeout_s, only)
+        values = self._joined_values(begin, stop, timeout_s, only)
         selector = RecordSelector(wanted, slots, start, end, self._backend.codec)
         may_skip_trimmed = start is EARLIEST
         async with aclosing(values):
@@ -816,6 +853,8 @@ class Log:
                 parts: list[EntrySlice] = []
                 try:
                     for value in found:
+                        if is_part(value.headers):
+                            continue
                         if value.state is State.DATA and value.missing is None:
                             may_skip_trimmed = False
                             index = first.index if first and first.offset == value.offset else 0

@@ -6,7 +6,7 @@ Each kind of argument has one rule, which all calls share. This module does no I
 from __future__ import annotations
 
 import enum
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from datetime import datetime
 from typing import Literal
 
@@ -91,25 +91,37 @@ def check_on_lost(on_lost: OnLost) -> None:
         raise UsageError(f'on_lost must be "raise" or "skip", not {on_lost!r}')
 
 
-def checked_record(data: bytes) -> bytes:
-    """Return a record as bytes. Raises UsageError if it is not bytes-like, or is too large."""
+def checked_data(data: bytes) -> bytes:
+    """Return a record's data as bytes. Raises UsageError if it is not bytes-like."""
     if not isinstance(data, bytes):
         # bytes() would also accept a list of integers, which is never what the caller means.
         if not isinstance(data, bytearray | memoryview):
             raise UsageError(f"a record must be bytes, not {type(data).__name__}")
         data = bytes(data)
-    if len(data) > RECORD_BYTES_MAX:
-        raise UsageError(f"a record of {len(data)} bytes exceeds the limit of {RECORD_BYTES_MAX}")
     return data
 
 
-def checked_records(records: Iterable[bytes | NewRecord]) -> tuple[bytes | NewRecord, ...]:
-    """Apply `checked_record` to each record. Raises UsageError if given a single record."""
+def checked_record(data: bytes) -> bytes:
+    """Return a record of no stream as bytes. Raises UsageError if it is invalid or too large."""
+    if not isinstance(data, bytes):
+        data = checked_data(data)
+    if len(data) > RECORD_BYTES_MAX:
+        raise UsageError(
+            f"a record of {len(data)} bytes exceeds the limit of {RECORD_BYTES_MAX}: only the "
+            "records of a stream may be larger, after connect(large=True)"
+        )
+    return data
+
+
+def checked_records(
+    records: Iterable[bytes | NewRecord], check: Callable[[bytes], bytes] = checked_record
+) -> tuple[bytes | NewRecord, ...]:
+    """Apply `check` to each record of no stream. Raises UsageError if given a single record."""
     if isinstance(records, str | bytes | bytearray | memoryview) or not isinstance(
         records, Iterable
     ):
         raise UsageError(f"records must be a list of records, not {type(records).__name__}")
-    return tuple([each if type(each) is NewRecord else checked_record(each) for each in records])
+    return tuple([each if type(each) is NewRecord else check(each) for each in records])
 
 
 def check_start(start: Place | Edge) -> None:

@@ -9,14 +9,13 @@ from datetime import datetime
 from typing import TYPE_CHECKING
 
 from corfu.client.directory import checked_name
-from corfu.client.packing import EntrySize, Submitted
-from corfu.config import ENTRY_BYTES_MAX
+from corfu.client.large_limits import check_record_size
+from corfu.client.packing import Submitted
 from corfu.errors import UsageError
 from corfu.labels import (
     HEADERS_BYTES_MAX,
     Headers,
     NewRecord,
-    frame_bytes,
     new_record,
 )
 from corfu.places import (
@@ -25,7 +24,7 @@ from corfu.places import (
     Edge,
     OnLost,
     Place,
-    checked_record,
+    checked_data,
     checked_records,
     time_us,
 )
@@ -83,7 +82,7 @@ class Stream:
             key: The record key. A consumer group delivers all records of a key to one member, in
                 order.
             headers: Names (str) with values (bytes or None). The key and headers together may have
-                about 64 KB.
+                about 64 KB, or 1 MiB if the log was opened with `large=True`.
             time: The event time, as Unix seconds or a timezone-aware datetime. The default is the
                 append time. `Log.seek` always uses the append time.
 
@@ -92,13 +91,13 @@ class Stream:
         """
         record = new_record(
             self._name,
-            None if data is None else checked_record(data),
+            None if data is None else checked_data(data),
             key if type(key) is bytes else _checked_bytes(key, "a key"),
             () if headers is None else _checked_headers(headers),
             None if time is None else _checked_time(time),
         )
         if record.label_bytes + len(record.data or b"") > _SMALL_BYTES:
-            _check_size(record)
+            check_record_size(record, large=self._log._backend.allows_large)
         return record
 
     async def append(
@@ -124,7 +123,7 @@ class Stream:
         deadline = self._log._deadline(timeout)
         own = [
             each if isinstance(each, NewRecord) else self.record(each)
-            for each in checked_records(records)
+            for each in checked_records(records, checked_data)
         ]
         if others := {each.stream for each in own} - {self._name}:
             raise UsageError(
@@ -142,8 +141,13 @@ class Stream:
         time: float | datetime | None = None,
         timeout: float | None = None,
     ) -> Submitted:
-        """Queue one record for appending, and return immediately. See `Log.submit`."""
+        """Queue one record for appending, and return immediately. See `Log.submit`.
+
+        The record must fit in one entry, even if the log was opened with `large=True`.
+        """
         record = self.record(data, key=key, headers=headers, time=time)
+        if record.label_bytes + len(record.data or b"") > _SMALL_BYTES:
+            check_record_size(record, large=False)
         return self._log._backend.submit(record, self._log._deadline(timeout))
 
     def scan(
@@ -229,19 +233,6 @@ def _checked_time(time: float | datetime) -> int:
     if found not in TIME_RANGE_US:
         raise UsageError(f"timestamp {time} is out of range: expected Unix seconds")
     return found
-
-
-def _check_size(record: NewRecord) -> None:
-    most = HEADERS_BYTES_MAX - frame_bytes(record.columns, 1, 1)
-    if record.label_bytes > most:
-        raise UsageError(
-            f"key and headers of {record.label_bytes} bytes exceed the limit of {most}"
-        )
-    size, over = len(record.data or b""), EntrySize((record,)).entry_bytes - ENTRY_BYTES_MAX
-    if over > 0:
-        raise UsageError(
-            f"with its key and headers, a record of {size} bytes exceeds the limit of {size - over}"
-        )
 
 
 __all__ = ["GivenHeaders", "Stream", "StreamRecord", "checked_streams"]

@@ -21,6 +21,7 @@ from corfu.client.fast_path import (
     PendingLoad,
     supports_fast_path,
 )
+from corfu.client.large_writer import LargeEntry, LargeWriter
 from corfu.client.packing import (
     AnyRecord,
     Call,
@@ -31,7 +32,9 @@ from corfu.client.packing import (
     Queue,
     RelayRequest,
     Submitted,
+    data_of,
     encode_calls,
+    pre_encoded,
 )
 from corfu.client.relay import RelayWriter
 from corfu.client.stream_resolver import StreamResolver
@@ -40,7 +43,9 @@ from corfu.client.write import Inconclusive, Writer, ask_fill
 from corfu.config import ENTRY_BYTES_MAX
 from corfu.entry import contents_of
 from corfu.entry_ids import EntryIds
-from corfu.errors import AppendError, AppendUnknownError, CorfuError, NotAppendedError
+from corfu.errors import AppendError, AppendUnknownError, CorfuError, NotAppendedError, UsageError
+from corfu.labels import encode_headers, labels_of, slot_of
+from corfu.large import LargeAppend
 from corfu.runtime.event_loop import background_task
 from corfu.runtime.loggers import LOG
 from corfu.stats import AppendStats, ThroughputCounter
@@ -101,6 +106,7 @@ class Appender:
         self._encode: Encode = partial(
             encode_calls, cluster.codec, names.known, shapes=names.shapes
         )
+        self._names = names
         self._endpoint = cluster.endpoint
         self._ids = ids
         self._wall_us = wall_us
@@ -126,6 +132,9 @@ class Appender:
         self._features = FeatureCache(cluster, self._spawn, self._update_fast_path_relay)
         self._relay = RelayWriter(cluster, self._tokens, self._features)
         self._writer = Writer(cluster, self._tokens, self._mark_stalled, self._features)
+        self._large_writer = LargeWriter(cluster, self._tokens, self._features, ids)
+        self._large: LargeEntry | None = None
+        """The large append from the queue that is in flight. The next one waits in the queue."""
         self._flush_timer: asyncio.Handle | None = None
         self._flush_at = 0.0
         self._flush_soon = False
@@ -192,7 +201,7 @@ class Appender:
         return self.is_idle
 
     async def append(self, records: tuple[AnyRecord, ...], deadline: float) -> tuple[Position, ...]:
-        """Append records that fit in one entry, atomically, and return their positions.
+        """Append records atomically, as one entry or a large append, and return their positions.
 
         Cancelling removes records that are still queued. Records that are already in an entry are
         still appended.
@@ -219,10 +228,19 @@ class Appender:
             return future
         call = Call((), deadline, future, self._endpoint.now())
         entry = OutgoingEntry(
-            [call], self._new_entry_id(), 0, ordered=False, encode=_pre_encoded(body)
+            [call], self._new_entry_id(), 0, ordered=False, encode=pre_encoded(body)
         )
         entry.alone = self.is_idle
         self._put_in_flight(entry)
+        self._sync_fast_path()
+        self._track_deadline(call)
+        return future
+
+    def begin_large(self, contents: LargeAppend, deadline: float) -> asyncio.Future[Position]:
+        """Like `begin_entry`, for a large append. It waits for earlier large appends."""
+        future: asyncio.Future[Position] = asyncio.get_running_loop().create_future()
+        call = Call((), deadline, future, self._endpoint.now())
+        self._put_in_flight(LargeEntry(call, self._ids, contents, ordered=False))
         self._sync_fast_path()
         self._track_deadline(call)
         return future
@@ -384,7 +402,7 @@ class Appender:
             self._flush_timer.cancel()
             self._flush_timer = None
         if self._queue:
-            while self._queue and self._has_room():
+            while self._queue and self._has_room() and not self._waits_for_large():
                 calls = self._queue.take(self._settings.entry_bytes_target)
                 if not calls:
                     break
@@ -392,6 +410,13 @@ class Appender:
             self._sync_fast_path()
         if self._fast_path is not None:
             self._fast_path.pump()
+
+    def _waits_for_large(self) -> bool:
+        """Return True if the next call is large and must wait. Later calls must not overtake it."""
+        if self._large is None:
+            return False
+        first = self._queue.first()
+        return first is not None and first.is_large
 
     def _sync_fast_path(self) -> None:
         """Update the fast path's state. It accepts records only while none are queued here."""
@@ -429,17 +454,27 @@ class Appender:
 
     def _start_entry(self, calls: list[Call]) -> None:
         """Build an entry from `calls` and start appending it."""
-        entry = OutgoingEntry(
-            calls,
-            self._new_entry_id(),
-            self._wall_us(),
-            ordered=self._settings.ordered,
-            encode=self._encode,
-        )
-        entry.alone = self.is_idle
+        entry: OutgoingEntry
+        if calls[0].is_large:
+            entry = self._large = self._large_entry(calls[0])
+        else:
+            entry = OutgoingEntry(
+                calls,
+                self._new_entry_id(),
+                self._wall_us(),
+                ordered=self._settings.ordered,
+                encode=self._encode,
+            )
+            entry.alone = self.is_idle
         if self._fast_path is not None:
             self._awaiting_token.add(entry)
         self._put_in_flight(entry)
+
+    def _large_entry(self, call: Call) -> LargeEntry:
+        names, now_us, slot = self._names, self._wall_us(), slot_of(self._new_entry_id())
+        labels = labels_of(call.records, names.known, names.shapes, slot, now_us)
+        contents = LargeAppend(data_of([call]), encode_headers(labels), now_us)
+        return LargeEntry(call, self._ids, contents, ordered=self._settings.ordered)
 
     def _put_in_flight(self, entry: OutgoingEntry) -> None:
         """Register an entry as in flight and start the task that appends it."""
@@ -489,7 +524,7 @@ class Appender:
             entries = []
             for id_, body, own in each.entries:
                 entry = OutgoingEntry(
-                    own, id_, 0, ordered=self._settings.ordered, encode=_pre_encoded(body)
+                    own, id_, 0, ordered=self._settings.ordered, encode=pre_encoded(body)
                 )
                 if each.relayed is not None and each.request is not None:
                     first, any_unit_replied = each.relayed
@@ -522,13 +557,15 @@ class Appender:
         began = self._endpoint.now()
         try:
             offset = None
-            if entry.relay_request is not None or self._relay.should_relay(entry):
+            if isinstance(entry, LargeEntry):
+                offset = await self._large_writer.append(entry, self._on_token)
+            elif entry.relay_request is not None or self._relay.should_relay(entry):
                 offset = await self._relay.append(entry)
             if offset is None:
                 if entry in self._awaiting_token:
                     await self._take_first_token(entry)
                 offset = await self._writer.append(entry)
-        except AppendError as error:
+        except (AppendError, UsageError) as error:
             self._fail(entry, error)
         except asyncio.CancelledError:
             self._fail(entry, self._timeout_error(entry, entry.last_error))
@@ -550,7 +587,10 @@ class Appender:
 
     async def _take_first_token(self, entry: OutgoingEntry) -> None:
         entry.granted = entry.granted or await self._tokens.take(entry)
-        self._awaiting_token.remove(entry)
+        self._on_token(entry)
+
+    def _on_token(self, entry: OutgoingEntry) -> None:
+        self._awaiting_token.discard(entry)
         if not self._awaiting_token:
             self._sync_fast_path()
             if self._load.queued:
@@ -559,7 +599,10 @@ class Appender:
     def _record_stats(self, entry: OutgoingEntry, began: float) -> None:
         # Count the entry's body: records of cancelled or expired calls are in the log too.
         began = min([began, *(call.began for call in entry.calls[:1])])
-        records, size = contents_of(entry.body)
+        if isinstance(entry, LargeEntry):
+            records, size = entry.contents.record_count, entry.contents.record_bytes
+        else:
+            records, size = contents_of(entry.body)
         self._completed.add_append(self._endpoint.now(), began, records, size)
 
     def _mark_stalled(self, entry: OutgoingEntry) -> None:
@@ -583,6 +626,8 @@ class Appender:
         for call in entry.calls:
             call.release()
         self._awaiting_token.discard(entry)
+        if entry is self._large:
+            self._large = None
         self._bytes_stalled -= self._stalled.pop(entry, 0)
         self._sync_fast_path()
         self._on_progress()
@@ -593,7 +638,7 @@ class Appender:
             self._room = None
             room.set_result(None)
 
-    def _fail(self, entry: OutgoingEntry, error: AppendError) -> None:
+    def _fail(self, entry: OutgoingEntry, error: AppendError | UsageError) -> None:
         kind = type(error)
         for call in entry.calls:
             # Each call gets its own exception object, so that callers do not share a traceback.
@@ -705,8 +750,3 @@ class Appender:
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
         return task
-
-
-def _pre_encoded(body: bytes) -> Encode:
-    """Return an `Encode` function for an entry that is already encoded."""
-    return lambda _calls, _id, _now_us: body

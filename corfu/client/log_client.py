@@ -33,6 +33,7 @@ from corfu.entry_ids import EntryIds, new_client_id
 from corfu.errors import AccessError, UnavailableError, UsageError
 from corfu.filters import Filter
 from corfu.keys import Role
+from corfu.large import LargeAppend
 from corfu.link.access import role_text
 from corfu.log import Log
 from corfu.member import GroupOptions, Member
@@ -75,6 +76,7 @@ class ClusterBackend(Backend):
         self.appender = appender
         self.directory = directory
         self.codec = cluster.codec
+        self.allows_large = cluster.settings.large
         self.cache = ValueCache(cluster.settings.cache_bytes)
         self.reader = Reader(cluster, self._spawn, self.cache)
         self._filtered = FilteredReader(cluster, self.reader, self._spawn)
@@ -148,6 +150,12 @@ class ClusterBackend(Backend):
         if self._read_only:
             raise _writer_required(Write)
         return self.appender.begin_entry(entry, deadline)
+
+    def begin_large(self, contents: LargeAppend, deadline: float) -> asyncio.Future[Position]:
+        """See `LogClient.append_large`."""
+        if self._read_only:
+            raise _writer_required(Write)
+        return self.appender.begin_large(contents, deadline)
 
     async def drain(self) -> None:
         """See `Backend`."""
@@ -450,9 +458,34 @@ class LogClient(Log):
         return (await self._backend.begin_entry(entry, self._deadline(timeout))).offset
 
     async def entry_at(self, offset: Offset, *, timeout: float | None = None) -> Value:
-        """Return the raw value at an offset below the tail. For gateways."""
+        """Return the value at an offset below the tail, after `joined`. For gateways."""
+        deadline, backend = self._deadline(timeout), self._backend
+        value = await backend.read_in_burst(offset) or await self._read_value(offset, deadline)
+        return await self._joined(value, deadline)
+
+    async def append_large(
+        self,
+        records: Sequence[bytes],
+        headers: bytes,
+        timestamp_us: int,
+        *,
+        timeout: float | None = None,
+    ) -> Offset:
+        """Like `append_entry`, but store records and their labels as a large append. For gateways.
+
+        The labels must be uncompressed, and the caller must check the limits in `corfu.large` and
+        the gateway level. Returns the offset of the main entry.
+        """
         deadline = self._deadline(timeout)
-        return await self._backend.read_in_burst(offset) or await self._read_value(offset, deadline)
+        contents = LargeAppend(records, headers, timestamp_us)
+        return (await self._backend.begin_large(contents, deadline)).offset
+
+    async def joined(self, value: Value, *, timeout: float | None = None) -> Value:
+        """Join a main entry with its parts, and return any other value unchanged. For gateways.
+
+        See `corfu.client.large_reader.join` for the result and the errors.
+        """
+        return await self._joined(value, self._deadline(timeout))
 
     def heads(
         self,
@@ -464,7 +497,8 @@ class LogClient(Log):
     ) -> AsyncGenerator[list[Value], None]:
         """Yield the entries of all streams, as `Backend.scan` does. For gateways.
 
-        Records may be omitted, except from entries of the streams in `whole`.
+        Records may be omitted, except from entries of the streams in `whole`. The entries of a
+        large append are yielded as they are stored.
         """
         self._enter()
         only = Filter(frozenset(), whole=frozenset(whole))

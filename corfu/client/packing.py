@@ -19,6 +19,7 @@ import xxhash
 from msgspec import Struct
 
 from corfu.compression import EntryCodec
+from corfu.config import ENTRY_BYTES_MAX
 from corfu.entry import ENTRY_HEAD_BYTES, packed_bytes
 from corfu.errors import AppendError, CorfuError
 from corfu.labels import HEADERS_BYTES_MAX, NewRecord, frame_bytes, labels_of, slot_of
@@ -74,6 +75,12 @@ class EntrySize:
         """Upper bound of the size of an entry with these records."""
         frame = self.columns and frame_bytes(self.columns, self.count, self.runs)
         return ENTRY_HEAD_BYTES + self.packed + frame
+
+    @property
+    def is_large(self) -> bool:
+        """Whether the records or their labels do not fit in one entry."""
+        sizes = self.packed, self.label_bytes, self.columns, self.count, self.runs
+        return not _fits(*sizes, ENTRY_BYTES_MAX)
 
     def add(self, record: AnyRecord, bytes_max: int | None = None) -> bool:
         """Add a record unless the entry would exceed `bytes_max`. Return True if added."""
@@ -230,6 +237,11 @@ def encode_calls(
     return codec.encode_labelled(data_of(calls), now_us, labels)
 
 
+def pre_encoded(body: bytes) -> Encode:
+    """Return an `Encode` function for an entry that is already encoded."""
+    return lambda _calls, _id, _now_us: body
+
+
 class GrantedToken(Struct, frozen=True):
     """A token with the layout of its epoch and the end of the window it came from."""
 
@@ -297,10 +309,13 @@ class OutgoingEntry:
         self._form(id_, now_us, encode)
 
     def _form(self, id_: EntryId, now_us: int, encode: Encode) -> None:
-        self.id = id_
         # Compression happens only here, so every retransmission has the same bytes.
-        self.body = encode(self.calls, id_, now_us)
-        self.digest = Digest(xxhash.xxh3_64_intdigest(self.body))
+        self.set_body(id_, encode(self.calls, id_, now_us))
+
+    def set_body(self, id_: EntryId, body: bytes) -> None:
+        """Set the entry's bytes. `id_` must be new, because one id must never have two digests."""
+        self.id, self.body = id_, body
+        self.digest = Digest(xxhash.xxh3_64_intdigest(body))
 
     def take_over(self, granted: GrantedToken, request: RequestId | None) -> None:
         """Adopt the fast path's token and, if there is one, its Write in flight."""
@@ -432,7 +447,7 @@ class Queue:
     def take(self, bytes_target: int) -> list[Call]:
         """Remove and return the calls for the next entry; empty if none is ready.
 
-        Takes whole calls up to `bytes_target`. A larger call gets its own entry.
+        Takes whole calls up to `bytes_target`. A larger call is returned alone.
         """
         taken: list[Call] = []
         packed = labels = columns = count = runs = 0

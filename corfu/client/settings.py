@@ -7,12 +7,20 @@ from msgspec import Struct, field
 from corfu.compression import Compression
 from corfu.config import ENTRY_BYTES_MAX
 
+_PART_BYTES_MAX = 1_000_000
+
 
 class ClientSettings(Struct, frozen=True, kw_only=True):
     """Batching, in-flight limits and timeouts of a client."""
 
     ordered: bool = False
     """Keep one entry in flight at a time, so log order is call order even across failures."""
+
+    large: bool = False
+    """Allow appends to streams that do not fit in one entry, up to 16 MiB."""
+
+    part_bytes: int = 60_000
+    """Size of the parts of a large append, before compression. It has at most 1,024 parts."""
 
     timeout_s: float = 30.0
     """Default timeout of a call."""
@@ -112,6 +120,10 @@ class ClientSettings(Struct, frozen=True, kw_only=True):
             raise ValueError(
                 f"entry_bytes_target must be in [1024, {ENTRY_BYTES_MAX}], "
                 f"not {self.entry_bytes_target}"
+            )
+        if not 1024 <= self.part_bytes <= _PART_BYTES_MAX:
+            raise ValueError(
+                f"part_bytes must be in [1024, {_PART_BYTES_MAX}], not {self.part_bytes}"
             )
         if not 1 <= self.read_bytes <= ENTRY_BYTES_MAX:
             raise ValueError(f"read_bytes must be in [1, {ENTRY_BYTES_MAX}], not {self.read_bytes}")

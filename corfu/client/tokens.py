@@ -46,6 +46,7 @@ class WriteStatistics:
         """Median latency of recent writes as of the last report, or 0 before the first."""
         self._lost = 0
         self._used = 0
+        self._large_us = 0
 
     def add(self, write_s: float, *, junked: bool) -> None:
         """Record a finished write. `junked` means that it lost its offset to a fill."""
@@ -54,6 +55,13 @@ class WriteStatistics:
         self._used += 1
         self._lost += junked
 
+    def add_large(self, write_s: float) -> None:
+        """Record the time from a large append's grant to its outcome, for the next report.
+
+        It is kept apart from the samples, where the writes of its parts would outnumber it.
+        """
+        self._large_us = max(self._large_us, int(write_s * 1e6))
+
     def take(self) -> tuple[int, int, int]:
         """Return the recent p99 in microseconds, and tokens lost and used since the last call."""
         if self._fresh >= 32 or (self._fresh and not self._p99_us):
@@ -61,9 +69,9 @@ class WriteStatistics:
             self._p99_us = int(times[len(times) * 99 // 100] * 1e6)
             self.usual_s = times[len(times) // 2]
             self._fresh = 0
-        junked, used = self._lost, self._used
-        self._lost = self._used = 0
-        return self._p99_us, junked, used
+        report = max(self._p99_us, self._large_us), self._lost, self._used
+        self._large_us = self._lost = self._used = 0
+        return report
 
 
 class TokenFetcher:

@@ -215,29 +215,8 @@ class Writer:
             entry.granted = None
             if granted is None:
                 raise NotAppendedError(f"not appended in time: {entry.last_error}")
-            outcome = await self._attempt(entry, granted)
-            match outcome:
-                case WriteOutcome.APPENDED:
-                    return granted.token.offset
-                case WriteOutcome.OTHER:
-                    pass  # `last_error` has the reason
-                case WriteOutcome.GONE:
-                    raise AppendUnknownError(
-                        f"offset {granted.token.offset} was trimmed or lost before the append "
-                        "was known to be there"
-                    )
-                case WriteOutcome.CONFLICT:
-                    raise AppendUnknownError(
-                        f"offset {granted.token.offset} holds the entry's id with other bytes: "
-                        "a rule of the protocol was broken"
-                    )
-                case None:
-                    raise AppendUnknownError(
-                        f"time ran out while offset {granted.token.offset} was unsettled: "
-                        f"{entry.last_error}"
-                    )
-                case _:
-                    assert_never(outcome)
+            if await self.append_at(entry, granted):
+                return granted.token.offset
             # The offset is settled without the entry. Take no new token after the deadline.
             if self._endpoint.now() >= entry.deadline:
                 raise NotAppendedError(f"not appended in time: {entry.last_error}")
@@ -246,6 +225,36 @@ class Writer:
                 # Back off after losing to a fill, or writers that are slower than readers' fills
                 # would only make more holes. A write interrupted by a failover lost no race.
                 await self._endpoint.sleep(backoff.next_s())
+
+    async def append_at(self, entry: OutgoingEntry, granted: GrantedToken) -> bool:
+        """Write `entry` with one token. Return False if the offset will never hold it.
+
+        Raises:
+            AppendUnknownError: See `append`.
+        """
+        outcome = await self._attempt(entry, granted)
+        match outcome:
+            case WriteOutcome.APPENDED:
+                return True
+            case WriteOutcome.OTHER:
+                return False  # `last_error` has the reason
+            case WriteOutcome.GONE:
+                raise AppendUnknownError(
+                    f"offset {granted.token.offset} was trimmed or lost before the append "
+                    "was known to be there"
+                )
+            case WriteOutcome.CONFLICT:
+                raise AppendUnknownError(
+                    f"offset {granted.token.offset} holds the entry's id with other bytes: "
+                    "a rule of the protocol was broken"
+                )
+            case None:
+                raise AppendUnknownError(
+                    f"time ran out while offset {granted.token.offset} was unsettled: "
+                    f"{entry.last_error}"
+                )
+            case _:
+                assert_never(outcome)
 
     async def _attempt(self, entry: OutgoingEntry, granted: GrantedToken) -> WriteOutcome | None:
         """Write with one token and settle its offset. Return None if the deadline passes."""

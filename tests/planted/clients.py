@@ -104,10 +104,10 @@ BUGS = (
             ),
             edit(
                 Writer,
-                "append",
+                "append_at",
                 (
                     "outcome = await self._attempt(entry, granted)",
-                    "self.late(entry)\n        outcome = await self._attempt(entry, granted)",
+                    "self.late(entry)\n    outcome = await self._attempt(entry, granted)",
                 ),
             ),
         ),

@@ -1,0 +1,165 @@
+"""Writes a large append: its parts first, and then its main entry (`corfu.large`).
+
+The main entry's token is taken before the parts are written, so the main entry has the lowest
+offset, and a trim that keeps it keeps its parts too. It is written last, so it is in the log only
+if all its parts are. Its outcome is therefore the outcome of the whole append.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Sequence
+
+from corfu.client.cluster import Cluster
+from corfu.client.fan_out import FeatureCache
+from corfu.client.packing import Call, GrantedToken, OutgoingEntry, pre_encoded
+from corfu.client.tokens import TokenFetcher
+from corfu.client.write import Writer
+from corfu.entry_ids import EntryIds
+from corfu.errors import AppendError, NotAppendedError, UnavailableError
+from corfu.large import PART_HEADERS, LargeAppend
+from corfu.runtime.event_loop import background_task
+from corfu.types import Offset
+
+_TRIES = 3
+
+_BYTES_IN_FLIGHT = 2 << 20
+_PARTS_IN_FLIGHT_MAX = 32
+
+
+class LargeEntry(OutgoingEntry):
+    """The main entry of a large append. Its body is empty until the parts are written.
+
+    Attributes:
+        contents: The records and labels.
+        check: Called with the deadline before any part is written. It raises to refuse the append.
+    """
+
+    __slots__ = ("check", "contents")
+
+    def __init__(
+        self,
+        call: Call,
+        ids: EntryIds,
+        contents: LargeAppend,
+        *,
+        ordered: bool,
+        check: Callable[[float], Awaitable[None]] | None = None,
+    ) -> None:
+        super().__init__([call], ids.new(), 0, ordered=ordered, encode=pre_encoded(b""))
+        self.contents = contents
+        self.check = check
+
+
+class LargeWriter:
+    """Appends large entries, one at a time (rule `one-large-at-a-time`)."""
+
+    def __init__(
+        self, cluster: Cluster, tokens: TokenFetcher, features: FeatureCache, ids: EntryIds
+    ) -> None:
+        self._cluster = cluster
+        self._tokens = tokens
+        self._ids = ids
+        self._writer = Writer(cluster, tokens, lambda _: None, features)
+        self._lock = asyncio.Lock()
+
+    async def append(self, entry: LargeEntry, on_token: Callable[[OutgoingEntry], None]) -> Offset:
+        """Append `entry` exactly once, and return the offset of the main entry.
+
+        `on_token` is called whenever the main entry has received a token. Raises the errors of
+        `Writer.append`, and the UsageError of the entry's `check`.
+        """
+        entry.last_error = "an earlier large append was still in progress"
+        async with self._lock:
+            for attempt in range(_TRIES):
+                if attempt:
+                    self._cluster.retried()
+                entry.last_error = entry.last_error if attempt else "no token was granted"
+                # Rule `main-below-parts`: each new token needs new parts, at offsets above it.
+                granted = await self._tokens.take(entry)
+                if granted is None:
+                    raise NotAppendedError(f"not appended in time: {entry.last_error}")
+                on_token(entry)
+                if await self._attempt(entry, granted):
+                    return granted.token.offset
+        raise NotAppendedError(
+            f"a large append of {entry.contents.record_bytes:,} bytes lost its offset {_TRIES} "
+            f"times ({entry.last_error}). It must be sent in about a second: append less at a "
+            "time, or from nearer the cluster"
+        )
+
+    async def _attempt(self, entry: LargeEntry, granted: GrantedToken) -> bool:
+        """Write all parts and the main entry. Return False if the token was lost."""
+        endpoint = self._cluster.endpoint
+        began = endpoint.now()
+        offsets = None
+        try:
+            await _run_check(entry)
+            offsets = await self._write_parts(entry, granted)
+        finally:
+            if offsets is None:
+                self._tokens.give_back(granted)
+        if offsets is None:
+            entry.last_error = "the epoch ended while the parts were written"
+            return False
+        # Rule `main-after-parts`: every part is acknowledged, so no reader has to wait for one.
+        entry.set_body(self._ids.new(), entry.contents.main_entry(offsets))
+        is_appended = await self._writer.append_at(entry, granted)
+        # Readers wait at the main entry's offset for the whole time, so they must allow for it.
+        self._tokens.statistics.add_large(endpoint.now() - began)
+        return is_appended
+
+    async def _write_parts(
+        self, entry: LargeEntry, granted: GrantedToken
+    ) -> Sequence[Offset] | None:
+        """Append the parts and return their offsets, or None if the token's epoch has ended."""
+        cluster, contents = self._cluster, entry.contents
+        bounds = contents.piece_bounds(cluster.settings.part_bytes)
+        unsent = iter(enumerate(bounds))
+        offsets: dict[int, Offset] = {}
+        failures: list[AppendError] = []
+        entry.last_error = "its parts were still being written"
+
+        async def write_some() -> None:
+            for number, (start, end) in unsent:
+                if failures or cluster.layout.epoch != granted.token.epoch:
+                    return
+                piece = contents.piece(start, end)
+                body = cluster.codec.encode_with_headers(
+                    [piece], contents.timestamp_us, PART_HEADERS
+                )
+                try:
+                    offsets[number] = await self._write_part(body, entry.deadline)
+                except AppendError as error:
+                    failures.append(error)
+
+        count = min(len(bounds), _PARTS_IN_FLIGHT_MAX, max(2, _BYTES_IN_FLIGHT // bounds[0][1]))
+        tasks = [background_task(asyncio.get_running_loop(), write_some()) for _ in range(count)]
+        try:
+            await asyncio.gather(*tasks)
+        finally:
+            for task in tasks:
+                task.cancel()
+        if failures:
+            # Parts without a main entry are never delivered, whatever became of this one.
+            raise NotAppendedError(f"a part of the large append failed: {failures[0]}")
+        if cluster.layout.epoch != granted.token.epoch:
+            return None
+        return [offsets[number] for number in range(len(bounds))]
+
+    async def _write_part(self, body: bytes, deadline: float) -> Offset:
+        now = self._cluster.endpoint.now()
+        call = Call((), deadline, asyncio.get_running_loop().create_future(), now)
+        part = OutgoingEntry([call], self._ids.new(), 0, ordered=False, encode=pre_encoded(body))
+        try:
+            return await self._writer.append(part)
+        finally:
+            call.release()
+
+
+async def _run_check(entry: LargeEntry) -> None:
+    if entry.check is not None:
+        try:
+            await entry.check(entry.deadline)
+        except UnavailableError as error:
+            raise NotAppendedError(str(error)) from error
