@@ -11,6 +11,7 @@ from collections.abc import Iterable, Sequence
 from types import ModuleType
 
 from corfu.config import BLOCK_OFFSETS
+from corfu.disk_reserve import Reserve
 from corfu.journal.format import (
     JournalRecord,
     Location,
@@ -58,6 +59,9 @@ _RECLAIM_BLOCKS = 8
 
 _CLOSED_EVERY = 4096
 """`closed_until` is journalled, along with other records, whenever it has risen by this much."""
+
+_SIXTEENTHS_KEPT_FREE = {Reserve.STATE: 8, Reserve.TRIM: 4}
+"""How much of the last journal file a gateway's entry must leave free."""
 
 _CONFIRMED_RUNS_MAX = 32
 """Maximum number of confirmation records per commit; usually there is one."""
@@ -211,6 +215,16 @@ class Store:
         needed = record_bytes(body_bytes)
         keep_free = 3 * self.journal.record_bytes_max() // 4
         return needed + keep_free <= self.journal.room(reserve=True)
+
+    def has_reserve_room(self, body_bytes: int, reserve: Reserve, *, at_head: bool) -> bool:
+        """Return True if a gateway's entry fits in its part of the reserve.
+
+        Downstream units allow more than the head, so that the head's last entries are completed.
+        """
+        needed, file_bytes = record_bytes(body_bytes), self.journal.record_bytes_max()
+        keep_free = (_SIXTEENTHS_KEPT_FREE[reserve] - (not at_head)) * file_bytes // 16
+        # The record may not fit in what remains of the current file.
+        return needed + keep_free <= min(file_bytes, self.journal.room(reserve=True))
 
     def has_junk_room(self, count: int) -> bool:
         """Return True if `count` junk records fit, leaving half of the last file free.

@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from corfu.config import ENTRY_BYTES_MAX
+from corfu.disk_reserve import reserve_of
 from corfu.effects import Effect, Send
 from corfu.messages import (
     Deliver,
@@ -345,6 +346,8 @@ class WriteHandler:
         # do not. Otherwise a full unit could never free space.
         size = len(entry)
         fits = store.has_room(size, reserve=False)
+        if not fits and (reserve := reserve_of(entry)) is not None:
+            fits = store.has_reserve_room(size, reserve, at_head=at_head)
         if not (fits or (not at_head and store.has_completion_room(size))):
             return context.no_room_reason() if store.fits(len(entry)) else Reason.MALFORMED
         return None
