@@ -175,6 +175,14 @@ class UnavailableError(CorfuError):
         self.outcome = outcome
 
 
+class TrimHeldError(UnavailableError):
+    """A trim stopped at `trim_mark`, because the Kafka gateways need the entries from there on."""
+
+    def __init__(self, text: str, trim_mark: Offset) -> None:
+        super().__init__(text, "unknown")
+        self.trim_mark = trim_mark
+
+
 class OldReplicaError(UnavailableError):
     """The request needs a newer version of the sequencer replicas listed in `replicas`."""
 

@@ -39,6 +39,7 @@ class Health:
         remarks: Other things that the operator should know.
         lost: Descriptions of lost offsets. These problems last until the offsets are trimmed.
         overloaded: The servers that are alive but late; see `with_overload`.
+        trim_holds: Descriptions of what holds back trims or retention. They are also remarks.
     """
 
     best: StatusIs
@@ -48,6 +49,7 @@ class Health:
     remarks: tuple[str, ...] = ()
     lost: tuple[str, ...] = ()
     overloaded: frozenset[Address] = frozenset()
+    trim_holds: tuple[str, ...] = ()
 
     @property
     def missing(self) -> tuple[str, ...]:

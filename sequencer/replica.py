@@ -107,6 +107,7 @@ from .state.directory import Directory
 from .state.machine import find_replica
 from .state.model import ApplyResult, Command, RegisterUnit, ReplicaState, ReserveOffsets
 from .state.retention import OffsetAges, retention_of
+from .state.trim_holds import trim_holds_of
 from .units.planner import NO_OUTAGE, Outage, find_outage
 from .units.tracker import Prober, RegistrationProber, UnitLocator, UnitTracker, known_units
 
@@ -276,12 +277,14 @@ class ReplicaCore:
             0 if self._token_handler is None else self._token_handler.issued
         )
         retention = retention_of(self.directory)
+        holds = trim_holds_of(self.directory, self.state.trim_mark)
         return {
             "reads_queued": self._scheduler.queued,
             "read_wait_us": round(1e6 * self._scheduler.wait_s(now)),
             "has_gateways": int(self.directory.has_gateways),
             "retention_s": retention.time_s,
             "retention_bytes": retention.size_bytes,
+            "trim_held": int(bool(holds.descriptions(retention))),
             "tokens_issued": issued,
             "write_p50_us": self._median_latency.usual_us(now),
             **{

@@ -31,6 +31,7 @@ from corfu.messages import KeyHash, Shape
 
 from .checkpoints import request_deadline
 from .tasks import LOG
+from .topic_retention import check_retention, is_compacted, publish_retention, topic_retention
 
 V = TypeVar("V")
 
@@ -87,7 +88,8 @@ async def create_topic(
     if name in broker.state.names:
         raise exists
     _check_partition_limit(broker, partitions)
-    await _set_shape(broker, name, Shape(partitions, hash, _is_compacted(configs), broker.state.at))
+    await check_retention(broker.log, name, {}, configs)
+    await _set_shape(broker, name, Shape(partitions, hash, is_compacted(configs), broker.state.at))
     generation = broker.state.next_generation(broker.log.directory.known[name])
     command = CreateTopic(name, generation, partitions, hash, dict(configs))
     is_created = name not in broker.state.names and await broker.write(command)
@@ -98,6 +100,7 @@ async def create_topic(
         raise exists
     if topic is None:
         raise _deleted_error(name)
+    await _publish_if_changed(broker, {}, configs)
     return topic
 
 
@@ -105,6 +108,7 @@ async def delete_topic(broker: StateWriter, topic: Topic) -> None:
     """Delete a topic for Kafka clients. Raise RefusedError if it is already deleted."""
     if not await broker.write(DeleteTopic(topic.generation)):
         raise _deleted_error(topic.name)
+    await _publish_if_changed(broker, topic.configs, {})
     await repair_shapes(broker, [topic.name])
 
 
@@ -123,10 +127,13 @@ async def configure_topic(
 ) -> None:
     """Change a topic's configs; see `ConfigureTopic`. May raise RefusedError."""
     command = ConfigureTopic(topic.generation, dict(changes), replace)
-    if _is_compacted(command.apply_to(topic.configs)):
+    before, after = topic.configs, command.apply_to(topic.configs)
+    await check_retention(broker.log, topic.name, before, after)
+    if is_compacted(after):
         shape = Shape(len(topic.partitions), topic.hash, True, broker.state.at)
         await _set_shape(broker, topic.name, shape)
     exists_now = await broker.write(command)
+    await _publish_if_changed(broker, before, after)
     await repair_shapes(broker, [topic.name])
     if not exists_now:
         raise _deleted_error(topic.name)
@@ -155,8 +162,8 @@ def _corrected_shape(broker: StateWriter, name: str) -> Shape | None:
     # Native writers keep using a deleted topic's stream, so their keys must keep their slots.
     shape = replace(found, compacted=False)
     if topic is not None:
-        is_compacted = _is_compacted(topic.configs)
-        shape = Shape(len(topic.partitions), topic.hash, is_compacted, found.revision)
+        compacted = is_compacted(topic.configs)
+        shape = Shape(len(topic.partitions), topic.hash, compacted, found.revision)
     return None if shape == found else replace(shape, revision=broker.state.at)
 
 
@@ -176,9 +183,12 @@ def _check_partition_limit(broker: StateWriter, more: int) -> None:
         )
 
 
-def _is_compacted(configs: Mapping[str, str]) -> bool:
-    """Return True if a topic must keep all records. "compact,delete" allows old ones to expire."""
-    return {each.strip() for each in configs.get("cleanup.policy", "").split(",")} == {"compact"}
+async def _publish_if_changed(
+    broker: StateWriter, before: Mapping[str, str], after: Mapping[str, str]
+) -> None:
+    """Tell the sequencer of a change in a topic's retention, before the client learns of it."""
+    if topic_retention("", before) != topic_retention("", after):
+        await publish_retention(broker.log, broker.state)
 
 
 def _deleted_error(name: str) -> RefusedError:

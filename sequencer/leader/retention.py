@@ -10,6 +10,8 @@ import asyncio
 import contextlib
 from collections.abc import Iterator
 
+from msgspec.structs import replace
+
 from corfu.display import retention_text
 from corfu.layout import Layout, overlap
 from corfu.messages import (
@@ -29,6 +31,7 @@ from corfu.sequencer.state.retention import ChangeRetention, retention_of
 from corfu.types import Address, Offset, Range, RequestId, UnitId
 
 from .context import TermContext
+from .trim_limit import current_holds, request_limit
 
 _REQUESTS_MAX = 16
 
@@ -79,6 +82,11 @@ class RetentionManager:
     def _retention(self) -> Retention:
         return retention_of(self._context.core.directory)
 
+    @property
+    def _enforced(self) -> Retention:
+        """The policy, extended to what Kafka topics are configured to keep."""
+        return current_holds(self._context).topics.extend(self._retention)
+
     async def _run(self) -> None:
         while True:
             self._wake.clear()
@@ -99,7 +107,7 @@ class RetentionManager:
             await context.decide(ages.sample_command(state.closed_until, state.trim_mark))
 
     async def _trim(self) -> None:
-        context, retention = self._context, self._retention
+        context, retention = self._context, self._enforced
         mark = self._mark_by_time(retention)
         checked = retention, context.state.closed_until
         if retention.size_bytes and checked != self._settled:
@@ -107,9 +115,13 @@ class RetentionManager:
             mark = max(mark, await measurement.start_of_newest(retention.size_bytes))
             self._settled = None if measurement.unmeasured else checked
         async with self._deciding:
-            if retention == self._retention and mark > context.state.trim_mark:
+            allowed = current_holds(context).allowed(mark)
+            if retention == self._enforced and allowed > context.state.trim_mark:
                 # All offsets below the mark are closed, and probes carry the mark to the units.
-                await context.decide(RaiseTrimMark(mark))
+                await context.decide(RaiseTrimMark(allowed))
+        if allowed < mark:
+            self._settled = None
+            await request_limit(context, mark)
 
     def _mark_by_time(self, retention: Retention) -> Offset:
         context = self._context
@@ -119,19 +131,28 @@ class RetentionManager:
     async def _answer(self, request: GetRetention | SetRetention) -> Message:
         context = self._context
         if isinstance(request, GetRetention):
-            retention = request.trial or self._retention
-            return await self._plan(request.request, retention, measure=request.measure)
+            if request.trial is not None:
+                return await self._plan(request.request, request.trial, measure=request.measure)
+            retention = self._retention
+            plan = await self._plan(request.request, self._enforced, measure=request.measure)
+            return replace(plan, retention=retention)
         wanted = request.retention
-        async with self._deciding:
-            outcome = await context.decide(ChangeRetention(wanted))
-        if not outcome.accepted:
+        if (refusal := await self._change(wanted)) is not None:
             epoch = context.state.active.epoch
-            return Rejected(request.request, epoch, Rejection.MALFORMED, outcome.reason)
+            return Rejected(request.request, epoch, Rejection.MALFORMED, refusal)
         context.log(
             f"an operator has the log keep {retention_text(wanted.time_s, wanted.size_bytes)}"
         )
         self._wake.set()
         return await self._plan(request.request, wanted, measure=False)
+
+    async def _change(self, wanted: Retention) -> str | None:
+        """Set the policy, or return why it is refused."""
+        async with self._deciding:
+            if refusal := current_holds(self._context).topics.refusal(wanted):
+                return refusal
+            outcome = await self._context.decide(ChangeRetention(wanted))
+        return None if outcome.accepted else outcome.reason
 
     async def _plan(
         self, request: RequestId, retention: Retention, *, measure: bool

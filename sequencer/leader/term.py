@@ -332,7 +332,8 @@ class LeaderTerm:
     async def _trim(self, request: Trim, sender: Address) -> None:
         try:
             reached = await TrimOperation(self._context, self._closer).run(request)
-            self._trimmed[request.request] = reached
+            if isinstance(reached, TrimReached):
+                self._trimmed[request.request] = reached
             if len(self._trimmed) > _TRIMMED_MAX:
                 self._trimmed.popitem(last=False)
             self._context.driver.send(sender, reached)

@@ -11,11 +11,12 @@ from collections import deque
 from collections.abc import Callable
 
 from corfu.layout import Layout, Segment, Unit, overlap
-from corfu.messages import Fill, Filled, Trim, Trimmed, TrimReached, TrimTo
+from corfu.messages import Fill, Filled, Rejected, Trim, Trimmed, TrimReached, TrimTo
 from corfu.sequencer.state.model import CloseUntil, RaiseTrimMark
 from corfu.types import Offset, Range, UnitId
 
 from .context import RetryBackoff, TermContext
+from .trim_limit import current_holds, limit_rejection, wait_for_limit
 
 # Closing: the leader settles all old offsets with range fills, and then raises closed_until.
 #
@@ -154,16 +155,26 @@ class TrimOperation:
         self._before: dict[Unit, Trimmed] = {}
         self._after: dict[Unit, Trimmed] = {}
 
-    async def run(self, request: Trim) -> TrimReached:
-        """Trim, and return the reply once every unit of the active layout has stored the mark."""
+    async def run(self, request: Trim) -> TrimReached | Rejected:
+        """Trim, and return the reply once every unit of the active layout has stored the mark.
+
+        A trim beyond the trim limit is rejected, but still deletes everything below the limit. On a
+        full disk, the gateways may need that space to raise it.
+        """
         context = self._context
-        mark_before = context.state.trim_mark
+        mark_before, tail = context.state.trim_mark, context.core.tail
+        target = request.mark if tail is None else min(request.mark, tail)
         if request.count_freed:
             # Take the baseline before the mark is chosen, because probes also carry the mark to the
             # units, and the space freed then must count.
             await self._ask_each(context.state.active.units, mark_before, self._before)
-        await self._choose(request.mark)
+        await wait_for_limit(context, target)
+        allowed = current_holds(context).allowed(target)
+        if allowed == target or allowed > context.state.trim_mark:
+            await self._choose(allowed)
         mark = context.state.trim_mark
+        if mark < target:
+            return limit_rejection(context, request.request, target)
         # Once every unit of the active layout has the mark durably, none returns a trimmed value
         # again.
         while lacking := [u for u in context.state.active.units if u not in self._after]:
@@ -172,11 +183,9 @@ class TrimOperation:
             await self._wait_for_freeing(mark)
         return self._reached(request, mark_before, mark)
 
-    async def _choose(self, wanted: Offset) -> None:
-        """Close the offsets below `wanted`, and have Paxos choose the new trim mark."""
+    async def _choose(self, target: Offset) -> None:
+        """Close the offsets below `target`, and have Paxos choose the new trim mark."""
         context = self._context
-        tail = context.core.tail
-        target = min(wanted, tail if tail is not None else wanted)
         if context.state.closed_until < target:
             # Trim the closed part first, through the probes. A unit with a full disk may need that
             # space before it can store the junk that closes the rest.
@@ -188,7 +197,8 @@ class TrimOperation:
             if closer is not None:
                 closer.close_now(target)
             await context.driver.sleep(_CLOSE_POLL_S)
-        await context.decide(RaiseTrimMark(target))
+        # A gateway that started in the meantime may have set a limit.
+        await context.decide(RaiseTrimMark(current_holds(context).allowed(target)))
 
     async def _push(self, unit: Unit, mark: Offset) -> None:
         """Send the trim mark to a unit, retrying for as long as the unit is in the layout."""

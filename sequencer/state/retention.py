@@ -13,6 +13,7 @@ from collections import deque
 from operator import itemgetter
 
 from corfu.messages import Retention
+from corfu.trim_holds import STATE_TOPIC_REMEDY
 from corfu.types import Offset
 
 from .directory import Directory, DirectoryCommand, Kind
@@ -62,8 +63,8 @@ def retention_problem(directory: Directory, retention: Retention) -> str | None:
         return None
     more = f" and {len(compacted) - 1:,} more" if len(compacted) > 1 else ""
     return (
-        f"a retention would cut compacted Kafka topics ({next(iter(compacted)).decode()}{more}): "
-        "delete them first, or set their cleanup.policy to delete"
+        f"a retention would cut compacted Kafka topics ({next(iter(compacted)).decode()}{more}). "
+        f"{STATE_TOPIC_REMEDY}"
     )
 
 

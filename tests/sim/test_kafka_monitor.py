@@ -15,6 +15,7 @@ from corfu.messages import COMMANDS_STREAM
 from corfu.tools.cli.polling import GatewayPoller
 from corfu.tools.cli.top import View, screen
 from corfu.tools.console.metrics import exposition
+from tests.sim.forced_trim import release_and_trim
 from tests.sim.gateways import scenario_test
 from tests.unit.tools.test_top import snapshot_at
 
@@ -88,7 +89,7 @@ async def test_replay_stops_when_unwatched_and_unknown_values_are_omitted(scenar
     host.kill()
     await asyncio.sleep(7)
     assert poller._replay_task.done()
-    await log.trim(await log.tail())
+    await release_and_trim(log, await log.tail())
     seen = await poller.poll(1)
     assert "checkpoint" in shown(seen)
     assert metrics(seen) == ["corfu_kafka_known 0"]

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import time
-from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from dataclasses import replace
 from statistics import median
 
@@ -17,7 +17,9 @@ from corfu.health import Health, assess
 from corfu.keys import OWN_NUMBER, AccessKey, Role, number_of
 from corfu.layout import Layout
 from corfu.messages import (
+    CellsAre,
     CountsAre,
+    GetCells,
     GetCounts,
     GetHistory,
     GetReasons,
@@ -29,6 +31,7 @@ from corfu.messages import (
     KeysAre,
     Message,
     ReasonsAre,
+    Retention,
     ServerIs,
     SpaceIs,
     StatusIs,
@@ -38,6 +41,7 @@ from corfu.ports import DeniedError, Network, UnansweredError
 from corfu.runtime.driver import Driver
 from corfu.runtime.endpoint import client_driver
 from corfu.runtime.key_files import find_cluster_keys
+from corfu.trim_holds import TrimHolds
 from corfu.types import Address, ClusterId, Epoch, RequestId
 
 from .failure import CommandError, Status
@@ -156,6 +160,22 @@ class AdminClient:
             for to, each in answers
             if isinstance(each, CountsAre)
         }
+
+    async def with_trim_holds(
+        self, health: Health, counts: Mapping[Address, Mapping[str, int]]
+    ) -> Health:
+        """Return `health` with what holds back trims or retention, if the leader reports any."""
+        leader = health.leader_address
+        counters = {} if leader is None else counts.get(leader, {})
+        if leader is None or not counters.get("trim_held"):
+            return health
+        found = ["trims or retention are held back for Kafka gateways: see corfu retention show"]
+        answer = await self.ask(leader, GetCells(self.new_request()), LATENCY_PROBE_TIMEOUT_S)
+        if isinstance(answer, CellsAre):
+            cells = {cell.name: cell for cell in answer.cells}
+            retention = Retention(0, counters["retention_s"], counters["retention_bytes"])
+            found = TrimHolds.from_cells(cells, health.best.trim_mark).descriptions(retention)
+        return replace(health, trim_holds=tuple(found), remarks=(*health.remarks, *found))
 
     async def with_outdated_replicas(self, health: Health) -> Health:
         """Return `health` with a problem or remark for replicas too old to support streams."""

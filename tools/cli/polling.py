@@ -266,6 +266,7 @@ async def _take_snapshot(
     health = with_refused(health, refused)
     counts = {each.address: each.counts or {} for each in found}
     health = with_overload(with_disk_usage(health, counts), counts)
+    health = await client.with_trim_holds(health, counts)
     return ClusterSnapshot(time.monotonic(), health, tail_reply, tuple(found), holes, left)
 
 

@@ -11,6 +11,7 @@ from decimal import Decimal
 import click
 
 import corfu
+from corfu.client.trim_holds import read_trim_holds
 from corfu.display import duration_text, retention_text, size_text
 from corfu.errors import UnavailableError
 from corfu.messages import Retention, RetentionIs
@@ -74,7 +75,8 @@ def retention() -> None:
     """Delete old entries automatically, by age and by size.
 
     Retention applies to the whole log. Streams have no retention of their own, and deletion does
-    not wait for consumer groups.
+    not wait for consumer groups. A retention that keeps less than a Kafka topic is configured to
+    keep is refused.
     """
 
 
@@ -120,10 +122,10 @@ def set_(
         raise click.UsageError("give --time, --bytes or both")
     bounds = time_s or 0, size_bytes or 0
     if dry_run:
-        _print(run(_measure(cluster, timeout, Retention(0, *bounds))), output, dry_run=True)
+        _print(*run(_measure(cluster, timeout, Retention(0, *bounds))), output, dry_run=True)
         return
     if not yes and on_terminal():
-        plan = run(_measure(cluster, timeout, Retention(0, *bounds)))
+        plan, _ = run(_measure(cluster, timeout, Retention(0, *bounds)))
         if plan.mark > plan.trim_mark:
             typed = prompt(f"This permanently deletes: {_expiring_text(plan)}.\nDelete them? [y/N]")
             if typed.lower() not in ("y", "yes"):
@@ -137,7 +139,7 @@ def set_(
 @output_option
 def show(cluster: str, timeout: float, output: str) -> None:
     """Show the retention, the size and age of the log, and what is deleted next."""
-    _print(run(_measure(cluster, timeout, None)), output, dry_run=False)
+    _print(*run(_measure(cluster, timeout, None)), output, dry_run=False)
 
 
 @retention.command(epilog="\b\nExamples:\n  corfu retention off")
@@ -149,18 +151,25 @@ def off(cluster: str, timeout: float, output: str) -> None:
     run(_change(cluster, timeout, 0, 0, output))
 
 
-async def _measure(cluster: str, timeout_s: float, trial: Retention | None) -> RetentionIs:
+async def _measure(
+    cluster: str, timeout_s: float, trial: Retention | None
+) -> tuple[RetentionIs, list[str]]:
+    """Return the effect of the current retention or of `trial`, and what holds it back."""
     async with corfu.connect(cluster, timeout=timeout_s) as log:
         # Start with a request that any leader answers at once, so that a later timeout can only
         # come from measuring the units.
         await log.directory.retention(log.endpoint.now() + timeout_s)
+        holds = await read_trim_holds(log, log.endpoint.now() + timeout_s)
+        if trial is not None and (refusal := holds.topics.refusal(trial)):
+            raise corfu.UsageError(refusal)
         try:
-            return await log.directory.retention(
+            plan = await log.directory.retention(
                 log.endpoint.now() + timeout_s, trial, measure=True
             )
         except UnavailableError as error:
             why = f"the log was not measured in {timeout_s:g} s: the leader continues, so try again"
             raise CommandError(why, Status.UNAVAILABLE) from error
+    return plan, holds.descriptions(plan.retention)
 
 
 async def _change(
@@ -183,7 +192,7 @@ def _expiring_text(plan: RetentionIs) -> str:
     )
 
 
-def _print(plan: RetentionIs, output: str, *, dry_run: bool) -> None:
+def _print(plan: RetentionIs, held_back: list[str], output: str, *, dry_run: bool) -> None:
     time_s, size_bytes = plan.retention.time_s, plan.retention.size_bytes
     if output == "json":
         report = {
@@ -196,6 +205,7 @@ def _print(plan: RetentionIs, output: str, *, dry_run: bool) -> None:
             "going_bytes": plan.trimmable_bytes,
             "oldest_s": plan.oldest_s,
             "unmeasured_units": plan.unmeasured,
+            "held_back": held_back,
         }
         click.echo(json.dumps(report))
         return
@@ -207,6 +217,8 @@ def _print(plan: RetentionIs, output: str, *, dry_run: bool) -> None:
     click.echo(f"it holds {holds if plan.held_bytes or plan.unmeasured else 'no entries'}")
     if time_s or size_bytes:
         click.echo(f"{deletes}: {_expiring_text(plan)}")
+    for text in held_back:
+        click.echo(f"note: {text}")
     if time_s and plan.held_bytes and not plan.oldest_s:
         click.echo("note: the age of these entries counts from now; corfu trim deletes them sooner")
     if plan.unmeasured:

@@ -8,7 +8,9 @@ import click
 
 import corfu
 from corfu.client.log_client import LogClient, Prefix
+from corfu.client.trim_holds import read_trim_holds
 from corfu.display import timestamp_text
+from corfu.gateway.core.membership import live_gateways
 from corfu.messages import StatusIs, TrimReached
 from corfu.places import trim_end
 from corfu.types import Offset
@@ -34,8 +36,10 @@ Examples:
   corfu trim 1000 -o json
 
 Units free a journal file (32 MiB) only when all its entries are trimmed, so a small trim may free
-nothing. The result says "at least" if a unit is still freeing files or did not respond. Kafka
-gateways store their committed offsets and configs in the log, so keep one running during a trim.
+nothing. The result says "at least" if a unit is still freeing files or did not respond.
+
+Kafka gateways store their state in the log, so a trim stops at their newest checkpoint and at open
+transactions, with exit status 1. A running gateway writes a checkpoint when a trim needs one.
 """,
 )
 @click.argument("offset", type=OFFSET)
@@ -54,12 +58,18 @@ def trim(offset: int, dry_run: bool, yes: bool, cluster: str, timeout: float, ou
         before, mark = planned(status, Offset(offset))
         result: dict[str, object] = {"dry_run": True, "mark_before": before, "mark": mark}
         sentence = plan_sentence(before, mark)
-        run(_warn(cluster, timeout))
+        run(_warn(cluster, Offset(offset), timeout))
     else:
         if not yes and on_terminal():
-            run(_warn(cluster, timeout))
+            run(_warn(cluster, Offset(offset), timeout))
             confirm(run(_prefix(cluster, Offset(offset), timeout)))
-        reached = run(_trim(cluster, Offset(offset), timeout))
+        try:
+            reached = run(_trim(cluster, Offset(offset), timeout))
+        except corfu.TrimHeldError as error:
+            if output == "json":
+                held = {"dry_run": False, "mark": error.trim_mark, "held_back": str(error)}
+                click.echo(json.dumps(held))
+            raise CommandError(str(error), Status.NO) from error
         result, sentence = as_json(reached), reached_sentence(reached)
     click.echo(json.dumps(result) if output == "json" else sentence)
 
@@ -74,13 +84,13 @@ async def _prefix(cluster: str, offset: Offset, timeout_s: float) -> Prefix:
         return await log.prefix(offset)
 
 
-async def _warn(cluster: str, timeout_s: float) -> None:
+async def _warn(cluster: str, offset: Offset, timeout_s: float) -> None:
     async with corfu.connect(cluster, timeout=timeout_s) as log:
-        for warning in await trim_warnings(log, timeout_s):
+        for warning in await trim_warnings(log, offset, timeout_s):
             click.echo(f"warning: {warning}", err=True)
 
 
-async def trim_warnings(log: LogClient, timeout_s: float) -> list[str]:
+async def trim_warnings(log: LogClient, offset: Offset, timeout_s: float) -> list[str]:
     """Return warnings about a trim's effect on Kafka clients; none if there are no gateways."""
     directory, deadline = log.directory, log.endpoint.now() + timeout_s
     try:
@@ -91,7 +101,11 @@ async def trim_warnings(log: LogClient, timeout_s: float) -> list[str]:
         return []
     await directory.refresh_shapes(deadline)
     await directory.streams(deadline)
-    warnings = ["keep a Kafka gateway running during a trim, or groups may lose their commits"]
+    holds, warnings = await read_trim_holds(log, deadline), []
+    if holds.allowed(offset) < offset and not await live_gateways(log, deadline):
+        warnings.append(f"the trim will be {holds.limit_text(offset)}")
+    if keeping := [str(each) for each in holds.topics.topics if not each.compacted]:
+        warnings.append(f"a trim ignores the retention of Kafka topics, such as {keeping[0]}")
     if names := sorted(name for name, shape in directory.shapes.items() if shape.compacted):
         more = f" and {len(names) - 1:,} more" if len(names) > 1 else ""
         warnings.append(

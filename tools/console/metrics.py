@@ -144,6 +144,11 @@ def _gauges(snapshot: ClusterSnapshot) -> list[tuple[str, str, list[Sample]]]:
         ),
         ("corfu_trim_offset", "Trim mark: all lower offsets are deleted.", [({}, best.trim_mark)]),
         (
+            "corfu_trim_held",
+            "Whether Kafka gateways or topics hold back a trim or retention.",
+            [({}, bool(health.trim_holds))],
+        ),
+        (
             "corfu_closed_offset",
             "Offset below which every offset is final on its whole chain.",
             [({}, best.closed_until)],

@@ -1,0 +1,89 @@
+"""The retention that topics set for themselves, checked against and published to the sequencer.
+
+Retention applies to the whole log, so a topic config that keeps more than the log does is refused.
+The sequencer in turn refuses a retention that keeps less than a topic does. If both are set at the
+same time, or an older gateway accepted the config, the sequencer keeps what the topic asks for.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+from corfu import schema
+from corfu.client.log_client import LogClient
+from corfu.display import retention_text
+from corfu.gateway.state.errors import Code, RefusedError
+from corfu.gateway.state.model import GatewayState
+from corfu.messages import RETENTION_IS_SET, Cell
+from corfu.trim_holds import TOPICS_CELL, UNLIMITED, TopicRetention, TopicRetentions
+
+from .checkpoints import request_deadline
+
+_TIME, _SIZE = "retention.ms", "retention.bytes"
+
+
+def is_compacted(configs: Mapping[str, str]) -> bool:
+    """Return True if a topic must keep all records. "compact,delete" allows old ones to expire."""
+    return {each.strip() for each in configs.get("cleanup.policy", "").split(",")} == {"compact"}
+
+
+def topic_retention(name: str, configs: Mapping[str, str]) -> TopicRetention:
+    """Return how long and how much a topic with these configs must keep."""
+    if is_compacted(configs):
+        return TopicRetention(name, UNLIMITED, UNLIMITED, compacted=True)
+    return TopicRetention(name, _amount(configs.get(_TIME)), _amount(configs.get(_SIZE)))
+
+
+def _amount(value: str | None) -> int:
+    try:
+        number = int(value or 0)
+    except ValueError:
+        # Handlers store only numbers, but any writer can append a command.
+        return 0
+    return UNLIMITED if number < 0 else min(number, UNLIMITED)
+
+
+async def check_retention(
+    log: LogClient, name: str, before: Mapping[str, str], after: Mapping[str, str]
+) -> None:
+    """Raise RefusedError if a change makes a topic keep more than the log does.
+
+    A value that the change does not increase is accepted. May raise UnavailableError.
+    """
+    old, new = topic_retention(name, before), topic_retention(name, after)
+    increased = TopicRetention(
+        name,
+        new.time_ms if new.time_ms > old.time_ms else 0,
+        new.size_bytes if new.size_bytes > old.size_bytes else 0,
+    )
+    if not (increased.time_ms or increased.size_bytes):
+        return
+    retention = (await log.directory.retention(request_deadline(log))).retention
+    if not increased.exceeds(retention):
+        return
+    if new.compacted:
+        raise RefusedError(Code.POLICY_VIOLATION, RETENTION_IS_SET)
+    # Never advise a lower value for the topic: it may hold the state of a schema registry.
+    remedy = "`corfu retention off`"
+    if increased.time_ms < UNLIMITED:
+        remedy = f"`corfu retention set` with limits that cover the topic, or {remedy}"
+    raise RefusedError(
+        Code.POLICY_VIOLATION,
+        f"topic {increased} would keep more than the log, which keeps "
+        f"{retention_text(retention.time_s, retention.size_bytes)} for all topics: run {remedy}",
+    )
+
+
+def topic_retentions(state: GatewayState) -> TopicRetentions:
+    """Return the summary of all topics' retention."""
+    return TopicRetentions.summarize(
+        topic_retention(topic.name, topic.configs)
+        for topic in state.topics.values()
+        if topic.configs
+    )
+
+
+async def publish_retention(log: LogClient, state: GatewayState) -> None:
+    """Store the topics' retention in the directory, unless that of a later state is there."""
+    cell = Cell(TOPICS_CELL, state.at, schema.pack(topic_retentions(state)))
+    await log.directory.raise_cell(cell, request_deadline(log))
