@@ -14,6 +14,7 @@ from msgspec import structs
 
 from corfu.client.settings import ClientSettings
 from corfu.config import HELD_MAX
+from corfu.gateway.state.levels import FIRST_LEVEL, LATEST_LEVEL
 from corfu.sequencer.settings import SequencerSettings
 from corfu.storage_units.settings import UnitSettings
 from corfu.tools.lab.workload.members import MemberOptions
@@ -104,6 +105,8 @@ def draw_with_gateways(seed: int) -> Options:
         # Trims make offsets jump, and few guarantees can be checked after a jump.
         trim_clients=rng.choice((0.0, 0.0, 1.0)),
         transactions=rng.random() < 0.5,
+        gateway_level=rng.choice((FIRST_LEVEL, LATEST_LEVEL, LATEST_LEVEL)),
+        gateway_upgrade=rng.random() < 0.8,
         clients=1,
         members=0,
         append_gap_s=0.3,

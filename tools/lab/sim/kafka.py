@@ -22,8 +22,10 @@ from corfu.client.log_client import LogClient
 from corfu.errors import AppendError, UnavailableError
 from corfu.gateway.core.broker import Broker
 from corfu.gateway.core.recovery import BrokerSettings
+from corfu.gateway.core.upgrade import raise_level
 from corfu.gateway.state.commands import FENCED, AppliedEntry, ClaimSlots, decode_command
 from corfu.gateway.state.errors import Code
+from corfu.gateway.state.levels import LATEST_LEVEL
 from corfu.gateway.state.model import GatewayState
 from corfu.gateway.state.partitions import ALL_PRODUCERS
 from corfu.labels import BATCH_COPY, batch_labels
@@ -71,6 +73,7 @@ class SimulatedGateways:
             maintenance_s=rng.choice((1.0, 30.0)),
             checkpoint_poll_s=0.3,
             page_extents=rng.choice((3, 16, 128)),
+            initial_level=world.options.gateway_level,
         )
         names = [f"gateway{n}" for n in range(1, world.options.gateways + 1)]
         self.hosts = [GatewayHost(world, name, settings) for name in names]
@@ -103,6 +106,8 @@ class SimulatedGateways:
         for number, program in enumerate(programs):
             self.launch(f"{program.__name__}{number}", program)
         self.launch("native", partial(_append_natively, log))
+        if self._world.options.gateway_upgrade:
+            self.launch("upgrade", self._upgrade)
         if self._counting is not None:
             await self._counting.begin(self._client("admin"), self.launch)
 
@@ -164,6 +169,16 @@ class SimulatedGateways:
     def _client(self, name: str) -> Client:
         self._clients.append(Client(name, self.hosts, self.observed))
         return self._clients[-1]
+
+    async def _upgrade(self, client: Client) -> None:
+        """Raise the gateway level at a random time, and retry after errors."""
+        async with await self._world.client()[0].open() as log:
+            await asyncio.sleep(client.rng.uniform(0, self._world.options.seconds / 2))
+            while not client.ends:
+                with suppress(AppendError, UnavailableError):
+                    if await raise_level(log, int(self._world.loop.now * 1e6)) != LATEST_LEVEL:
+                        self._world.count("gateway upgrade")
+                    return
 
     async def _supervise(self) -> None:
         """Keep restarting every gateway that no fault holds down, like a service manager."""
