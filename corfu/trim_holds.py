@@ -20,6 +20,8 @@ from corfu.messages import Cell, Retention
 from corfu.types import Offset
 
 POINTER_CELL = "ledger"
+"""The name of the directory cell that holds the gateways' checkpoint pointer."""
+
 LIMIT_CELL = "trim-limit"
 REQUEST_CELL = "trim-request"
 TOPICS_CELL = "topic-retention"

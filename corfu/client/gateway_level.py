@@ -11,9 +11,7 @@ from weakref import WeakSet
 from corfu.client.directory import DirectoryClient
 from corfu.errors import UsageError
 from corfu.messages import Cell
-
-POINTER_CELL = "ledger"
-"""The name of the directory cell that holds the gateways' checkpoint pointer."""
+from corfu.trim_holds import POINTER_CELL
 
 LARGE_LEVEL = 2
 """The gateway level from which gateways count the records of large appends."""

@@ -30,18 +30,29 @@ from corfu.client.tail_estimate import estimate_tail
 from corfu.client.value import Value
 from corfu.client.write import Inconclusive, ask_fill
 from corfu.entry_ids import EntryIds, new_client_id
-from corfu.errors import AccessError, UnavailableError, UsageError
+from corfu.errors import AccessError, TrimHeldError, UnavailableError, UsageError
 from corfu.filters import Filter
 from corfu.keys import Role
 from corfu.large import LargeAppend
 from corfu.link.access import role_text
 from corfu.log import Log
 from corfu.member import GroupOptions, Member
-from corfu.messages import Fill, HeldOffset, MemberId, Message, Rejected, Trim, TrimReached, Write
+from corfu.messages import (
+    Fill,
+    HeldOffset,
+    MemberId,
+    Message,
+    Rejected,
+    Rejection,
+    Trim,
+    TrimReached,
+    Write,
+)
 from corfu.places import checked_offset, trim_end
 from corfu.seek import span_times
 from corfu.stats import AppendStats
 from corfu.streams import GivenHeaders, Stream
+from corfu.trim_holds import HELD_BACK
 from corfu.types import Address, ClusterId, Offset, Position, State, StreamId
 
 if TYPE_CHECKING:
@@ -234,20 +245,28 @@ class ClusterBackend(Backend):
     async def _trim(self, offset: Offset, deadline: float, *, count_freed: bool) -> TrimReached:
         backoff = self.cluster.backoff()
         message = Trim(self._endpoint.new_request(), offset, count_freed)
-        last_error = "the timeout had already expired"
+        last_error, held = "the timeout had already expired", ""
         while self._endpoint.now() < deadline:
             try:
                 reply = await self.cluster.ask_leader(message, deadline, "trim", _TRIM_BUDGET_S)
             except UnavailableError as error:
+                if held:
+                    break
                 why = f"{error}; a trim is answered once every unit has it"
                 raise UnavailableError(why, "unknown") from None
             if isinstance(reply, TrimReached):
                 self.cluster.trim_mark = max(self.cluster.trim_mark, reply.mark)
-                return reply
+                # An attempt that was held back may already have freed space.
+                return replace(reply, at_least=True) if held else reply
+            await self.cluster.refresh()
             if isinstance(reply, Rejected):
                 last_error = f"rejected: {reply.reason.name} {reply.detail}".rstrip()
-            await self.cluster.refresh()
+                held = reply.detail if reply.detail.startswith(HELD_BACK) else ""
+                if held and reply.reason is not Rejection.BUSY:
+                    break
             await self._endpoint.sleep(backoff.next_s())
+        if held:
+            raise TrimHeldError(f"the trim is {held}", self.cluster.trim_mark)
         raise UnavailableError(f"trim: {last_error}", "unknown")
 
     async def _run(self, work: Coroutine[object, object, T]) -> T:

@@ -14,8 +14,8 @@ from typing import NamedTuple
 
 from msgspec import DecodeError
 
-from corfu.client.gateway_level import POINTER_CELL
 from corfu.client.log_client import LogClient
+from corfu.disk_reserve import Reserve
 from corfu.entry import encode_entry
 from corfu.errors import ConflictError
 from corfu.gateway.state.errors import NewerFormatError
@@ -23,6 +23,7 @@ from corfu.gateway.state.levels import LATEST_LEVEL
 from corfu.gateway.state.model import GatewayState
 from corfu.labels import Label, encode_headers
 from corfu.messages import Cell
+from corfu.trim_holds import POINTER_CELL
 from corfu.types import Offset, State, StreamId
 
 CHECKPOINTS_STREAM = "kafka:checkpoints"
@@ -69,10 +70,15 @@ class CheckpointStore:
 
     async def refresh(self) -> CheckpointPointer:
         """Fetch and return the current pointer."""
+        await self.refresh_cells()
+        return self.pointer
+
+    async def refresh_cells(self) -> dict[str, Cell]:
+        """Fetch the current pointer, and return all cells of the directory."""
         cells = await self._log.directory.cells(request_deadline(self._log))
         if POINTER_CELL in cells:
             self._update_from(cells[POINTER_CELL])
-        return self.pointer
+        return cells
 
     async def update(self, transform: Callable[[CheckpointPointer], CheckpointPointer]) -> None:
         """Update the pointer by compare-and-set, until `transform` leaves it unchanged."""
@@ -93,9 +99,16 @@ class CheckpointStore:
             _, *fields = _POINTER.unpack(cell.value)
             self._number, self.pointer = cell.number, CheckpointPointer._make([*fields, level])
 
-    async def write(self, packed: bytes, stream: StreamId, part_bytes: int, time_us: int) -> int:
+    async def write(
+        self,
+        packed: bytes,
+        stream: StreamId,
+        part_bytes: int,
+        time_us: int,
+        reserve: Reserve = Reserve.STATE,
+    ) -> int:
         """Append a serialized state; return its last part's offset. May raise AppendError."""
-        previous, headers = _NO_PART, encode_headers([Label(stream)])
+        previous, headers = _NO_PART, encode_headers([Label(stream, headers=reserve.headers)])
         for start in range(0, len(packed), part_bytes):
             part = _PREVIOUS.pack(previous) + zlib.compress(packed[start : start + part_bytes], 1)
             entry = encode_entry([part], time_us, headers)

@@ -119,6 +119,9 @@ class StateReplayer:
         if (pointer.era, pointer.at) <= (self.state.era, self.state.at):
             return False
         loaded = await self.checkpoints.read(pointer.last_part)
+        if loaded is None and await self.checkpoints.refresh() != pointer:
+            # A trim may have followed a newer checkpoint while this one was being read.
+            return await self._load()
         self.state = loaded or self.state
         return loaded is not None
 

@@ -1,4 +1,4 @@
-"""The commands `corfu gateway kafka` and `corfu gateway upgrade`."""
+"""The command group `corfu gateway`, with `kafka` and `upgrade`."""
 
 from __future__ import annotations
 
@@ -23,6 +23,7 @@ from corfu.messages import KeyHash
 
 from .compression_options import dictionary_option
 from .failure import CommandError, Status
+from .gateway_release import release
 from .options import TIMEOUT_S, cluster_option, output_option, own_key, require_role, timeout_option
 from .runner import run
 
@@ -213,6 +214,9 @@ def upgrade(cluster: str, timeout: float, output: str) -> None:
         click.echo(f"the gateway level is already {LATEST_LEVEL}")
     else:
         click.echo(f"raised the gateway level from {before} to {LATEST_LEVEL}")
+
+
+gateway.add_command(release)
 
 
 async def _raise_level(cluster: str, timeout_s: float) -> int | None:

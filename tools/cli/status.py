@@ -100,7 +100,7 @@ async def _collect(client: AdminClient, cluster: str, budget_s: float) -> Status
     health = with_overload(with_disk_usage(health, counts), counts)
     health = with_slow(with_refused(health, refused), answer_s, commit_s)
     level = await read_level(client, health, counts)
-    health = with_level(health, level)
+    health = await client.with_trim_holds(with_level(health, level), counts)
     if client.key is None and own_key() is not None:
         health = replace(health, remarks=(*health.remarks, _UNAUTHENTICATED_NOTE))
     return StatusReport(health, compiled, answer_s, commit_s, left, keys, level)
@@ -132,6 +132,7 @@ def as_json(report: StatusReport) -> dict[str, object]:
         "sync": str(best.layout.sync),
         "tail": best.tail,
         "trim_mark": best.trim_mark,
+        "trim_held_back": list(health.trim_holds),
         "closed_until": best.closed_until,
         "replicas": [
             {

@@ -30,6 +30,7 @@ from corfu.batches import (
 )
 from corfu.errors import UnavailableError
 from corfu.gateway.core.broker import Broker
+from corfu.gateway.core.full_disk import FULL_DISK_TEXT
 from corfu.gateway.core.read_cache import LedPartition, ReadCache, find_led_partition
 from corfu.gateway.core.tasks import run_until_first
 from corfu.gateway.kafka.messages import (
@@ -111,6 +112,8 @@ class _QueuedBatch(Struct):
     def complete(self, result: int | Code) -> None:
         if isinstance(result, Code):
             self.response.error_code, self.response.log_append_time_ms = result, NO_TIME
+            if result is Code.KAFKA_STORAGE_ERROR:
+                self.response.error_message = FULL_DISK_TEXT
         else:
             self.response.base_offset = result
         self.pending.count_down()
