@@ -21,6 +21,7 @@ from corfu.client.fast_path import (
     PendingLoad,
     supports_fast_path,
 )
+from corfu.client.gateway_level import check_large_allowed
 from corfu.client.large_writer import LargeEntry, LargeWriter
 from corfu.client.packing import (
     AnyRecord,
@@ -110,7 +111,7 @@ class Appender:
         self._endpoint = cluster.endpoint
         self._ids = ids
         self._wall_us = wall_us
-        self._queue = Queue(names.known, ordered=self._settings.ordered)
+        self._queue = Queue(names.permanent, ordered=self._settings.ordered)
         self._entries: dict[OutgoingEntry, int] = {}
         """Entries in flight, each with its size in bytes."""
         self._bytes_in_flight = 0
@@ -412,11 +413,14 @@ class Appender:
             self._fast_path.pump()
 
     def _waits_for_large(self) -> bool:
-        """Return True if the next call is large and must wait. Later calls must not overtake it."""
+        """Return True if the next call must wait for the large append that is in flight.
+
+        No call may get a token before it does, and another large call waits until it has ended.
+        """
         if self._large is None:
             return False
         first = self._queue.first()
-        return first is not None and first.is_large
+        return self._large in self._awaiting_token or (first is not None and first.is_large)
 
     def _sync_fast_path(self) -> None:
         """Update the fast path's state. It accepts records only while none are queued here."""
@@ -466,7 +470,7 @@ class Appender:
                 encode=self._encode,
             )
             entry.alone = self.is_idle
-        if self._fast_path is not None:
+        if self._fast_path is not None or entry is self._large:
             self._awaiting_token.add(entry)
         self._put_in_flight(entry)
 
@@ -474,7 +478,8 @@ class Appender:
         names, now_us, slot = self._names, self._wall_us(), slot_of(self._new_entry_id())
         labels = labels_of(call.records, names.known, names.shapes, slot, now_us)
         contents = LargeAppend(data_of([call]), encode_headers(labels), now_us)
-        return LargeEntry(call, self._ids, contents, ordered=self._settings.ordered)
+        check = partial(check_large_allowed, names)
+        return LargeEntry(call, self._ids, contents, ordered=self._settings.ordered, check=check)
 
     def _put_in_flight(self, entry: OutgoingEntry) -> None:
         """Register an entry as in flight and start the task that appends it."""
@@ -591,6 +596,8 @@ class Appender:
 
     def _on_token(self, entry: OutgoingEntry) -> None:
         self._awaiting_token.discard(entry)
+        if entry is self._large:
+            self._flush_in(0.0)
         if not self._awaiting_token:
             self._sync_fast_path()
             if self._load.queued:

@@ -32,7 +32,7 @@ class LargeEntry(OutgoingEntry):
 
     Attributes:
         contents: The records and labels.
-        check: Called with the deadline before any part is written. It raises to refuse the append.
+        check: Called with the deadline before a token is taken. It raises to refuse the append.
     """
 
     __slots__ = ("check", "contents")
@@ -69,6 +69,8 @@ class LargeWriter:
         `on_token` is called whenever the main entry has received a token. Raises the errors of
         `Writer.append`, and the UsageError of the entry's `check`.
         """
+        # The check precedes the token, so the main entry is ordered after whatever it observed.
+        await _run_check(entry)
         entry.last_error = "an earlier large append was still in progress"
         async with self._lock:
             for attempt in range(_TRIES):
@@ -94,7 +96,6 @@ class LargeWriter:
         began = endpoint.now()
         offsets = None
         try:
-            await _run_check(entry)
             offsets = await self._write_parts(entry, granted)
         finally:
             if offsets is None:
@@ -159,6 +160,7 @@ class LargeWriter:
 
 async def _run_check(entry: LargeEntry) -> None:
     if entry.check is not None:
+        entry.last_error = "the leader did not report the gateway level"
         try:
             await entry.check(entry.deadline)
         except UnavailableError as error:
