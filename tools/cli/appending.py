@@ -70,10 +70,12 @@ async def append_records(
     *,
     stream: str | None = None,
     key_separator: bytes | None = None,
+    large: bool = False,
 ) -> Totals:
     """Append each record that `splitter` finds in `source`, in order.
 
-    With a `stream`, the bytes before the first `key_separator` are the record key.
+    With a `stream`, the bytes before the first `key_separator` are the record key, and `large`
+    allows large appends.
 
     Raises:
         UsageError: A library that `compression` needs is missing.
@@ -83,7 +85,7 @@ async def append_records(
     started_at = time.monotonic()
     # `ordered` keeps the input order in the log, even across a leader failure.
     async with corfu.connect(
-        cluster, ordered=True, timeout=timeout_s, compression=compression
+        cluster, ordered=True, large=large, timeout=timeout_s, compression=compression
     ) as log:
         make_record = (
             None if stream is None else partial(keyed_record, log.stream(stream), key_separator)
@@ -171,9 +173,14 @@ async def batches(source: BinaryIO, splitter: Splitter) -> AsyncIterator[Lines]:
     queue: asyncio.Queue[Lines | CommandError | None] = asyncio.Queue()
     capacity = threading.Semaphore(CALLS_MAX)
 
-    def enqueue(item: Lines | CommandError | None) -> None:
+    def enqueue(item: Lines | CommandError | None) -> bool:
         capacity.acquire()
-        loop.call_soon_threadsafe(queue.put_nowait, item)
+        try:
+            loop.call_soon_threadsafe(queue.put_nowait, item)
+        except RuntimeError:
+            # The loop is closed: the command has failed or was interrupted, and has reported that.
+            return False
+        return True
 
     # A daemon thread: a read from a terminal or pipe cannot be interrupted, and must not block
     # exit.
@@ -186,15 +193,17 @@ async def batches(source: BinaryIO, splitter: Splitter) -> AsyncIterator[Lines]:
 
 
 def _read_source(
-    source: BinaryIO, splitter: Splitter, enqueue: Callable[[Lines | CommandError | None], None]
+    source: BinaryIO, splitter: Splitter, enqueue: Callable[[Lines | CommandError | None], bool]
 ) -> None:
+    """Pass the batches of `source` to `enqueue` while it returns True, then None or an error."""
     try:
         # Bypass the file object: it holds its lock during a read, and Python aborts if it exits
         # while this thread is blocked there.
         descriptor = source.fileno()
         chunks = iter(lambda: read_blocking(descriptor, CHUNK_BYTES), b"")
         for lines in splitter(chunks):
-            enqueue(lines)
+            if not enqueue(lines):
+                return
     except CommandError as error:
         enqueue(error)
     except OSError as error:
