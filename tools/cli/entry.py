@@ -12,6 +12,7 @@ import click
 
 from corfu.addresses import parse_addresses
 from corfu.client.stream_listing import StreamListing
+from corfu.client.value import Value
 from corfu.compression import Compression, EntryCodec, MissingCodec
 from corfu.display import timestamp_text
 from corfu.entry import (
@@ -28,6 +29,7 @@ from corfu.entry_ids import client_of
 from corfu.errors import WireError
 from corfu.health import Health
 from corfu.labels import NO_STREAM, BatchLabel, batch_indexes, batch_labels, summary_of
+from corfu.large import is_main, is_part, parts_of
 from corfu.layout import Layout, Unit
 from corfu.messages import (
     Copy,
@@ -55,6 +57,8 @@ _CODECS = {
     CODEC_ZSTD_DICTIONARY: "zstd with a dictionary",
 }
 
+
+_FIRST_OFFSET = Offset(0)
 
 _NO_CLIENT = "unknown: the entry was written by an older release"
 
@@ -124,6 +128,8 @@ class EntryInfo:
     timestamp_us: int
     streams: tuple[tuple[StreamId, int], ...] | None = ()
     batches: tuple[BatchLabel, ...] = ()
+    large: str = ""
+    """The entry's role in a large append, as text; empty for other entries."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -147,7 +153,7 @@ class OffsetReport:
         return holders[-1].client if holders else None
 
 
-def entry_info(entry: bytes) -> EntryInfo | None:
+def entry_info(entry: bytes, offset: Offset = _FIRST_OFFSET) -> EntryInfo | None:
     """Return the summary of an encoded entry; None if its format is unknown."""
     try:
         codec = entry[1]
@@ -163,6 +169,25 @@ def entry_info(entry: bytes) -> EntryInfo | None:
         timestamp_us_of(entry),
         streams,
         tuple(batch_labels(headers_of(entry))) if streams else (),
+        _large_text(entry, offset),
+    )
+
+
+def _large_text(entry: bytes, offset: Offset) -> str:
+    headers = headers_of(entry)
+    if is_part(headers):
+        return "part of a large append: readers get its data at the offset of the main entry"
+    if not is_main(headers):
+        return ""
+    try:
+        omitted = record_count_of(entry), len(entry)
+        parts = parts_of(Value(offset, State.DATA, headers=headers, omitted=omitted))
+    except WireError as error:
+        return f"malformed main entry of a large append: {error}"
+    return (
+        f"main entry of a large append of {parts.length:,} bytes, in "
+        f"{counted(len(parts.offsets), 'part')} at offsets {min(parts.offsets):,} to "
+        f"{max(parts.offsets):,}"
     )
 
 
@@ -311,7 +336,7 @@ async def _content(
     reply = await client.ask(unit.address, message, budget_s)
     if not isinstance(reply, Entries) or not reply.entries:
         return None
-    return entry_info(reply.entries[0].entry)
+    return entry_info(reply.entries[0].entry, offset)
 
 
 async def _age(client: AdminClient, health: Health, offset: Offset, budget_s: float) -> Age | None:
@@ -422,6 +447,8 @@ def _print(report: OffsetReport) -> None:
         )
         if streams := streams_text(content, report.names):
             console.print(streams, soft_wrap=True)
+        if content.large:
+            console.print(content.large, soft_wrap=True)
         if content.batches:
             console.print(batches_text(offset, content.batches), soft_wrap=True)
         console.print(f"client {report.client or _NO_CLIENT}", soft_wrap=True)

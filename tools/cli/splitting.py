@@ -7,6 +7,7 @@ import itertools
 from collections.abc import Callable, Iterable, Iterator
 
 from corfu.entry import RECORD_BYTES_MAX
+from corfu.large import LARGE_BYTES_MAX
 
 from .failure import CommandError, Status
 from .record_formats import FRAME_BYTES
@@ -52,65 +53,79 @@ def reject_wide_text(chunks: Iterator[bytes]) -> Iterator[bytes]:
     yield from chunks
 
 
-def lines(chunks: Iterator[bytes]) -> Iterator[Lines]:
+def lines(chunks: Iterator[bytes], bytes_max: int = RECORD_BYTES_MAX) -> Iterator[Lines]:
     """Split text into batches of lines, like `split`, but reject UTF-16 and UTF-32."""
-    return split(reject_wide_text(chunks))
+    return split(reject_wide_text(chunks), bytes_max=bytes_max)
 
 
-def split_frames(chunks: Iterator[bytes]) -> Iterator[Lines]:
+def split_frames(chunks: Iterator[bytes], bytes_max: int = RECORD_BYTES_MAX) -> Iterator[Lines]:
     """Split length-prefixed records, as `corfu read -o frames` prints them, into batches.
 
     Raises:
         CommandError: A frame is invalid or truncated. Earlier records have been yielded.
     """
-    rest, seen = b"", 0
+    rest, seen = bytearray(), 0
     for chunk in chunks:
         rest += chunk
         found: Lines = []
         at = 0
         while (begin := at + FRAME_BYTES) <= len(rest):
             length = int.from_bytes(rest[at:begin], "big")
-            if length > RECORD_BYTES_MAX:
+            if length > bytes_max:
                 yield from groups(found)
                 raise CommandError(
                     f"record {seen + len(found) + 1:,} would have {length:,} bytes: the input "
-                    "must be the output of `corfu read -o frames`",
+                    f"must be the output of `corfu read -o frames`{_advice(length, bytes_max)}",
                     Status.USAGE,
                 )
             if begin + length > len(rest):
                 break
-            found.append(rest[begin : begin + length])
+            found.append(bytes(rest[begin : begin + length]))
             at = begin + length
         yield from groups(found)
-        rest, seen = rest[at:], seen + len(found)
+        del rest[:at]
+        seen += len(found)
     if rest:
         raise CommandError(f"the input ends within record {seen + 1:,}", Status.USAGE)
 
 
-def split(chunks: Iterator[bytes], delimiter: bytes = b"\n") -> Iterator[Lines]:
+def split(
+    chunks: Iterator[bytes], delimiter: bytes = b"\n", bytes_max: int = RECORD_BYTES_MAX
+) -> Iterator[Lines]:
     """Split bytes into batches of complete lines. The last line needs no delimiter.
 
     A batch has at most BATCH_BYTES, or is a single line.
 
     Raises:
-        CommandError: A line exceeds the record size limit. Earlier lines have been yielded.
+        CommandError: A line exceeds `bytes_max`. Earlier lines have been yielded.
     """
-    rest = b""
+    rest = bytearray()
     yielded = 0
     for chunk in chunks:
-        *lines, rest = (rest + chunk).split(delimiter)
-        if max(map(len, (*lines, rest))) > RECORD_BYTES_MAX:
-            fitting = list(itertools.takewhile(lambda line: len(line) <= RECORD_BYTES_MAX, lines))
+        # Search and copy a long line once, not again with each chunk.
+        searched = max(0, len(rest) - len(delimiter) + 1)
+        rest += chunk
+        lines: Lines = []
+        if rest.find(delimiter, searched) >= 0:
+            *lines, last = bytes(rest).split(delimiter)
+            rest = bytearray(last)
+        if (longest := max(map(len, (*lines, rest)))) > bytes_max:
+            fitting = list(itertools.takewhile(lambda line: len(line) <= bytes_max, lines))
             yield from groups(fitting)
             raise CommandError(
-                f"line {yielded + len(fitting) + 1:,} has more than {RECORD_BYTES_MAX:,} "
-                "bytes, the maximum size of a record",
+                f"line {yielded + len(fitting) + 1:,} has more than {bytes_max:,} "
+                f"bytes, the maximum size of a record{_advice(longest, bytes_max)}",
                 Status.USAGE,
             )
         yield from groups(lines)
         yielded += len(lines)
     if rest:
-        yield [rest]
+        yield [bytes(rest)]
+
+
+def _advice(length: int, bytes_max: int) -> str:
+    fits_large = bytes_max < length <= LARGE_BYTES_MAX
+    return "; --stream with --large allows records of up to 16 MiB" if fits_large else ""
 
 
 def groups(lines: Iterable[bytes]) -> Iterator[Lines]:
