@@ -206,6 +206,9 @@ class Options:
     group_fault_share: float = 0.7
     """Fraction of the faults drawn from `group_kinds`, if there are members."""
 
+    large_writers: int = 0
+    """Number of clients that make large appends, whose parts have `client.part_bytes`."""
+
     gateways: int = 0
     """Number of Kafka gateways. If nonzero, Kafka clients run too."""
 

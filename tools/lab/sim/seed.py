@@ -30,6 +30,7 @@ from .groups import SimulatedGroups
 from .invariants import RuleBroken
 from .key_faults import KeyFaults
 from .key_operator import KeyOperator
+from .large import LargeWorkload
 from .link_auditor import LinkAuditor
 from .loop import SimulationError
 from .nemesis import Fault, Nemesis
@@ -149,6 +150,8 @@ async def _run(
     if gateways is not None:
         await gateways.begin()
     groups.begin()
+    large = LargeWorkload(world)
+    await large.begin()
     workloads = [_begin_client(world, recorder, n) for n in range(1, options.clients + 1)]
     nemesis.begin()
     operator = Operator(world) if options.goals else None
@@ -161,6 +164,7 @@ async def _run(
     try:
         async with asyncio.timeout(options.settle_s):
             await _end_work(options, workloads, operator)
+            await large.finish()
             if keys is not None:
                 await keys.finish()
             if gateways is not None:
@@ -181,6 +185,7 @@ async def _run(
         raise RuleBroken(f"liveness: not recovered in {options.settle_s} s: {pending}") from None
     _compare_replicas(world)
     _check_history(history, final, groups, operator)
+    large.check(final)
     if gateways is not None:
         gateways.check(final)
 
@@ -209,7 +214,7 @@ def _check_history(
         allow_lost_unshown=options.may_lose,
         lost_chains=() if operator is None else operator.lost_chains(),
         leases_hold=groups.leases_hold,
-        appends_complete=not options.gateways,
+        appends_complete=not (options.gateways or options.large_writers),
     )
     violations = check(history, final, options=known)
     if violations:
