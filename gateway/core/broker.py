@@ -37,12 +37,15 @@ from corfu.gateway.state.commands import (
     ClaimSlots,
     CommandChunk,
     GatewayCommand,
+    RaiseLevel,
+    RegisterListeners,
     RegisterNode,
     ReleaseSlots,
     encode_command,
 )
 from corfu.gateway.state.errors import Code, LevelTooLowError
-from corfu.gateway.state.levels import member_label
+from corfu.gateway.state.levels import UPGRADE_ADVICE, member_label
+from corfu.gateway.state.listeners import Listener, default_listener_name
 from corfu.gateway.state.model import NO_NODE, GatewayNode, GatewayState
 from corfu.gateway.state.partitions import PartitionKey
 from corfu.labels import (
@@ -60,6 +63,8 @@ from corfu.types import Offset, State
 from .checkpoints import REQUEST_TIMEOUT_S, request_deadline
 from .membership import GatewayMembership, live_gateways
 from .recovery import BrokerSettings, RecoveringReplayer
+from .standby import wait_on_standby
+from .stream_removal import run_stream_removal
 from .tasks import LOG, POLL_INTERVAL_S, retry_until_available, run_until_first
 from .topics import discover_topics, repair_shapes, stale_shapes
 
@@ -120,7 +125,7 @@ class Broker:
     Attributes:
         node: This gateway's node id, valid once `ready` is set.
         member: A random id of this process, used as its member id in the gateways' group.
-        ready: Set when the gateway has caught up and leads its first slots.
+        ready: Set when the gateway has caught up and leads its first slots, or is on standby.
         shape_requests: Limits concurrent directory requests about topics.
         on_slots: Callbacks that receive the gained and the lost slots. One of the sets is empty.
         on_applied: Callbacks that run after each entry that belongs to a stream.
@@ -137,6 +142,7 @@ class Broker:
         node: int | None = None,
         label: str = "",
         settings: BrokerSettings | None = None,
+        listeners: Sequence[Listener] = (),
     ) -> None:
         """Create a broker on an open log. Nothing is sent before `run`.
 
@@ -150,8 +156,11 @@ class Broker:
                 free one.
             label: The name in this gateway's member label. By default, the address.
             settings: Overrides for tests.
+            listeners: All listeners of this gateway. By default, one without TLS at the address.
         """
         self.log, self.host, self.port, self.rng, self.wall_ms = log, host, port, rng, wall_ms
+        plain = Listener(default_listener_name(tls=False), host, port, tls=False)
+        self.listeners = tuple(listeners) or (plain,)
         self.now = log.endpoint.now
         self.node = NO_NODE
         self.member = rng.randrange(1, 2**64)
@@ -413,7 +422,8 @@ class Broker:
             self._unthrottled_until = self.now() + _NO_THROTTLE_S
         self._applied_us = value.timestamp_us
         if applied.commands and any(
-            isinstance(e, RegisterNode | ClaimSlots | ReleaseSlots) for e in applied.commands
+            isinstance(each, RegisterNode | ClaimSlots | ReleaseSlots | RaiseLevel)
+            for each in applied.commands
         ):
             self._slots_changed()
         for callback in self.on_applied:
@@ -430,9 +440,15 @@ class Broker:
         await self._replayer.wait_until(tail)
         await retry_until_available(self.log, self._join)
         await run_until_first(
+            retry_until_available(self.log, lambda: wait_on_standby(self)), self._stopping.wait()
+        )
+        if self._stopping.is_set():
+            return
+        await run_until_first(
             self._membership.run(),
             retry_until_available(self.log, self._claim),
             retry_until_available(self.log, self._run_maintenance),
+            run_stream_removal(self),
         )
         try:
             await self.write(ReleaseSlots(self.node, self.member))
@@ -451,7 +467,7 @@ class Broker:
             command = RegisterNode(
                 id_, self.host, self.port, self.member, seen, self._replayer.dictionaries
             )
-            if await self.write(command):
+            if await self._register(command):
                 self.node = id_
                 return
             if self.state.nodes.get(id_) is old:
@@ -459,6 +475,15 @@ class Broker:
                     f"cannot register node {id_} at {self.host}:{self.port}: the id must be 0 to "
                     "2147483647, the port 1 to 65535, and the host at most 255 characters"
                 )
+
+    async def _register(self, command: RegisterNode) -> bool:
+        if self.state.level < 2:
+            if len(self.listeners) > 1:
+                raise UsageError(f"several listeners need gateway level 2: {UPGRADE_ADVICE}")
+            return await self.write(command)
+        # Both commands go into one entry, so no gateway sees the node without its listeners.
+        listeners = RegisterListeners(command.node, self.member, self.listeners)
+        return (await asyncio.gather(self.write(command), self.write(listeners)))[0]
 
     def _choose_node_id(self) -> int:
         if self._configured_id is not None:
@@ -497,6 +522,8 @@ class Broker:
                 drained = state
             elif node is None or node.member != self.member:
                 await self._join()
+            elif state.level >= 2 and not node.listeners:
+                await self.write(RegisterListeners(self.node, self.member, self.listeners))
             elif ranges := self._unclaimed():
                 await self.write(ClaimSlots(self.node, self.member, ranges))
             else:

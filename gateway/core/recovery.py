@@ -63,6 +63,7 @@ class BrokerSettings:
         checkpoint_poll_s: The interval at which the broker checks whether a checkpoint is due.
         page_extents: The number of extents at which an index page is created; at least 2.
         initial_level: The gateway level of the cluster, if this is its first gateway.
+        deleted_streams_kept: How many of the most recently deleted topics keep their streams.
     """
 
     floor_step: int = 1 << 22
@@ -72,6 +73,7 @@ class BrokerSettings:
     checkpoint_poll_s: float = 1.0
     page_extents: int = 128
     initial_level: int = LATEST_LEVEL
+    deleted_streams_kept: int = 1000
 
 
 class RecoveringReplayer(StateReplayer):

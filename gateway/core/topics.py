@@ -9,65 +9,71 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Mapping, Sequence
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 from msgspec.structs import replace
 
 from corfu.client.directory import RetentionSetError
-from corfu.client.log_client import LogClient
 from corfu.errors import LimitError
 from corfu.gateway.state.commands import (
     ConfigureTopic,
     CreatePartitions,
     CreateTopic,
+    CreateTopicIfCurrent,
     DeleteTopic,
-    GatewayCommand,
 )
 from corfu.gateway.state.errors import Code, RefusedError
-from corfu.gateway.state.model import GatewayState
 from corfu.gateway.state.topics import NATIVE_PARTITIONS, PARTITIONS_MAX, Topic
 from corfu.labels import SLOTS
-from corfu.messages import KeyHash, Shape
+from corfu.messages import KeyHash, Shape, is_internal
 
 from .checkpoints import request_deadline
+from .stream_removal import StreamRemover, remove_streams
 from .tasks import LOG
 from .topic_retention import check_retention, is_compacted, publish_retention, topic_retention
-
-V = TypeVar("V")
 
 _NATIVE_SHAPE = Shape(NATIVE_PARTITIONS, KeyHash.NATIVE, False, 0)
 
 
-class StateWriter(Protocol):
+RESERVED_TOPICS = frozenset(
+    {"__consumer_offsets", "__transaction_state", "__share_group_state", "__cluster_metadata"}
+)
+"""Kafka's internal topics. As ordinary, empty topics they would mislead monitoring tools."""
+
+
+class _DirectoryFullError(RefusedError):
+    """The directory has no room for another stream."""
+
+
+class StateWriter(StreamRemover, Protocol):
     """The parts of the broker that topic operations need."""
 
-    log: LogClient
     shape_requests: asyncio.Semaphore
-
-    @property
-    def state(self) -> GatewayState:
-        """The current gateway state."""
 
     async def catch_up(self) -> None:
         """Wait until the state includes every append that completed before this call."""
-
-    async def write(self, command: GatewayCommand[V], slot: int | None = None) -> V:
-        """Append a command, and return the result of applying it."""
 
 
 async def discover_topics(broker: StateWriter) -> None:
     """Catch up, and create a topic for each native stream that does not have one yet."""
     directory = broker.log.directory
-    streams, _ = await asyncio.gather(
-        directory.streams(request_deadline(broker.log)), broker.catch_up()
+    await asyncio.gather(
+        directory.learn_new_streams(request_deadline(broker.log)), broker.catch_up()
     )
+    # A stream with a shape needs a name only if it has native records. Otherwise the gateway that
+    # created it will write its command. The cached name may be that of a removed stream.
+    names = (directory.names.get(stream, "") for stream in broker.state.unnamed)
+    if shaped := [name for name in names if name in directory.shapes]:
+        await directory.refresh_shapes(request_deadline(broker.log), shaped)
     state = broker.state
+    streams = {name: id_ for name, id_ in directory.permanent.items() if name not in state.names}
+    streams |= {directory.names[id_]: id_ for id_ in state.unnamed if id_ in directory.names}
     commands = [
         CreateTopic(name, stream, NATIVE_PARTITIONS)
         for name, stream in streams.items()
-        # Skip an empty stream that has a shape: the gateway that created it will write its command.
         if stream not in state.generations
         and (name not in directory.shapes or stream in state.unnamed)
+        and not (is_internal(name) or name in RESERVED_TOPICS)
     ]
     await asyncio.gather(*map(broker.write, commands))
 
@@ -82,25 +88,46 @@ async def create_topic(
     """Create a topic whose name and configs are already validated. May raise RefusedError."""
     if not 0 < partitions <= SLOTS:
         raise RefusedError(Code.INVALID_PARTITIONS, f"A topic has 1 to {SLOTS} partitions.")
-    exists = RefusedError(Code.TOPIC_ALREADY_EXISTS, f"Topic '{name}' already exists.")
-    async with broker.shape_requests:
-        await discover_topics(broker)
-    if name in broker.state.names:
-        raise exists
-    _check_partition_limit(broker, partitions)
-    await check_retention(broker.log, name, {}, configs)
-    await _set_shape(broker, name, Shape(partitions, hash, is_compacted(configs), broker.state.at))
-    generation = broker.state.next_generation(broker.log.directory.known[name])
-    command = CreateTopic(name, generation, partitions, hash, dict(configs))
+    while True:
+        async with broker.shape_requests:
+            await discover_topics(broker)
+        if name in broker.state.names:
+            raise RefusedError(Code.TOPIC_ALREADY_EXISTS, f"Topic '{name}' already exists.")
+        _check_partition_limit(broker, partitions)
+        await check_retention(broker.log, name, {}, configs)
+        shape = Shape(partitions, hash, is_compacted(configs), broker.state.at)
+        if topic := await _try_create(broker, name, shape, configs):
+            await _publish_if_changed(broker, {}, configs)
+            return topic
+
+
+async def _try_create(
+    broker: StateWriter, name: str, shape: Shape, configs: Mapping[str, str]
+) -> Topic | None:
+    """Create a topic's stream and the topic. Return None if a removal of streams interfered."""
+    seen = shape.revision
+    try:
+        await _set_shape(broker, name, shape)
+    except _DirectoryFullError:
+        if not broker.state.deleted and broker.state.deleted.removed_at < seen:
+            raise
+        await remove_streams(broker, 1)
+        return None
+    stream = broker.log.directory.known[name]
+    generation = broker.state.next_generation(stream)
+    create = CreateTopic(name, generation, shape.partitions, shape.hash, dict(configs))
+    command = CreateTopicIfCurrent(create, seen) if broker.state.level >= 2 else create
     is_created = name not in broker.state.names and await broker.write(command)
     topic = broker.state.topics.get(generation)
+    if not is_created and broker.state.deleted.may_be_removed(stream, seen):
+        await remove_streams(broker, 0)
+        return None
     await repair_shapes(broker, [name])
     if not is_created:
-        _check_partition_limit(broker, partitions)
-        raise exists
+        _check_partition_limit(broker, shape.partitions)
+        raise RefusedError(Code.TOPIC_ALREADY_EXISTS, f"Topic '{name}' already exists.")
     if topic is None:
         raise _deleted_error(name)
-    await _publish_if_changed(broker, {}, configs)
     return topic
 
 
@@ -171,7 +198,9 @@ async def _set_shape(broker: StateWriter, name: str, shape: Shape) -> None:
     try:
         async with broker.shape_requests:
             await broker.log.directory.shape_streams({name: shape}, request_deadline(broker.log))
-    except (LimitError, RetentionSetError) as error:
+    except LimitError as error:
+        raise _DirectoryFullError(Code.POLICY_VIOLATION, str(error)) from error
+    except RetentionSetError as error:
         raise RefusedError(Code.POLICY_VIOLATION, str(error)) from error
 
 

@@ -12,6 +12,7 @@ from functools import cache
 from typing import Generic, NamedTuple, TypeVar
 
 from msgspec import DecodeError, Struct, field, msgpack
+from msgspec.structs import replace
 
 from corfu.client.value import Value
 from corfu.errors import WireError
@@ -20,7 +21,7 @@ from corfu.labels import (
     SLOTS,
 )
 from corfu.messages import KeyHash, name_problem
-from corfu.types import Offset, Position
+from corfu.types import Offset, Position, StreamId
 
 from .errors import Code, NewerFormatError
 from .groups import (
@@ -33,6 +34,7 @@ from .groups import (
     RosterChange,
 )
 from .levels import FIRST_LEVEL, LATEST_LEVEL
+from .listeners import LISTENERS_MAX, Listener
 from .model import CommandWriter, GatewayNode, GatewayState, ParsedEntry, find_partition
 from .partitions import (
     PAGE_EXTENTS_MAX,
@@ -265,6 +267,22 @@ class RegisterNode(GatewayCommand[bool], frozen=True):
         return True
 
 
+@register_command(25, level=2)
+class RegisterListeners(GatewayCommand[None], frozen=True):
+    """Records the listeners of a registered node."""
+
+    node: int
+    member: int
+    listeners: tuple[Listener, ...]
+
+    def apply(self, state: GatewayState, at: ApplyContext) -> None:
+        """Store the valid listeners, if the node id still belongs to this process."""
+        node = state.nodes.get(self.node)
+        if node is not None and node.member == self.member:
+            valid = tuple(each for each in self.listeners[:LISTENERS_MAX] if each.is_valid)
+            state.nodes[self.node] = replace(node, listeners=valid)
+
+
 @register_command(2)
 class ClaimSlots(GatewayCommand[None], frozen=True):
     """Makes a gateway the leader of slot ranges, except for slots with a newer fencing token.
@@ -386,9 +404,52 @@ class CreateTopic(GatewayCommand[bool], frozen=True):
         return True
 
 
+@register_command(22, level=2)
+class CreateTopicIfCurrent(GatewayCommand[bool], frozen=True):
+    """Creates a topic, unless its stream may have been removed since the log offset `seen`."""
+
+    topic: CreateTopic
+    seen: int
+
+    def apply(self, state: GatewayState, at: ApplyContext) -> bool:
+        """Add the topic, and return True on success."""
+        is_stale = state.deleted.may_be_removed(stream_of(self.topic.generation), self.seen)
+        return not is_stale and self.topic.apply(state, at)
+
+
+@register_command(23, level=2)
+class BeginStreamRemoval(GatewayCommand[None], frozen=True):
+    """Blocks new topics on the streams of deleted topics. See `deleted_streams.py`."""
+
+    streams: tuple[StreamId, ...]
+
+    def apply(self, state: GatewayState, at: ApplyContext) -> None:
+        """Mark the streams as being removed, except those that are in use again."""
+        state.deleted.begin_removal(self.streams)
+
+
+@register_command(24, level=2)
+class EndStreamRemoval(GatewayCommand[None], frozen=True):
+    """Records which streams the directory has removed, and which it keeps permanently."""
+
+    removed: tuple[StreamId, ...]
+    kept: tuple[StreamId, ...]
+
+    def apply(self, state: GatewayState, at: ApplyContext) -> None:
+        """Forget the removed streams, and allow new topics on the others."""
+        deleted = state.deleted
+        deleted.removed_at = at.position.offset
+        for stream in self.kept:
+            deleted.removing.pop(stream, None)
+        for stream in self.removed:
+            if deleted.removing.pop(stream, None) is not None:
+                deleted.highest_removed = max(deleted.highest_removed, stream)
+                del state.generations[stream]
+
+
 @register_command(7)
 class DeleteTopic(GatewayCommand[bool], frozen=True):
-    """Deletes a topic and its committed offsets for Kafka clients. The stream remains."""
+    """Deletes a topic and its committed offsets for Kafka clients, but not its stream."""
 
     generation: int
 
@@ -548,13 +609,9 @@ class UpdateGroup(GatewayCommand[None], frozen=True):
                 case OffsetsCommitted():
                     state.groups.commit(self.group, change.commits, state.topics)
                 case OffsetsDeleted():
-                    commits = named.get(self.group, KafkaGroup()).commits
-                    for topic, partition in change.partitions:
-                        commits.get(topic, {}).pop(partition, None)
-                        if not commits.get(topic):
-                            commits.pop(topic, None)
+                    state.groups.delete_offsets(self.group, change.partitions)
                 case GroupDeleted():
-                    named.pop(self.group, None)
+                    state.groups.delete(self.group)
 
 
 @register_command(41)

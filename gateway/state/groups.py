@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import enum
 from collections.abc import Container, Iterable
+from functools import cached_property
 from typing import Annotated
 
 from msgspec import Meta, Struct, field
@@ -172,12 +173,21 @@ class KafkaGroup(Struct, array_like=True):
     """Committed offsets by topic generation and partition number."""
 
 
-class KafkaGroups(Struct):
+class KafkaGroups(Struct, dict=True):
     """All Kafka groups by name, and their configs."""
 
     named: dict[str, KafkaGroup] = field(default_factory=dict)
     configs: dict[str, dict[str, int]] = field(default_factory=dict)
     """Configs by group name. The group need not exist."""
+
+    @cached_property
+    def _by_topic(self) -> dict[int, set[str]]:
+        """The groups that have commits, by topic generation. It is not stored in checkpoints."""
+        index: dict[int, set[str]] = {}
+        for name, group in self.named.items():
+            for generation in group.commits:
+                index.setdefault(generation, set()).add(name)
+        return index
 
     def roster(self, group: str) -> Roster:
         """Return a group's roster, or an empty roster if the group does not exist."""
@@ -197,6 +207,21 @@ class KafkaGroups(Struct):
             if commit.topic in topics:
                 offsets = self.named.setdefault(group, KafkaGroup()).commits
                 offsets.setdefault(commit.topic, {})[commit.partition] = commit
+                self._by_topic.setdefault(commit.topic, set()).add(group)
+
+    def delete_offsets(self, group: str, partitions: Iterable[tuple[int, int]]) -> None:
+        """Drop a group's committed offsets, by topic generation and partition number."""
+        commits = self.named.get(group, KafkaGroup()).commits
+        for topic, partition in partitions:
+            commits.get(topic, {}).pop(partition, None)
+            if not commits.get(topic):
+                commits.pop(topic, None)
+                self._by_topic.get(topic, set()).discard(group)
+
+    def delete(self, group: str) -> None:
+        """Remove a group and its committed offsets, if it exists."""
+        for topic in self.named.pop(group, KafkaGroup()).commits:
+            self._by_topic.get(topic, set()).discard(group)
 
     def validate(self, group: str, member: str, instance: str | None, generation: int) -> Code:
         """Return NONE if a transaction may commit offsets for this member, or else an error.
@@ -217,8 +242,8 @@ class KafkaGroups(Struct):
 
     def remove_topic(self, generation: int, /) -> None:
         """Drop all committed offsets of a deleted topic."""
-        for group in self.named.values():
-            group.commits.pop(generation, None)
+        for group in self._by_topic.pop(generation, ()):
+            del self.named[group].commits[generation]
 
     def reset_after_rebuild(self) -> None:
         """Force all members to rejoin, since the skipped entries may have changed assignments."""

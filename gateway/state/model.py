@@ -11,9 +11,11 @@ not rename them.
 from __future__ import annotations
 
 from collections.abc import Sequence
+from functools import cached_property
 from typing import NamedTuple
 
 from msgspec import Struct, field, msgpack
+from msgspec.structs import replace
 
 from corfu.client.value import Value
 from corfu.compression import EntryCodec, MissingCodec
@@ -35,9 +37,11 @@ from corfu.labels import (
 from corfu.messages import STREAMS_MAX
 from corfu.types import Offset, StreamId
 
+from .deleted_streams import DeletedStreams
 from .errors import Code
 from .groups import KafkaGroups
 from .levels import FIRST_LEVEL
+from .listeners import Listener
 from .partitions import (
     ALL_PRODUCERS,
     ApplyContext,
@@ -58,7 +62,8 @@ def slot_of_name(name: str) -> int:
 class GatewayNode(Struct, frozen=True):
     """A gateway as Kafka clients see it: a broker id and an address.
 
-    `member` identifies the process that registered the id, at the log offset `since`.
+    `member` identifies the process that registered the id, at the log offset `since`. `listeners`
+    is empty at level 1, where the node has the same address for every client.
     """
 
     id: int
@@ -66,6 +71,14 @@ class GatewayNode(Struct, frozen=True):
     port: int
     member: int
     since: int
+    listeners: tuple[Listener, ...] = ()
+
+    def on_listener(self, listener: Listener | None) -> GatewayNode | None:
+        """Return the node as the clients of a listener see it, or None if they cannot reach it."""
+        if listener is None or not self.listeners:
+            return self
+        own = next((each for each in self.listeners if each.title == listener.title), None)
+        return own and replace(self, host=own.host, port=own.port)
 
 
 class InternalStreams(NamedTuple):
@@ -98,7 +111,7 @@ class ParsedEntry(NamedTuple):
         return [label.generation for label in self.batches] + [stream for stream, _ in runs]
 
 
-class GatewayState(Struct, kw_only=True):
+class GatewayState(Struct, kw_only=True, dict=True):
     """The topics, partitions, producers, groups, transactions and leaders of all gateways.
 
     Attributes:
@@ -118,7 +131,9 @@ class GatewayState(Struct, kw_only=True):
         names: Generations by topic name.
         unnamed: Native streams whose records already get offsets, but which no `CreateTopic`
             command has named yet.
-        generations: The newest generation of each stream, even if that topic was deleted.
+        generations: The newest generation of each stream, even if that topic was deleted, until the
+            stream is removed.
+        deleted: The streams of deleted topics that can be removed from the directory.
         topics_revision: Incremented when a topic is created, deleted or given more partitions.
         broker_configs: Configs set by admins, by node id, or "" for all nodes. They have no effect.
         grown: Collects `AppliedEntry.grown` while an entry is being applied.
@@ -143,6 +158,7 @@ class GatewayState(Struct, kw_only=True):
     names: dict[str, int] = {}
     unnamed: dict[StreamId, Topic] = {}
     generations: dict[StreamId, int] = {}
+    deleted: DeletedStreams = field(default_factory=DeletedStreams)
     topics_revision: int = 0
     broker_configs: dict[str, dict[str, str]] = {}
     groups: KafkaGroups = field(default_factory=KafkaGroups)
@@ -191,12 +207,17 @@ class GatewayState(Struct, kw_only=True):
         """Return True if a topic with this generation can still be created."""
         stream = stream_of(generation)
         is_later = self.generations.get(stream, 0) < generation < 2**63
-        return is_later and stream not in (NO_STREAM, *self.streams)
+        is_reserved = stream in (NO_STREAM, *self.streams) or stream in self.deleted.removing
+        return is_later and not is_reserved
+
+    @cached_property
+    def partition_count(self) -> int:
+        """The partitions of all topics. It is updated with each change, and not checkpointed."""
+        return sum([len(each.partitions) for each in self.topics.values()])
 
     def has_room(self, partitions: int) -> bool:
         """Return True if adding this many partitions stays within `PARTITIONS_MAX`."""
-        old_count = sum([len(each.partitions) for each in self.topics.values()])
-        return old_count + partitions <= PARTITIONS_MAX
+        return self.partition_count + partitions <= PARTITIONS_MAX
 
     def leader(self, slot: int) -> GatewayNode | None:
         """Return the node that last claimed a slot, unless it has left. It may have crashed."""
@@ -272,7 +293,10 @@ class GatewayState(Struct, kw_only=True):
     def append_native(self, value: Value, columns: Columns) -> None:
         """Assign partition offsets to the records of a native entry."""
         for stream in dict(columns.runs):
+            # A native writer has cached this stream's id, so the stream must stay.
+            self.deleted.waiting.pop(stream, None)
             if (topic := self.native_topic(stream)) is not None:
+                topic.is_removable = False
                 slices = native_slices(value, columns, stream, len(topic.partitions))
                 for number, slice_ in slices.items():
                     topic.partitions[number].append_native(slice_, value.offset)
@@ -315,8 +339,13 @@ class GatewayState(Struct, kw_only=True):
         for old in (self.generations.get(stream, 0), self.names.get(spec.name, 0)):
             self.remove_topic(old)
         topic = self.unnamed.pop(stream, None)
+        is_unused = topic is None and stream not in self.generations
         if topic is None or topic.generation != spec.generation:
             topic = self._new_topic(spec)
+        was_removable = self.deleted.waiting.pop(stream, None) is not None
+        if self.level >= 2 and spec.generation >= GENERATION_STEP:
+            topic.is_removable = is_unused or was_removable
+        self.partition_count += len(topic.partitions)
         topic.name = spec.name
         self.topics[spec.generation] = topic
         self.names[spec.name] = self.generations[stream] = spec.generation
@@ -325,9 +354,12 @@ class GatewayState(Struct, kw_only=True):
 
     def remove_topic(self, generation: int) -> bool:
         """Remove a topic and all state that refers to it. Return True if it existed."""
-        topic = self.topics.pop(generation, None)
+        topic = self.topics.get(generation)
         if topic is not None:
-            del self.names[topic.name]
+            self.partition_count -= len(topic.partitions)
+            del self.topics[generation], self.names[topic.name]
+            if topic.is_removable:
+                self.deleted.waiting[topic.stream] = topic.name
             self.topics_revision += 1
             self.grown = [each for each in self.grown if each[0] != generation]
             self.groups.remove_topic(generation)
@@ -343,6 +375,7 @@ class GatewayState(Struct, kw_only=True):
         old_count = len(topic.partitions)
         if not (old_count < partitions <= SLOTS and self.has_room(partitions - old_count)):
             return False
+        self.partition_count += partitions - old_count
         topic.earlier.append((at, old_count))
         is_recreated = topic.generation >= 2 * GENERATION_STEP
         topic.partitions += self._new_partitions(partitions - old_count, is_recreated=is_recreated)

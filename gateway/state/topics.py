@@ -42,6 +42,8 @@ class Topic(Struct):
     configs: dict[str, str]
     earlier: list[tuple[Offset, int]] = []
     """One item per partition increase: its log offset, and the partition count before it."""
+    is_removable: bool = False
+    """Whether a gateway created the stream at level 2, and it holds no native records."""
 
     @property
     def stream(self) -> StreamId:

@@ -410,7 +410,7 @@ async def test_malformed_checkpoint_is_an_error_until_a_gateway_writes_the_next(
 
 @simulated
 async def test_topic_beyond_the_total_partition_limit_is_refused(world, log, a):
-    a.broker.state.topic("t").partitions *= PARTITIONS_MAX - 2
+    a.broker.state.partition_count = PARTITIONS_MAX - 2
     with pytest.raises(RefusedError, match="at most 100,000 partitions"):
         await asyncio.gather(*(create_topic(a.broker, name, 2, {}) for name in "xy"))
     assert len(a.broker.state.topics) == 2
