@@ -169,12 +169,12 @@ async def test_configs_altered_at_one_gateway_are_reported_by_another(scenario):
 
 
 @scenario_test()
-async def test_reported_retention_is_the_logs_and_excludes_compaction(scenario):
+async def test_retention_reads_back_as_set_or_as_the_logs_and_excludes_compaction(scenario):
     await scenario.create("t", configs={"retention.ms": "5"})
-    assert (await configs(scenario, "t"))["retention.ms"].value == "-1"
+    assert (await configs(scenario, "t"))["retention.ms"].value == "5"
     await (await scenario.log()).directory.set_retention(7200, 0, scenario.loop.time() + 10)
     reply = (await configs(scenario, "t"))["retention.ms"]
-    assert (reply.value, reply.synonyms[0].value) == ("7200000", "5")
+    assert (reply.value, reply.synonyms[-1].value) == ("5", "7200000")
     assert await alter(scenario, "t", ("cleanup.policy", SET, "compact")) is Code.POLICY_VIOLATION
 
 
@@ -188,12 +188,15 @@ async def test_unreachable_cluster_never_makes_a_topic_unknown(scenario):
 
 
 @scenario_test()
-async def test_broker_configs_are_stored_but_effective_values_are_reported(scenario):
+async def test_broker_configs_read_back_as_set_or_are_refused(scenario):
     broker = ResourceType.BROKER
-    changes = ("log.retention.ms", SET, "5"), ("background.threads", SET, "9")
+    for name in ("log.retention.ms", "log.retention.hours", "num.partitions", "message.max.bytes"):
+        for node in ("1", ""):
+            assert await alter(scenario, node, (name, SET, "5"), kind=broker) is Code.INVALID_CONFIG
+    changes = ("min.insync.replicas", SET, "2"), ("background.threads", SET, "9")
     assert not await alter(scenario, "1", *changes, kind=broker)
     reply = await configs(scenario, "1", broker)
-    assert [reply[name].value for name, *_ in changes] == ["-1", "9"]
+    assert [reply[name].value for name, *_ in changes] == ["2", "9"]
     assert not await alter(scenario, "1", ("background.threads", DELETE), kind=broker)
     assert "background.threads" not in await configs(scenario, "1", broker)
     assert (

@@ -9,17 +9,17 @@ from __future__ import annotations
 import enum
 import math
 import re
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 
 from msgspec import Struct
 
-from corfu.batches import BATCH_BYTES_MAX
 from corfu.gateway.kafka.messages import (
     DescribeConfigsResponse,
     IncrementalAlterConfigsRequest,
 )
 from corfu.gateway.state.errors import Code, RefusedError
 from corfu.gateway.state.groups import CONFIGS
+from corfu.large import LARGE_BYTES_MAX
 from corfu.messages import KeyHash, Retention
 
 Config = DescribeConfigsResponse.Config
@@ -28,6 +28,10 @@ KEY_HASH = "corfu.key.hash"
 """A corfu-specific config of new topics: the hash that native writers use to partition keys."""
 _VALUE_CHARACTERS_MAX = 4096
 NO_EFFECT = "Accepted for compatibility, but has no effect."
+INEFFECTIVE_BROKER_CONFIGS = frozenset(
+    {"compression.type", "log.segment.bytes", "min.insync.replicas"}
+)
+"""The described broker configs that may be changed, because nothing depends on their values."""
 _SECRET = re.compile(r"password|secret|jaas|\.key$")
 
 
@@ -103,7 +107,10 @@ GROUP_DEFS = {
     for name, (default, allowed) in CONFIGS.items()
 }
 _BOOLEAN_OFF = ConfigDef(ConfigType.BOOLEAN, "false", choices=("true", "false"))
-_RETENTION = "Retention is set for the whole log, not per topic: see corfu retention."
+_RETENTION = (
+    "Records are kept at least this long, but deleted only by the retention of the whole log: "
+    "see corfu retention."
+)
 TOPIC_DEFS = {
     "cleanup.policy": ConfigDef(
         ConfigType.LIST,
@@ -133,9 +140,10 @@ TOPIC_DEFS = {
     "max.compaction.lag.ms": ConfigDef(ConfigType.LONG, _LONG_MAX, 1),
     "max.message.bytes": ConfigDef(
         ConfigType.INT,
-        BATCH_BYTES_MAX,
+        1_048_588,
         broker_name="message.max.bytes",
-        effect=f"The maximum batch size in bytes, capped at {BATCH_BYTES_MAX}.",
+        effect="The maximum batch size in bytes.",
+        maximum=LARGE_BYTES_MAX,
     ),
     "message.timestamp.after.max.ms": ConfigDef(
         ConfigType.LONG, 3_600_000, effect="How far a record's timestamp may be in the future."
@@ -180,48 +188,79 @@ TOPIC_CONFIGS = {name: str(key.default) for name, key in TOPIC_DEFS.items()}
 
 
 def new_topic_configs(
-    given: Mapping[str, str | None], defaults: TopicDefaults
+    given: Mapping[str, str | None], defaults: TopicDefaults, retention: Retention
 ) -> tuple[dict[str, str], KeyHash]:
     """Validate and return the configs and the key hash of a new topic, or raise RefusedError."""
-    configs = {
+    values = {
         name: _validate(TOPIC_DEFS, name, value)
         for name, value in given.items()
         if name != KEY_HASH
     }
-    hash_ = (given.get(KEY_HASH) or defaults.hash.name).upper()
-    if hash_ not in ("MURMUR2", "CRC32"):
-        raise RefusedError(Code.INVALID_CONFIG, f"{KEY_HASH} must be murmur2 or crc32")
-    return configs, KeyHash[hash_]
+    hash_ = (given.get(KEY_HASH) or defaults.hash.name).strip().upper()
+    if hash_ not in KeyHash.__members__:
+        text = f"{KEY_HASH} must be murmur2, crc32 or native, not {given[KEY_HASH]!r:.60}"
+        raise RefusedError(Code.INVALID_CONFIG, text)
+    inherited = _inherited(values, {}, retention)
+    return {name: value for name, value in values.items() if name not in inherited}, KeyHash[hash_]
+
+
+def topic_config_changes(
+    configs: Mapping[str, str], hash_: KeyHash, changes: Sequence[Change], retention: Retention
+) -> dict[str, str | None]:
+    """Validate changes to a topic's configs and return the new values, or raise RefusedError."""
+    same_hash = (KEY_HASH, ConfigOperation.SET, hash_.name)
+    values = {
+        each.name: apply_change(TOPIC_DEFS, configs, each)
+        for each in changes
+        if (each.name, each.config_operation, (each.value or "").strip().upper()) != same_hash
+    }
+    return values | dict.fromkeys(_inherited(values, configs, retention))
+
+
+def _inherited(
+    values: Mapping[str, str | None], configs: Mapping[str, str], retention: Retention
+) -> set[str]:
+    """Return the configs that a request only repeats from a description, and that stay unset.
+
+    A tool that writes back all configs must not turn the log's retention into the topic's own.
+    A request that names only a few configs sets them on purpose, even to their defaults.
+    """
+    if 2 * len(values) <= len(TOPIC_DEFS):
+        return set()
+    defaults = _defaults(retention)
+    return {
+        name
+        for name, value in values.items()
+        if name not in configs and value == defaults.get(name)
+    }
+
+
+def _defaults(retention: Retention) -> dict[str, str]:
+    return TOPIC_CONFIGS | {
+        "retention.ms": str(retention.time_s * 1000 or -1),
+        "retention.bytes": str(retention.size_bytes or -1),
+    }
 
 
 def describe_topic_configs(
     configs: Mapping[str, str], hash_: KeyHash, retention: Retention
 ) -> list[Config]:
-    """Return all configs of a topic.
-
-    If the log overrides a config, the value that was set appears as its first synonym.
-    """
-    effective = {
-        "retention.ms": retention.time_s * 1000 or -1,
-        "retention.bytes": retention.size_bytes or -1,
-        "min.insync.replicas": 1,
-    }
-    if int(configs.get("max.message.bytes", 0)) > BATCH_BYTES_MAX:
-        effective["max.message.bytes"] = BATCH_BYTES_MAX
+    """Return all configs of a topic: those that were set, and the defaults of the others."""
+    defaults = _defaults(retention)
+    # Earlier versions stored any size. Describe the one that applies, which is accepted back.
+    if int(configs.get("max.message.bytes", 0)) > LARGE_BYTES_MAX:
+        configs = {**configs, "max.message.bytes": str(LARGE_BYTES_MAX)}
     # Read-only, so that MirrorMaker does not try to set it in Kafka.
     described = [
         Config(KEY_HASH, hash_.name.lower(), True, ConfigSource.DEFAULT, (), ConfigType.STRING)
     ]
     synonym = DescribeConfigsResponse.Synonym
     for name, key in TOPIC_DEFS.items():
-        default = str(effective.get(name, key.default))
-        synonyms = [synonym(key.broker_name or name, default, ConfigSource.DEFAULT)]
+        synonyms = [synonym(key.broker_name or name, defaults[name], ConfigSource.DEFAULT)]
         if name in configs:
             synonyms.insert(0, synonym(name, configs[name], ConfigSource.TOPIC))
-        value = default if name in effective else synonyms[0].value
-        described.append(
-            Config(name, value, False, synonyms[0].source, synonyms, key.type, key.effect)
-        )
+        value, source = synonyms[0].value, synonyms[0].source
+        described.append(Config(name, value, False, source, synonyms, key.type, key.effect))
     return described
 
 
@@ -236,6 +275,9 @@ def broker_config_def(name: str) -> ConfigDef:
     """Return the definition of a broker config. Reject names that suggest a secret."""
     if _SECRET.search(name):
         text = f"{name} would have no effect, and every reader of the log could see it"
+        raise RefusedError(Code.INVALID_CONFIG, text)
+    if name in ("log.retention.hours", "log.retention.minutes"):
+        text = f"{name} cannot be set: use `corfu retention set`, which applies to the whole log"
         raise RefusedError(Code.INVALID_CONFIG, text)
     known = (key for key in TOPIC_DEFS.values() if key.broker_name == name)
     return next(known, ConfigDef(ConfigType.STRING, ""))

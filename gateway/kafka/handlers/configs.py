@@ -34,6 +34,7 @@ from .admin_common import (
 )
 from .config_defs import (
     GROUP_DEFS,
+    INEFFECTIVE_BROKER_CONFIGS,
     NO_EFFECT,
     TOPIC_DEFS,
     Change,
@@ -46,6 +47,7 @@ from .config_defs import (
     apply_change,
     broker_config_def,
     describe_topic_configs,
+    topic_config_changes,
 )
 
 
@@ -124,7 +126,9 @@ class ConfigHandler:
         described = dict(effective) if broker else {}
         source = ConfigSource.BROKER if broker else ConfigSource.ALL_BROKERS
         for name, configured in self._configured(broker).items():
-            value = effective[name].value if name in effective else configured
+            # Earlier versions stored values that differ from those in effect.
+            is_fixed = name in effective and effective[name].read_only
+            value = effective[name].value if is_fixed else configured
             synonyms = [DescribeConfigsResponse.Synonym(name, configured, source)]
             described[name] = Config(
                 name, value, False, source, synonyms, ConfigType.STRING, NO_EFFECT
@@ -149,9 +153,29 @@ class ConfigHandler:
             described.append(Config(name, str(value).lower(), True, ConfigSource.STATIC, (), type_))
         for each in describe_topic_configs({}, self._defaults.hash, retention):
             if (key := TOPIC_DEFS.get(each.name)) and key.broker_name:
-                each.name, each.read_only = key.broker_name, True
+                each.name = key.broker_name
+                each.read_only = each.name not in INEFFECTIVE_BROKER_CONFIGS
                 described.append(each)
         return described
+
+    def _broker_changes(
+        self, broker: str, changes: Sequence[Change], retention: Retention
+    ) -> dict[str, str | None]:
+        """Validate changes to broker configs. A read-only one may be set to its present value."""
+        keys = {each.name: broker_config_def(each.name) for each in changes}
+        values = {each.name: apply_change(keys, self._configured(broker), each) for each in changes}
+        for own in self._own_configs(retention):
+            if not own.read_only or (value := values.get(own.name)) is None:
+                continue
+            if value != own.value:
+                text = (
+                    f"{own.name} is {own.value} and cannot be set to {value!r:.60}: use a topic "
+                    "config, an option of `corfu gateway kafka`, or `corfu retention set`"
+                )
+                raise RefusedError(Code.INVALID_CONFIG, text)
+            if broker:
+                values[own.name] = None
+        return values
 
     async def list_resources(
         self, request: ListConfigResourcesRequest, context: RequestContext
@@ -207,6 +231,7 @@ class ConfigHandler:
     ) -> list[AlterConfigsResponse.Result]:
         with report_errors():
             await discover_topics(self._broker)
+            retention = await get_retention(self._broker)
         named = Counter((each.resource_type, each.resource_name) for each in resources)
         results = []
         for each in resources:
@@ -216,20 +241,30 @@ class ConfigHandler:
                 if named[kind, name] > 1 or len({c.name for c in each.configs}) < len(each.configs):
                     raise RefusedError(Code.INVALID_REQUEST, "a resource or config is listed twice")
                 await self._alter(
-                    kind, name, each.configs, validate_only=validate_only, replace=replace
+                    kind,
+                    name,
+                    each.configs,
+                    retention,
+                    validate_only=validate_only,
+                    replace=replace,
                 )
         return results
 
     async def _alter(
-        self, kind: int, name: str, changes: Sequence[Change], *, validate_only: bool, replace: bool
+        self,
+        kind: int,
+        name: str,
+        changes: Sequence[Change],
+        retention: Retention,
+        *,
+        validate_only: bool,
+        replace: bool,
     ) -> None:
         broker = self._broker
         match kind:
             case ResourceType.TOPIC:
                 topic = require_topic(broker, name)
-                values = {
-                    each.name: apply_change(TOPIC_DEFS, topic.configs, each) for each in changes
-                }
+                values = topic_config_changes(topic.configs, topic.hash, changes, retention)
                 if not validate_only:
                     await configure_topic(broker, topic, values, replace=replace)
             case ResourceType.GROUP if name:
@@ -240,10 +275,7 @@ class ConfigHandler:
                 if not validate_only:
                     await broker.write(ConfigureGroup(name, numbers))
             case ResourceType.BROKER:
-                keys = {each.name: broker_config_def(each.name) for each in changes}
-                values = {
-                    each.name: apply_change(keys, self._configured(name), each) for each in changes
-                }
+                values = self._broker_changes(name, changes, retention)
                 if not validate_only:
                     await broker.write(ConfigureBroker(name, values, replace))
             case _:

@@ -10,7 +10,13 @@ from collections.abc import Sequence
 
 from corfu.errors import UnavailableError
 from corfu.gateway.core.broker import Broker
-from corfu.gateway.core.topics import add_partitions, create_topic, delete_topic, discover_topics
+from corfu.gateway.core.topics import (
+    RESERVED_TOPICS,
+    add_partitions,
+    create_topic,
+    delete_topic,
+    discover_topics,
+)
 from corfu.gateway.kafka.messages import (
     NO_ID,
     OPERATIONS_OMITTED,
@@ -127,7 +133,10 @@ class MetadataHandler:
                 new = [
                     key
                     for key in keys
-                    if auto_create and isinstance(key, str) and not self._find(key)
+                    if auto_create
+                    and isinstance(key, str)
+                    and not self._find(key)
+                    and key not in RESERVED_TOPICS
                 ]
                 # The remaining topics are created when the client retries.
                 del new[NEW_PARTITIONS_MAX // self._defaults.partitions :]
@@ -256,7 +265,7 @@ class MetadataHandler:
                 self._check_new(requested)
                 partitions = self._partitions(requested)
                 given = {each.name: each.value for each in requested.configs}
-                configs, hash_ = new_topic_configs(given, self._defaults)
+                configs, hash_ = new_topic_configs(given, self._defaults, retention)
                 if not request.validate_only:
                     topic = await self._create(requested.name, partitions, configs, hash_)
                     reply.topic_id = topic.id
@@ -282,6 +291,9 @@ class MetadataHandler:
             raise RefusedError(
                 Code.TOPIC_ALREADY_EXISTS, f"Topic '{requested.name}' already exists."
             )
+        if requested.name in RESERVED_TOPICS:
+            text = f"the name {requested.name} is reserved for an internal topic: choose another"
+            raise RefusedError(Code.INVALID_REQUEST, text)
         if requested.assignments and (requested.num_partitions, requested.replication_factor) != (
             -1,
             -1,

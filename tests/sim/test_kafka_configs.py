@@ -1,0 +1,109 @@
+"""Described configs are accepted back, and accepted configs read back as they were set."""
+
+import pytest
+
+from corfu.gateway.core.topics import RESERVED_TOPICS
+from corfu.gateway.kafka import messages as m
+from corfu.gateway.kafka.handlers.config_defs import TOPIC_DEFS, ConfigSource, ResourceType
+from corfu.gateway.state.commands import ConfigureTopic
+from corfu.gateway.state.errors import Code
+from corfu.large import LARGE_BYTES_MAX
+from tests.sim.gateways import scenario_test
+from tests.sim.test_kafka_admin import SET, New, about, alter, codes, configs, names
+
+
+async def values(scenario, name, kind=ResourceType.TOPIC):
+    return {key: each.value for key, each in (await configs(scenario, name, kind)).items()}
+
+
+async def own_values(scenario, name):
+    described = (await configs(scenario, name)).values()
+    return {e.name: e.value for e in described if e.config_source == ConfigSource.TOPIC}
+
+
+async def replace_all(scenario, name, given, kind=ResourceType.TOPIC):
+    request = m.AlterConfigsRequest
+    resource = request.Resource(kind, name, [request.Config(*each) for each in given.items()])
+    assert codes((await scenario.ask(request([resource]))).responses) == [Code.NONE]
+    return name
+
+
+async def set_each(scenario, name, given):
+    assert not await alter(scenario, name, *((key, SET, value) for key, value in given.items()))
+    return name
+
+
+async def copy(scenario, name, given):
+    await scenario.create(f"{name}-copy", configs=given)
+    return f"{name}-copy"
+
+
+@pytest.mark.parametrize("write", [replace_all, set_each, copy])
+@scenario_test()
+async def test_written_back_description_changes_one_config_and_pins_no_retention(scenario, write):
+    log = await scenario.log()
+    await log.stream("native").create()
+    await scenario.create("topic")
+    # Without a retention, the described -1 would otherwise promise to keep the records forever.
+    for name, next_retention_s in (("topic", 7200), ("native", 60)):
+        given = await values(scenario, name) | {"segment.ms": "5"}
+        written = await write(scenario, name, given)
+        assert await values(scenario, written) == given
+        assert await own_values(scenario, written) == {"segment.ms": "5"}
+        await log.directory.set_retention(next_retention_s, 0, scenario.loop.time() + 10)
+        assert (await values(scenario, written))["retention.ms"] == f"{next_retention_s}000"
+
+
+@scenario_test()
+async def test_retention_that_is_set_on_purpose_is_stored_and_survives_a_write_back(scenario):
+    await scenario.create("created", configs={"retention.ms": "-1"})
+    await scenario.create("altered")
+    await set_each(scenario, "altered", {"retention.ms": "-1"})
+    await scenario.create("edited", configs={"retention.ms": "5"})
+    await replace_all(scenario, "edited", await values(scenario, "edited") | {"retention.ms": "-1"})
+    for name in ("created", "altered", "edited"):
+        await replace_all(scenario, name, await values(scenario, name))
+        assert await own_values(scenario, name) == {"retention.ms": "-1"}
+
+
+@scenario_test()
+async def test_every_numeric_config_reads_back_as_set_or_is_refused(scenario):
+    await scenario.create("t")
+    refused = set()
+    for name in (name for name, key in TOPIC_DEFS.items() if isinstance(key.default, int)):
+        if await alter(scenario, "t", (name, SET, "20000000")):
+            refused.add(name)
+        else:
+            assert (await values(scenario, "t"))[name] == "20000000", name
+    assert refused == {"max.message.bytes"}
+
+
+@scenario_test()
+async def test_oversized_limit_of_an_earlier_version_is_described_as_it_applies(scenario):
+    await scenario.create("t")
+    broker = scenario.gateways[0].gateway.broker
+    changes = {"max.message.bytes": str(100 << 20)}
+    await broker.write(ConfigureTopic(broker.state.names["t"], changes, False))
+    await replace_all(scenario, "t", await values(scenario, "t"))
+    assert await own_values(scenario, "t") == {"max.message.bytes": str(LARGE_BYTES_MAX)}
+
+
+@scenario_test()
+async def test_described_broker_and_group_configs_are_accepted_back(scenario):
+    for kind, name in ((ResourceType.BROKER, "1"), (ResourceType.GROUP, "g")):
+        before = await values(scenario, name, kind)
+        await replace_all(scenario, name, before, kind)
+        assert await values(scenario, name, kind) == before
+
+
+@scenario_test()
+async def test_internal_topic_names_of_kafka_never_become_topics(scenario):
+    log = await scenario.log()
+    await log.stream("__consumer_offsets").append(b"native")
+    for name in sorted(RESERVED_TOPICS):
+        reply = await scenario.ask(about(name, make=True))
+        assert codes(reply.topics) == [Code.UNKNOWN_TOPIC_OR_PARTITION]
+        reply = await scenario.ask(m.CreateTopicsRequest([New(name, 1, 1)]))
+        assert codes(reply.topics) == [Code.INVALID_REQUEST]
+    await scenario.create("__mine")
+    assert await names(scenario) == ["__mine"]
