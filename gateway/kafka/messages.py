@@ -38,6 +38,8 @@ class ClientSession(Struct, eq=False, weakref=True):
     """Increases with each connection that this gateway accepts."""
     sends_bare_sasl: bool = False
     """True from SaslHandshake v0 until the login: frames are then raw SASL messages."""
+    transactional_id: str | None = None
+    """The id of a producer that uses transaction version 1, "" for others, or None if unknown."""
 
 
 class RequestContext(Struct, frozen=True):

@@ -21,7 +21,7 @@ from corfu.gateway.kafka.handlers.metadata import MetadataHandler
 from corfu.gateway.kafka.handlers.offsets import OffsetHandler
 from corfu.gateway.kafka.handlers.produce import ProduceHandler
 from corfu.gateway.kafka.handlers.sasl import SaslHandler, SaslSettings
-from corfu.gateway.kafka.handlers.transactions import TransactionHandler
+from corfu.gateway.kafka.handlers.transactions import TransactionHandler, identify_client
 from corfu.gateway.state.errors import Code, RefusedError
 from corfu.keys import Role
 
@@ -65,7 +65,7 @@ class RequestRouter:
         }
 
     def _add_transactions(self) -> None:
-        handler = TransactionHandler(self.broker, lambda: self.connections.accepted)
+        handler = TransactionHandler(self.broker, lambda: self.connections.accepted, self._sessions)
         self._background_tasks += [handler.run, CommitCopier(self.broker).run]
         self._routes |= {
             m.InitProducerIdRequest: (handler.init_producer_id, Role.WRITER),
@@ -120,7 +120,7 @@ class RequestRouter:
         handler = SaslHandler(
             self.broker.log,
             settings,
-            lambda: [each.session for each in self.connections.open],
+            self._sessions,
             lambda host, reason: self.connections.log_close(host, CloseConnectionError(reason)),
         )
         self._background_tasks.append(handler.run)
@@ -128,6 +128,9 @@ class RequestRouter:
             m.SaslHandshakeRequest: (handler.handshake, None),
             m.SaslAuthenticateRequest: (handler.authenticate, None),
         }
+
+    def _sessions(self) -> list[m.ClientSession]:
+        return [each.session for each in self.connections.open]
 
     def connect(self, role: Role | None) -> ClientConnection:
         """Return the protocol for a new connection, which has `role` without logging in."""
@@ -160,6 +163,7 @@ class RequestRouter:
                     _authorization_error(request),
                     f"this request requires the role {required_role}, not {role}",
                 )
+        identify_client(request, context)
         return handler(request, context)
 
     async def _api_versions(

@@ -179,7 +179,7 @@ class Gateway:
         self.state, self.on_slots, self.on_applied = state, [], []
         self.held, self.clock = None, 0
         self.queue = []
-        self.handler = TransactionHandler(self, lambda: self.clock)
+        self.handler = TransactionHandler(self, lambda: self.clock, tuple)
 
     def lead(self, clock):
         self.held = self.clock = clock

@@ -293,6 +293,22 @@ async def test_isolated_coordinator_redirects_members_and_drops_none(scenario):
     assert await a.stay(3) is Code.NONE
 
 
+@scenario_test(gateways=2)
+async def test_offset_fetch_never_gets_an_error_after_which_librdkafka_hangs(scenario):
+    await scenario.create("t")
+    assert await Program(scenario).commit(7) is Code.NONE
+    request = m.OffsetFetchRequest(groups=[m.OffsetFetchRequest.Group("g", topics=None)])
+    for host in scenario.gateways:
+        line = host.connect()
+        (group,) = (await line.ask(request)).groups
+        assert group.topics[0].partitions[0].committed_offset == 7
+    scenario.network.isolate(host.address)
+    (group,) = (await line.ask(request)).groups
+    assert group.error_code is Code.COORDINATOR_LOAD_IN_PROGRESS
+    await asyncio.sleep(0.1)
+    assert line.is_closing()
+
+
 @scenario_test()
 async def test_failed_command_rolls_back_later_decisions(scenario):
     a, b = await pair(scenario)

@@ -96,6 +96,36 @@ async def test_late_commit_on_an_old_connection_ends_no_later_transaction(scenar
     assert old.is_closing()
 
 
+@scenario_test(gateways=2)
+async def test_new_coordinator_closes_only_the_connections_that_it_would_reject(scenario):
+    producer = await started(scenario, version=1)
+    await producer.write(0, b"x")
+    old = await scenario.coordinator("a")
+    (new,) = [host for host in scenario.gateways if host is not old]
+    lines = unknown, own, other, plain, consumer = [new.connect() for _ in range(5)]
+    await unknown.ask(m.MetadataRequest())
+    for line, name in ((own, "a"), (other, "b"), (plain, None)):
+        await line.ask(m.ProduceRequest(name, acks=-1), 7)
+    await consumer.ask(m.FetchRequest())
+    old.stop()
+    await scenario.settled()
+    assert [line.is_closing() for line in lines] == [True, True, False, False, False]
+    reply = await new.connect().ask(m.EndTxnRequest("a", *producer.by, True), 3)
+    assert reply.error_code is Code.NONE
+
+
+@scenario_test(gateways=2)
+async def test_id_created_after_a_handover_may_use_an_older_connection(scenario):
+    old = await scenario.coordinator("a")
+    (line,) = [host.connect() for host in scenario.gateways if host is not old]
+    old.stop()
+    await scenario.settled()
+    given = await line.ask(m.InitProducerIdRequest("a", 60_000), 3)
+    by = given.producer_id, given.producer_epoch
+    assert (await line.ask(m.AddOffsetsToTxnRequest("a", *by, "g"))).error_code is Code.NONE
+    assert (await line.ask(m.EndTxnRequest("a", *by, True), 3)).error_code is Code.NONE
+
+
 @pytest.mark.parametrize("sends", [False, True])
 @scenario_test()
 async def test_producer_that_announces_offsets_and_sends_none_is_disconnected(scenario, sends):

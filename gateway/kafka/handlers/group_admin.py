@@ -35,10 +35,13 @@ from corfu.gateway.state.groups import (
 from corfu.gateway.state.model import slot_of_name
 from corfu.keys import Role
 
-from .groups import ActiveKafkaGroup, KafkaGroupHandler, require_group_id
+from .groups import ITEM_US, ActiveKafkaGroup, KafkaGroupHandler, require_group_id
 
 SWEEP_INTERVAL_S = 600.0
 """Interval of the sweep for groups that have no members and no usable committed offsets."""
+
+_GROUP_US = 30
+"""Estimated cost of opening a group for a request."""
 
 _READ, _DELETE, _DESCRIBE, _DESCRIBE_CONFIGS, _ALTER_CONFIGS = (1 << n for n in (3, 6, 8, 10, 11))
 
@@ -97,7 +100,10 @@ class GroupAdminHandler:
         states = {each.strip().lower() for each in request.states_filter}
         kinds = {each.lower() for each in request.types_filter}
         listed = []
-        for name, group in self._own_groups().items():
+        groups = list(self._broker.state.groups.named.items())
+        async for name, group in context.budget.paced(groups, ITEM_US):
+            if self._broker.fence(slot_of_name(name)) is None:
+                continue
             state, kind = group.roster.state, group.roster.kind
             if (not states or state.lower() in states) and (not kinds or kind in kinds):
                 listed.append(
@@ -109,8 +115,10 @@ class GroupAdminHandler:
         self, request: DescribeGroupsRequest, context: RequestContext
     ) -> DescribeGroupsResponse:
         """Handle DescribeGroups, which covers groups that use the classic protocol."""
-        responses = [DescribeGroupsResponse.Group(group_id=name) for name in request.groups]
-        for response in responses:
+        responses = [
+            DescribeGroupsResponse.Group(group_id=name) for name in dict.fromkeys(request.groups)
+        ]
+        async for response in context.budget.paced(responses, _GROUP_US):
             try:
                 roster = await self._roster(response.group_id, "classic")
             except RefusedError as error:
@@ -124,7 +132,8 @@ class GroupAdminHandler:
                     roster.protocol if roster.phase is GroupPhase.STABLE else ""
                 )
                 response.members = [
-                    _classic_member(roster, each) for each in roster.members.values()
+                    _classic_member(roster, each)
+                    async for each in context.budget.paced(roster.members.values(), ITEM_US)
                 ]
             if request.include_authorized_operations and not response.error_code:
                 response.authorized_operations = _operations(context)
@@ -135,9 +144,10 @@ class GroupAdminHandler:
     ) -> ConsumerGroupDescribeResponse:
         """Handle ConsumerGroupDescribe, which covers groups that use the consumer protocol."""
         responses = [
-            ConsumerGroupDescribeResponse.Group(group_id=name) for name in request.group_ids
+            ConsumerGroupDescribeResponse.Group(group_id=name)
+            for name in dict.fromkeys(request.group_ids)
         ]
-        for response in responses:
+        async for response in context.budget.paced(responses, _GROUP_US):
             try:
                 roster = await self._roster(require_group_id(response.group_id), "consumer")
             except RefusedError as error:
@@ -146,7 +156,10 @@ class GroupAdminHandler:
             response.group_state, response.group_epoch = roster.state, roster.epoch
             response.assignment_epoch = roster.epoch - (roster.phase is GroupPhase.ASSIGNING)
             response.assignor_name = preferred_assignor(roster.members.values())
-            response.members = [self._consumer(each) for each in roster.members.values()]
+            response.members = members = []
+            for each in roster.members.values():
+                await context.budget.spend(ITEM_US * (1 + len(each.given) + len(each.target)))
+                members.append(self._consumer(each))
             if request.include_authorized_operations:
                 response.authorized_operations = _operations(context)
         return ConsumerGroupDescribeResponse(groups=responses)
@@ -188,7 +201,7 @@ class GroupAdminHandler:
         results = [
             DeleteGroupsResponse.Result(name) for name in dict.fromkeys(request.groups_names)
         ]
-        for result in results:
+        async for result in context.budget.paced(results, _GROUP_US):
             try:
                 async with self._coordinator.use_group(result.group_id) as group:
                     _check_exists(group)
@@ -201,7 +214,7 @@ class GroupAdminHandler:
         self, request: OffsetDeleteRequest, context: RequestContext
     ) -> OffsetDeleteResponse:
         """Handle OffsetDelete."""
-        await self._coordinator.catch_up()
+        await self._coordinator.catch_up(context)
         deleted, topics = [], []
         async with self._coordinator.use_group(require_group_id(request.group_id)) as group:
             await self._coordinator.refresh_catalog(group)

@@ -54,6 +54,13 @@ from corfu.gateway.state.groups import (
     RosterChange,
 )
 from corfu.gateway.state.model import GatewayState, slot_of_name
+from corfu.steps import Steps
+
+ITEM_US = 3
+"""Estimated cost of handling one group, member or partition of a request."""
+
+PROTOCOLS_MAX = 100
+"""Limit on the assignors of one member, since every join compares those of all members."""
 
 _TICK_S = 0.25
 _STALLED_S = 1.0
@@ -259,17 +266,24 @@ class KafkaGroupHandler:
             }
         return self._topics
 
-    async def catch_up(self) -> None:
+    async def catch_up(self, context: RequestContext) -> None:
         """Apply everything that other gateways have acknowledged, or raise RefusedError."""
         try:
             await self._broker.catch_up()
         except UnavailableError as error:
-            raise RefusedError(Code.COORDINATOR_NOT_AVAILABLE, str(error)) from error
+            # After the other coordinator errors, librdkafka never repeats an OffsetFetch. After
+            # this one, clients retry here, unless they lose the connection.
+            if self._broker.should_redirect_clients:
+                context.session.close()
+            raise RefusedError(Code.COORDINATOR_LOAD_IN_PROGRESS, str(error)) from error
 
     # Membership.
 
     async def join(self, request: JoinGroupRequest, context: RequestContext) -> JoinGroupResponse:
         """Handle JoinGroup. The response waits until all members have joined."""
+        if len(request.protocols) > PROTOCOLS_MAX:
+            code = Code.INCONSISTENT_GROUP_PROTOCOL
+            return JoinGroupResponse(error_code=code, member_id=request.member_id)
         instance, session_ms = request.group_instance_id, request.session_timeout_ms
         member = KafkaMember(
             id=request.member_id or self._new_id(instance or context.client_id),
@@ -323,6 +337,9 @@ class KafkaGroupHandler:
         ]
         async with self.use_group(require_group_id(request.group_id)) as group:
             for member in members:
+                await context.budget.spend(ITEM_US + len(group.roster.members) // 8)
+                if group.closed:
+                    raise RefusedError(Code.NOT_COORDINATOR)
                 try:
                     group.rebalancer.protocol.leave(
                         member.member_id, member.group_instance_id, group.now()
@@ -363,10 +380,12 @@ class KafkaGroupHandler:
         self, request: OffsetCommitRequest, context: RequestContext
     ) -> OffsetCommitResponse:
         """Handle OffsetCommit."""
-        commits, response = _validate_commits(self._broker.state, request)
+        commits, response = await context.budget.run(_validate_commits(self._broker.state, request))
         if len(commits) < sum(len(topic.partitions) for topic in request.topics):
-            await self.catch_up()
-            commits, response = _validate_commits(self._broker.state, request)
+            await self.catch_up(context)
+            commits, response = await context.budget.run(
+                _validate_commits(self._broker.state, request)
+            )
         try:
             async with self.use_group(request.group_id) as group:
                 _check_committer(group, request, context.version)
@@ -381,22 +400,24 @@ class KafkaGroupHandler:
     async def fetch_offsets(
         self, request: OffsetFetchRequest, context: RequestContext
     ) -> OffsetFetchResponse:
-        """Handle OffsetFetch."""
-        await self.catch_up()
+        """Handle OffsetFetch from the gateway state, even for another gateway's group.
+
+        librdkafka does not repeat the request after NOT_COORDINATOR, and then never consumes.
+        """
+        await self.catch_up(context)
         responses = []
-        for requested in request.groups:
+        for requested in {each.group_id: each for each in request.groups}.values():
+            roster = self._broker.state.groups.roster(requested.group_id)
             try:
-                async with self.use_group(requested.group_id) as group:
-                    if not group.roster.classic and (
-                        requested.member_id or requested.member_epoch >= 0
-                    ):
-                        group.roster.current_member(
-                            requested.member_id or "", None, requested.member_epoch
-                        )
-                response = _committed_offsets(
-                    self._broker.state, requested, require_stable=request.require_stable
+                if not roster.classic and (requested.member_id or requested.member_epoch >= 0):
+                    roster.current_member(requested.member_id or "", None, requested.member_epoch)
+                response = await context.budget.run(
+                    _committed_offsets(
+                        self._broker.state, requested, require_stable=request.require_stable
+                    )
                 )
             except RefusedError as error:
+                await context.budget.spend(ITEM_US)
                 if len(request.groups) == 1:
                     raise
                 response = OffsetFetchResponse.Group(requested.group_id, error_code=error.code)
@@ -413,12 +434,14 @@ def require_group_id(group_id: str) -> str:
 
 def _validate_commits(
     state: GatewayState, request: OffsetCommitRequest
-) -> tuple[tuple[CommittedOffset, ...], OffsetCommitResponse]:
+) -> Steps[tuple[tuple[CommittedOffset, ...], OffsetCommitResponse]]:
     """Return the valid offsets of a request, and the response to send if they are stored."""
     commits, topics = [], []
     for requested in request.topics:
+        yield ITEM_US
         topic, partitions = state.topic(requested.name), []
         for each in requested.partitions:
+            yield ITEM_US
             number, metadata, code = each.partition_index, each.committed_metadata or "", Code.NONE
             if topic is None or not 0 <= number < len(topic.partitions):
                 code = Code.UNKNOWN_TOPIC_OR_PARTITION
@@ -448,25 +471,29 @@ def _check_committer(group: ActiveKafkaGroup, request: OffsetCommitRequest, vers
 
 def _committed_offsets(
     state: GatewayState, requested: OffsetFetchRequest.Group, *, require_stable: bool
-) -> OffsetFetchResponse.Group:
-    stored = state.groups.named.get(requested.group_id, KafkaGroup()).commits
-    unstable_offsets = (
-        state.transactions.unstable_offsets(requested.group_id) if require_stable else ()
-    )
-    wanted = requested.topics
+) -> Steps[OffsetFetchResponse.Group]:
+    """Describe a group's offsets. Each is read in the same step as whether it is stable."""
+    group, wanted = requested.group_id, requested.topics
+    yield ITEM_US
     if wanted is None:
+        stored = state.groups.named.get(group, KafkaGroup()).commits
         wanted = [OffsetFetchRequest.Topic(state.topics[t].name, sorted(stored[t])) for t in stored]
-    topics = []
+    topics, read_at = [], -1
     for each in wanted:
-        responses = [OffsetFetchResponse.Partition(n, metadata="") for n in each.partition_indexes]
+        responses: list[OffsetFetchResponse.Partition] = []
         topics.append(OffsetFetchResponse.Topic(each.name, responses))
-        if (topic := state.topic(each.name)) is None:
-            continue
-        for response in responses:
-            commit = stored.get(topic.generation, {}).get(response.partition_index)
-            if (topic.generation, response.partition_index) in unstable_offsets:
+        yield ITEM_US
+        for number in each.partition_indexes:
+            yield ITEM_US
+            responses.append(response := OffsetFetchResponse.Partition(number, metadata=""))
+            if (topic := state.topic(each.name)) is None:
+                continue
+            if read_at != state.at:
+                read_at, stored = state.at, state.groups.named.get(group, KafkaGroup()).commits
+                unstable = state.transactions.unstable_offsets(group) if require_stable else set()
+            if (topic.generation, number) in unstable:
                 response.error_code = Code.UNSTABLE_OFFSET_COMMIT
-            elif commit is not None:
+            elif (commit := stored.get(topic.generation, {}).get(number)) is not None:
                 response.committed_offset, response.metadata = commit.offset, commit.metadata
                 response.committed_leader_epoch = commit.leader_epoch
-    return OffsetFetchResponse.Group(requested.group_id, topics)
+    return OffsetFetchResponse.Group(group, topics)

@@ -17,14 +17,20 @@ from corfu.gateway.kafka.messages import (
     AddPartitionsToTxnRequest,
     AddPartitionsToTxnResponse,
     ClientSession,
+    ConsumerGroupHeartbeatRequest,
     DescribeTransactionsRequest,
     DescribeTransactionsResponse,
     EndTxnRequest,
     EndTxnResponse,
+    FetchRequest,
+    HeartbeatRequest,
     InitProducerIdRequest,
     InitProducerIdResponse,
+    JoinGroupRequest,
     ListTransactionsRequest,
     ListTransactionsResponse,
+    ProduceRequest,
+    Request,
     RequestContext,
     TxnOffsetCommitRequest,
     TxnOffsetCommitResponse,
@@ -50,6 +56,16 @@ V = TypeVar("V")
 _TRANSACTION_V2_SINCE = 5
 """The version of EndTxn and TxnOffsetCommit from which transaction version 2 applies."""
 
+_PRODUCE_V2_SINCE = 12
+"""The version of Produce from which transaction version 2 applies."""
+
+_CONSUMER_REQUESTS = {
+    FetchRequest,
+    JoinGroupRequest,
+    HeartbeatRequest,
+    ConsumerGroupHeartbeatRequest,
+}
+
 _EXPIRY_CHECK_S = 1.0
 """Interval between checks for timed-out transactions."""
 
@@ -58,6 +74,9 @@ _CHECKS_PER_SWEEP = 600
 
 _OFFSETS_TIMEOUT_S = 4.0
 """Offsets are expected within this time after AddOffsetsToTxn: slightly more than a failover."""
+
+_ITEM_US, _REGEX_STEPS_PER_US = 3, 200
+"""Estimated cost of an id or partition, and RE2's speed in instructions times characters."""
 
 _STATES = {each.value for each in TransactionPhase} | {
     "PrepareCommit",
@@ -68,6 +87,16 @@ _STATES = {each.value for each in TransactionPhase} | {
 """The names of all transaction states in Kafka."""
 
 
+def identify_client(request: Request, context: RequestContext) -> None:
+    """Set the session's `transactional_id`, if a request shows what kind of client this is."""
+    session = context.session
+    if isinstance(request, ProduceRequest):
+        name = request.transactional_id if context.version < _PRODUCE_V2_SINCE else None
+        session.transactional_id = name or session.transactional_id or ""
+    elif session.transactional_id is None and type(request) in _CONSUMER_REQUESTS:
+        session.transactional_id = ""
+
+
 class StaleRequestDetector:
     """Detects requests that a client has abandoned, from the age of their connections.
 
@@ -75,16 +104,29 @@ class StaleRequestDetector:
     and then retried could therefore end the next transaction halfway. However, a client always
     retries on a new connection. Once a producer has used a connection, its requests on older
     connections are thus stale. So are those on connections opened before this gateway led the slot,
-    because the retry may have gone to another gateway.
+    because the retry may have gone to another gateway, unless the transactional id is newer.
     """
 
     def __init__(self) -> None:
         self._leader_since: dict[int, int] = {}
+        self._group_leader_since: dict[int, int] = {}
         self._newest: dict[tuple[str, str | None], tuple[ProducerIdentity, int]] = {}
 
-    def on_slots_gained(self, slots: Iterable[int], accepted: int) -> None:
-        """Record that this gateway gained these slots after accepting `accepted` connections."""
-        self._leader_since.update(dict.fromkeys(slots, accepted))
+    def on_slots_gained(
+        self, slots: Collection[int], names: Collection[str], accepted: int
+    ) -> set[str]:
+        """Record that this gateway gained slots. Return the transactional ids in them.
+
+        Args:
+            slots: The gained slots.
+            names: All transactional ids that exist.
+            accepted: The number of the newest connection.
+        """
+        moved = {name for name in names if slot_of_name(name) in slots}
+        self._leader_since.update(dict.fromkeys(map(slot_of_name, moved), accepted))
+        if names:
+            self._group_leader_since.update(dict.fromkeys(slots, accepted))
+        return moved
 
     def is_stale(
         self, name: str, by: ProducerIdentity, connection_number: int, group: str | None = None
@@ -101,7 +143,10 @@ class StaleRequestDetector:
             self._newest.get((name, group), (by, connection_number)), (by, connection_number)
         )
         self._newest[name, group] = newest
-        led_since = self._leader_since.get(slot_of_name(name if group is None else group), 0)
+        if group is None:
+            led_since = self._leader_since.get(slot_of_name(name), 0)
+        else:
+            led_since = self._group_leader_since.get(slot_of_name(group), 0)
         return connection_number <= led_since or (by == newest[0] and connection_number < newest[1])
 
     def retain(self, names: Container[str]) -> None:
@@ -112,16 +157,21 @@ class StaleRequestDetector:
 class TransactionHandler:
     """The transaction coordinator for the transactional ids whose slots this gateway leads."""
 
-    def __init__(self, broker: Broker, accepted: Callable[[], int]) -> None:
-        """`accepted` returns the number of the newest connection."""
+    def __init__(
+        self,
+        broker: Broker,
+        accepted: Callable[[], int],
+        sessions: Callable[[], Iterable[ClientSession]],
+    ) -> None:
+        """`accepted` returns the number of the newest connection, and `sessions` the open ones."""
         self._broker = broker
+        self._accepted = accepted
+        self._sessions = sessions
         self._stale_requests = StaleRequestDetector()
         self._expected: dict[str, tuple[float, ClientSession]] = {}
         """By transactional id: the deadline for offsets, and the connection that announced them."""
         broker.on_applied.append(self._on_applied)
-        broker.on_slots.append(
-            lambda gained, _: self._stale_requests.on_slots_gained(gained, accepted())
-        )
+        broker.on_slots.append(self._on_slots_changed)
 
     async def init_producer_id(
         self, request: InitProducerIdRequest, context: RequestContext
@@ -187,7 +237,7 @@ class TransactionHandler:
         known = await self._generations(wanted)
         commits: list[CommittedOffset] = []
         refused: dict[tuple[str, int], Code] = {}
-        for key, each in wanted.items():
+        async for key, each in context.budget.paced(wanted.items(), _ITEM_US):
             metadata = each.committed_metadata or ""
             if key not in known:
                 refused[key] = Code.UNKNOWN_TOPIC_OR_PARTITION
@@ -205,7 +255,7 @@ class TransactionHandler:
         )
         response = TxnOffsetCommitResponse
         topics: dict[str, list[TxnOffsetCommitResponse.Partition]] = {}
-        for key in wanted:
+        async for key in context.budget.paced(wanted, _ITEM_US):
             topics.setdefault(key[0], []).append(response.Partition(key[1], refused.get(key, code)))
         return response([response.Topic(*each) for each in topics.items()])
 
@@ -224,14 +274,18 @@ class TransactionHandler:
         return EndTxnResponse(Code.NONE, *result)
 
     async def describe(
-        self, request: DescribeTransactionsRequest, _: RequestContext
+        self, request: DescribeTransactionsRequest, context: RequestContext
     ) -> DescribeTransactionsResponse:
         """Handle DescribeTransactions, even for ids that another gateway coordinates."""
         await self._catch_up()
-        return DescribeTransactionsResponse([*map(self._describe_one, request.transactional_ids)])
+        found = []
+        for name in dict.fromkeys(request.transactional_ids):
+            found.append(described := self._describe_one(name))
+            await context.budget.spend(_ITEM_US * (1 + len(described.topics)))
+        return DescribeTransactionsResponse(found)
 
     async def list_all(
-        self, request: ListTransactionsRequest, _: RequestContext
+        self, request: ListTransactionsRequest, context: RequestContext
     ) -> ListTransactionsResponse:
         """Handle ListTransactions for the ids coordinated here. Clients query every gateway."""
         pattern = request.transactional_id_pattern
@@ -239,9 +293,10 @@ class TransactionHandler:
         await self._catch_up()
         states, producers = {*request.state_filters}, {*request.producer_id_filters}
         began_before_ms = self._broker.wall_ms() - request.duration_filter
+        transactors = list(self._broker.state.transactions.transactors.items())
         found = [
             ListTransactionsResponse.Transaction(name, each.identity.producer, each.phase.value)
-            for name, each in self._broker.state.transactions.transactors.items()
+            async for name, each in context.budget.paced(transactors, _ITEM_US)
             if self._coordinates(name)
             and (not states or each.phase.value in states)
             and (not producers or each.identity.producer in producers)
@@ -250,10 +305,12 @@ class TransactionHandler:
         if regex is not None:
             candidates, found = found, []
             for candidate in candidates:
-                if regex.fullmatch(candidate.transactional_id):
+                name = candidate.transactional_id
+                await context.budget.spend(
+                    _ITEM_US + len(name) * regex.programsize // _REGEX_STEPS_PER_US
+                )
+                if regex.fullmatch(name):
                     found.append(candidate)
-                # Yield, so that a costly regex and many ids do not block the gateway.
-                await self._broker.log.endpoint.sleep(0)
         return ListTransactionsResponse(Code.NONE, sorted(states - _STATES), found)
 
     async def run(self) -> None:
@@ -279,6 +336,19 @@ class TransactionHandler:
             if self._broker.now() >= due:
                 del self._expected[name]
                 session.close()
+
+    def _on_slots_changed(self, gained: frozenset[int], _lost: frozenset[int]) -> None:
+        """Close the connections on which a producer that moves here would be rejected as stale.
+
+        The producer then reconnects before it commits. KafkaJS does not retry a rejected commit.
+        """
+        if not gained:
+            return
+        names = self._broker.state.transactions.transactors
+        if moved := self._stale_requests.on_slots_gained(gained, names, self._accepted()):
+            for session in self._sessions():
+                if session.transactional_id is None or session.transactional_id in moved:
+                    session.close()
 
     def _on_applied(self, applied: AppliedEntry) -> None:
         for command in applied.commands:
@@ -342,6 +412,7 @@ class TransactionHandler:
 
         Do not await between this check and writing the command, or the retry could overtake it.
         """
+        session.transactional_id = name
         if self._stale_requests.is_stale(name, by, session.connection_number, group):
             # A client that is still waiting retries on a new connection.
             session.close()
