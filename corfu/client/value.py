@@ -72,18 +72,14 @@ def head_value(offset: Offset, entry: bytes, codec: EntryCodec) -> Value:
     """Decode an entry for a reader that needs only its head (record count, time and headers).
 
     The unit may have sent the whole entry or only its head, so malformed records are treated as
-    omitted. An entry with a malformed head belongs to no stream.
-
-    Raises:
-        WireError: The entry has a newer format version.
+    omitted. An entry with a malformed head or an unknown format version has no records and belongs
+    to no stream. Gateways skip it, so a new format version needs a new gateway level.
     """
-    if entry[:1] <= bytes((FORMAT_VERSION,)) and not has_valid_head(entry):
+    if entry[:1] > bytes((FORMAT_VERSION,)) or not has_valid_head(entry):
         return Value(offset, State.DATA)
     try:
         return data_value(offset, entry, codec)
     except WireError:
-        if entry[0] > FORMAT_VERSION:
-            raise
         return _without_records(offset, entry)
 
 

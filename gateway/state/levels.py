@@ -19,7 +19,7 @@ LATEST_LEVEL = 2
 
 UPGRADE_ADVICE = "upgrade corfu-log on all gateways, and then run `corfu gateway upgrade`"
 
-_LABEL = re.compile(r"(.*) level=([0-9]+)")
+_LABEL = re.compile(r"(.*) level=([0-9]+)(?: .*)?")
 
 
 def member_label(name: str) -> str:

@@ -130,7 +130,7 @@ def test_garbage_in_the_command_stream_is_skipped_alike_by_all_gateways(level, c
         entries = [encode_entry([record], 0, headers) for record in records]
         zstd = EntryCodec(Compression("zstd")).encode_labelled([unknown * 99], 0, [label])
         # The client itself reads the length of a compressed entry's headers, in bytes 4 and 5.
-        for entry, start in ((entries[0], 1), (zstd, 6)):
+        for entry, start in ((entries[0], 0), (zstd, 6)):
             places = range(start, len(entry))
             entries += [entry[:at] + rng.randbytes(1) + entry[at + 1 :] for at in places]
         offset = await log.append_entry(entries[0])
