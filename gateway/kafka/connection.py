@@ -20,7 +20,7 @@ from msgspec import Struct
 from corfu.errors import CorfuError
 from corfu.gateway.core.scheduler import Scheduler, WorkBudget
 from corfu.gateway.core.tasks import LOG
-from corfu.gateway.state.errors import RefusedError
+from corfu.gateway.state.errors import Code, RefusedError
 from corfu.keys import Role
 from corfu.steps import Steps
 
@@ -52,6 +52,17 @@ UNSENT_BYTES_MAX = 256 << 20
 CONNECTIONS_MAX = 10_000
 CLIENT_TIMEOUT_S = 30.0
 """Time that a client has to log in, or to send the rest of a large request."""
+
+_BATCH_ERRORS = frozenset(
+    {
+        Code.CORRUPT_MESSAGE,
+        Code.INVALID_RECORD,
+        Code.INVALID_TIMESTAMP,
+        Code.MESSAGE_TOO_LARGE,
+        Code.UNSUPPORTED_COMPRESSION_TYPE,
+    }
+)
+"""The Produce errors that concern only the contents of one batch."""
 
 _SIZE_BYTES = 4
 _OVERHEAD_BYTES = 4096
@@ -115,13 +126,17 @@ class ConnectionManager:
 
     def log_close(self, host: str, error: BaseException) -> None:
         """Log why a connection was closed: always for bugs, otherwise at most once a second."""
-        loop = asyncio.get_running_loop()
         if not isinstance(error, CloseConnectionError | wire.MalformedError | CorfuError):
             text = f"a bug closed a connection from {host}; please report it"
-            loop.call_exception_handler({"message": text, "exception": error})
-        elif (now := loop.time()) >= self._quiet_until:
+            asyncio.get_running_loop().call_exception_handler({"message": text, "exception": error})
+        else:
+            self.warn(f"closed a connection from {host}: {error}")
+
+    def warn(self, text: str) -> None:
+        """Log a warning about a client, at most once a second."""
+        if (now := asyncio.get_running_loop().time()) >= self._quiet_until:
             self._quiet_until = now + _WARNING_INTERVAL_S
-            LOG.warning("closed a connection from %s: %s", host, error)
+            LOG.warning("%s", text)
 
 
 class _DecodingRequest(Struct):
@@ -422,7 +437,12 @@ class ClientConnection(asyncio.BufferedProtocol):
         assert isinstance(response, ProduceResponse)
         for topic in response.responses:
             for partition in topic.partition_responses:
-                if partition.error_code:
+                if partition.error_code in _BATCH_ERRORS:
+                    # Kafka closes here too, which drops the valid batches that follow.
+                    reason = partition.error_message or partition.error_code.name
+                    where = f"{self._host} for partition {partition.index} of {topic.name}"
+                    self._manager.warn(f"dropped a batch with acks=0 from {where}: {reason}")
+                elif partition.error_code:
                     # Closing is the only way to make an acks=0 client refresh its metadata.
                     raise CloseConnectionError(
                         f"a Produce with acks=0 met {partition.error_code.name}"

@@ -149,16 +149,18 @@ def test_closing_cancels_a_fetch_but_keeps_the_produces_behind_it(harness):
     assert [each.cancelled() for each in harness.answers] == [True, False, False, False]
 
 
-def test_refused_produce_is_answered_but_with_acks_0_closes(harness):
+def test_misdirected_produce_is_answered_but_with_acks_0_closes(harness):
     client = harness.connect()
     asked = client.ask(produce())
     client.ask(produce(acks=0))
     harness.wait()
     for answer, closes in zip(harness.answers, (False, True), strict=True):
-        answer.set_exception(RefusedError(Code.CORRUPT_MESSAGE))
+        answer.set_exception(RefusedError(Code.NOT_LEADER_OR_FOLLOWER))
         harness.wait()
         assert client.is_closing() == closes
-    assert asked.result().responses[0].partition_responses[0].error_code is Code.CORRUPT_MESSAGE
+    assert (
+        asked.result().responses[0].partition_responses[0].error_code is Code.NOT_LEADER_OR_FOLLOWER
+    )
 
 
 def test_bug_in_a_handler_is_reported_and_closes_only_its_connection(harness):
