@@ -39,6 +39,7 @@ from corfu.labels import (
     batch_headers_bytes,
     encode_batch_headers,
 )
+from corfu.large import LARGE_BYTES_MAX
 from corfu.steps import Steps, finish
 
 T = TypeVar("T")
@@ -52,7 +53,7 @@ _OFFSET_FIELDS = struct.Struct(">qii")
 BATCH_HEAD_BYTES = _HEAD.size
 
 BATCH_BYTES_MAX = 1_048_000
-"""The maximum size of a batch, so that it fits in an entry together with its label."""
+"""The maximum size of a batch at gateway level 1, so that it fits in an entry with its label."""
 
 EXPANDED_BYTES_MAX = 64 << 20
 """The maximum decompressed size of the records of one batch."""
@@ -197,8 +198,8 @@ def check_batch_steps(batch: bytes | memoryview) -> Steps[BatchInfo]:
     yield len(batch) // _COPIED_BYTES_PER_US
     batch = bytes(batch)
     head = _head_of(batch)
-    if len(batch) > BATCH_BYTES_MAX:
-        text = f"a batch of {len(batch):,} bytes; the most is {BATCH_BYTES_MAX:,}"
+    if len(batch) > LARGE_BYTES_MAX:
+        text = f"a batch of {len(batch):,} bytes exceeds the limit of {LARGE_BYTES_MAX:,}"
         raise BadBatchError(text, BatchErrorCode.MESSAGE_TOO_LARGE)
     if _library("crc32c").crc32c(memoryview(batch)[_THROUGH_CRC.size :]) != head.checksum:
         raise BadBatchError("a batch whose checksum is wrong", BatchErrorCode.CORRUPT_MESSAGE)
@@ -333,6 +334,18 @@ def at_offset(batch: bytes, offset: int) -> tuple[bytes, memoryview]:
 def is_transactional(batch: bytes) -> bool:
     """Return True if a valid batch belongs to a transaction."""
     return bool(batch[_THROUGH_CRC.size + 1] & _TRANSACTIONAL)
+
+
+def sequence_fields(batch: bytes | memoryview) -> tuple[int, int, int, int] | None:
+    """Return the producer id, epoch, first sequence and record count of an unvalidated batch.
+
+    Returns None if the batch has no valid header, or its producer is not idempotent.
+    """
+    if len(batch) < BATCH_HEAD_BYTES or batch[_FORMAT_AT] != _FORMAT:
+        return None
+    head = _Head(*_HEAD.unpack_from(batch))
+    fields = head.producer, head.epoch, head.sequence, head.count
+    return fields if min(fields) >= 0 else None
 
 
 def fit_entry(count: int, size: int) -> bool:

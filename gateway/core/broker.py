@@ -17,6 +17,8 @@ from typing import NamedTuple, TypeVar, cast
 from msgspec import Struct
 from msgspec.structs import replace
 
+from corfu.batches import fit_entry
+from corfu.client.gateway_level import LARGE_LEVEL
 from corfu.client.log_client import LogClient
 from corfu.client.value import Value
 from corfu.entry import encode_entry
@@ -111,10 +113,13 @@ class _QueuedCommand(NamedTuple):
 
 
 class _InFlightEntry(Struct):
-    """An entry that this gateway is appending. Its timestamp and headers identify it in the log."""
+    """An entry that this gateway is appending. Its timestamp and headers identify it in the log.
+
+    `entry` is None for a large append, which the log client encodes.
+    """
 
     value: Value
-    entry: bytes
+    entry: bytes | None
     results: list[object] | None = None
     done: asyncio.Future[None] | None = None
 
@@ -186,6 +191,7 @@ class Broker:
         self._leading: dict[int, int] = {}
         self._queue: deque[_QueuedCommand] = deque()
         self._in_flight: dict[int, _InFlightEntry] = {}
+        self._large_append = asyncio.Lock()
         self._time_us = 0
         self._has_commands = asyncio.Event()
         self._changed = asyncio.Event()
@@ -287,14 +293,29 @@ class Broker:
         self._has_commands.set()
         return cast("V", await future)
 
+    def fits_entry(self, count: int, size: int) -> bool:
+        """Return True if `count` batches of `size` bytes in total are appended as one entry."""
+        is_within = size <= self.settings.large_batch_bytes or self.state.level < LARGE_LEVEL
+        return is_within and fit_entry(count, size)
+
     async def append(
         self, batches: Sequence[tuple[BatchLabel, bytes]], slot: int | None = None
     ) -> list[int | Code]:
         """Append batches as one entry; return each one's first offset or error code.
 
         This method sets the stream and slot of each label. A label's fence must be that of its
-        partition's slot, or of `slot` if one is given.
+        partition's slot, or of `slot` if one is given. A batch for which `fits_entry` is false must
+        be the only one, and becomes a large append.
         """
+        if len(batches) != 1 or self.fits_entry(1, len(batches[0][1])):
+            return await self._append(batches, slot, is_large=False)
+        # The log client sends one large append at a time. Waiting there would use up the lease.
+        async with self._large_append:
+            return await self._append(batches, slot, is_large=True)
+
+    async def _append(
+        self, batches: Sequence[tuple[BatchLabel, bytes]], slot: int | None, *, is_large: bool
+    ) -> list[int | Code]:
         deadline = self.now() + self.log.settings.timeout_s
         while self.now() < deadline:
             routed = [self._route(label, slot) for label, _ in batches]
@@ -303,7 +324,7 @@ class Broker:
             if labels:
                 pairs = zip(routed, batches, strict=True)
                 records = [data for each, (_, data) in pairs if isinstance(each, BatchLabel)]
-                results = await self._append_in_lease(records, labels)
+                results = await self._append_in_lease(records, labels, is_large=is_large)
             if results is not None:
                 found = iter(cast("list[int | Code]", results))
                 unknown = Code.REQUEST_TIMED_OUT
@@ -322,14 +343,14 @@ class Broker:
         return replace(label, stream=stream, slot=first)
 
     async def _append_in_lease(
-        self, records: Sequence[bytes], labels: Sequence[BatchLabel]
+        self, records: Sequence[bytes], labels: Sequence[BatchLabel], *, is_large: bool
     ) -> list[object] | None:
         """Attempt one append, and return None if the entry did not reach the log.
 
         Native readers do not check fences, so no batch may get an offset after the lease expires.
         """
         left_s = self._membership.lease_until - self.now()
-        sent = self._track(records, encode_batch_headers(labels))
+        sent = self._track(records, encode_batch_headers(labels), is_large=is_large)
         try:
             if left_s > 0:
                 with suppress(NotAppendedError):
@@ -376,10 +397,13 @@ class Broker:
         unknown = "the gateway state was rebuilt during the write"
         return sent.results or [UnavailableError(unknown, "unknown") for _ in records]
 
-    def _track(self, records: Sequence[bytes], headers: bytes) -> _InFlightEntry:
+    def _track(
+        self, records: Sequence[bytes], headers: bytes, *, is_large: bool = False
+    ) -> _InFlightEntry:
         time_us = self._time_us = max(self.wall_ms() * 1000, self._time_us + 1)
-        entry = encode_entry(records, time_us, headers)
-        value = Value(Offset(0), State.DATA, records, len(entry), time_us, None, headers)
+        entry = None if is_large else encode_entry(records, time_us, headers)
+        size = sum(map(len, records)) if entry is None else len(entry)
+        value = Value(Offset(0), State.DATA, records, size, time_us, None, headers)
         sent = self._in_flight[time_us] = _InFlightEntry(value, entry)
         return sent
 
@@ -389,13 +413,19 @@ class Broker:
         Afterwards `sent.results` is None if the entry is not in the log, and empty if the state was
         replaced by a checkpoint, which hides the outcome.
         """
-        state = self.state
+        state, value = self.state, sent.value
         try:
-            offset = await self.log.append_entry(sent.entry, timeout=timeout_s)
+            if sent.entry is None:
+                offset = await self.log.append_large(
+                    value.records, value.headers, value.timestamp_us, timeout=timeout_s
+                )
+            else:
+                offset = await self.log.append_entry(sent.entry, timeout=timeout_s)
         except AppendUnknownError:
             await retry_until_available(self.log, self.catch_up)
         else:
-            self._replayer.apply_if_next(replace(sent.value, offset=offset))
+            if sent.entry is not None:
+                self._replayer.apply_if_next(replace(value, offset=offset))
             await self._replayer.wait_until(offset + 1)
         if sent.results is None and self.state is not state:
             sent.results = []

@@ -13,12 +13,14 @@ from collections.abc import Callable, Sequence
 from msgspec.structs import replace
 
 from corfu.batches import BATCH_BYTES_MAX, fit_entry
+from corfu.client.gateway_level import LARGE_LEVEL
 from corfu.errors import ConflictError
 from corfu.gateway.state.commands import AppliedEntry, SkipCopies
 from corfu.gateway.state.model import GatewayState
 from corfu.gateway.state.partitions import PartitionKey
 from corfu.gateway.state.transactions import PendingBatch
 from corfu.labels import BATCH_COPY, BatchLabel, batch_labels
+from corfu.large import LARGE_BYTES_MAX
 from corfu.types import Offset
 
 from .broker import Broker
@@ -29,9 +31,14 @@ _READS_MAX = 64
 
 
 def next_copies(
-    state: GatewayState, fence: Callable[[int], int | None]
+    state: GatewayState,
+    fence: Callable[[int], int | None],
+    fits: Callable[[int, int], bool] = fit_entry,
 ) -> list[tuple[PartitionKey, int, PendingBatch]]:
-    """Select the batches for the next entry of copies, as (partition, fence, batch)."""
+    """Select the batches for the next entry of copies, as (partition, fence, batch).
+
+    A batch that `fits` in no entry is selected alone.
+    """
     selected: list[tuple[PartitionKey, int, PendingBatch]] = []
     entries: set[int] = set()
     size = 0
@@ -44,7 +51,7 @@ def next_copies(
         for batch in uncopied[key].values():
             size += batch.size
             entries.add(batch.at.offset)
-            if selected and (len(entries) > _READS_MAX or not fit_entry(len(selected) + 1, size)):
+            if selected and (len(entries) > _READS_MAX or not fits(len(selected) + 1, size)):
                 return selected
             selected.append((key, current_fence, batch))
     return selected
@@ -71,7 +78,8 @@ class CommitCopier:
             self._changed.set()
 
     async def _copy_all(self) -> None:
-        while selected := next_copies(self._broker.state, self._broker.fence):
+        broker = self._broker
+        while selected := next_copies(broker.state, broker.fence, broker.fits_entry):
             await self._copy(selected)
 
     async def _copy(self, selected: list[tuple[PartitionKey, int, PendingBatch]]) -> None:
@@ -80,10 +88,11 @@ class CommitCopier:
         entries = dict(zip(offsets, await asyncio.gather(*map(self._read, offsets)), strict=True))
         copies: list[tuple[BatchLabel, bytes]] = []
         unreadable: list[tuple[PartitionKey, int]] = []
+        size_max = BATCH_BYTES_MAX if broker.state.level < LARGE_LEVEL else LARGE_BYTES_MAX
         for key, fence, batch in selected:
             labels, records = entries[batch.at.offset]
             index = batch.at.index
-            if index < len(records) and len(records[index]) == batch.size <= BATCH_BYTES_MAX:
+            if index < len(records) and len(records[index]) == batch.size <= size_max:
                 flags = labels[index].flags | BATCH_COPY
                 label = replace(labels[index], fence=fence, flags=flags, origin=batch.offset)
                 copies.append((label, records[index]))

@@ -10,7 +10,7 @@ import asyncio
 from bisect import bisect_left, bisect_right
 from collections import OrderedDict
 from collections.abc import Iterator, Sequence
-from contextlib import aclosing
+from contextlib import aclosing, suppress
 from itertools import islice
 from operator import attrgetter
 from typing import NamedTuple
@@ -22,7 +22,7 @@ from corfu.batches import BATCH_HEAD_BYTES, make_batch, make_marker
 from corfu.client.cache import memory_cost
 from corfu.client.value import Value
 from corfu.compression import EntryCodec, MissingCodec
-from corfu.errors import CorfuError, MissingCodecError
+from corfu.errors import ConflictError, CorfuError, MissingCodecError, WireError
 from corfu.filters import Filter
 from corfu.gateway.state.commands import AppliedEntry, CreateIndexPage, decode_command
 from corfu.gateway.state.errors import Code, RefusedError
@@ -45,6 +45,7 @@ from corfu.gateway.state.partitions import (
 )
 from corfu.gateway.state.topics import Topic
 from corfu.labels import BATCH_COPY, Columns, decode_columns, summary_of
+from corfu.large import is_main
 from corfu.types import Offset, State
 
 from .broker import Broker
@@ -182,7 +183,9 @@ class ReadCache:
             )
         if isinstance(extent, NativeExtent):
             if records:
-                return entry.packed.get(led.key) or self._pack(led, entry)
+                # Replay has not validated the keys and headers of a large append.
+                with suppress(WireError):
+                    return entry.packed.get(led.key) or self._pack(led, entry)
         elif records:
             if not isinstance(records, list | tuple):
                 # A freshly read entry copies a record on each access. Copy once, and share it.
@@ -384,13 +387,21 @@ class ReadCache:
             async with aclosing(scan):
                 async for values in scan:
                     for value in values:
-                        if value.offset in left and value.records:
+                        if value.offset in left and value.records and not is_main(value.headers):
                             left.remove(value.offset)
                             self._put_read(value, job)
                     if job.bytes_left <= 0:
                         break
         if extent.at in left:
-            self._put_read(await log.entry_at(extent.at, timeout=_READ_TIMEOUT_S), job)
+            self._put_read(await self._read_entry(extent.at), job)
+
+    async def _read_entry(self, offset: Offset) -> Value:
+        """Read an entry. One whose records are malformed counts as lost, since it has offsets."""
+        try:
+            return await self._broker.log.entry_at(offset, timeout=_READ_TIMEOUT_S)
+        except ConflictError as error:
+            self._warn(str(error))
+            return Value(offset, State.LOST)
 
     def _put_read(self, value: Value, job: _LoadJob) -> None:
         job.bytes_left -= memory_cost(value)
@@ -434,7 +445,7 @@ class ReadCache:
                 for index, label in enumerate(parsed.batches)
                 if (label.generation, label.partition) == led.key and not label.flags & BATCH_COPY
             ]
-        slice_ = _slices(led, value, parsed.columns).get(led.key[1])
+        slice_ = _slices(led, parsed.value, parsed.columns).get(led.key[1])
         return [slice_.extent(0, at)] if slice_ else []
 
 

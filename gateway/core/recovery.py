@@ -30,6 +30,7 @@ from corfu.gateway.state.model import GatewayState, InternalStreams, ParsedEntry
 from corfu.gateway.state.partitions import ApplyContext
 from corfu.gateway.state.topics import TopicSpec, stream_of
 from corfu.labels import Label, encode_headers
+from corfu.large import LARGE_BYTES_MAX
 from corfu.messages import COMMANDS_STREAM, Retention
 from corfu.types import Position, State
 
@@ -62,6 +63,7 @@ class BrokerSettings:
             at the same interval.
         checkpoint_poll_s: The interval at which the broker checks whether a checkpoint is due.
         page_extents: The number of extents at which an index page is created; at least 2.
+        large_batch_bytes: A larger batch becomes a large append even if it fits in one entry.
         initial_level: The gateway level of the cluster, if this is its first gateway.
         deleted_streams_kept: How many of the most recently deleted topics keep their streams.
     """
@@ -72,6 +74,7 @@ class BrokerSettings:
     maintenance_s: float = 30.0
     checkpoint_poll_s: float = 1.0
     page_extents: int = 128
+    large_batch_bytes: int = LARGE_BYTES_MAX
     initial_level: int = LATEST_LEVEL
     deleted_streams_kept: int = 1000
 

@@ -788,3 +788,21 @@ class SkipCopies(GatewayCommand[None], frozen=True):
         """Remove the batches from the list of pending copies."""
         for key, offset in self.batches:
             state.transactions.mark_copied(key, offset)
+
+
+@register_command(67, level=2)
+class SkipRefusedBatch(GatewayCommand[None], frozen=True):
+    """Lets a producer whose first batch to a partition was refused continue after that batch."""
+
+    generation: int
+    partition: int
+    producer: int
+    epoch: int
+    sequence: int
+    count: int
+
+    def apply(self, state: GatewayState, at: ApplyContext) -> None:
+        """Record the sequence number that follows the batch."""
+        partition = find_partition(state, self.generation, self.partition)
+        if partition is not None and 0 <= self.producer < 2**63 and 0 <= self.epoch < 2**15:
+            partition.skip_refused(self.producer, self.epoch, self.sequence, self.count, at.time_ms)

@@ -17,6 +17,7 @@ from typing import NamedTuple
 from msgspec import Struct, field, msgpack
 from msgspec.structs import replace
 
+from corfu.client.gateway_level import LARGE_LEVEL
 from corfu.client.value import Value
 from corfu.compression import EntryCodec, MissingCodec
 from corfu.config import ENTRY_BYTES_MAX
@@ -34,8 +35,9 @@ from corfu.labels import (
     slot_of,
     summary_of,
 )
+from corfu.large import head_of_main, is_main, is_part
 from corfu.messages import STREAMS_MAX
-from corfu.types import Offset, StreamId
+from corfu.types import Offset, State, StreamId
 
 from .deleted_streams import DeletedStreams
 from .errors import Code
@@ -246,13 +248,22 @@ class GatewayState(Struct, kw_only=True, dict=True):
     def parse_entry(self, value: Value, codec: EntryCodec) -> ParsedEntry:
         """Decode the headers of the next entry, without changing the state.
 
+        The main entry of a large append is replaced by its head; its parts are not read.
+
         Raises:
             MissingCodecError: This gateway lacks a codec or dictionary that other gateways have.
         """
         headers, count = value.headers, value.record_count
-        if not headers:
-            return ParsedEntry(value)
+        if not headers or is_part(headers):
+            is_unreadable = value.state is State.DATA and not count
+            return ParsedEntry(value, problem="its format is unknown" if is_unreadable else "")
         try:
+            if is_main(headers):
+                if self.level_at(value.offset) < LARGE_LEVEL:
+                    problem = f"a large append needs gateway level {LARGE_LEVEL}"
+                    return ParsedEntry(value, problem=problem)
+                value = head_of_main(value)
+                headers = value.headers
             if batches := batch_labels(headers):
                 if len(batches) != count:
                     return ParsedEntry(value, problem="its labels do not fit its batches")

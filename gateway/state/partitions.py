@@ -232,12 +232,15 @@ class ProducerState(Struct, array_like=True):
         expected: The sequence number expected in its next batch. None accepts any number, because
             batches may have been missed.
         batches: Sequence, record count, first offset and newest timestamp of its recent batches.
+        after_refused: The sequence number that follows its refused first batches. Its first
+            accepted batch may start there instead of at 0.
     """
 
     epoch: int
     seen_ms: int
     expected: int | None = 0
     batches: list[tuple[int, int, int, int]] = field(default_factory=list)
+    after_refused: int = 0
 
     @property
     def last_sequence(self) -> int:
@@ -294,7 +297,8 @@ class Partition(Struct, array_like=True):
             for sequence, count, offset, _ in producer.batches:
                 if sequence == label.sequence and count == label.count:
                     return offset
-            expected = producer.expected
+            follows_refused = not producer.batches and label.sequence == producer.after_refused
+            expected = None if follows_refused else producer.expected
         if expected is not None and label.sequence != expected:
             return Code.OUT_OF_ORDER_SEQUENCE_NUMBER
         if label.producer in self.open and not label.flags & BATCH_TRANSACTIONAL:
@@ -316,6 +320,18 @@ class Partition(Struct, array_like=True):
             if label.flags & BATCH_TRANSACTIONAL:
                 self.open.setdefault(label.producer, offset)
         return offset
+
+    def awaits_first_batch(self, id_: int, epoch: int) -> bool:
+        """Return True if a producer is unknown, or has this epoch and no batch in it."""
+        producer = self.producers.get(id_)
+        return producer is None or (producer.epoch == epoch and not producer.batches)
+
+    def skip_refused(self, id_: int, epoch: int, sequence: int, count: int, now_ms: int) -> None:
+        """Let a producer continue after a refused batch, if all its earlier ones were refused."""
+        known = self.producers.get(id_)
+        is_next = sequence in (0, 0 if known is None else known.after_refused)
+        if is_next and self.awaits_first_batch(id_, epoch):
+            self._touch_producer(id_, epoch, now_ms).after_refused = sequence_after(sequence, count)
 
     def append_native(self, slice_: NativeSlice, at: Offset) -> None:
         """Assign offsets to a native entry's records for this partition."""

@@ -20,14 +20,15 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from corfu.batches import (
+    BATCH_BYTES_MAX,
     BadBatchError,
     BatchInfo,
     Codec,
     check_batch_steps,
-    fit_entry,
     stamped,
     visit_records,
 )
+from corfu.client.gateway_level import LARGE_LEVEL
 from corfu.errors import UnavailableError
 from corfu.gateway.core.broker import Broker
 from corfu.gateway.core.full_disk import FULL_DISK_TEXT
@@ -40,13 +41,14 @@ from corfu.gateway.kafka.messages import (
     RequestContext,
 )
 from corfu.gateway.state.commands import AppliedEntry, CreateIndexPage, next_index_command
-from corfu.gateway.state.errors import Code, RefusedError
+from corfu.gateway.state.errors import Code, LevelTooLowError, RefusedError
 from corfu.gateway.state.model import find_partition
 from corfu.gateway.state.partitions import NO_TIME, PartitionKey, sequence_after
 from corfu.labels import BATCH_JOINS, BATCH_TRANSACTIONAL, BatchLabel, first_slot
 from corfu.steps import Steps, finish
 
 from .config_defs import TOPIC_CONFIGS
+from .refused_batches import RefusedBatches
 
 _ENTRIES_IN_FLIGHT_MAX = 8
 """Limit on concurrent appends."""
@@ -98,6 +100,29 @@ class _PendingRequest(Struct):
         if not self.left and not self.done.done():
             self.done.set_result(self.response)
 
+    def refuse(
+        self,
+        response: ProduceResponse.Partition,
+        error: RefusedError,
+        recording: asyncio.Task[bool] | None,
+    ) -> None:
+        """Answer an invalid batch, but not before `recording` has put the refusal in the log."""
+        response.error_code, response.error_message = error.code, error.text
+        if isinstance(error, _BadRecordsError):
+            indexes = error.indexes[: self.record_errors_left]
+            self.record_errors_left -= len(indexes)
+            response.record_errors = [ProduceResponse.RecordError(n, error.text) for n in indexes]
+
+        def recorded(task: asyncio.Task[bool]) -> None:
+            if task.cancelled() or not task.result():
+                # The client sends the batch again, so that the refusal can be recorded then.
+                response.error_code, response.record_errors = Code.NOT_LEADER_OR_FOLLOWER, ()
+            self.count_down()
+
+        if recording is not None:
+            self.left += 1
+            recording.add_done_callback(recorded)
+
 
 class _QueuedBatch(Struct):
     """A batch awaiting its result. `is_caught_up`: the state has caught up since it arrived."""
@@ -125,6 +150,7 @@ class ProduceHandler:
     def __init__(self, broker: Broker, cache: ReadCache) -> None:
         self._broker = broker
         self._cache = cache
+        self._refused = RefusedBatches(broker)
         self._queues: dict[PartitionKey, deque[_QueuedBatch]] = {}
         """The queues of the partitions that are ready or have an entry in flight."""
         self._ready: deque[PartitionKey] = deque()
@@ -239,15 +265,10 @@ class ProduceHandler:
         limits = _limits_from(led.topic.configs) if led.topic.configs else _DEFAULT_LIMITS
         now_ms = self._broker.wall_ms()
         try:
+            _check_size(len(batch), limits, self._broker.state.level)
             checked = yield from _validate_batch(batch, limits, context.version, now_ms)
         except RefusedError as error:
-            response.error_code, response.error_message = error.code, error.text
-            if isinstance(error, _BadRecordsError):
-                indexes = error.indexes[: pending.record_errors_left]
-                pending.record_errors_left -= len(indexes)
-                response.record_errors = [
-                    ProduceResponse.RecordError(n, error.text) for n in indexes
-                ]
+            pending.refuse(response, error, self._refused.record(led, batch, error.code))
             return
         if limits.uses_append_time:
             batch, checked = stamped(bytes(batch), now_ms), replace(checked, newest_ms=now_ms)
@@ -304,15 +325,17 @@ class ProduceHandler:
 
     def _can_share_entry(self, key: PartitionKey, count: int, size: int) -> bool:
         label = self._queues[key][0].label
-        return (
-            fit_entry(count + 1, size + label.size) and self._broker.state.validate(label) is None
-        )
+        fits = self._broker.fits_entry(count + 1, size + label.size)
+        return fits and self._broker.state.validate(label) is None
 
     def _drain_partition(self, key: PartitionKey, entry: list[_QueuedBatch], size: int) -> int:
         """Move a partition's new batches to `entry` and answer the rest; return the new size."""
         queue, is_led = self._queues[key], self._broker.leads(key)
         last: dict[int, BatchLabel] = {}
-        while queue and fit_entry(len(entry) + 1, size + queue[0].label.size):
+        # A batch that fits in no entry is appended alone, as a large append.
+        while queue and (
+            not entry or self._broker.fits_entry(len(entry) + 1, size + queue[0].label.size)
+        ):
             label = queue[0].label
             if label.producer >= 0 and label.producer in last:
                 if not _follows(label, last[label.producer]):
@@ -347,6 +370,7 @@ class ProduceHandler:
         """Catch up before rejecting: an error from a stale state could kill a correct producer."""
         waiting = [each for key in keys for each in self._queues[key]]
         try:
+            await self._refused.wait()
             await self._broker.catch_up()
         except UnavailableError:
             for key in keys:
@@ -418,13 +442,20 @@ def _limits_from(own: dict[str, str]) -> _BatchLimits:
 _DEFAULT_LIMITS = _limits_from({})
 
 
+def _check_size(size: int, limits: _BatchLimits, level: int) -> None:
+    """Raise RefusedError if a batch is too large for its topic or for the gateway level."""
+    if size > limits.bytes_max:
+        text = f"a batch of {size:,} bytes exceeds max.message.bytes ({limits.bytes_max:,})"
+        raise RefusedError(Code.MESSAGE_TOO_LARGE, text)
+    if size > BATCH_BYTES_MAX and level < LARGE_LEVEL:
+        feature = f"a batch of {size:,} bytes, which exceeds {BATCH_BYTES_MAX:,},"
+        raise LevelTooLowError(feature, LARGE_LEVEL, Code.MESSAGE_TOO_LARGE)
+
+
 def _validate_batch(
     batch: bytes | memoryview, limits: _BatchLimits, version: int, now_ms: int
 ) -> Steps[BatchInfo]:
     """Validate a batch and return its summary. Raise RefusedError if the topic rejects it."""
-    if len(batch) > limits.bytes_max:
-        text = f"a batch of {len(batch):,} bytes exceeds max.message.bytes ({limits.bytes_max:,})"
-        raise RefusedError(Code.MESSAGE_TOO_LARGE, text)
     try:
         checked = yield from check_batch_steps(batch)
     except BadBatchError as error:

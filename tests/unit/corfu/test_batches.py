@@ -29,6 +29,7 @@ from corfu.compression import Compression, EntryCodec
 from corfu.entry import headers_of
 from corfu.fastpath import native
 from corfu.labels import BatchLabel, Label, batch_labels, encode_headers
+from corfu.large import LARGE_BYTES_MAX
 from corfu.tools.cli.entry import batches_text, entry_info
 from tests.unit.corfu.batching import RECORDS, entry_of, signed, with_body, xerial, xerial_frame
 
@@ -108,7 +109,7 @@ FORGED = {
     "counts more": (counted(4), BatchErrorCode.INVALID_RECORD),
     "counts billions": (counted(2**31 - 1), BatchErrorCode.MESSAGE_TOO_LARGE),
     "large": (
-        make_batch([(None, bytes(BATCH_BYTES_MAX), (), 0)]),
+        make_batch([(None, bytes(LARGE_BYTES_MAX), (), 0)]),
         BatchErrorCode.MESSAGE_TOO_LARGE,
     ),
 }
