@@ -42,6 +42,7 @@ from corfu.filters import ALL_SLOTS, Filter, slot_bits
 from corfu.labels import NewRecord
 from corfu.large import is_main, is_part
 from corfu.member import GroupOptions, Member, OnSlots
+from corfu.messages import SlotMapping
 from corfu.places import (
     EARLIEST,
     LATEST,
@@ -777,6 +778,7 @@ class Log:
         *,
         follow: bool,
         slots: Collection[int] | None = None,
+        mapping: SlotMapping | None = None,
         on_lost: OnLost = "raise",
         timeout: float | None = None,
     ) -> AsyncGenerator[StreamBatch, None]:
@@ -791,9 +793,16 @@ class Log:
         wanted = dict(zip(await self._ids_of(names, timeout_s, waits=follow), names, strict=True))
         if stop is not None and begin >= stop:
             return
-        only = Filter(frozenset(wanted), ALL_SLOTS if slots is None else slot_bits(slots))
+        mapping = self._mapping_for(names) if mapping is None else mapping
+        # Units see only the stored slots.
+        by_stored_slot = slots is not None and mapping is SlotMapping.STORED
+        only = Filter(frozenset(wanted), slot_bits(slots or ()) if by_stored_slot else ALL_SLOTS)
         values = self._joined_values(begin, stop, timeout_s, only)
-        selector = RecordSelector(wanted, slots, start, end, self._backend.codec)
+        # A stream can get a shape at any time, and a member must not depend on hearing of it.
+        may_be_shaped = slots is not None or self._has_shape(names)
+        selector = RecordSelector(
+            wanted, slots, start, end, self._backend.codec, mapping, may_be_shaped=may_be_shaped
+        )
         may_skip_trimmed = start is EARLIEST
         async with aclosing(values):
             while (found := await self._next(values)) is not None:
@@ -812,6 +821,18 @@ class Log:
                         raise
                 if found:
                     yield selector.batch(self._read, self._now())
+
+    def _mapping_for(self, names: Sequence[str]) -> SlotMapping:
+        """Return the slot mapping of a scan: by key, unless a member of this log differs.
+
+        A program that rebuilds the state of its gained slots must see the slots of its group.
+        """
+        differs = any(member._uses_stored_slots(names) for member in self._members)
+        return SlotMapping.STORED if differs else SlotMapping.KEY
+
+    def _has_shape(self, _names: Sequence[str]) -> bool:
+        """Return True if a gateway is known to have partitioned one of these streams."""
+        return False
 
     async def _ids_of(
         self, names: Sequence[str], timeout_s: float, *, waits: bool

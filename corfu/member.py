@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import inspect
-from collections.abc import AsyncIterator, Callable, Coroutine
+from collections.abc import AsyncIterator, Callable, Coroutine, Iterable
 from contextlib import aclosing
 from datetime import datetime
 from types import TracebackType
@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, NamedTuple, Protocol, Self
 
 from corfu.client.assignment import Assignment, AssignmentChange, ReaderState, ReadPlan, WorkerState
 from corfu.client.cluster import Cluster
+from corfu.client.dead_letters import MemberCrashedError, append_dead_letter
 from corfu.client.heartbeat import (
     HeartbeatLoop,
     HeartbeatRunner,
@@ -32,6 +33,7 @@ from corfu.messages import (
     GroupRefused,
     MemberId,
     OpenGroup,
+    SlotMapping,
 )
 from corfu.places import EARLIEST, Edge, OnLost, Place, offset_of
 from corfu.runtime.event_loop import background_task
@@ -54,8 +56,6 @@ _YIELD_INTERVAL_S = 0.002
 _RETRY_S_MIN, _RETRY_S_MAX = 0.1, 5.0
 _POLL_S = 0.025
 """Between retries, how often a worker checks whether its slot is being reassigned."""
-
-_ERROR_BYTES_MAX = 1000
 
 
 class GroupOptions(NamedTuple):
@@ -156,9 +156,10 @@ class Member:
             handle: An `async` function, or an ordinary one, which blocks the event loop.
             parallel: The maximum number of records in progress, each from a different slot.
             tries: The maximum number of calls of `handle` for one record while it raises. The delay
-                between attempts doubles from 0.1 s up to 5 s.
+                between attempts doubles from 0.1 s up to 5 s. With `dead`, a call that crashes the
+                process counts too, after two such crashes have made the record a suspect.
             dead: The dead-letter stream. A record that fails every attempt is appended to it, and
-                its slot continues. The record keeps its key, data and headers, and gains the
+                its slot continues. The record keeps its key, data, headers and time, and gains the
                 headers `corfu.group`, `corfu.stream`, `corfu.position` and `corfu.error`. Without a
                 dead-letter stream, `run` finishes the other records in progress and raises the
                 handler's error, and the failed record is not done.
@@ -256,6 +257,11 @@ class Member:
         await self._log._check_granted(offset_of(start))
         return start if isinstance(start, Position) else Position(offset_of(start), 0)
 
+    def _uses_stored_slots(self, streams: Iterable[str]) -> bool:
+        """Return True if the group reads one of these streams, and does not map by key."""
+        is_stored = self._assignment.mapping.current is SlotMapping.STORED
+        return is_stored and not set(self._options.streams).isdisjoint(streams)
+
     def _check(self) -> None:
         self._log._check()
         if self._failure is not None:
@@ -263,6 +269,7 @@ class Member:
 
     def _loop_with(self, worker: Worker) -> Worker:
         self._prepare_consumer()
+        self._assignment.isolate_suspects(enabled=False)
         self._loop_worker = worker
         return worker
 
@@ -295,6 +302,7 @@ class Member:
                 f"dead-letter stream {dead!r} must not be one of the group's input streams"
             )
         self._prepare_consumer()
+        self._assignment.isolate_suspects(enabled=dead is not None)
         self._running = True
 
     async def _release_slots(self, worker: Worker) -> None:
@@ -362,15 +370,17 @@ class Member:
             await asyncio.gather(*(task for _, task in readers.values()), return_exceptions=True)
 
     async def _feed(self, feed: ReaderState, reading: ReadPlan) -> None:
-        start, group = reading.start, self._options.group
+        group, woken = self._options.group, ThreadSafeEvent()
+        feed.wake = woken.notify
         while True:
             try:
-                await self._follow(feed, reading, start)
+                await self._follow(feed, reading, woken)
             except TrimmedError as error:
+                if await self._passes_trimmed(feed, reading, woken):
+                    continue
                 if self._options.on_trimmed == "skip":
                     LOG.warning("group %s skips records that were trimmed unread: %s", group, error)
-                    start = Position(error.trim_mark, 0)
-                    self._assignment.put(feed, reading, (), start)
+                    self._assignment.put(feed, reading, (), Position(error.trim_mark, 0))
                     continue
                 remedy = f'run `corfu group reset {group} --to beginning` or pass on_trimmed="skip"'
                 error.args = (f"group {group} has fallen behind: {error}; to continue, {remedy}",)
@@ -379,37 +389,37 @@ class Member:
                 self._assignment.fail(feed, reading, error)
             return
 
-    async def _follow(self, feed: ReaderState, reading: ReadPlan, start: Position) -> None:
-        options, has_space = self._options, ThreadSafeEvent()
-        feed.wake = has_space.notify
+    async def _follow(self, feed: ReaderState, reading: ReadPlan, woken: ThreadSafeEvent) -> None:
+        """Read until the plan is replaced, or the reader has reached the group's barrier."""
+        options, (mapping, barrier) = self._options, reading.mapping
         batches = self._log._read_streams(
-            options.streams, start, follow=True, slots=reading.slots, on_lost=options.on_lost
+            options.streams,
+            feed.reached,
+            follow=True,
+            slots=reading.slots,
+            mapping=mapping,
+            on_lost=options.on_lost,
         )
         async with aclosing(batches):
-            while feed.reading is reading:
+            while feed.reading is reading and (barrier is None or feed.reached < barrier):
                 while feed.is_full:
-                    await has_space.wait_and_clear()
+                    await woken.wait_and_clear()
                 self._assignment.put(feed, reading, *await anext(batches))
 
-    async def _dead_letter(self, record: StreamRecord, error: Exception, dead: str) -> None:
-        """Append a failed record to the dead-letter stream `dead`."""
-        stream = self._log.stream(dead)
-        text = f"{type(error).__name__}: {error}".encode(errors="replace")[:_ERROR_BYTES_MAX]
-        origin = (
-            ("corfu.group", self._options.group.encode()),
-            ("corfu.stream", record.stream.encode()),
-            ("corfu.position", str(record.position).encode()),
-            ("corfu.error", text.decode(errors="ignore").encode()),
-        )
-        try:
-            dead_record = stream.record(
-                record.data, key=record.key, headers=(*record.headers, *origin)
-            )
-        except UsageError:
-            # The added headers make the record too large. Send only them: they include its
-            # position.
-            dead_record = stream.record(None, headers=origin)
-        await stream.append_many([dead_record])
+    async def _passes_trimmed(
+        self, feed: ReaderState, reading: ReadPlan, woken: ThreadSafeEvent
+    ) -> bool:
+        """Advance a reader over trimmed offsets if the leader knows that they had no record for it.
+
+        The leader finds that out before it trims, so the reply to a new heartbeat has it.
+        """
+        assignment, reached = self._assignment, feed.reached
+        number = assignment.request_reply()
+        while not assignment.is_answered(number):
+            await woken.wait_and_clear()
+        resumed = assignment.next_possible(reached)
+        assignment.put(feed, reading, (), resumed)
+        return resumed > reached
 
 
 class NotAwaitedError(UsageError):
@@ -528,7 +538,12 @@ class Worker:
 
     async def _handle(self, record: StreamRecord, job: HandlerJob) -> bool:
         """Call the handler, with retries. Return True if the record is done."""
-        pause_s, tried = _RETRY_S_MIN, 0
+        pause_s, tried = _RETRY_S_MIN, self.hand.crashes if job.dead is not None else 0
+        if tried >= job.tries and job.dead is not None:
+            crashed = MemberCrashedError(f"the process died in {tried} of {job.tries} tries")
+            LOG.warning("record %s of %s failed: %r", record.position, record.stream, crashed)
+            await self._dead_letter(record, crashed, job.dead)
+            return True
         while True:
             try:
                 result = job.handle(record)
@@ -547,7 +562,7 @@ class Worker:
                     raise
                 LOG.warning("%s failed: %r", what, error)
                 if tried == job.tries and job.dead is not None:
-                    await self._in_loop(self._member._dead_letter(record, error, job.dead))
+                    await self._dead_letter(record, error, job.dead)
                     return True
             else:
                 return True
@@ -556,6 +571,10 @@ class Worker:
                 if self.halted or not self._assignment.may_retry(self.hand):
                     return False
             pause_s = min(2 * pause_s, _RETRY_S_MAX)
+
+    async def _dead_letter(self, record: StreamRecord, error: Exception, dead: str) -> None:
+        log, group = self._member._log, self._member._options.group
+        await self._in_loop(append_dead_letter(log, dead, group, record, error))
 
     def _skipped(self) -> None:
         if (task := self._handling) is not None:

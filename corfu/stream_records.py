@@ -8,6 +8,7 @@ from operator import attrgetter
 from typing import NamedTuple
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from corfu.batches import expand_batch, fields_of
 from corfu.client.value import Value
@@ -23,10 +24,12 @@ from corfu.labels import (
     decode_columns,
     summary_of,
 )
+from corfu.messages import SlotMapping
 from corfu.places import (
     Edge,
     Place,
 )
+from corfu.record_slots import key_slots, keyless_slot
 from corfu.stats import ThroughputCounter
 from corfu.types import OFFSET_MAX, Offset, Position, StreamId
 
@@ -50,8 +53,8 @@ class StreamRecord(Struct, frozen=True, gc=False):
         headers: (name, value) pairs, in the order in which they were given.
         time: Unix seconds. This is the time that the writer gave, or else the append time by the
             writer's clock.
-        slot: The hash slot, from 0 to 1023, which is the same for all records of a key. Consumer
-            groups divide their work by slot.
+        slot: The hash slot, from 0 to 1023, which is the same for all records of a key, in every
+            stream. Consumer groups divide their work by slot.
         fence: A fencing token, set when a group member delivers the record. It increases each time
             the slot is reassigned.
     """
@@ -83,8 +86,16 @@ class RecordSelector:
         start: Place | Edge,
         end: Place | Edge | None,
         codec: EntryCodec,
+        mapping: SlotMapping = SlotMapping.KEY,
+        *,
+        may_be_shaped: bool = True,
     ) -> None:
-        """Select the records of these streams and slots (None: all) in `[start, end)`."""
+        """Select the records of these streams and slots (None: all) in `[start, end)`.
+
+        Unless `may_be_shaped`, the stored slots of native records are trusted, which is faster.
+        """
+        self._by_key = mapping is SlotMapping.KEY
+        self._rehashes = self._by_key and may_be_shaped
         self._names = names
         self._slots = _ALL_SLOTS if slots is None else bytes(n in slots for n in range(SLOTS))
         self._start = start if isinstance(start, Position) else Position(Offset(0), 0)
@@ -139,25 +150,39 @@ class RecordSelector:
             raise MissingCodecError(value.offset, columns.library, columns.dictionary)
         if labels := batch_labels(value.headers):
             return self._select_from_batches(value, labels)
-        args, native = (value, summary, columns, names, self._slots), self._codec.native
+        stored_slots = _ALL_SLOTS if self._rehashes else self._slots
+        args, native = (value, summary, columns, names, stored_slots), self._codec.native
         found = None if native is None else native.stream_records(*args)
         # If the fast path rejects the entry, the Python fallback runs to produce the error.
-        self._keep(value.offset, stream_records(*args) if found is None else found)
+        found = stream_records(*args) if found is None else found
+        self._keep(value.offset, self._with_key_slots(found) if self._rehashes else found)
         return True
+
+    def _with_key_slots(self, found: list[StreamRecord]) -> list[StreamRecord]:
+        """Return the native records whose keys map to the wanted slots, with these slots."""
+        slots = key_slots(map(attrgetter("key"), found), map(attrgetter("slot"), found))
+        return [
+            each if each.slot == slot else replace(each, slot=slot)
+            for each, slot in zip(found, slots, strict=True)
+            if self._slots[slot]
+        ]
 
     def _select_from_batches(self, value: Value, labels: list[BatchLabel]) -> bool:
         offset = value.offset
         start = max(self._start, (self._next, self._next_index))
         for batch, label, indexes in _batches_in(value, labels):
             is_inside = start < (offset, indexes.stop) and (offset, indexes.start) < self._end
-            if is_inside and label.stream in self._names and self._slots[label.slot]:
+            may_match = self._by_key or self._slots[label.slot]
+            if is_inside and label.stream in self._names and may_match:
                 self._next, self._next_index = offset, indexes.start
                 if self._expanded_bytes >= _EXPANDED_BYTES_PER_BATCH:
                     return False
                 found, size = _expand_records(
-                    value, batch, indexes, self._names[label.stream], label.slot
+                    value, batch, indexes, self._names[label.stream], label, by_key=self._by_key
                 )
                 self._expanded_bytes += size
+                if self._slots != _ALL_SLOTS:
+                    found = [each for each in found if self._slots[each.slot]]
                 self._keep(offset, found)
         return True
 
@@ -211,9 +236,8 @@ def record_in_batch(value: Value, index: int) -> StreamRecord | None:
         labels = batch_labels(value.headers)
         for batch, label, indexes in _batches_in(value, labels) if labels else ():
             if index in indexes:
-                return _expand_records(value, batch, indexes, "", label.slot)[0][
-                    index - indexes.start
-                ]
+                found, _ = _expand_records(value, batch, indexes, "", label, by_key=True)
+                return found[index - indexes.start]
     except WireError as error:
         raise ConflictError(f"offset {value.offset} holds unreadable labels: {error}") from error
     return None
@@ -229,7 +253,7 @@ def _batches_in(
 
 
 def _expand_records(
-    value: Value, batch: bytes, indexes: range, stream: str, slot: int
+    value: Value, batch: bytes, indexes: range, stream: str, label: BatchLabel, *, by_key: bool
 ) -> tuple[list[StreamRecord], int]:
     """Return the records of a Kafka batch, and its size after decompression."""
     try:
@@ -244,5 +268,6 @@ def _expand_records(
     # In Kafka, -1 means no timestamp. Producers may also send out-of-range values.
     appended, end_ms = value.timestamp_us / 1e6, TIME_RANGE_US.stop // 1000
     times = [ms / 1e3 if 0 <= ms < end_ms else appended for ms in times_ms]
-    fields = (_positions(value.offset, indexes), data, keys, headers, times, repeat(slot))
+    slots = key_slots(keys, repeat(keyless_slot(label))) if by_key else repeat(label.slot)
+    fields = (_positions(value.offset, indexes), data, keys, headers, times, slots)
     return list(map(StreamRecord, repeat(stream), *fields)), len(expanded.data)

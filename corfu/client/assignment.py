@@ -18,15 +18,18 @@ from typing import NamedTuple
 from msgspec import Struct, field
 from msgspec.structs import replace
 
+from corfu.client.isolation import Isolation, SlotPosition
 from corfu.messages import (
     GROUP_SLOTS,
     IN_PROGRESS_MAX,
+    ExtendedHeartbeatReply,
     GroupHeartbeatReply,
+    GroupMapping,
     InProgressRecord,
     RangeCursor,
 )
 from corfu.stream_records import StreamRecord
-from corfu.types import Offset, Position
+from corfu.types import Offset, Position, Range
 
 QUEUED_BYTES_MAX = 8 << 20
 """A reader pauses while this many bytes of its records are unprocessed."""
@@ -49,10 +52,11 @@ def _no_op() -> None:
 
 
 class ReadPlan(NamedTuple):
-    """The start position and the slots that a reader should follow."""
+    """The start position and the slots that a reader should follow, and their mapping."""
 
     start: Position
     slots: frozenset[int]
+    mapping: GroupMapping
 
 
 class ReaderState(Struct, eq=False):
@@ -124,6 +128,8 @@ class WorkerState(Struct, eq=False):
     slot: _Slot | None = None
     position: Position = Position(Offset(0), 0)
     since: float = 0.0
+    crashes: int = 0
+    """How many members have crashed on the worker's record."""
     change: AssignmentChange | None = None
 
 
@@ -134,6 +140,7 @@ class HeartbeatPayload(NamedTuple):
     released: tuple[RangeCursor, ...]
     in_progress: tuple[InProgressRecord, ...]
     leaving: bool
+    is_isolated: bool = False
 
 
 class Assignment:
@@ -160,7 +167,13 @@ class Assignment:
         self.wake_readers: Callable[[], None] = _no_op
         self.slots: frozenset[int] = frozenset()
         """The slots whose records may be in progress."""
+        self.mapping = GroupMapping()
         self._lock = lock
+        self._isolation = Isolation()
+        self._lowest_cursor = Position(Offset(0), 0)
+        self._empty: Range | None = None
+        self._heartbeats = self._answered = 0
+        """The number of heartbeats sent, and which of them was answered last."""
         self._reports_changes = reports_changes
         self._slots: dict[int, _Slot] = {}
         self._fences = [0] * GROUP_SLOTS
@@ -187,14 +200,19 @@ class Assignment:
             stuck = {number for number, worker in oldest if now - worker.since >= STUCK_S}
             slots = [self._slots[number] for number in sorted(self._slots)]
             free = self._reported_free = self._free()
+            in_progress = [
+                InProgressRecord(n, worker.position, int((now - worker.since) * 1e3))
+                for n, worker in oldest
+            ]
+            if (isolated := self._isolation.on_heartbeat(now)) and not in_progress:
+                in_progress.append(InProgressRecord(*isolated, 0))
+            self._heartbeats += 1
             return HeartbeatPayload(
                 self._cursor_ranges([slot for slot in slots if slot.number not in free], stuck),
                 self._released_ranges(slot for slot in slots if slot.number in free),
-                tuple(
-                    InProgressRecord(n, worker.position, int((now - worker.since) * 1e3))
-                    for n, worker in oldest
-                ),
+                tuple(in_progress),
                 self._leaving,
+                isolated is not None,
             )
 
     def handle_reply(self, reply: GroupHeartbeatReply, sent: float) -> None:
@@ -202,6 +220,7 @@ class Assignment:
         with self._lock:
             # The leader starts its timeout on receiving the heartbeat, which is after `sent`.
             self._lease_until = sent + reply.lease_ms / 1e3
+            self._apply_extension(reply)
             before, self._slots = self._slots, {}
             wanted = range(0) if self._leaving else range(*reply.target)
             for run in reply.ranges:
@@ -244,6 +263,24 @@ class Assignment:
 
     # Methods for the readers.
 
+    def request_reply(self) -> int:
+        """Have a heartbeat sent now, and return its number for `is_answered`."""
+        with self._lock:
+            self.wake_heartbeat()
+            return self._heartbeats + 1
+
+    def is_answered(self, number: int) -> bool:
+        """Return True once this heartbeat or a later one is answered. A reply wakes the readers."""
+        return self._answered >= number
+
+    def next_possible(self, position: Position) -> Position:
+        """Return the first position from `position` on that may have a record to deliver."""
+        with self._lock:
+            position = max(position, self._lowest_cursor)
+            if self._empty is not None and self._empty.start <= position.offset < self._empty.end:
+                return Position(self._empty.end, 0)
+            return position
+
     def put(
         self,
         reader: ReaderState,
@@ -255,6 +292,9 @@ class Assignment:
         with self._lock:
             if reader.reading is not reading:
                 return
+            if (barrier := reading.mapping.barrier) is not None:
+                records = [record for record in records if record.position < barrier]
+                reached = min(reached, barrier)
             for record in records:
                 slot = self._slots[record.slot]
                 if record.position < slot.read:
@@ -298,14 +338,22 @@ class Assignment:
             # Alternate, so that an inherited backlog does not starve the member's other keys.
             turn = self._lagging_turn = not self._lagging_turn
             ready = self._ready[turn] or self._ready[not turn]
+            if self._isolation.is_enabled or self._isolation.blocks_others:
+                ready = self._ready_in_isolation(ready, now)
             if not ready or now >= self._lease_until:
                 self._idle[worker] = None
                 return None
             worker.position, number = heappop(ready)
             slot = worker.slot = self._slots[number]
-            worker.since = now
+            worker.since, worker.crashes = now, self._isolation.crashes(worker.position)
             self._busy[number] = worker
             return replace(slot.queue[0][0], fence=self._fences[number])
+
+    def isolate_suspects(self, *, enabled: bool) -> None:
+        """Set whether records that may have crashed other members are delivered in isolation."""
+        with self._lock:
+            self._isolation.is_enabled = enabled
+            self._isolate(None)
 
     def may_retry(self, worker: WorkerState) -> bool:
         """Return True if the worker's current record may be delivered again."""
@@ -349,10 +397,46 @@ class Assignment:
 
     # Helpers, called with the lock held.
 
+    def _apply_extension(self, reply: GroupHeartbeatReply) -> None:
+        """Apply the parts of a reply that concern all slots."""
+        self._answered = self._heartbeats
+        cursors = (run.cursor for run in reply.ranges)
+        self._lowest_cursor = min(cursors, default=Position(Offset(0), 0))
+        # The mapping changes only together with the fences of all slots.
+        if isinstance(reply, ExtendedHeartbeatReply):
+            self.mapping, self._empty = reply.mapping, reply.empty
+            self._isolation.on_reply(reply.suspects)
+        else:
+            self.mapping, self._empty = GroupMapping(), None
+            self._isolation.on_reply(None)
+
+    def _ready_in_isolation(
+        self, ready: list[tuple[Position, int]], now: float
+    ) -> list[tuple[Position, int]]:
+        """Return the heap from which a record may be taken, or [] if the worker must wait."""
+        isolation = self._isolation
+        if isolation.wanted is not None and self._busy:
+            return []
+        for heap in self._ready:
+            if heap and isolation.is_suspect(heap[0][1], heap[0][0], now):
+                if self._busy:
+                    return []
+                self._isolate(SlotPosition(heap[0][1], heap[0][0]))
+                return heap if isolation.confirmed == isolation.wanted else []
+        self._isolate(None)
+        return [] if isolation.blocks_others else ready
+
+    def _isolate(self, record: SlotPosition | None) -> None:
+        if record != self._isolation.wanted:
+            self._isolation.wanted = record
+            self.wake_heartbeat()
+
     def _clear_worker(self, worker: WorkerState) -> None:
         slot = worker.slot
         if slot is not None:
             self._busy.pop(slot.number, None)
+            if self._isolation.wanted is not None:
+                self._isolate(None)
             worker.slot = None
             if slot.closed or (slot.paused and not slot.queue):
                 slot.paused = False
@@ -459,7 +543,8 @@ class Assignment:
         reader.reading = reader.error = None
         if slots:
             reader.reached = min(slot.read for slot in slots)
-            reader.reading = ReadPlan(reader.reached, frozenset(slot.number for slot in slots))
+            numbers = frozenset(slot.number for slot in slots)
+            reader.reading = ReadPlan(reader.reached, numbers, self.mapping)
         for slot in slots:
             slot.reader = reader
             slot.lagging = reader is self.catch_up or (slot.lagging and bool(slot.queue))

@@ -12,6 +12,7 @@ from corfu.client.assignment import HeartbeatPayload
 from corfu.client.cluster import Cluster
 from corfu.errors import LimitError, UnavailableError, UsageError
 from corfu.messages import (
+    EXTENDED_NUMBER_MIN,
     GROUPS_MAX,
     SLOT_RANGES_MAX,
     GroupHeartbeat,
@@ -20,6 +21,7 @@ from corfu.messages import (
     GroupId,
     GroupRefusal,
     GroupRefused,
+    IsolatedHeartbeat,
     MemberId,
     Message,
 )
@@ -133,10 +135,11 @@ class HeartbeatLoop:
         """
         source, endpoint, backoff = self._source, self._cluster.endpoint, self._cluster.backoff()
         try:
-            for number in itertools.count(1):
+            for number in itertools.count(EXTENDED_NUMBER_MIN):
                 self._due.clear()
                 payload = source.heartbeat()._asdict()
-                message = GroupHeartbeat(
+                kind = IsolatedHeartbeat if payload.pop("is_isolated") else GroupHeartbeat
+                message = kind(
                     endpoint.new_request(), *self._identity, number, self._label, **payload
                 )
                 sent = source.now()

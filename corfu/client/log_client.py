@@ -435,6 +435,9 @@ class LogClient(Log):
         id_ = MemberId(int.from_bytes(self._entropy(8)) or 1)
         return Member(self, terms, self._heartbeat_runner, id_)
 
+    def _has_shape(self, names: Sequence[str]) -> bool:
+        return any(name in self.directory.shapes for name in names)
+
     def _end(self, why: UsageError) -> None:
         """Fail all current and future calls with the error `why`."""
         if self._fatal_error is None:

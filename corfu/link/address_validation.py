@@ -20,6 +20,7 @@ from corfu.link.outbox import FrameOutbox
 from corfu.messages import (
     KIND_OF,
     Entries,
+    ExtendedHeartbeatReply,
     GroupHeartbeatReply,
     GroupHeartbeatWanted,
     Probed,
@@ -56,11 +57,12 @@ _SERIAL_PERIOD_S = 60.0
 
 _ENTRIES = KIND_OF[Entries]
 _PROBED = KIND_OF[Probed]
-_HEARTBEAT_REPLY, _HEARTBEAT_WANTED = KIND_OF[GroupHeartbeatReply], KIND_OF[GroupHeartbeatWanted]
+_HEARTBEAT_REPLIES = KIND_OF[GroupHeartbeatReply], KIND_OF[ExtendedHeartbeatReply]
+_HEARTBEAT_WANTED = KIND_OF[GroupHeartbeatWanted]
 
 _UNVALIDATED_BYTES_MAX_BY_KIND = {
     _ENTRIES: HEADER_BYTES + 20,  # a reply without entries
-    _HEARTBEAT_REPLY: UNVALIDATED_BYTES_MAX - HEADER_BYTES - PROBE_BYTES,
+    **dict.fromkeys(_HEARTBEAT_REPLIES, UNVALIDATED_BYTES_MAX - HEADER_BYTES - PROBE_BYTES),
     _HEARTBEAT_WANTED: 0,
 }
 """Lower limits than `UNVALIDATED_BYTES_MAX`, where one request may get any number of replies."""
@@ -100,7 +102,7 @@ class AddressValidator:
     def admit(self, to: Address, reply: Encoded, now: float) -> bool:
         """Return True if a reply may be sent now. Otherwise defer it, or drop it if out of room."""
         deferred = self._deferred.get(to) if self._deferred else None
-        if reply.kind in (_PROBED, _HEARTBEAT_REPLY):
+        if reply.kind == _PROBED or reply.kind in _HEARTBEAT_REPLIES:
             # Validate these addresses in advance. A replica requests long replies after a unit has
             # died, when every round trip matters. A Probe is long enough that its reply and the
             # validation probe together stay below three times its size. A group member must be

@@ -1,4 +1,4 @@
-"""Messages about consumer groups, numbered 145 to 159.
+"""Messages about consumer groups, numbered 145 to 159, and 189.
 
 Here a slot is one of the 1,024 hash slots of record keys, and slot ranges are half-open: `[first,
 end)`. Each slot has an owner, a fence (a fencing token) and a cursor. Adjacent slots that agree in
@@ -14,7 +14,7 @@ from msgspec import Struct
 
 from corfu.keys import Role
 from corfu.messages.kinds import Message, numbered
-from corfu.types import Offset, Position
+from corfu.types import Offset, Position, Range
 
 GroupId = NewType("GroupId", int)
 """The id of a consumer group: a u32 from the same sequence as stream ids, never reused."""
@@ -29,6 +29,34 @@ GROUP_STREAMS_MAX = 64
 IN_PROGRESS_MAX = 16
 """The maximum number of in-progress records that one heartbeat reports."""
 MEMBER_LABEL_MAX = 100
+
+EXTENDED_NUMBER_MIN = 1 << 32
+"""Heartbeats numbered from here on ask for an `ExtendedHeartbeatReply`.
+
+An older leader ignores messages that it does not know, but accepts any number.
+"""
+
+BY_KEY_NONCE = 1 << 63
+"""The bit of `ResetGroup.nonce` that states that a skip's slot is that of `SlotMapping.KEY`."""
+
+
+class SlotMapping(enum.IntEnum):
+    """How a group maps records to hash slots. The numbers are stored and must never change.
+
+    The two agree except for Kafka batches, and for streams that a gateway has partitioned.
+    """
+
+    STORED = 0
+    """The slot in the record's label. Older members support only this mapping."""
+    KEY = 1
+    """The native hash of the record's key, which the reader computes."""
+
+
+class GroupMapping(NamedTuple):
+    """A group's slot mapping. No record at or above `barrier` is delivered while it is set."""
+
+    current: SlotMapping = SlotMapping.STORED
+    barrier: Position | None = None
 
 
 class SlotRange(NamedTuple):
@@ -149,6 +177,58 @@ class GroupHeartbeatWanted(Message, frozen=True):
     """An extra reply to a member's last heartbeat: send the next one now, to get an update."""
 
 
+class Suspects(NamedTuple):
+    """The records that may have crashed members: those of `slots` below the offset `until`.
+
+    Attributes:
+        slots: The member's slots whose owner died twice without passing `until`.
+        deaths: How many members of the group have died in a row.
+        crashes: Records that were in isolation when a member died, and how often.
+    """
+
+    slots: tuple[SlotRange, ...]
+    until: Offset
+    deaths: int
+    crashes: tuple[tuple[Position, int], ...]
+
+
+@numbered(157, reply=True)
+class ExtendedHeartbeatReply(GroupHeartbeatReply, frozen=True):
+    """Reply to a heartbeat whose number is at least `EXTENDED_NUMBER_MIN`.
+
+    Attributes:
+        mapping: The mapping to which `ranges` refer.
+        suspects: The records that the member should process in isolation, if any.
+        empty: Trimmed offsets that had no record of the member's slots, if any are known.
+    """
+
+    mapping: GroupMapping
+    suspects: Suspects | None
+    empty: Range | None
+
+
+@numbered(158, Role.READER)
+class IsolatedHeartbeat(GroupHeartbeat, frozen=True):
+    """Heartbeat of a member that processes nothing but the one record in `in_progress`.
+
+    If the member dies before its next heartbeat, that counts as a crash on this record.
+    """
+
+
+@numbered(159, Role.READER)
+class GetGroupMapping(GroupMessage, frozen=True):
+    """Tool to leader: return a group's slot mapping. An older leader does not reply."""
+
+    name: str
+
+
+@numbered(189, reply=True)
+class GroupMappingIs(Message, frozen=True):
+    """Reply to `GetGroupMapping`."""
+
+    mapping: GroupMapping
+
+
 @numbered(151, Role.READER)
 class ListGroups(GroupMessage, frozen=True):
     """Tool to leader: list the groups whose names sort after `after`, up to one reply's worth."""
@@ -224,7 +304,7 @@ class ResetGroup(GroupMessage, frozen=True):
     The request is refused if one of the slots has a fence above `to.fence`. The slots keep their
     owners and get a new fence. `nonce` is random and non-zero, and identifies a retransmitted
     request. `forward_only`, which a skip uses, leaves slots unchanged that have already reached the
-    cursor.
+    cursor. See also `BY_KEY_NONCE`.
     """
 
     name: str

@@ -14,18 +14,21 @@ from typing import Protocol
 
 from corfu.errors import LimitError
 from corfu.messages import (
+    EXTENDED_NUMBER_MIN,
     GATEWAYS_GROUP,
     GROUP_SLOTS,
     IN_PROGRESS_MAX,
     MEMBER_LABEL_MAX,
     NO_MEMBER,
     SLOT_RANGES_MAX,
+    ExtendedHeartbeatReply,
     GroupHeartbeat,
     GroupHeartbeatReply,
     GroupHeartbeatWanted,
     GroupId,
     GroupRefusal,
     GroupRefused,
+    IsolatedHeartbeat,
     MemberId,
     RangeCursor,
 )
@@ -34,11 +37,12 @@ from corfu.sequencer.state.groups import (
     PACKED_RANGE,
     TOO_MANY_RANGES,
     ChangeRanges,
-    RangeTable,
     RangeUpdate,
+    SwitchMapping,
     are_valid_ranges,
     find_group,
     leasing_ballot,
+    mapping_of,
     packed_ranges,
     room_for_ranges,
 )
@@ -49,8 +53,7 @@ from corfu.types import Address, Offset
 
 from .context import HandlerContext
 from .directory import DirectoryHandler
-from .target_assignment import NO_SLOTS as NO_SLOTS
-from .target_assignment import TargetAssignment
+from .group_sessions import GroupSessions, MemberSession
 
 COMMAND_BYTES_MAX = 16_000
 CURSORS_EVERY_S = 0.25
@@ -76,6 +79,13 @@ _PROMPTS, _PROMPT_INTERVAL_S = 5, 0.02
 
 _FULL_S = 0.01
 
+_BARRIER_HEARTBEAT_SHARE = 0.25
+"""Heartbeats are this much closer while a barrier is set, since the group waits for its cursors."""
+
+_POLL_EVERY_S, _POLL_WAIT_S = 1.0, 0.5
+"""How often the replicas are polled for `SwitchMapping`, and how long the first poll may hold up a
+group that has not started yet."""
+
 
 class GroupHandlerContext(HandlerContext, Protocol):
     """The replica as the consumer group handlers see it."""
@@ -88,44 +98,6 @@ class GroupHandlerContext(HandlerContext, Protocol):
     def tail(self) -> Offset | None:
         """The first offset not yet granted; None unless this replica grants tokens."""
         ...
-
-
-class GroupSessions:
-    """The leader's view of one consumer group: member sessions, owned ranges and targets."""
-
-    def __init__(self, id_: GroupId, row: bytes, *, of_gateways: bool) -> None:
-        self.id = id_
-        self.of_gateways = of_gateways
-        self.members: dict[MemberId, MemberSession] = {}
-        self._row = b""
-        self.read(row)
-        self.targets = TargetAssignment(self.table.ranges)
-
-    def read(self, row: bytes) -> None:
-        """Decode the group's directory row, if it has changed."""
-        if row is not self._row:
-            self._row, self.table = row, RangeTable.unpack(row)
-            self.owned: dict[MemberId, list[RangeCursor]] = {}
-            for slots in self.table.ranges:
-                self.owned.setdefault(slots.member, []).append(slots.to_message())
-
-
-class MemberSession:
-    """The session of a group member, which lasts until it times out.
-
-    A member that has left keeps its session, so that a retransmitted heartbeat gets the same reply.
-    """
-
-    def __init__(self, group: GroupSessions, id_: MemberId) -> None:
-        self.group = group
-        self.id = id_
-        self.heard_s = 0.0
-        """The `awake_s` of the last heartbeat. Owners count as heard when the term starts."""
-        self.last: tuple[GroupHeartbeat, Address] | None = None
-        self.waits = False
-        """Whether the last heartbeat still needs a reply."""
-        self.was_answered = False
-        """Whether the last heartbeat was answered, so that the member must be prompted for news."""
 
 
 class _CommandBuilder:
@@ -155,7 +127,8 @@ class _CommandBuilder:
         """Add updates that pass ranges to their target owners; return those that do not fit."""
         by_owner: dict[MemberId, list[RangeCursor]] = {}
         for slots in ranges:
-            for new_owner, part in group.targets.split_by_owner(slots):
+            parts = [(NO_MEMBER, slots)] if group.is_paused else group.targets.split_by_owner(slots)
+            for new_owner, part in parts:
                 by_owner.setdefault(new_owner, []).append(part)
         return [
             slots
@@ -194,11 +167,15 @@ class GroupCoordinator:
         self._unsettled: dict[GroupId, None] = {}
         """Groups that may have ranges without a live owner."""
         self._cursors_at = now
-        self._command: ChangeRanges | None = None
+        self._command: ChangeRanges | SwitchMapping | None = None
         """The command in flight."""
         self._again_at = math.inf
         self._moving: dict[tuple[GroupId, MemberId], None] = {}
         """The members that lose or gain slots through the command in flight."""
+        self._switching: dict[GroupId, None] = {}
+        """Groups that are paused and have no owners, so that their mapping can change."""
+        self._version = core.directory.version
+        self._first_polled_at, self._polled_at = math.inf, -math.inf
 
     def group(self, id_: GroupId) -> GroupSessions | None:
         """Return the current view of a group; None if it does not exist."""
@@ -206,9 +183,12 @@ class GroupCoordinator:
         if row is None:
             self._groups.pop(id_, None)
             return None
+        mapping = mapping_of(self._core.directory, id_)
         if group is None:
             gateways, _ = find_group(self._core.directory, GATEWAYS_GROUP) or (None, ())
-            group = self._groups[id_] = GroupSessions(id_, row, of_gateways=id_ == gateways)
+            group = self._groups[id_] = GroupSessions(
+                id_, row, mapping, of_gateways=id_ == gateways
+            )
             if group.of_gateways:
                 self._gateways = group
             for owner in filter(None, group.owned):
@@ -219,8 +199,14 @@ class GroupCoordinator:
                 self._unsettled[id_] = None
                 self._drop_silent()
                 self._arm()
-        group.read(row)
+        group.read(row, mapping)
         return group
+
+    @property
+    def tail(self) -> Offset:
+        """The tail; before this leader grants tokens, the first offset of its epoch."""
+        tail = self._core.tail
+        return self._core.state.reserved_until if tail is None else tail
 
     # Timeouts.
 
@@ -231,6 +217,11 @@ class GroupCoordinator:
         self.awake_s += min(max(0.0, now - self.now), 2 * self._settings.long_pause_s)
         self.now = max(now, self.now)
         self._drop_silent()
+        if self._version != self._core.directory.version:
+            # Groups should map by key before the first gateway stores a batch.
+            self._version = self._core.directory.version
+            self._unsettled |= {id_: None for id_, group in self._groups.items() if group.members}
+            self._arm()
 
     def _drop_silent(self) -> None:
         # A lease starts when its heartbeat is first sent. That is before the heartbeat was received
@@ -250,14 +241,17 @@ class GroupCoordinator:
 
     def _drop(self, member: MemberSession) -> None:
         del self._by_silence[member], member.group.members[member.id]
-        member.last = None
+        last, member.last = member.last, None
+        if not member.group.of_gateways:
+            owned = member.group.owned.get(member.id, ())
+            member.group.crashes.record_death(owned, last and last[0], self.tail)
         self._remove_target(member)
         self._unsettled[member.group.id] = None
         self._arm()
 
     def _remove_target(self, member: MemberSession) -> None:
         """Give a member's target to the others, and prompt those that must release slots."""
-        for donor in member.group.targets.leave(member.id):
+        for donor in member.group.leave(member.id):
             self.request_heartbeat(member.group.members.get(donor))
 
     def tick(self, now: float) -> None:
@@ -273,7 +267,7 @@ class GroupCoordinator:
     def _arm(self) -> None:
         if self._command is not None:
             due = self._again_at
-        elif self._released or self._unsettled:
+        elif self._released or self._unsettled or self._switching:
             due = self.now
         else:
             due = self._cursors_at if self._remainder or self._cursors else math.inf
@@ -295,7 +289,11 @@ class GroupCoordinator:
         if member is None:
             if refusal := self._no_room(group, heartbeat):
                 return refusal
-            member = self._admit(group, heartbeat)
+            member = group.members[heartbeat.member] = MemberSession(group, heartbeat.member)
+            self._by_silence[member] = None
+        if member.last is None and not heartbeat.leaving:
+            self.request_heartbeat(group.members.get(group.join(heartbeat)))
+            self._unsettled[group.id] = None
         number = -1 if member.last is None else member.last[0].number
         if heartbeat.number < number:
             return None
@@ -320,7 +318,7 @@ class GroupCoordinator:
             return GroupRefusal.TOO_MANY_MEMBERS, str(LimitError("members", _MEMBERS_KEPT_MAX))
         if heartbeat.leaving:
             return None
-        if len(group.targets) == GROUP_SLOTS:
+        if group.targets.is_full:
             text = (
                 f"group {heartbeat.name!r} has a member for each of its "
                 f"{GROUP_SLOTS:,} slots already"
@@ -329,14 +327,6 @@ class GroupCoordinator:
         if group.targets and room_for_ranges(self._core.directory) < 1:
             return GroupRefusal.TOO_MANY_RUNS, TOO_MANY_RANGES
         return None
-
-    def _admit(self, group: GroupSessions, heartbeat: GroupHeartbeat) -> MemberSession:
-        member = group.members[heartbeat.member] = MemberSession(group, heartbeat.member)
-        self._by_silence[member] = None
-        if not heartbeat.leaving:
-            self.request_heartbeat(group.members.get(group.targets.join(member.id)))
-            self._unsettled[group.id] = None
-        return member
 
     def _record_heartbeat(self, member: MemberSession, heartbeat: GroupHeartbeat) -> None:
         """Queue the released ranges and advanced cursors of a new heartbeat."""
@@ -351,6 +341,8 @@ class GroupCoordinator:
             self._released[member] = heartbeat.released
         if stored and (moved := [slots for slots in heartbeat.cursors if slots not in stored]):
             self._cursors[member] = moved
+        if group.is_paused or group.next_step(has_gateways=self._core.directory.has_gateways):
+            self._unsettled[group.id] = None
 
     def _on_round(self, member: MemberSession, heartbeat: GroupHeartbeat, *, leads: bool) -> None:
         if member.last is None or member.last[0].number != heartbeat.number:
@@ -366,7 +358,10 @@ class GroupCoordinator:
         if member.last is None:
             return
         moves = member in self._released or (member.group.id, member.id) in self._moving
-        if moves or not self._gives_leases():
+        switches = (
+            isinstance(self._command, SwitchMapping) and self._command.group == member.group.id
+        )
+        if moves or switches or not self._gives_leases():
             self._confirmed[member] = None
             return
         (heartbeat, sender), group = member.last, self.group(member.group.id)
@@ -376,19 +371,28 @@ class GroupCoordinator:
                 sender, GroupRefused(heartbeat.request, *_removed(heartbeat))
             )
             return
+        self._directory_handler.send(sender, self._reply(group, heartbeat))
+
+    def _reply(self, group: GroupSessions, heartbeat: GroupHeartbeat) -> GroupHeartbeatReply:
         dead_ms = self._dead_s(group) * 1000
         share = _HEARTBEAT_SHARE * max(1.0, len(self._by_silence) / _MANY_MEMBERS)
         if group.of_gateways:
             share = _GATEWAY_HEARTBEAT_SHARE
-        heard = GroupHeartbeatReply(
+        elif group.mapping.barrier is not None:
+            share *= _BARRIER_HEARTBEAT_SHARE
+        owned = tuple(group.owned.get(heartbeat.member, ()))
+        fields = (
             heartbeat.request,
             heartbeat.number,
-            tuple(group.owned.get(member.id, ())),
-            group.targets.of(member.id),
-            lease_ms=round(dead_ms * _LEASE_SHARE),
-            next_heartbeat_ms=round(dead_ms * min(share, _HEARTBEAT_SHARE_MAX)),
+            owned,
+            group.target_of(heartbeat.member),
+            round(dead_ms * _LEASE_SHARE),
+            round(dead_ms * min(share, _HEARTBEAT_SHARE_MAX)),
         )
-        self._directory_handler.send(sender, heard)
+        if heartbeat.number < EXTENDED_NUMBER_MIN:
+            return GroupHeartbeatReply(*fields)
+        empty = group.gaps.trimmed_without(owned, group.mapping.current)
+        return ExtendedHeartbeatReply(*fields, group.mapping, group.crashes.suspects(owned), empty)
 
     def _gives_leases(self) -> bool:
         """Return True once the commands of all earlier leaders are void; see `ChangeRanges`."""
@@ -419,23 +423,57 @@ class GroupCoordinator:
     def replicate(self) -> None:
         """Propose the next command, if one is due and none is in flight."""
         if self._command is None:
-            builder = _CommandBuilder()
-            self._add_hand_overs(builder)
-            if (self._remainder or self._cursors) and self.now >= self._cursors_at:
-                self._add_cursors(builder)
-            if not builder.updates and (not self._by_silence or self._gives_leases()):
+            self._command = self._next_switch() or self._next_change() or self._next_switch()
+            if self._command is None:
                 return
-            self._command = ChangeRanges(self._ballot, tuple(builder.updates))
-            for each in builder.updates:
-                if each.new_owner is not None:
-                    self._moving |= {
-                        (each.group, each.member): None,
-                        (each.group, each.new_owner): None,
-                    }
         elif self.now < self._again_at:
             return
         self._again_at = math.inf
         self._directory_handler.propose(self._command, self._on_outcome, self.now)
+
+    def _next_change(self) -> ChangeRanges | None:
+        builder = _CommandBuilder()
+        self._add_hand_overs(builder)
+        if (self._remainder or self._cursors) and self.now >= self._cursors_at:
+            self._add_cursors(builder)
+        needs_leases = (self._by_silence or self._switching) and not self._gives_leases()
+        if not builder.updates and not needs_leases:
+            return None
+        for each in builder.updates:
+            if each.new_owner is not None:
+                self._moving |= {
+                    (each.group, each.member): None,
+                    (each.group, each.new_owner): None,
+                }
+        return ChangeRanges(self._ballot, tuple(builder.updates))
+
+    def _next_switch(self) -> SwitchMapping | None:
+        while self._switching and self._gives_leases():
+            id_, _ = self._switching.popitem()
+            group = self.group(id_)
+            if group is not None and (step := group.next_step(has_gateways=True)):
+                return SwitchMapping(self._ballot, id_, *step)
+            self._unsettled[id_] = None
+        return None
+
+    def _plan_mapping(self, group: GroupSessions) -> None:
+        """Pause a group while its slot mapping is due to change, and resume it afterwards."""
+        directory = self._core.directory
+        group.update_legacy_targets()
+        pauses = group.next_step(has_gateways=directory.has_gateways) is not None
+        if pauses and not directory.has_removal:
+            self._first_polled_at = min(self._first_polled_at, self.now)
+            if self.now >= self._polled_at + _POLL_EVERY_S:
+                self._polled_at = self.now
+                self._directory_handler.open_removal()
+            # While a replica is old or down, the group continues with the stored slots.
+            pauses = not group.has_owners and self.now < self._first_polled_at + _POLL_WAIT_S
+        elif pauses and not group.has_owners:
+            self._switching[group.id] = None
+        if pauses and not group.is_paused:
+            for owner in group.owned:
+                self.request_heartbeat(group.members.get(owner))
+        group.is_paused = pauses
 
     def _add_hand_overs(self, builder: _CommandBuilder) -> None:
         for member, ranges in list(self._released.items()):
@@ -445,8 +483,10 @@ class GroupCoordinator:
             del self._released[member]
         for id_ in list(self._unsettled):
             if (group := self.group(id_)) is not None:
+                self._plan_mapping(group)
+                has_takers = bool(group.targets) and not group.is_paused
                 for owner, ranges in group.owned.items():
-                    stays = owner in group.members or (owner == NO_MEMBER and not group.targets)
+                    stays = owner in group.members or (owner == NO_MEMBER and not has_takers)
                     if not stays and builder.hand_over(group, owner, ranges):
                         return
             del self._unsettled[id_]
@@ -468,6 +508,7 @@ class GroupCoordinator:
             self._again_at = self.now + _FULL_S
             self._arm()
             return
+        switched = self._command.group if isinstance(self._command, SwitchMapping) else None
         moved, confirmed = self._moving, self._confirmed
         self._command, self._moving, self._confirmed = None, {}, {}
         for id_, member_id in moved:
@@ -475,6 +516,11 @@ class GroupCoordinator:
                 # A reset may have intervened, or the new owner may be gone by now.
                 self._unsettled[id_] = None
                 self.request_heartbeat(group.members.get(member_id))
+        if switched is not None:
+            self._unsettled[switched] = None
+        if switched is not None or self._switching:
+            # Continue first, so that a group's first member gets its slots with its first reply.
+            self.replicate()
         for member in confirmed:
             self._answer(member)
         self._arm()
@@ -488,6 +534,9 @@ def _is_valid(heartbeat: GroupHeartbeat) -> bool:
     fits = (
         len(heartbeat.label) <= MEMBER_LABEL_MAX and len(heartbeat.in_progress) <= IN_PROGRESS_MAX
     )
+    if isinstance(heartbeat, IsolatedHeartbeat):
+        # A reader may send this message, so it must not reach the gateways' group.
+        fits &= len(heartbeat.in_progress) == 1 and heartbeat.name != GATEWAYS_GROUP
     return (
         fits
         and heartbeat.member != NO_MEMBER

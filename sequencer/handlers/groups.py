@@ -11,17 +11,21 @@ from heapq import nsmallest
 from typing import Any
 
 from corfu.messages import (
+    BY_KEY_NONCE,
     GATEWAYS_GROUP,
     GROUP_STREAMS_MAX,
     GetGroup,
+    GetGroupMapping,
     GroupDone,
     GroupHeartbeat,
     GroupIs,
+    GroupMappingIs,
     GroupMessage,
     GroupRefusal,
     GroupRefused,
     GroupsAre,
     GroupSummary,
+    IsolatedHeartbeat,
     ListGroups,
     MemberStatus,
     Message,
@@ -29,10 +33,12 @@ from corfu.messages import (
     RangeStatus,
     RemoveGroup,
     ResetGroup,
+    SlotMapping,
     name_problem,
 )
 from corfu.sequencer.settings import SequencerSettings
 from corfu.sequencer.state.directory import DirectoryCommand, Kind
+from corfu.sequencer.state.gateways import shape_of
 from corfu.sequencer.state.groups import (
     HAS_MEMBERS,
     NO_GROUP,
@@ -43,12 +49,15 @@ from corfu.sequencer.state.groups import (
     DeleteGroup,
     ResetRanges,
     find_group,
+    mapping_of,
 )
 from corfu.sequencer.state.model import ApplyResult
-from corfu.types import Address, Offset, Position, StreamId
+from corfu.types import Address, Position, StreamId
 
 from .context import Handler
-from .group_coordinator import NO_SLOTS, GroupCoordinator, GroupHandlerContext, GroupSessions
+from .group_coordinator import GroupCoordinator, GroupHandlerContext
+from .group_sessions import GroupSessions
+from .target_assignment import NO_SLOTS
 
 _LISTED_MAX = 200
 """Limit on the groups plus streams in one `ListGroups` reply, since token requests wait for it."""
@@ -76,11 +85,12 @@ class ConsumerGroupHandler:
             OpenGroup: self._open,
             ListGroups: self._list,
             GetGroup: self._show,
+            GetGroupMapping: self._show_mapping,
             ResetGroup: self._reset,
             RemoveGroup: self._remove,
         }
         self.handlers: dict[type[Message], Handler] = dict.fromkeys(
-            (GroupHeartbeat, *self._requests), self._on_request
+            (GroupHeartbeat, IsolatedHeartbeat, *self._requests), self._on_request
         )
 
     # Events from the replica core.
@@ -189,11 +199,29 @@ class ConsumerGroupHandler:
                 for owner in dict.fromkeys(reset):
                     self._coordinator.request_heartbeat(group.members.get(owner))
 
-        if self._coordinator.group(message.group) is None:
+        if (group := self._coordinator.group(message.group)) is None:
             self._refuse(message, sender, GroupRefusal.NO_GROUP, NO_GROUP)
+            return
+        if message.forward_only and self._may_name_wrong_slot(group, message):
+            text = (
+                f"group {message.name!r} maps records to slots by key, and this skip was computed "
+                "from the stored slot: upgrade the corfu command and try again"
+            )
+            self._refuse(message, sender, GroupRefusal.MALFORMED, text)
             return
         command = ResetRanges(message.group, message.to, message.forward_only, message.nonce)
         self._decide(command, message, sender, then)
+
+    def _may_name_wrong_slot(self, group: GroupSessions, skip: ResetGroup) -> bool:
+        """Return True if an older tool's skip could pass over the records of other keys."""
+        if group.mapping.current is SlotMapping.STORED or skip.nonce & BY_KEY_NONCE:
+            return False
+        directory, (offset, index) = self._core.directory, skip.to.cursor
+        reported = (held[:2] for each in self._members(group) for held in each.in_progress)
+        if (skip.to.first, Position(offset, index - 1)) in reported:
+            return False
+        _, streams = find_group(directory, skip.name) or (None, ())
+        return any(shape_of(directory, name) for name in self._names(streams))
 
     def _remove(self, message: RemoveGroup, sender: Address) -> None:
         def then() -> None:
@@ -243,9 +271,16 @@ class ConsumerGroupHandler:
             ),
             tuple(sorted(self._members(group), key=lambda each: each.target)),
             self._core.state.trim_mark,
-            self._tail,
+            self._coordinator.tail,
         )
         self._directory_handler.send(sender, reply)
+
+    def _show_mapping(self, message: GetGroupMapping, sender: Address) -> None:
+        if (found := find_group(self._core.directory, message.name)) is None:
+            self._refuse(message, sender, GroupRefusal.NO_GROUP, NO_GROUP)
+        else:
+            mapping = mapping_of(self._core.directory, found[0])
+            self._directory_handler.send(sender, GroupMappingIs(message.request, mapping))
 
     def _summarize(self, name: str) -> tuple[GroupSessions, GroupSummary]:
         found = find_group(self._core.directory, name)
@@ -272,15 +307,9 @@ class ConsumerGroupHandler:
                 found.append(MemberStatus(id_, label, target, silent_ms, in_progress))
         return found
 
-    @property
-    def _tail(self) -> Offset:
-        """The tail; before this leader grants tokens, the first offset of its epoch."""
-        tail = self._core.tail
-        return self._core.state.reserved_until if tail is None else tail
-
     def _lag(self, cursor: Position) -> tuple[int, int]:
         """Return how far a cursor lags behind the tail, in offsets and in milliseconds."""
-        offsets = max(0, self._tail - cursor.offset)
+        offsets = max(0, self._coordinator.tail - cursor.offset)
         return offsets, round(self._core.ages.age_s(cursor.offset) * 1000) if offsets else 0
 
     def _names(self, streams: Sequence[StreamId]) -> tuple[str, ...]:

@@ -42,6 +42,11 @@ class TargetAssignment:
     def __len__(self) -> int:
         return len(self._order)
 
+    @property
+    def is_full(self) -> bool:
+        """Whether each member has only one slot, so that no other can join."""
+        return len(self._order) == GROUP_SLOTS
+
     def of(self, member: MemberId) -> SlotRange:
         """Return a member's target range; `NO_SLOTS` if it has none."""
         return self._of.get(member, NO_SLOTS)

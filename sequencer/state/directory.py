@@ -44,6 +44,7 @@ class Kind(enum.IntEnum):
     COMPACTED = 9
     CELL = 10
     PERMANENT = 11
+    MAPPING = 15
 
 
 KEYS_VERSION = 2

@@ -23,8 +23,10 @@ from corfu.messages import (
     NO_MEMBER,
     SLOT_RANGES_MAX,
     GroupId,
+    GroupMapping,
     MemberId,
     RangeCursor,
+    SlotMapping,
     name_problem,
 )
 from corfu.types import OFFSET_MAX, Ballot, Position, ReplicaId, StreamId
@@ -37,6 +39,7 @@ _HEAD = struct.Struct("<QQ")
 _OWNED = struct.Struct("<HHQQQI")
 PACKED_RANGE = struct.Struct("<HHQQI")
 """A slot range in a command: first, end, fence, and the cursor's offset and index."""
+_MAPPING = struct.Struct("<B?QI")
 
 _RANGE_COUNT, _FENCE_FLOOR, _ROUND, _REPLICA = b"runs", b"fence", b"round", b"replica"
 
@@ -45,6 +48,7 @@ OLD_FENCE = "the group's slots were reassigned meanwhile: try again"
 HAS_MEMBERS = "the group has members: stop them first"
 TOO_MANY_RANGES = str(LimitError("runs", SLOT_RANGES_MAX))
 TOO_MANY_GROUPS = str(LimitError("groups", GROUPS_MAX))
+_LATER_LEADER = "a later leader has granted leases"
 MALFORMED = "the request has invalid slots, streams or cursors"
 
 
@@ -84,6 +88,15 @@ def find_group(directory: Directory, name: str) -> tuple[GroupId, tuple[StreamId
 def packed_ranges(directory: Directory, group: GroupId) -> bytes | None:
     """Return a group's row for `RangeTable.unpack`; None if the group does not exist."""
     return directory.get(Kind.RANGES, _key(group)) if group < _U32_END else None
+
+
+def mapping_of(directory: Directory, group: GroupId) -> GroupMapping:
+    """Return the slot mapping of a group."""
+    row = directory.get(Kind.MAPPING, _key(group))
+    if row is None:
+        return GroupMapping()
+    current, has_barrier, offset, index = _MAPPING.unpack(row)
+    return GroupMapping(SlotMapping(current), Position(offset, index) if has_barrier else None)
 
 
 def _key(group: GroupId) -> bytes:
@@ -259,7 +272,7 @@ class ChangeRanges(DirectoryCommand, frozen=True):
         if self.ballot < leasing:
             # A vote that the next leader never saw can be recovered, and chosen, by the one after
             # it. It must not take slots from a member whose lease was renewed in between.
-            return "a later leader has granted leases"
+            return _LATER_LEADER
         if self.ballot > leasing:
             directory.put_number(Kind.OWN, _ROUND, self.ballot.round)
             directory.put_number(Kind.OWN, _REPLICA, self.ballot.replica)
@@ -319,7 +332,7 @@ def add_group(
 
 
 class ResetRanges(DirectoryCommand, frozen=True):
-    """Command for `ResetGroup`, and the only one that can move a cursor backwards."""
+    """Command for `ResetGroup`, which can move a cursor backwards."""
 
     group: GroupId
     to: RangeCursor
@@ -354,6 +367,46 @@ class ResetRanges(DirectoryCommand, frozen=True):
         return None
 
 
+class SwitchMapping(DirectoryCommand, frozen=True):
+    """Command of the leader of `ballot` that takes one step towards the slot mapping `to`.
+
+    It needs `REMOVAL_VERSION`, so no leader that ignores the mapping can be elected afterwards.
+    With `rewind`, all cursors first go back to the lowest.
+    """
+
+    ballot: Ballot
+    group: GroupId
+    to: SlotMapping
+    rewind: bool
+
+    def apply(self, directory: Directory) -> str | None:
+        """Change the mapping if all cursors are equal; otherwise set a barrier at the highest.
+
+        Rule `switch-at-equal-cursors`: if no slot has an owner and all cursors are equal, exactly
+        the records below that position are done, whichever slots they map to.
+        """
+        table = RangeTable.load(directory, self.group)
+        if table is None:
+            return NO_GROUP
+        if self.ballot < leasing_ballot(directory):
+            return _LATER_LEADER
+        if any(slots.member != NO_MEMBER for slots in table.ranges):
+            return HAS_MEMBERS
+        current, barrier = mapping_of(directory, self.group).current, None
+        cursors = [slots.cursor for slots in table.ranges]
+        if current != self.to and (self.rewind or min(cursors) == max(cursors)):
+            current = self.to
+            # The new fence voids any skip that was computed with the previous mapping.
+            table.fence += 1
+            table.ranges = [OwnedRange(0, GROUP_SLOTS, NO_MEMBER, table.fence, min(cursors))]
+            table.store(directory, self.group)
+        elif current != self.to:
+            barrier = max(cursors)
+        row = _MAPPING.pack(current, barrier is not None, *(barrier or (0, 0)))
+        directory.put(Kind.MAPPING, _key(self.group), row)
+        return None
+
+
 class DeleteGroup(DirectoryCommand, frozen=True):
     """Command that removes a group, unless a member owns any of its slots."""
 
@@ -372,4 +425,5 @@ class DeleteGroup(DirectoryCommand, frozen=True):
         _count_ranges(directory, -len(table.ranges))
         directory.remove(Kind.GROUP, self.name.encode())
         directory.remove(Kind.RANGES, _key(self.group))
+        directory.remove(Kind.MAPPING, _key(self.group))
         return None

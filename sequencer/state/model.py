@@ -39,7 +39,7 @@ from corfu.types import (
 from .credentials import ChangeKeys
 from .directory import CreateStreams, Directory, DirectoryCommand, OpenDirectory, OpenKeys
 from .gateways import ChangeCell, ChangeShapes, OpenGateways
-from .groups import ChangeRanges, CreateGroup, DeleteGroup, ResetRanges
+from .groups import ChangeRanges, CreateGroup, DeleteGroup, ResetRanges, SwitchMapping
 from .removal import DeleteStreams, OpenRemoval
 from .retention import ChangeRetention, RecordTailSample
 
@@ -412,6 +412,7 @@ KINDS: dict[int, type[Command]] = {
     28: ChangeCell,
     32: OpenRemoval,
     33: DeleteStreams,
+    35: SwitchMapping,
 }
 KIND_OF: dict[type[Command], int] = {command: number for number, command in KINDS.items()}
 

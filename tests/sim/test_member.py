@@ -143,7 +143,9 @@ async def test_record_that_fails_every_try_is_dead_lettered_and_its_slot_continu
         await member.run(handle, tries=3, dead="dead")
     assert tried == [0, 0, 0, 1, 0, 0, 0, 2]
     letter, large = [record async for record in log.stream("dead").scan()]
-    assert (letter.key, letter.data, large.data) == (b"0", b"0", None)
+    assert (letter.key, letter.data, large.data) == (b"0", b"0", b"0")
+    assert (large.key, large.headers[0]) == (b"0", ("large", bytes(65_400)))
+    assert letter.time == (await log.read(positions[0])).time
     assert dict(letter.headers)["corfu.position"] == str(positions[0]).encode()
     assert dict(letter.headers)["corfu.error"] == b"ZeroDivisionError: division by zero"
     assert await rest(log) == []

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Awaitable, Callable
+from collections.abc import AsyncGenerator, Awaitable, Callable
 from contextlib import aclosing, suppress
 from dataclasses import dataclass
 from typing import Any
@@ -14,10 +14,12 @@ import corfu
 from corfu.client.log_client import LogClient
 from corfu.display import duration_text
 from corfu.messages import (
+    GROUP_SLOTS,
     NO_MEMBER,
     GroupIs,
     GroupSummary,
     MemberId,
+    SlotMapping,
 )
 from corfu.types import Offset, Position
 
@@ -128,9 +130,8 @@ def _warn_if_trimmed(summary: GroupSummary, trim_mark: Offset) -> None:
 def ls(**given: Any) -> None:
     """List the consumer groups with their lag.
 
-    Lag is the distance from a group's lowest cursor to the tail, in time and in offsets of the
-    whole log, regardless of stream. Members report once a second, so a lag of one or two seconds is
-    normal.
+    Lag is the distance from a group's oldest unprocessed record to the tail, in time and in offsets
+    of the whole log. Members report once a second, so a busy group lags by one or two seconds.
     """
     options = _Options(**given)
 
@@ -316,7 +317,9 @@ def reset(name: str, to: _ResetTarget, **given: Any) -> None:
     )
 
 
-async def _skipped(log: LogClient, info: GroupIs, position: Position) -> tuple[int, int]:
+async def _skipped(
+    log: LogClient, info: GroupIs, position: Position, mapping: SlotMapping
+) -> tuple[int, int]:
     """Return a record's hash slot, and how many of the slot's records a skip would pass over."""
     for member in info.members:
         for pending in member.in_progress:
@@ -324,17 +327,25 @@ async def _skipped(log: LogClient, info: GroupIs, position: Position) -> tuple[i
                 # The records of a slot are delivered one at a time, so all earlier ones are done.
                 return pending.slot, 1
     streams, end = info.summary.streams, Position(position.offset, position.index + 1)
+
+    async def slots_from(start: Position) -> AsyncGenerator[int, None]:
+        slots = range(GROUP_SLOTS)
+        batches = log._read_streams(streams, start, end, follow=False, slots=slots, mapping=mapping)
+        async with aclosing(batches):
+            async for batch in batches:
+                for record in batch.records:
+                    yield record.slot
+
     slots: list[int] = []
     if position.offset < info.tail:
-        slots = [record.slot async for record in log.scan(position, end, streams=streams)]
+        slots = [slot async for slot in slots_from(position)]
     if not slots:
         raise CommandError(f"{position} is not a record of {' or '.join(streams)}", Status.NO)
     cursor = next(each.slots.cursor for each in info.ranges if slots[0] < each.slots.end)
     count = 0
     if cursor < end:
-        async with aclosing(log.scan(cursor, end, streams=streams)) as records:
-            async for record in records:
-                count += record.slot == slots[0]
+        async for slot in slots_from(max(cursor, info.summary.cursor)):
+            count += slot == slots[0]
     return slots[0], count
 
 
@@ -362,11 +373,11 @@ def skip(name: str, position: PlaceArgument, with_earlier: bool, **given: Any) -
     """
     options, at = _Options(**given), _position(position)
 
-    async def plan(groups: GroupClient) -> tuple[GroupIs, int, int]:
-        info = await groups.one(name)
-        return info, *await _skipped(groups.log, info, at)
+    async def plan(groups: GroupClient) -> tuple[GroupIs, SlotMapping, int, int]:
+        info, mapping = await groups.one(name), await groups.mapping(name)
+        return info, mapping, *await _skipped(groups.log, info, at, mapping)
 
-    info, slot, count = options.run(plan)
+    info, mapping, slot, count = options.run(plan)
     result: dict[str, object] = {"name": name, "position": str(at), "slot": slot, "records": count}
     if not count:
         options.print_result(f"group {name} is past {at} already", result)
@@ -376,7 +387,7 @@ def skip(name: str, position: PlaceArgument, with_earlier: bool, **given: Any) -
         text = f"{earlier} of slot {slot} may not be done, and would be skipped too"
         raise CommandError(f"{text}: add --with-earlier if that is intended", Status.NO)
     options.execute(
-        lambda groups: groups.reset(info, Position(at.offset, at.index + 1), slot),
+        lambda groups: groups.reset(info, Position(at.offset, at.index + 1), slot, mapping),
         ("skip", "skipped"),
         f"{at}{f' and {earlier}' if count > 1 else ''} in slot {slot} of group {name}",
         result,

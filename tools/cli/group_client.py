@@ -5,14 +5,18 @@ from __future__ import annotations
 import secrets
 from typing import TypeVar
 
-from corfu.client.directory import checked_name, nearest
+from corfu.client.directory import VersionSurvey, checked_name, nearest
 from corfu.client.log_client import LogClient
 from corfu.errors import UnavailableError
 from corfu.messages import (
+    BY_KEY_NONCE,
     GROUP_SLOTS,
+    REMOVAL_VERSION,
     GetGroup,
+    GetGroupMapping,
     GroupDone,
     GroupIs,
+    GroupMappingIs,
     GroupRefusal,
     GroupRefused,
     GroupsAre,
@@ -22,6 +26,7 @@ from corfu.messages import (
     RangeCursor,
     RemoveGroup,
     ResetGroup,
+    SlotMapping,
 )
 from corfu.types import Offset, Position
 
@@ -62,9 +67,29 @@ class GroupClient:
             raise CommandError(f"there is no group {name!r}: {hint}", Status.NO)
         return expected(reply, GroupIs)
 
-    async def reset(self, current: GroupIs, cursor: Position, slot: int | None = None) -> None:
-        """Set all cursors of a group, or move the cursor of one hash slot forwards."""
-        name, id_, nonce = current.summary.name, current.summary.group, secrets.randbits(63) + 1
+    async def mapping(self, name: str) -> SlotMapping:
+        """Return how a group maps records to hash slots."""
+        if not await self.log.directory.has_gateways(self._deadline()):
+            return SlotMapping.STORED
+        # An old leader would not reply. No group maps by key while any replica is old.
+        versions = VersionSurvey(REMOVAL_VERSION)
+        await versions.survey(self.log.endpoint, self.log._backend.cluster.layout.replicas)
+        if versions.old:
+            return SlotMapping.STORED
+        reply = await self.ask(GetGroupMapping(self._request(), name), f"find group {name!r}")
+        return expected(reply, GroupMappingIs).mapping.current
+
+    async def reset(
+        self,
+        current: GroupIs,
+        cursor: Position,
+        slot: int | None = None,
+        mapping: SlotMapping = SlotMapping.STORED,
+    ) -> None:
+        """Set all cursors of a group, or move the cursor of one slot of `mapping` forwards."""
+        name, id_, nonce = current.summary.name, current.summary.group, secrets.randbits(62) + 1
+        if mapping is SlotMapping.KEY:
+            nonce |= BY_KEY_NONCE
         first, end = (0, GROUP_SLOTS) if slot is None else (slot, slot + 1)
         for _ in range(_RESET_TRIES):
             to = RangeCursor(first, end, current.fence, cursor)
@@ -74,6 +99,8 @@ class GroupClient:
                 expected(reply, GroupDone)
                 return
             current = await self.one(name)
+            if slot is not None and await self.mapping(name) is not mapping:
+                break
         raise CommandError(f"the slots of group {name} keep being reassigned: try again", Status.NO)
 
     async def remove(self, current: GroupSummary) -> None:
@@ -83,8 +110,10 @@ class GroupClient:
 
     async def ask(self, message: Message, operation: str) -> Message:
         """Send a request to the leader and return its reply."""
-        deadline = self.log.endpoint.now() + self.log.settings.timeout_s
-        return await self.log.directory.ask(message, deadline, operation)
+        return await self.log.directory.ask(message, self._deadline(), operation)
+
+    def _deadline(self) -> float:
+        return self.log.endpoint.now() + self.log.settings.timeout_s
 
     async def _change(self, message: Message, operation: str) -> Message:
         try:

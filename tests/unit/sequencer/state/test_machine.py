@@ -21,6 +21,7 @@ from corfu.messages import (
     Retention,
     Shape,
     ShapedStream,
+    SlotMapping,
 )
 from corfu.sequencer.state.credentials import ChangeKeys
 from corfu.sequencer.state.directory import CreateStreams, OpenDirectory, OpenKeys
@@ -31,6 +32,7 @@ from corfu.sequencer.state.groups import (
     DeleteGroup,
     RangeUpdate,
     ResetRanges,
+    SwitchMapping,
 )
 from corfu.sequencer.state.machine import apply
 from corfu.sequencer.state.model import (
@@ -533,6 +535,7 @@ def test_command_of_every_kind_survives_its_encoding() -> None:
         ),
         ResetRanges(3, RangeCursor(0, 1024, 2, Position(7, 0)), False, 99),
         DeleteGroup("workers", 3),
+        SwitchMapping(Ballot(3, 1), 3, SlotMapping.KEY, False),
         OpenKeys(2),
         ChangeKeys(1, KeyRules(2, True, b"ckey", (b"gone",)), (), (b"gone",), 9),
         OpenGateways(3),

@@ -1,0 +1,142 @@
+"""The leader's view of one consumer group and its members, for one term. No I/O."""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from corfu.messages import (
+    EXTENDED_NUMBER_MIN,
+    NO_MEMBER,
+    GroupHeartbeat,
+    GroupId,
+    GroupMapping,
+    MemberId,
+    RangeCursor,
+    SlotMapping,
+    SlotRange,
+)
+from corfu.sequencer.state.groups import RangeTable
+from corfu.types import Address
+
+from .group_crashes import CrashTracker
+from .group_gaps import Frontier, GroupGaps
+from .target_assignment import NO_SLOTS, TargetAssignment
+
+
+class MappingStep(NamedTuple):
+    """The arguments of the `SwitchMapping` command that a group needs next."""
+
+    to: SlotMapping
+    rewind: bool = False
+
+
+class GroupSessions:
+    """The leader's view of one consumer group: member sessions, owned ranges and targets."""
+
+    def __init__(
+        self, id_: GroupId, row: bytes, mapping: GroupMapping, *, of_gateways: bool
+    ) -> None:
+        self.id = id_
+        self.of_gateways = of_gateways
+        self.members: dict[MemberId, MemberSession] = {}
+        self.crashes = CrashTracker()
+        self.gaps = GroupGaps()
+        self.is_paused = False
+        """Whether all slots are being revoked, so that the slot mapping can change."""
+        self._row = b""
+        self.read(row, mapping)
+        self.targets = TargetAssignment(self.table.ranges)
+        self._unheard = set(filter(None, self.owned))
+        """Owners that have sent no heartbeat in this term, so that their version is unknown."""
+        self._legacy: dict[MemberId, None] = {}
+        """Members that support only `SlotMapping.STORED`, and no barrier."""
+
+    def read(self, row: bytes, mapping: GroupMapping) -> None:
+        """Take over the group's directory rows."""
+        self.mapping = mapping
+        if row is not self._row:
+            self._row, self.table = row, RangeTable.unpack(row)
+            self.owned: dict[MemberId, list[RangeCursor]] = {}
+            for slots in self.table.ranges:
+                self.owned.setdefault(slots.member, []).append(slots.to_message())
+            self.crashes.record_progress(self.table.ranges)
+
+    @property
+    def has_owners(self) -> bool:
+        """Whether a member owns any slot."""
+        return self.owned.keys() != {NO_MEMBER}
+
+    @property
+    def frontier(self) -> Frontier:
+        """The lowest offset that may have a record which the group has not processed."""
+        return self.gaps.frontier(self.table.ranges, self.mapping.current)
+
+    def target_of(self, member: MemberId) -> SlotRange:
+        """Return the slots that a member should own now."""
+        return NO_SLOTS if self.is_paused else self.targets.of(member)
+
+    def join(self, heartbeat: GroupHeartbeat) -> MemberId:
+        """Handle a member's first heartbeat of this term. Return the member that gives it slots."""
+        self._unheard.discard(heartbeat.member)
+        if heartbeat.number < EXTENDED_NUMBER_MIN:
+            self._legacy[heartbeat.member] = None
+            if self.mapping != GroupMapping():
+                return NO_MEMBER
+        if self.targets.of(heartbeat.member) != NO_SLOTS:
+            return NO_MEMBER
+        return self.targets.join(heartbeat.member)
+
+    def leave(self, member: MemberId) -> list[MemberId]:
+        """Remove a member's target. Return the other members that must give up slots."""
+        self._unheard.discard(member)
+        self._legacy.pop(member, None)
+        return self.targets.leave(member)
+
+    def update_legacy_targets(self) -> None:
+        """Give targets to legacy members only while the group's mapping is one that they support.
+
+        Rule `legacy-needs-stored`. The mapping changes only while no member owns a slot.
+        """
+        for member in self._legacy:
+            if self.mapping != GroupMapping():
+                self.targets.leave(member)
+            elif self.targets.of(member) == NO_SLOTS and not self.targets.is_full:
+                self.targets.join(member)
+
+    def next_step(self, *, has_gateways: bool) -> MappingStep | None:
+        """Return the step that is due towards the mapping that the members need, if any.
+
+        Without gateways the mappings agree, and only the stored one lets units filter by slot.
+        """
+        if not has_gateways or self.of_gateways or self._unheard:
+            return None
+        if not (self._legacy or self.targets):
+            return None
+        wanted = SlotMapping.STORED if self._legacy else SlotMapping.KEY
+        current, barrier = self.mapping
+        if wanted is current:
+            return None if barrier is None else MappingStep(wanted)
+        if not self.targets:
+            # Only legacy members are left, and they cannot bring the cursors to a barrier.
+            return MappingStep(wanted, rewind=True)
+        cursors = {slots.cursor for slots in self.table.ranges}
+        is_due = barrier is None or len(cursors) == 1 or min(cursors) >= barrier
+        return MappingStep(wanted) if is_due else None
+
+
+class MemberSession:
+    """The session of a group member, which lasts until it times out.
+
+    A member that has left keeps its session, so that a retransmitted heartbeat gets the same reply.
+    """
+
+    def __init__(self, group: GroupSessions, id_: MemberId) -> None:
+        self.group = group
+        self.id = id_
+        self.heard_s = 0.0
+        """The `awake_s` of the last heartbeat. Owners count as heard when the term starts."""
+        self.last: tuple[GroupHeartbeat, Address] | None = None
+        self.waits = False
+        """Whether the last heartbeat still needs a reply."""
+        self.was_answered = False
+        """Whether the last heartbeat was answered, so that the member must be prompted for news."""
