@@ -36,6 +36,7 @@ COMMANDS: dict[str, str] = {
     "cursors": "corfu.tools.lab.bench.commands.cursors:cursors",
     "mixed": "corfu.tools.lab.bench.commands.mixed:mixed",
     "group": "corfu.tools.lab.bench.commands.group:group",
+    "large": "corfu.tools.lab.bench.commands.large:large",
     "keys": "corfu.tools.lab.bench.commands.encryption:keys",
     "flood": "corfu.tools.lab.bench.commands.encryption:flood",
     "disk": "corfu.tools.lab.bench.commands.disk:disk",

@@ -1,0 +1,175 @@
+"""`corfu bench large`: the latency of large appends, and the progress of concurrent writers."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import json
+import os
+import statistics
+import sys
+import time
+from typing import Any
+
+import click
+from rich.console import Console
+
+import corfu
+from corfu.large import LARGE_BYTES_MAX
+from corfu.tools.cli.failure import STATUS_HELP, CommandError, Status
+from corfu.tools.cli.options import output_option
+from corfu.tools.cli.processes import terminate_with_parent
+from corfu.tools.cli.runner import run
+from corfu.tools.cli.tables import plain_table, table_console
+from corfu.tools.lab.bench.bench_command import pop_cluster_spec, target_options
+from corfu.tools.lab.bench.stats.machine import machine
+from corfu.tools.lab.bench.target import target
+
+EPILOG = f"""\
+\b
+Examples:
+  corfu bench large                  one writer of 16 MiB records, then four at once
+  corfu bench large --follow         the same beside a follower, which may fill their offsets
+  corfu bench large --size 2000000 --writers 8 -o json
+
+Each writer is a process that appends --records records to a stream, one at a time. It then reads
+its last record back. The exit status is 1 if an append failed. With --cluster, the records and the
+stream named bench-... are not removed.
+
+{STATUS_HELP}"""
+
+WriterReport = dict[str, list[float]]
+"""The seconds of each successful append and of the read, and the CPU seconds of each attempt."""
+
+
+async def _run_writers(cluster: str, count: int, *arguments: object) -> list[WriterReport]:
+    """Start writer processes, let them begin together, and return their reports."""
+    writers: list[asyncio.subprocess.Process] = []
+    try:
+        for _ in range(count):
+            writer = await asyncio.create_subprocess_exec(
+                *(sys.executable, "-m", __name__, cluster, *map(str, arguments)),
+                stdin=asyncio.subprocess.PIPE,
+                stdout=asyncio.subprocess.PIPE,
+                preexec_fn=terminate_with_parent(),
+                start_new_session=True,
+            )
+            writers.append(writer)
+            assert writer.stdout is not None
+            await writer.stdout.readline()
+        outputs = await asyncio.gather(*(writer.communicate(b"\n") for writer in writers))
+    finally:
+        for writer in writers:
+            with contextlib.suppress(ProcessLookupError):
+                writer.kill()
+            await writer.wait()
+    if not all(output for output, _ in outputs):
+        raise CommandError("a writer exited unexpectedly", Status.LOCAL)
+    return [json.loads(output) for output, _ in outputs]
+
+
+def summarize(reports: list[WriterReport]) -> dict[str, float]:
+    """Return the figures of one run from the reports of its writers."""
+    appends, cpu, reads = (
+        [seconds for report in reports for seconds in report[name]]
+        for name in ("append_s", "cpu_s", "read_s")
+    )
+    figures: dict[str, float] = {
+        "appended": len(appends),
+        "failed": len(cpu) - len(appends),
+        "fewest_of_a_writer": min(len(report["append_s"]) for report in reports),
+    }
+    if appends:
+        figures["append_ms_p50"] = round(1e3 * statistics.median(appends), 1)
+        figures["append_ms_max"] = round(1e3 * max(appends), 1)
+        figures["writer_cpu_ms_p50"] = round(1e3 * statistics.median(cpu), 1)
+        figures["read_ms_p50"] = round(1e3 * statistics.median(reads), 1)
+    return figures
+
+
+async def _measure(cluster: str, writers: int, options: dict[str, Any]) -> dict[str, float]:
+    async def follow() -> None:
+        async for _ in stream.follow_batches():
+            pass
+
+    async with corfu.connect(cluster, cache_bytes=0) as log:
+        stream = log.stream(f"bench-{os.urandom(4).hex()}")
+        await stream.create()
+        following = [asyncio.create_task(follow())] if options["follow"] else []
+        try:
+            arguments = stream.name, options["size"], options["records"]
+            return summarize(await _run_writers(cluster, writers, *arguments))
+        finally:
+            for task in following:
+                task.cancel()
+                with contextlib.suppress(asyncio.CancelledError):
+                    await task
+
+
+@click.command(epilog=EPILOG)
+@click.option("--size", type=click.IntRange(1, LARGE_BYTES_MAX), default=LARGE_BYTES_MAX,
+              show_default=True, metavar="N", help="Append records of N bytes.")  # fmt: skip
+@click.option("--records", type=click.IntRange(1), default=10, show_default=True, metavar="N",
+              help="Let each writer append N records.")  # fmt: skip
+@click.option("--writers", type=click.IntRange(1, 64), default=4, show_default=True, metavar="N",
+              help="Run N writers at once, after the run with one.")  # fmt: skip
+@click.option("--follow", is_flag=True, help="Follow the stream during the appends.")
+@target_options
+@output_option
+def large(output: str, **options: Any) -> None:
+    """Measure appends of large records, from one writer and from several."""
+    cluster_spec = pop_cluster_spec(options)
+    results: dict[int, dict[str, float]] = {}
+
+    async def measure_all() -> None:
+        with Console(stderr=True).status("", refresh_per_second=4) as status:
+            async with target(cluster_spec, status.update) as found:
+                for writers in sorted({1, options["writers"]}):
+                    status.update(f"writers: {writers}")
+                    results[writers] = await _measure(found.cluster, writers, options)
+
+    run(measure_all())
+    if output == "json":
+        report = {"command": "large", "settings": options, "machine": machine(), "results": results}
+        click.echo(json.dumps(report, indent=2))
+    else:
+        console, table = table_console(), plain_table("writers", "metric", "value")
+        for section in (options, machine()):
+            console.print(", ".join(f"{name} {value}" for name, value in section.items()))
+        for writers, figures in results.items():
+            for figure, value in figures.items():
+                table.add_row(str(writers), figure.replace("_", " "), f"{value:,}")
+        console.print(table)
+    if any(figures["failed"] for figures in results.values()):
+        sys.exit(Status.NO)
+
+
+async def _run_writer(cluster: str, name: str, size: str, records: str) -> None:
+    """Run a writer process: print a line, wait for one from the parent, and print the report."""
+    data = os.urandom(int(size))
+    report: WriterReport = {"append_s": [], "cpu_s": [], "read_s": []}
+    async with corfu.connect(cluster, large=True, cache_bytes=0) as log:
+        stream, position = log.stream(name), None
+        await stream.create()
+        click.echo()
+        await asyncio.to_thread(sys.stdin.readline)
+        for _ in range(int(records)):
+            began, cpu_began = time.monotonic(), time.process_time()
+            try:
+                position = await stream.append(data)
+            except corfu.AppendError as error:
+                click.echo(error, err=True)
+            else:
+                report["append_s"].append(time.monotonic() - began)
+            report["cpu_s"].append(time.process_time() - cpu_began)
+        if position is not None:
+            began = time.monotonic()
+            record = await log.read(position)
+            report["read_s"].append(time.monotonic() - began)
+            if record.data != data:
+                sys.exit(f"the record at {position} differs from the one that was appended")
+    click.echo(json.dumps(report))
+
+
+if __name__ == "__main__":
+    asyncio.run(_run_writer(*sys.argv[1:]))
