@@ -72,14 +72,13 @@ class LargeAppend:
 
     Attributes:
         timestamp_us: The timestamp of the main entry and the parts.
-        record_count: The number of records.
-        record_bytes: Their total size.
+        record_bytes: The total size of the records.
     """
 
     def __init__(self, records: Sequence[bytes], headers: bytes, timestamp_us: int) -> None:
         """Encode records and their uncompressed labels, which must be within the limits."""
         self.timestamp_us = timestamp_us
-        self.record_count, self.record_bytes = len(records), sum(map(len, records))
+        self._record_count, self.record_bytes = len(records), sum(map(len, records))
         assert 0 < len(records) <= LARGE_RECORDS_MAX
         assert self.record_bytes <= LARGE_BYTES_MAX
         assert len(headers) <= LARGE_LABEL_BYTES_MAX
@@ -103,7 +102,7 @@ class LargeAppend:
         column = _PAYLOAD.pack(len(self._payload), self._digest)
         column += struct.pack(f">{len(offsets)}Q", *offsets)
         headers = encode_main_headers(self._counted_headers, column)
-        return encode_entry([b""] * self.record_count, self.timestamp_us, headers)
+        return encode_entry([b""] * self._record_count, self.timestamp_us, headers)
 
 
 def fits_large(count: int, size: int) -> bool:

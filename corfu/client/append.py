@@ -133,9 +133,13 @@ class Appender:
         self._features = FeatureCache(cluster, self._spawn, self._update_fast_path_relay)
         self._relay = RelayWriter(cluster, self._tokens, self._features)
         self._writer = Writer(cluster, self._tokens, self._mark_stalled, self._features)
-        self._large_writer = LargeWriter(cluster, self._tokens, self._features, ids)
+        self._large_writer = LargeWriter(
+            cluster, self._tokens, self._features, ids, self._begin_part
+        )
         self._large: LargeEntry | None = None
         """The large append from the queue that is in flight. The next one waits in the queue."""
+        self._parts_in_flight = 0
+        self._records_reported = 0
         self._flush_timer: asyncio.Handle | None = None
         self._flush_at = 0.0
         self._flush_soon = False
@@ -178,11 +182,13 @@ class Appender:
     @property
     def appends(self) -> AppendStats:
         """Statistics of completed and in-flight appends."""
-        done = self._completed
+        parts, done = self._parts_in_flight, self._completed
         if self._fast_path is not None:
             done = done.plus(*self._fast_path.client.stats())
+        # A part counts as a record from its completion until `_on_part_done`. Hide that.
+        self._records_reported = max(self._records_reported, done.records - parts)
         return AppendStats(
-            done=done,
+            done=done.plus(0, self._records_reported - done.records, 0, ()),
             entries_in_flight=len(self._entries) + self._load.entries,
             bytes_in_flight=self._unsettled_bytes,
             retries=self._cluster.retries,
@@ -227,6 +233,12 @@ class Appender:
         )
         if fast_path is not None and fast_path.begin_entry(body, deadline, future):
             return future
+        self._begin_in_python(body, deadline, future)
+        return future
+
+    def _begin_in_python(
+        self, body: bytes, deadline: float, future: asyncio.Future[Position]
+    ) -> None:
         call = Call((), deadline, future, self._endpoint.now())
         entry = OutgoingEntry(
             [call], self._new_entry_id(), 0, ordered=False, encode=pre_encoded(body)
@@ -235,7 +247,23 @@ class Appender:
         self._put_in_flight(entry)
         self._sync_fast_path()
         self._track_deadline(call)
+
+    def _begin_part(self, body: bytes, deadline: float) -> asyncio.Future[Position]:
+        """Like `begin_entry`, for a part. Parts that begin together share a token request."""
+        future: asyncio.Future[Position] = asyncio.get_running_loop().create_future()
+        self._parts_in_flight += 1
+        future.add_done_callback(self._on_part_done)
+        if self._fast_path is not None and self._fast_path.put_entry(body, deadline, future):
+            self._flush_in(0.0)
+        else:
+            self._begin_in_python(body, deadline, future)
         return future
+
+    def _on_part_done(self, future: asyncio.Future[Position]) -> None:
+        """Correct the statistics: only the main entry counts towards the records."""
+        if future.exception() is None:
+            self._completed.add(self._endpoint.now(), 0, -1, 0)
+        self._parts_in_flight -= 1
 
     def begin_large(self, contents: LargeAppend, deadline: float) -> asyncio.Future[Position]:
         """Like `begin_entry`, for a large append. It waits for earlier large appends."""
@@ -606,10 +634,7 @@ class Appender:
     def _record_stats(self, entry: OutgoingEntry, began: float) -> None:
         # Count the entry's body: records of cancelled or expired calls are in the log too.
         began = min([began, *(call.began for call in entry.calls[:1])])
-        if isinstance(entry, LargeEntry):
-            records, size = entry.contents.record_count, entry.contents.record_bytes
-        else:
-            records, size = contents_of(entry.body)
+        records, size = contents_of(entry.body)
         self._completed.add_append(self._endpoint.now(), began, records, size)
 
     def _mark_stalled(self, entry: OutgoingEntry) -> None:

@@ -237,13 +237,17 @@ class FastPathAppender:
 
     def begin_entry(self, body: bytes, deadline: float, future: asyncio.Future[Position]) -> bool:
         """Send an encoded entry if the fast path can take it. Return True if it did."""
-        client = self.client
-        if not client.open or (_is_long(body) and not (client.is_near() and self._bursts.take())):
-            return False
-        if not client.put_entry(self._new_ids(1), body, deadline, future):
+        if not (self.client.open and self.put_entry(body, deadline, future)):
             return False
         self.pump()
         return True
+
+    def put_entry(self, body: bytes, deadline: float, future: asyncio.Future[Position]) -> bool:
+        """Like `begin_entry`, even while calls are queued in Python. Call `pump` afterwards."""
+        client = self.client
+        if not self.known or (_is_long(body) and not (client.is_near() and self._bursts.take())):
+            return False
+        return client.put_entry(self._new_ids(1), body, deadline, future)
 
     def look(self) -> None:
         """Pass the current layout and leader to the native client."""

@@ -8,6 +8,7 @@ if all its parts are. Its outcome is therefore the outcome of the whole append.
 from __future__ import annotations
 
 import asyncio
+from collections import deque
 from collections.abc import Awaitable, Callable, Sequence
 
 from corfu.client.cluster import Cluster
@@ -18,8 +19,7 @@ from corfu.client.write import Writer
 from corfu.entry_ids import EntryIds
 from corfu.errors import AppendError, NotAppendedError, UnavailableError
 from corfu.large import PART_HEADERS, LargeAppend
-from corfu.runtime.event_loop import background_task
-from corfu.types import Offset
+from corfu.types import Offset, Position
 
 _TRIES = 3
 
@@ -55,8 +55,15 @@ class LargeWriter:
     """Appends large entries, one at a time (rule `one-large-at-a-time`)."""
 
     def __init__(
-        self, cluster: Cluster, tokens: TokenFetcher, features: FeatureCache, ids: EntryIds
+        self,
+        cluster: Cluster,
+        tokens: TokenFetcher,
+        features: FeatureCache,
+        ids: EntryIds,
+        begin_part: Callable[[bytes, float], asyncio.Future[Position]],
     ) -> None:
+        """`begin_part` starts to append an encoded entry, with a deadline."""
+        self._begin_part = begin_part
         self._cluster = cluster
         self._tokens = tokens
         self._ids = ids
@@ -116,46 +123,27 @@ class LargeWriter:
         """Append the parts and return their offsets, or None if the token's epoch has ended."""
         cluster, contents = self._cluster, entry.contents
         bounds = contents.piece_bounds(cluster.settings.part_bytes)
-        unsent = iter(enumerate(bounds))
-        offsets: dict[int, Offset] = {}
-        failures: list[AppendError] = []
+        window = min(_PARTS_IN_FLIGHT_MAX, max(2, _BYTES_IN_FLIGHT // bounds[0][1]))
+        in_flight: deque[asyncio.Future[Position]] = deque()
+        offsets: list[Offset] = []
         entry.last_error = "its parts were still being written"
+        while cluster.layout.epoch == granted.token.epoch:
+            if len(offsets) == len(bounds):
+                return offsets
+            for start, end in bounds[len(offsets) + len(in_flight) : len(offsets) + window]:
+                piece, time_us = contents.piece(start, end), contents.timestamp_us
+                body = cluster.codec.encode_with_headers([piece], time_us, PART_HEADERS)
+                in_flight.append(self._begin_part(body, entry.deadline))
+            offsets.append(await _offset_of(in_flight.popleft()))
+        return None
 
-        async def write_some() -> None:
-            for number, (start, end) in unsent:
-                if failures or cluster.layout.epoch != granted.token.epoch:
-                    return
-                piece = contents.piece(start, end)
-                body = cluster.codec.encode_with_headers(
-                    [piece], contents.timestamp_us, PART_HEADERS
-                )
-                try:
-                    offsets[number] = await self._write_part(body, entry.deadline)
-                except AppendError as error:
-                    failures.append(error)
 
-        count = min(len(bounds), _PARTS_IN_FLIGHT_MAX, max(2, _BYTES_IN_FLIGHT // bounds[0][1]))
-        tasks = [background_task(asyncio.get_running_loop(), write_some()) for _ in range(count)]
-        try:
-            await asyncio.gather(*tasks)
-        finally:
-            for task in tasks:
-                task.cancel()
-        if failures:
-            # Parts without a main entry are never delivered, whatever became of this one.
-            raise NotAppendedError(f"a part of the large append failed: {failures[0]}")
-        if cluster.layout.epoch != granted.token.epoch:
-            return None
-        return [offsets[number] for number in range(len(bounds))]
-
-    async def _write_part(self, body: bytes, deadline: float) -> Offset:
-        now = self._cluster.endpoint.now()
-        call = Call((), deadline, asyncio.get_running_loop().create_future(), now)
-        part = OutgoingEntry([call], self._ids.new(), 0, ordered=False, encode=pre_encoded(body))
-        try:
-            return await self._writer.append(part)
-        finally:
-            call.release()
+async def _offset_of(part: asyncio.Future[Position]) -> Offset:
+    try:
+        return (part.result() if part.done() else await asyncio.shield(part)).offset
+    except AppendError as error:
+        # Parts without a main entry are never delivered, whatever became of this one.
+        raise NotAppendedError(f"a part of the large append failed: {error}") from error
 
 
 async def _run_check(entry: LargeEntry) -> None:
