@@ -5,8 +5,22 @@ groups:
       - alert: CorfuConsoleDown
         expr: up{job="corfu"} == 0
         for: 2m
+        # The console may have failed together with the cluster, and no other alert would fire.
+        labels: {severity: critical}
         annotations:
           summary: Cannot scrape the log's metrics from {{ $labels.instance }}
+      - alert: CorfuUnreachable
+        expr: corfu_reachable == 0
+        for: 30s
+        labels: {severity: critical}
+        annotations:
+          summary: No sequencer replica responds, so the log is unavailable (see corfu status)
+      - alert: CorfuNoLiveChain
+        expr: corfu_live_chains == 0
+        for: 30s
+        labels: {severity: critical}
+        annotations:
+          summary: No chain has a responding unit, so appends are unavailable (see corfu status)
       - alert: CorfuNobodyLeads
         expr: sum by (instance) (corfu_paxos_leader) < 1
         for: 30s
@@ -48,6 +62,13 @@ groups:
         for: 5m
         annotations:
           summary: Group {{ $labels.group }} is {{ $value | humanizeDuration }} behind (see corfu group show)
+      # The lag exceeds what the topic received in five minutes. Each partition may end with a
+      # transaction marker, which consumers do not commit.
+      - alert: CorfuKafkaGroupBehind
+        expr: corfu_kafka_group_lag_offsets > ignoring (group) group_left () (corfu_kafka_topic_offsets - corfu_kafka_topic_offsets offset 5m + corfu_kafka_topic_partitions)
+        for: 5m
+        annotations:
+          summary: Kafka group {{ $labels.group }} is more than five minutes behind in topic {{ $labels.topic }} (lag {{ $value }}, see corfu top)
       - alert: CorfuKafkaLeaderless
         expr: corfu_kafka_leaderless_partitions > 0
         for: 1m

@@ -210,11 +210,13 @@ async def test_console_outlives_its_cluster_and_follows_the_next_one(tmp_path: P
     async with console(f"127.0.0.1:{port}") as url:
         assert await status(f"{url}/readyz") == 503
         assert await get(f"{url}/livez") == b"ok\n"
+        assert (await get(f"{url}/metrics")).endswith(b"\ncorfu_reachable 0\n")
         for name in ("one", "two"):
             with dev(tmp_path / name, *shape_options(port)) as cluster:
                 async with connect(cluster.cluster) as log:
                     await log.append(name.encode())
                 assert await last(url) == name
+                assert b"\ncorfu_reachable 1\n" in await get(f"{url}/metrics")
             assert await status(f"{url}/records") == 503
 
 

@@ -25,7 +25,7 @@ from starlette.routing import Route
 
 import corfu
 from corfu.batches import BadBatchError, decode_records, expand_batch
-from corfu.errors import AccessError, CorfuError, UsageError
+from corfu.errors import AccessError, CorfuError, UnavailableError, UsageError
 from corfu.tools.cli.arguments import parse_place, parse_time
 from corfu.tools.cli.failure import CommandError
 from corfu.tools.cli.reading import last_place, place_before
@@ -33,7 +33,7 @@ from corfu.tools.cli.record_formats import time_text
 
 from .access import AccessMiddleware
 from .actions import ActionRequest, ActionRunner
-from .metrics import CONTENT_TYPE, exposition
+from .metrics import CONTENT_TYPE, exposition, outage_exposition
 from .monitor import ClusterMonitor
 
 EVENT_INTERVAL_S = 1.0
@@ -78,7 +78,11 @@ def application(
         return JSONResponse(await _records(await monitor.log(), request))
 
     async def metrics(_request: Request) -> Response:
-        snapshots = await monitor.snapshots()
+        try:
+            snapshots = await monitor.snapshots()
+        except (CommandError, UnavailableError):
+            # An error status would look like a failure of the console, not of the cluster.
+            return Response(outage_exposition(), headers={"content-type": CONTENT_TYPE})
         listing, keys = await monitor.listing(), await monitor.keys()
         text = exposition(snapshots[-1], listing, keys, await monitor.kafka())
         return Response(text, headers={"content-type": CONTENT_TYPE})

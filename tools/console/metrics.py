@@ -67,12 +67,15 @@ def exposition(
     """Return all metrics in the text format. `listing` is None if no leader provided it."""
     gauges = [
         *_gauges(snapshot),
+        _live_chains(snapshot),
         *_load_gauges(snapshot),
         *_group_gauges(listing, snapshot.health.best.trim_mark),
         *_key_gauges(keys),
         *([] if kafka is None else _gateway_gauges(kafka) + _consumer_gauges(kafka)),
     ]
-    lines = [line for each in gauges for line in _family(*each, kind="gauge")]
+    lines = _reachable(is_reachable=True) + [
+        line for each in gauges for line in _family(*each, kind="gauge")
+    ]
     for counter, (name, help_text) in _COUNTERS.items():
         samples = [
             ({"server": each.name}, float(each.counts[counter]))
@@ -90,6 +93,16 @@ def exposition(
     lines += _family("corfu_datagrams_dropped_total", help_text, drops, kind="counter")
     lines += _commit_times(snapshot)
     return "\n".join(lines) + "\n"
+
+
+def outage_exposition() -> str:
+    """Return the metrics of a cluster in which no replica responds."""
+    return "\n".join(_reachable(is_reachable=False)) + "\n"
+
+
+def _reachable(*, is_reachable: bool) -> list[str]:
+    help_text = "Whether any replica responds. If not, all other metrics are absent."
+    return _family("corfu_reachable", help_text, [({}, is_reachable)], kind="gauge")
 
 
 def _commit_times(snapshot: ClusterSnapshot) -> list[str]:
@@ -230,6 +243,13 @@ def _gauges(snapshot: ClusterSnapshot) -> list[tuple[str, str, list[Sample]]]:
             ],
         ),
     ]
+
+
+def _live_chains(snapshot: ClusterSnapshot) -> tuple[str, str, list[Sample]]:
+    best = snapshot.health.best
+    up = {each.unit for each in best.units if is_up(each)}
+    live = sum(not up.isdisjoint(chain) for chain in best.layout.open_segment.chains)
+    return "corfu_live_chains", "Chains for new entries in which a unit responds.", [({}, live)]
 
 
 def _load_gauges(snapshot: ClusterSnapshot) -> list[tuple[str, str, list[Sample]]]:

@@ -127,3 +127,51 @@ def test_promtool_accepts_metrics_and_rules() -> None:
             ["promtool", *arguments], input=text, capture_output=True, text=True, check=False
         )
         assert result.returncode == 0, result.stdout + result.stderr
+
+
+def test_live_chains_fall_to_zero_when_no_unit_responds() -> None:
+    snapshot = snapshot_at(1.0, 300, {})
+    assert "corfu_live_chains 1" in exposition(snapshot).splitlines()
+    silent = tuple(structs.replace(each, heard_ms=None) for each in snapshot.health.best.units)
+    health = replace(snapshot.health, best=structs.replace(snapshot.health.best, units=silent))
+    assert "corfu_live_chains 0" in exposition(replace(snapshot, health=health)).splitlines()
+
+
+def kafka_series(lag, offsets):
+    return {
+        'corfu_kafka_group_lag_offsets{group="g",topic="t"}': lag,
+        'corfu_kafka_topic_offsets{topic="t"}': offsets,
+        'corfu_kafka_topic_partitions{topic="t"}': "4x20",
+    }
+
+
+@pytest.mark.skipif(shutil.which("promtool") is None, reason="needs promtool: install prometheus")
+@pytest.mark.more
+@pytest.mark.parametrize(
+    ("series", "firing"),
+    [
+        ({"corfu_reachable": "1x20", "corfu_live_chains": "1x20"}, None),
+        ({"corfu_reachable": "1x10 0x10"}, 'alertname="CorfuUnreachable",severity="critical"'),
+        ({"corfu_live_chains": "1x10 0x10"}, 'alertname="CorfuNoLiveChain",severity="critical"'),
+        ({'up{job="corfu"}': "1x10 0x10"}, 'alertname="CorfuConsoleDown",severity="critical"'),
+        (kafka_series("0+10x20", "0+10x20"), 'alertname="CorfuKafkaGroupBehind"'),
+        (kafka_series("50x20", "50x20"), 'alertname="CorfuKafkaGroupBehind"'),
+        (kafka_series("900000x20", "0+1000000x20"), None),
+        (kafka_series("4x20", "50x20"), None),
+    ],
+)
+def test_alerts_fire_for_outages_and_for_kafka_groups_that_fall_behind(series, firing, tmp_path):
+    check = {
+        "expr": 'count by (alertname, severity) (ALERTS{alertstate="firing"})',
+        "eval_time": "15m",
+        "exp_samples": [{"labels": f"{{{firing}}}", "value": 1}] if firing else [],
+    }
+    inputs = [{"series": name, "values": values} for name, values in series.items()]
+    tests = {
+        "rule_files": [str(ROOT / "deploy" / "prometheus" / "alerts.yaml")],
+        "tests": [{"interval": "1m", "input_series": inputs, "promql_expr_test": [check]}],
+    }
+    (tmp_path / "test.json").write_text(json.dumps(tests))
+    command = ["promtool", "test", "rules", str(tmp_path / "test.json")]
+    result = subprocess.run(command, capture_output=True, text=True, check=False)
+    assert result.returncode == 0, result.stdout + result.stderr
