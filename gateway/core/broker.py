@@ -10,7 +10,6 @@ import asyncio
 import random
 from collections import deque
 from collections.abc import Callable, Sequence
-from contextlib import suppress
 from itertools import count, groupby
 from typing import NamedTuple, TypeVar, cast
 
@@ -21,6 +20,8 @@ from corfu.batches import fit_entry
 from corfu.client.gateway_level import LARGE_LEVEL
 from corfu.client.log_client import LogClient
 from corfu.client.value import Value
+from corfu.client.write import reports_full_disk
+from corfu.disk_reserve import Reserve
 from corfu.entry import encode_entry
 from corfu.errors import (
     AppendError,
@@ -63,12 +64,14 @@ from corfu.labels import (
 from corfu.types import Offset, State
 
 from .checkpoints import REQUEST_TIMEOUT_S, request_deadline
+from .full_disk import TRIAL_S, FullDiskDetector
 from .membership import GatewayMembership, live_gateways
 from .recovery import BrokerSettings, RecoveringReplayer
 from .standby import wait_on_standby
 from .stream_removal import run_stream_removal
 from .tasks import LOG, POLL_INTERVAL_S, retry_until_available, run_until_first
 from .topics import discover_topics, repair_shapes, stale_shapes
+from .trim_limit import TrimLimitKeeper
 
 V = TypeVar("V")
 
@@ -178,6 +181,8 @@ class Broker:
         self._replayer.on_applied.append(self._on_applied)
         self._replayer.on_replaying_changed = self._slots_changed
         self._replayer.may_throttle = self._may_throttle
+        self._trim_limit = TrimLimitKeeper(self._replayer, self.settings.checkpoint_poll_s)
+        self._full_disk = FullDiskDetector()
         self._unthrottled_until = 0.0
         self._applied_us = 0
         self._membership = GatewayMembership(
@@ -252,8 +257,16 @@ class Broker:
 
     async def _run_tasks(self) -> None:
         await self._replayer.open()
+        await self._trim_limit.hold()
         tail = await self.log.tail(timeout=REQUEST_TIMEOUT_S)
-        await run_until_first(self._replayer.run(), self._write_commands(), self._lead(tail))
+        await run_until_first(
+            self._replayer.run(),
+            self._write_commands(),
+            self._lead(tail),
+            retry_until_available(
+                self.log, lambda: self._trim_limit.run(lambda: self.fence(0) is not None)
+            ),
+        )
 
     async def _stop_timeout(self) -> None:
         await self._stopping.wait()
@@ -305,7 +318,7 @@ class Broker:
 
         This method sets the stream and slot of each label. A label's fence must be that of its
         partition's slot, or of `slot` if one is given. A batch for which `fits_entry` is false must
-        be the only one, and becomes a large append.
+        be the only one, and becomes a large append. KAFKA_STORAGE_ERROR means a full disk.
         """
         if len(batches) != 1 or self.fits_entry(1, len(batches[0][1])):
             return await self._append(batches, slot, is_large=False)
@@ -349,12 +362,22 @@ class Broker:
 
         Native readers do not check fences, so no batch may get an offset after the lease expires.
         """
-        left_s = self._membership.lease_until - self.now()
+        full_disk, left_s = self._full_disk, self._membership.lease_until - self.now()
+        refused: list[object] = [Code.KAFKA_STORAGE_ERROR] * len(labels)
+        if full_disk.is_full:
+            if not await full_disk.may_try(self.now(), self.catch_up):
+                return refused
+            left_s = min(left_s, TRIAL_S)
         sent = self._track(records, encode_batch_headers(labels), is_large=is_large)
         try:
             if left_s > 0:
-                with suppress(NotAppendedError):
-                    await self._send(sent, left_s)
+                try:
+                    await self._send(sent, left_s, stops_if_full=True)
+                except AppendError as error:
+                    if full_disk.record_failure(error, self.now()):
+                        return sent.results or refused
+                else:
+                    full_disk.clear()
             if sent.results is None:
                 await self.log.endpoint.sleep(_LEASE_POLL_S)
             return sent.results
@@ -382,7 +405,9 @@ class Broker:
     async def _send_commands(self, records: list[bytes], serial: int) -> list[object]:
         stream = self.state.streams.notes
         labels = [Label(stream)] * len(records)
-        labels[0] = Label(stream, key=SERIAL.pack(self.member, serial))
+        labels[0] = Label(
+            stream, key=SERIAL.pack(self.member, serial), headers=Reserve.STATE.headers
+        )
         sent = self._track(records, encode_headers(labels))
         try:
             await self._send(sent, REQUEST_TIMEOUT_S)
@@ -407,11 +432,14 @@ class Broker:
         sent = self._in_flight[time_us] = _InFlightEntry(value, entry)
         return sent
 
-    async def _send(self, sent: _InFlightEntry, timeout_s: float) -> None:
+    async def _send(
+        self, sent: _InFlightEntry, timeout_s: float, *, stops_if_full: bool = False
+    ) -> None:
         """Append an entry, and wait until replay has passed every offset where it may be.
 
         Afterwards `sent.results` is None if the entry is not in the log, and empty if the state was
-        replaced by a checkpoint, which hides the outcome.
+        replaced by a checkpoint, which hides the outcome. With `stops_if_full`, an unknown outcome
+        on a full disk raises AppendUnknownError: it stays unknown until there is space.
         """
         state, value = self.state, sent.value
         try:
@@ -421,7 +449,9 @@ class Broker:
                 )
             else:
                 offset = await self.log.append_entry(sent.entry, timeout=timeout_s)
-        except AppendUnknownError:
+        except AppendUnknownError as error:
+            if stops_if_full and reports_full_disk(error):
+                raise
             await retry_until_available(self.log, self.catch_up)
         else:
             if sent.entry is not None:
@@ -482,9 +512,9 @@ class Broker:
         )
         try:
             await self.write(ReleaseSlots(self.node, self.member))
-            # A final checkpoint speeds up the next start, and limits the damage of a trim before
-            # it.
+            # A final checkpoint speeds up the next start, and lets trims go on until then.
             await self._replayer.checkpoint()
+            await self._trim_limit.advance()
         except (UnavailableError, AppendError) as error:
             LOG.warning("stopping without a checkpoint: %s", error)
 

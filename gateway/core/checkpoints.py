@@ -105,7 +105,7 @@ class CheckpointStore:
         stream: StreamId,
         part_bytes: int,
         time_us: int,
-        reserve: Reserve = Reserve.STATE,
+        reserve: Reserve,
     ) -> int:
         """Append a serialized state; return its last part's offset. May raise AppendError."""
         previous, headers = _NO_PART, encode_headers([Label(stream, headers=reserve.headers)])

@@ -16,6 +16,7 @@ from corfu.batches import BATCH_BYTES_MAX, fit_entry
 from corfu.client.gateway_level import LARGE_LEVEL
 from corfu.errors import ConflictError
 from corfu.gateway.state.commands import AppliedEntry, SkipCopies
+from corfu.gateway.state.errors import Code
 from corfu.gateway.state.model import GatewayState
 from corfu.gateway.state.partitions import PartitionKey
 from corfu.gateway.state.transactions import PendingBatch
@@ -25,6 +26,9 @@ from corfu.types import Offset
 
 from .broker import Broker
 from .tasks import LOG, retry_until_available
+
+_FULL_DISK_S = 1.0
+"""The pause before copies that found the disk full are tried again."""
 
 _READS_MAX = 64
 """Limit on the entries read to build one entry of copies. Each may be up to a megabyte."""
@@ -99,7 +103,8 @@ class CommitCopier:
             else:
                 unreadable.append((key, batch.offset))
         # Use the fences from before the reads, so that nothing is sent after a leader change.
-        await broker.append(copies)
+        if Code.KAFKA_STORAGE_ERROR in await broker.append(copies):
+            await broker.log.endpoint.sleep(_FULL_DISK_S)
         if unreadable:
             await broker.write(SkipCopies(tuple(unreadable)))
             LOG.warning(

@@ -23,6 +23,7 @@ from msgspec.structs import replace
 from corfu.client.log_client import LogClient
 from corfu.client.value import Value
 from corfu.compression import dictionary_id
+from corfu.disk_reserve import Reserve
 from corfu.entry import encode_entry
 from corfu.gateway.state.commands import RequestRebuild, apply_entry, encode_command
 from corfu.gateway.state.levels import LATEST_LEVEL
@@ -61,7 +62,8 @@ class BrokerSettings:
         checkpoint_work: A checkpoint is written immediately after this much `GatewayState.work`.
         maintenance_s: A checkpoint is written within this time after any work. Retention is checked
             at the same interval.
-        checkpoint_poll_s: The interval at which the broker checks whether a checkpoint is due.
+        checkpoint_poll_s: The interval at which the broker checks whether a checkpoint is due,
+            or a trim waits for one.
         page_extents: The number of extents at which an index page is created; at least 2.
         large_batch_bytes: A larger batch becomes a large append even if it fits in one entry.
         initial_level: The gateway level of the cluster, if this is its first gateway.
@@ -175,9 +177,13 @@ class RecoveringReplayer(StateReplayer):
     async def checkpoint(self) -> None:
         """Checkpoint the current state. May raise UnavailableError or AppendError."""
         await self.catch_up()
+        await self.checkpoint_now(Reserve.STATE)
+
+    async def checkpoint_now(self, reserve: Reserve) -> None:
+        """Like `checkpoint`, but without catching up. On a full disk it may use `reserve`."""
         if not self.is_replaying:
             return
-        new = await self._write(self.state)
+        new = await self._write(self.state, reserve)
 
         def moved(pointer: CheckpointPointer) -> CheckpointPointer:
             is_newer = pointer.era == new.era and pointer.at < new.at
@@ -186,13 +192,13 @@ class RecoveringReplayer(StateReplayer):
 
         await self.checkpoints.update(moved)
 
-    async def _write(self, state: GatewayState) -> CheckpointPointer:
+    async def _write(self, state: GatewayState, reserve: Reserve) -> CheckpointPointer:
         settings, packed = self._settings, state.pack()
         floor = state.highest + settings.floor_step
         new = CheckpointPointer(state.era, floor, state.at, work=state.work, level=state.level)
         self._checkpoint_bytes = len(packed)
         last_part = await self.checkpoints.write(
-            packed, state.streams.checkpoints, settings.part_bytes, self._wall_ms() * 1000
+            packed, state.streams.checkpoints, settings.part_bytes, self._wall_ms() * 1000, reserve
         )
         return new._replace(last_part=last_part)
 
@@ -218,7 +224,7 @@ class RecoveringReplayer(StateReplayer):
         if not is_exact:
             await self._rebuild(draft, pointer)
         draft.is_closed = False
-        new = await self._write(draft)
+        new = await self._write(draft, Reserve.STATE)
         new = new._replace(floor=max(new.floor, pointer.floor))
         # Fail if the floor has moved: another gateway may have exposed offsets beyond our skip.
         await self.checkpoints.update(lambda found: new if found == pointer else found)
@@ -233,7 +239,7 @@ class RecoveringReplayer(StateReplayer):
         """End the era, and replay what is left of the log until no gateway can do better."""
         log, own = self.log, RequestRebuild(pointer.era, self._member, draft.at)
         LOG.info("counting the log from offset %d", max(draft.at, self.trim_mark))
-        headers = encode_headers([Label(draft.streams.notes)])
+        headers = encode_headers([Label(draft.streams.notes, headers=Reserve.STATE.headers)])
         entry = encode_entry([encode_command(own)], self._wall_ms() * 1000, headers)
         await log.append_entry(entry, timeout=REQUEST_TIMEOUT_S)
         rebuild = _StateRebuild(self, draft, pointer)

@@ -11,6 +11,7 @@ from corfu.gateway.kafka import messages as m
 from corfu.gateway.kafka.handlers.config_defs import ResourceType, TopicDefaults
 from corfu.gateway.state.errors import Code
 from corfu.keys import Role
+from tests.sim.forced_trim import release_and_trim
 from tests.sim.gateways import scenario_test
 
 New = m.CreateTopicsRequest.Topic
@@ -277,7 +278,7 @@ async def test_more_partitions_keep_their_records_when_the_command_is_trimmed(sc
         await produce(scenario, number, b"kept")
     for host in scenario.awake():
         host.kill()
-    await log.trim(mark)
+    await release_and_trim(log, mark)
     second.resume() if remembered else first.start()
     await asyncio.sleep(5)
     await scenario.settled()

@@ -23,6 +23,7 @@ from corfu.sequencer.settings import SequencerSettings
 from corfu.tools.lab.sim.options import Options
 from corfu.tools.lab.sim.world import World
 from corfu.types import State
+from tests.sim.forced_trim import release_and_trim
 
 OPTIONS = Options(
     replicas=1, units_per_chain=1, spares=0, sequencer=SequencerSettings(sample_s=0.5)
@@ -198,10 +199,10 @@ async def test_trim_under_a_running_gateway_changes_nothing(world, log, a):
 
 
 @simulated
-async def test_trim_while_no_gateway_runs_makes_offsets_jump_above_all_reported(world, log, a):
+async def test_trim_after_a_release_makes_offsets_jump_above_all_reported(world, log, a):
     assert await a.produce(5000) == 7
     a.freeze()
-    await log.trim(await log.tail())
+    await release_and_trim(log, await log.tail())
     b = await start(world, "b")
     assert await b.produce(1) >= 5007
     a.wake()
@@ -269,7 +270,7 @@ async def test_trim_ahead_of_all_gateways_keeps_the_most_advanced_state(world, l
     b.freeze()
     await configure_topic(a.broker, a.broker.state.topic("t"), {"a": "c"})
     a.freeze()
-    await log.trim((await log.stream("t").append(b"unseen")).offset + 1)
+    await release_and_trim(log, (await log.stream("t").append(b"unseen")).offset + 1)
     b.wake()
     await asyncio.sleep(1)
     a.wake()

@@ -21,6 +21,7 @@ from corfu.tools.lab.sim.kafka_transactions import (
     read_committed,
     stable_offset,
 )
+from tests.sim.forced_trim import release_and_trim
 from tests.sim.gateways import scenario_test
 
 each_version = pytest.mark.parametrize("version", [1, 2])
@@ -161,7 +162,7 @@ async def test_next_coordinator_aborts_on_time_and_forgets_the_idle_id(scenario,
 async def test_transaction_commits_what_a_trim_has_left_of_it(scenario, caplog):
     producer, log = await started(scenario), await scenario.log()
     await producer.write(0, b"trimmed")
-    await log.trim(await log.tail())
+    await release_and_trim(log, await log.tail())
     await producer.write(0, b"left")
     await asyncio.sleep(3)
     await producer.end(commits=True)
