@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from corfu import labels
+from corfu.gateway.core import trim_limit
 from corfu.gateway.core.broker import Broker
 from corfu.gateway.core.read_cache import ReadCache
 from corfu.gateway.core.recovery import RecoveringReplayer
@@ -12,6 +13,8 @@ from corfu.gateway.state.commands import ClaimSlots
 from corfu.gateway.state.groups import KafkaGroups
 from corfu.gateway.state.model import GatewayState
 from corfu.gateway.state.transactions import Transactions
+from corfu.sequencer.leader.retention import RetentionManager
+from corfu.sequencer.leader.trim import TrimOperation
 
 from .bug import LOSSY, NEVER_S, Bug, sim_options
 from .planting import edit
@@ -212,8 +215,41 @@ BUGS = (
                 ("self.highest = floor,", "self.highest = planted(1),"),
             ),
         ),
-        options=gateway_options(
-            "all_gateways_killed", trim_clients=1.0, trim_share=0.9, read_gap_s=0.1
+        options=gateway_options("gateway_state_trimmed"),
+    ),
+    Bug(
+        name="trim-past-the-checkpoint",
+        broken="The leader ignores the gateways' trim limit when a client trims.",
+        edits=(
+            edit(TrimOperation, "run", ("current_holds(context).allowed(target)", "target")),
+            edit(
+                TrimOperation,
+                "_choose",
+                ("current_holds(context).allowed(target)", "planted(target)"),
+            ),
         ),
+        options=gateway_options("trim_to_tail"),
+    ),
+    Bug(
+        name="retention-past-the-checkpoint",
+        broken="Retention ignores the gateways' trim limit.",
+        edits=(
+            edit(
+                RetentionManager, "_trim", ("current_holds(context).allowed(mark)", "planted(mark)")
+            ),
+        ),
+        options=gateway_options("short_retention"),
+    ),
+    Bug(
+        name="trim-past-an-open-transaction",
+        broken="The trim limit does not cover the batches of transactions.",
+        edits=(
+            edit(
+                trim_limit,
+                "needed_from",
+                ("if oldest < checkpointed:", "if oldest < checkpointed and planted(False):"),
+            ),
+        ),
+        options=gateway_options("trim_to_tail", transactions=True),
     ),
 )

@@ -102,7 +102,7 @@ def draw_with_gateways(seed: int) -> Options:
         gateway_fault_share=rng.choice((0.3, 0.7, 1.0)),
         seconds=rng.uniform(3, 8),
         fault_gap_s=rng.choice((0.5, 1.0, 2.0)),
-        # Trims make offsets jump, and few guarantees can be checked after a jump.
+        # Some runs must keep every record, so that the final read can check all of them.
         trim_clients=rng.choice((0.0, 0.0, 1.0)),
         transactions=rng.random() < 0.5,
         gateway_level=rng.choice((FIRST_LEVEL, LATEST_LEVEL, LATEST_LEVEL)),

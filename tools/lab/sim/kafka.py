@@ -11,8 +11,8 @@ import asyncio
 import itertools
 import random
 from collections import Counter
-from collections.abc import Awaitable, Callable
-from contextlib import suppress
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import asynccontextmanager, suppress
 from functools import partial
 from operator import lt
 
@@ -23,13 +23,20 @@ from corfu.errors import AppendError, UnavailableError
 from corfu.gateway.core.broker import Broker
 from corfu.gateway.core.recovery import BrokerSettings
 from corfu.gateway.core.upgrade import raise_level
-from corfu.gateway.state.commands import FENCED, AppliedEntry, ClaimSlots, decode_command
+from corfu.gateway.state.commands import (
+    FENCED,
+    AppliedEntry,
+    ClaimSlots,
+    SkipCopies,
+    decode_command,
+)
 from corfu.gateway.state.errors import Code
 from corfu.gateway.state.levels import LATEST_LEVEL
 from corfu.gateway.state.model import GatewayState
 from corfu.gateway.state.partitions import ALL_PRODUCERS
 from corfu.labels import BATCH_COPY, batch_labels
 from corfu.tools.lab.history.operations import FinalLog
+from corfu.tools.lab.workload.recorder import Recorder
 
 from .faults import FaultFunction
 from .gateways import GatewayHost
@@ -37,6 +44,7 @@ from .groups import LEASE_SHARE
 from .invariants import RuleBroken
 from .kafka_clients import EARLIEST, KEYS, LATEST, PARTITIONS, TOPIC, Client, Observations, retry
 from .kafka_transactions import CounterWorkload
+from .kafka_trims import TopicChanges, TrimFaults
 from .world import Host, World
 
 RULES = {
@@ -45,7 +53,9 @@ RULES = {
     "one-offset": "an offset always refers to the same record, at every gateway",
     "once": "a record has one offset, however often it was sent",
     "order": "each partition has a producer's records in the order in which they were sent",
-    "dense": "a fetch skips no record; offsets jump only after a trim or a loss",
+    "dense": "a fetch skips no record",
+    "trim-limit": "no trim or retention makes offsets jump or prevents the copy of a transaction",
+    "config": "a topic's config is never older than the last acknowledged change",
     "end": "a partition's reported end offset never decreases",
     "commit": "a group's offset is its newest commit, and no older generation commits",
     "deleted": "no state of a deleted topic remains",
@@ -58,12 +68,13 @@ RULES = {
 }
 
 _RESTART_S = 0.5
+_DESTRUCTIVE_FAULTS = "lost chain", "gateway_state_trimmed"
 
 
 class SimulatedGateways:
     """Runs the gateways and Kafka clients of a simulation, and provides the gateway faults."""
 
-    def __init__(self, world: World) -> None:
+    def __init__(self, world: World, recorder: Recorder) -> None:
         self._world = world
         rng = random.Random(f"gateways-{world.seed}")  # noqa: S311
         settings = BrokerSettings(
@@ -81,6 +92,9 @@ class SimulatedGateways:
             host.on_broker = self._watch
         self.observed = Observations(world)
         self._counting = CounterWorkload(self.hosts) if world.options.transactions else None
+        self._trims = TrimFaults(world, recorder, self._outage)
+        self._changes = TopicChanges()
+        self._has_lost = False
         self._digests: dict[tuple[int, int], int] = {}
         self._fences: dict[int, list[int]] = {}
         """Slot fences of each era, as of the highest offset that any gateway has applied."""
@@ -106,6 +120,7 @@ class SimulatedGateways:
         for number, program in enumerate(programs):
             self.launch(f"{program.__name__}{number}", program)
         self.launch("native", partial(_append_natively, log))
+        self.launch("configuring", self._changes.run)
         if self._world.options.gateway_upgrade:
             self.launch("upgrade", self._upgrade)
         if self._counting is not None:
@@ -126,9 +141,11 @@ class SimulatedGateways:
         """After healing, stop the clients, read the whole topic, and stop the gateways."""
         for client in self._clients:
             client.ends = True
+        await self._trims.finish()
         await asyncio.gather(*self._tasks)
         self._world.check()
         client = self._client("last")
+        await self._changes.finish(client)
         for partition in PARTITIONS:
             self._fetched += await retry(partial(_read_partition, client, partition))
         async with await self._world.client()[0].open() as log:
@@ -153,8 +170,13 @@ class SimulatedGateways:
         leases_held = (
             "gateway_sleeps" not in world.faults and world.fastest_replica_clock * LEASE_SHARE < 1
         )
+        is_intact = not (final.lost or self._may_lack_entries())
         if self._counting is not None:
-            self._counting.check(final, leases_held=leases_held)
+            self._counting.check(final, is_intact=is_intact, leases_held=leases_held)
+        if is_intact:
+            self._changes.check()
+            if observed.has_jumped:
+                raise RuleBroken("trim-limit: offsets have jumped, although nothing was lost")
         if final.lost:
             return
         if not final.trimmed_below and (
@@ -186,9 +208,19 @@ class SimulatedGateways:
             for host in self.hosts:
                 if not self._down[host.name]:
                     host.start()
+            self._may_lack_entries()
             await asyncio.sleep(_RESTART_S)
 
     # Checks of the gateway state.
+
+    def _may_lack_entries(self) -> bool:
+        """Return True if the gateways' entries may have been lost, or released and trimmed.
+
+        A trim removes the record of a loss, so this is called periodically.
+        """
+        world = self._world
+        self._has_lost |= any(state.lost for state in world.states())
+        return self._has_lost or not world.faults.keys().isdisjoint(_DESTRUCTIVE_FAULTS)
 
     def _watch(self, broker: Broker) -> None:
         def audit(applied: AppliedEntry) -> None:
@@ -219,6 +251,9 @@ class SimulatedGateways:
         for slot, fence in _applied_fences(state, applied):
             if fence < before[slot]:
                 return f"claim: a write with fence {fence} took effect after fence {before[slot]}"
+        skips = any(isinstance(command, SkipCopies) for command in applied.commands)
+        if skips and not self._may_lack_entries():
+            return "trim-limit: a committed batch was trimmed before it was copied"
         for name, group in state.groups.named.items():
             if not group.commits.keys() <= state.topics.keys():
                 return f"deleted: {name} has commits for a deleted topic"
@@ -238,7 +273,7 @@ class SimulatedGateways:
             self.all_gateways_killed,
             self.connections_reset,
         )
-        return {step.__name__: step for step in steps}
+        return {step.__name__: step for step in steps} | self._trims.kinds()
 
     async def gateway_stops(self, rng: random.Random) -> None:
         """Stop a gateway with SIGTERM and let it restart later."""
@@ -307,6 +342,20 @@ class SimulatedGateways:
                 break
             await asyncio.sleep(0.001)
         return host
+
+    @asynccontextmanager
+    async def _outage(self, rng: random.Random) -> AsyncIterator[None]:
+        """Stop or kill all gateways, and keep them down until the context ends."""
+        await self._busy_host(rng)
+        names, end = [host.name for host in self.hosts], rng.choice(("stop", "kill", "kill"))
+        self._down.update(names)
+        try:
+            for host in self.hosts:
+                host.stop() if end == "stop" else host.kill()
+            await asyncio.sleep(rng.uniform(0, 0.5))
+            yield
+        finally:
+            self._down.subtract(names)
 
     async def _keep_down(self, host: GatewayHost, rng: random.Random) -> None:
         self._down[host.name] += 1

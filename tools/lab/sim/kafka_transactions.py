@@ -164,6 +164,9 @@ class CounterWorkload:
         self._commit_requested: set[bytes] = set()
         self._committed: set[bytes] = set()
         """Records whose commit was acknowledged, or that a consumer received."""
+        self._offsets: dict[tuple[bytes, int], int] = {}
+        """The offset of each record in each partition."""
+        self._starts: list[int] = []
         self._counts: dict[str, int | None] = {}
         self._fetched: list[list[bytes]] = []
         self._scanned = Counter[bytes]()
@@ -193,7 +196,7 @@ class CounterWorkload:
     async def _transact(self, producer: Producer, record: bytes, count: int) -> bool:
         rng = producer.client.rng
         for partition in PARTITIONS:
-            await producer.write(partition, record)
+            self._offsets[record, partition] = await producer.write(partition, record)
             await asyncio.sleep(rng.expovariate(10))
         await producer.commit_offset(count + 1)
         commits = rng.random() < 0.7
@@ -232,27 +235,38 @@ class CounterWorkload:
             await Producer(client, name, version).start()
             self._counts[name] = await stable_offset(client, name)
         self._fetched = [await self._read(client, partition, None) for partition in PARTITIONS]
+        self._starts = [await retry(partial(client.offset, n, EARLIEST, TOPIC)) for n in PARTITIONS]
         while any(map(_is_copying, self._hosts)):  # noqa: ASYNC110
             await asyncio.sleep(0.1)
         records = log.scan(streams=[TOPIC], on_lost="skip")
         self._scanned = Counter([record.data or b"" async for record in records])
 
-    def check(self, final: FinalLog, *, leases_held: bool) -> None:
-        """Compare the final reads with the responses that producers got, or raise RuleBroken."""
+    def check(self, final: FinalLog, *, is_intact: bool, leases_held: bool) -> None:
+        """Compare the final reads with the responses that producers got, or raise RuleBroken.
+
+        `is_intact` means that no entry was lost, and that trims kept to the trim limit.
+        """
         if uncommitted := sorted(self._scanned.keys() - self._commit_requested):
             raise RuleBroken(f"aborted: native readers get {uncommitted[:3]}")
-        if final.lost or final.trimmed_below:
+        if not is_intact:
             return
-        for records in self._fetched:
-            if missing := sorted(self._committed - {*records}):
+        for partition, records in enumerate(self._fetched):
+            start = self._starts[partition] if final.trimmed_below else 0
+            kept = {each for each in self._committed if self._offsets[each, partition] >= start}
+            if missing := sorted(kept - {*records}):
                 raise RuleBroken(f"whole: a partition is missing {missing[:3]}")
             for name, count in self._counts.items():
                 counted = [int(e.split()[1]) for e in records if e.startswith(name.encode())]
-                if count is None or counted != list(range(count)):
+                if count is None or counted != list(
+                    range(count - len(counted) if start else 0, count)
+                ):
                     raise RuleBroken(f"whole: {name} is at {count}, and has written {counted}")
         fetched = Counter(itertools.chain(*self._fetched))
         if missing := sorted(fetched - self._scanned):
             raise RuleBroken(f"copy: native readers lack {missing[:3]}")
+        if final.trimmed_below:
+            # A copy follows its original, so it is trimmed later.
+            return
         extra = self._scanned - fetched if leases_held else self._scanned.keys() - fetched.keys()
         if extra:
             raise RuleBroken(f"copy: native readers get {sorted(extra)[:3]} too often")

@@ -80,6 +80,9 @@ GATEWAY_KINDS = (
     "gateway_without_units",
     "all_gateways_killed",
     "connections_reset",
+    "trim_to_tail",
+    "short_retention",
+    "gateway_state_trimmed",
 )
 
 KEY_KINDS = (

@@ -102,7 +102,7 @@ def simulate(seed: int, options: Options | None = None) -> SeedReport:
         # Imported here, because only these runs need the `kafka` extra.
         from .kafka import SimulatedGateways
 
-        gateways = SimulatedGateways(world)
+        gateways = SimulatedGateways(world, recorder)
         kinds |= gateways.kinds()
     nemesis = Nemesis(world, kinds)
     problem: str | None = None
