@@ -158,7 +158,7 @@ def _gauges(snapshot: ClusterSnapshot) -> list[tuple[str, str, list[Sample]]]:
         ("corfu_trim_offset", "Trim mark: all lower offsets are deleted.", [({}, best.trim_mark)]),
         (
             "corfu_trim_held",
-            "Whether Kafka gateways or topics hold back a trim or retention.",
+            "Whether a trim or retention is held back; `corfu status` shows why.",
             [({}, bool(health.trim_holds))],
         ),
         (
