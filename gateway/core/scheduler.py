@@ -10,12 +10,13 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import AsyncIterator, Iterable, Iterator
+from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Iterator
 from typing import TypeVar
 
 from corfu.steps import Steps
 
 T = TypeVar("T")
+R = TypeVar("R")
 
 ALLOWANCE_US = 500
 """The work that a client may cause without waiting, each time that its budget is refilled."""
@@ -72,13 +73,8 @@ class WorkBudget:
     async def spend(self, cost_us: int) -> None:
         """Charge a cost, after waiting for a time slice if it exceeds what is left."""
         if not self.try_spend(cost_us):
-            await self.next_slice()
+            await self._scheduler.next_slice()
             self._left_us = max(SLICE_US - cost_us, 0)
-
-    async def next_slice(self) -> None:
-        """Wait for a time slice, which replaces what is left of the budget."""
-        await self._scheduler.next_slice()
-        self._left_us = SLICE_US
 
     async def paced(self, items: Iterable[T], cost_us: int) -> AsyncIterator[T]:
         """Yield items, and charge `cost_us` for each. They must not change during the iteration."""
@@ -86,12 +82,29 @@ class WorkBudget:
             await self.spend(cost_us)
             yield item
 
+    async def gather(
+        self, work: Callable[[T], Coroutine[object, object, R]], items: Iterable[T], cost_us: int
+    ) -> list[R]:
+        """Run `work` on all items concurrently, and charge `cost_us` for starting each."""
+        tasks = [asyncio.create_task(work(item)) async for item in self.paced(items, cost_us)]
+        return await asyncio.gather(*tasks)
+
     async def run(self, steps: Steps[T]) -> T:
-        """Run a computation, in as many time slices as it needs."""
+        """Run a computation that holds little memory, in as many time slices as it needs."""
+        try:
+            while True:
+                if not self.try_spend(cost_us := next(steps)):
+                    await self.spend(cost_us)
+        except StopIteration as end:
+            result: T = end.value
+            return result
+
+    async def run_limited(self, steps: Steps[T]) -> T:
+        """Like `run`, for a computation whose memory grows with its cost; see `LONG_JOBS_MAX`."""
         return await self._resume(steps, 0)
 
     def start(self, steps: Steps[T]) -> T | asyncio.Task[T]:
-        """Run a computation and return its result, or a task if it exceeds the budget.
+        """Like `run_limited`, but return the result, or a task if the budget does not suffice.
 
         An exception is raised either here or by the task.
         """
@@ -116,7 +129,7 @@ class WorkBudget:
     async def _run_all(self, first: asyncio.Task[None], others: Iterator[Steps[None]]) -> None:
         await first
         for steps in others:
-            await self.run(steps)
+            await self.run_limited(steps)
 
     async def _resume(self, steps: Steps[T], cost_us: int) -> T:
         spent_us, is_long = 0, False
@@ -125,7 +138,8 @@ class WorkBudget:
                 spent_us += cost_us
                 if spent_us > SLICE_US and not is_long:
                     is_long = await self._scheduler.long_jobs.acquire()
-                await self.spend(cost_us)
+                if not self.try_spend(cost_us):
+                    await self.spend(cost_us)
                 cost_us = next(steps)
         except StopIteration as end:
             result: T = end.value

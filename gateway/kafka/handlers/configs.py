@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections import Counter
 from collections.abc import Sequence
 
 from corfu.gateway.core.broker import Broker
+from corfu.gateway.core.scheduler import WorkBudget
 from corfu.gateway.core.topics import configure_topic, discover_topics
 from corfu.gateway.kafka.connection import CONNECTIONS_MAX, REQUEST_BYTES_MAX, RESERVED_BYTES_MAX
 from corfu.gateway.kafka.messages import (
@@ -50,6 +50,9 @@ from .config_defs import (
     topic_config_changes,
 )
 
+_RESOURCE_US, _CHANGE_US = 100, 10
+"""Estimated costs of describing or altering a resource, and of each change to it."""
+
 
 class ConfigHandler:
     """Handles the requests that describe and alter configs. Any gateway can serve them."""
@@ -68,19 +71,19 @@ class ConfigHandler:
         results = []
         distinct = {(each.resource_type, each.resource_name): each for each in request.resources}
         for (kind, name), requested in distinct.items():
+            await context.budget.spend(_RESOURCE_US)
+            keys = set(requested.configuration_keys or ())
             result = DescribeConfigsResponse.Result(resource_type=kind, resource_name=name)
             with report_errors(result):
                 result.configs = [
                     each
                     for each in self._configs(kind, name, retention)
-                    if not requested.configuration_keys or each.name in requested.configuration_keys
+                    if not keys or each.name in keys
                 ]
             for each in result.configs:
                 each.synonyms = each.synonyms if request.include_synonyms else ()
                 each.documentation = each.documentation if request.include_documentation else None
             results.append(result)
-            # Web consoles request all topics at once, which must not block other clients.
-            await asyncio.sleep(0)
         return DescribeConfigsResponse(results)
 
     def _configs(self, kind: int, name: str, retention: Retention) -> list[Config]:
@@ -209,7 +212,9 @@ class ConfigHandler:
             for each in request.resources
         ]
         return AlterConfigsResponse(
-            await self._alter_all(resources, validate_only=request.validate_only, replace=True)
+            await self._alter_all(
+                resources, context.budget, validate_only=request.validate_only, replace=True
+            )
         )
 
     async def alter_incrementally(
@@ -218,13 +223,17 @@ class ConfigHandler:
         """Handle IncrementalAlterConfigs: change the listed configs of each resource."""
         return IncrementalAlterConfigsResponse(
             await self._alter_all(
-                request.resources, validate_only=request.validate_only, replace=False
+                request.resources,
+                context.budget,
+                validate_only=request.validate_only,
+                replace=False,
             )
         )
 
     async def _alter_all(
         self,
         resources: Sequence[IncrementalAlterConfigsRequest.Resource],
+        budget: WorkBudget,
         *,
         validate_only: bool,
         replace: bool,
@@ -235,6 +244,7 @@ class ConfigHandler:
         named = Counter((each.resource_type, each.resource_name) for each in resources)
         results = []
         for each in resources:
+            await budget.spend(_RESOURCE_US + _CHANGE_US * len(each.configs))
             kind, name = each.resource_type, each.resource_name
             results.append(AlterConfigsResponse.Result(resource_type=kind, resource_name=name))
             with report_errors(results[-1]):

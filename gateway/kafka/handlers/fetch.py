@@ -23,6 +23,7 @@ from corfu.gateway.core.read_cache import (
     ReadCache,
     find_led_partition,
 )
+from corfu.gateway.core.scheduler import ALLOWANCE_US, WorkBudget
 from corfu.gateway.kafka.messages import Buffer, FetchRequest, FetchResponse, RequestContext
 from corfu.gateway.state.commands import AppliedEntry
 from corfu.gateway.state.errors import Code, RefusedError
@@ -32,8 +33,10 @@ from corfu.gateway.state.partitions import (
     GapExtent,
     IndexPage,
     MarkerExtent,
+    NativeExtent,
     PartitionKey,
 )
+from corfu.steps import Steps
 
 from .offsets import READ_COMMITTED
 
@@ -48,6 +51,9 @@ _AHEAD_REQUESTS = 4
 
 _LINGER_S = 0.01
 """A response that has enough data waits this long for partitions whose first read is pending."""
+
+_PARTITION_US, _EXTENT_US, _NATIVE_RECORD_US = 2, 3, 1
+"""Estimated costs of visiting a partition, adding a batch, and encoding a native record."""
 
 
 class _PartitionFetch(Struct, eq=False):
@@ -82,6 +88,7 @@ class _Fetch(Struct, eq=False):
         watched: The pending reads that will notify this request, with their callbacks.
     """
 
+    budget: WorkBudget
     read_committed: bool
     bytes_left: int
     bytes_needed: int
@@ -119,22 +126,31 @@ class FetchHandler:
         broker.on_applied.append(self._on_applied)
         broker.on_slots.append(lambda _gained, _lost: self._check_leadership())
 
-    async def fetch(self, request: FetchRequest, _context: RequestContext) -> FetchResponse:
+    async def fetch(self, request: FetchRequest, context: RequestContext) -> FetchResponse:
         """Return whole batches, starting with the one that contains each requested offset.
 
         The first batch of a response is returned even if it exceeds a size limit.
         """
         if request.session_epoch > 0:
             return FetchResponse(Code.FETCH_SESSION_ID_NOT_FOUND)
-        fetch = self._resolve_request(request, Code.NOT_LEADER_OR_FOLLOWER)
+        budget = context.budget
+        fetch = await budget.run(
+            self._resolve_request(request, budget, Code.NOT_LEADER_OR_FOLLOWER)
+        )
         if fetch.has_error:
             # Another gateway may have shown the client a newer state than ours. Unless we can catch
             # up, do not return an error that makes the consumer reset its offset.
             with suppress(UnavailableError):
                 await self._broker.catch_up()
-                fetch = self._resolve_request(request, Code.OFFSET_OUT_OF_RANGE)
-        self._advance(fetch, fetch.parts)
+                fetch = await budget.run(
+                    self._resolve_request(request, budget, Code.OFFSET_OUT_OF_RANGE)
+                )
         try:
+            applied = self._broker.state.at
+            await budget.run(self._advance(fetch, fetch.parts))
+            if self._broker.state.at != applied:
+                # Partitions may have grown between the steps, before `_wait` watches them.
+                fetch.notified = dict.fromkeys(fetch.parts)
             if fetch.parts and (fetch.bytes_needed > 0 or _is_reading(fetch)):
                 await self._wait(fetch, self._broker.now() + request.max_wait_ms / 1000)
         finally:
@@ -147,24 +163,35 @@ class FetchHandler:
             for part in fetch.parts:
                 fetch.fail(part, Code.NOT_LEADER_OR_FOLLOWER)
         for part in fetch.parts:
+            if not budget.try_spend(_PARTITION_US):
+                await budget.spend(_PARTITION_US)
             if part.has_transactions:
                 await self._list_aborted(part)
             if part.response.error_code is Code.NONE:
                 self._complete(part)
         return FetchResponse(responses=fetch.topics)
 
-    def _resolve_request(self, request: FetchRequest, beyond: Code) -> _Fetch:
-        """Resolve the requested partitions. `beyond` is the error for an offset past the end."""
+    def _resolve_request(
+        self, request: FetchRequest, budget: WorkBudget, beyond: Code
+    ) -> Steps[_Fetch]:
+        """Resolve each partition once. `beyond` is the error for an offset past the end."""
+        state, seen = self._broker.state, set()
         bytes_left = min(request.max_bytes, _RESPONSE_BYTES_MAX)
         fetch = _Fetch(
+            budget,
             request.isolation_level == READ_COMMITTED,
             bytes_left,
             min(request.min_bytes, bytes_left),
         )
         aborted = () if fetch.read_committed else None
         for topic in request.topics:
+            yield _PARTITION_US
             responses = []
             for requested in topic.partitions:
+                yield _PARTITION_US
+                if (name := (topic.topic, requested.partition)) in seen:
+                    continue
+                seen.add(name)
                 response = FetchResponse.Partition(
                     requested.partition, aborted_transactions=aborted
                 )
@@ -183,9 +210,11 @@ class FetchHandler:
                         )
                     )
             fetch.topics.append(FetchResponse.Topic(topic.topic, responses))
+        if self._broker.state is not state:
+            raise RefusedError(Code.NOT_LEADER_OR_FOLLOWER, "the gateway state was rebuilt")
         return fetch
 
-    def _advance(self, fetch: _Fetch, parts: Iterable[_PartitionFetch]) -> None:
+    def _advance(self, fetch: _Fetch, parts: Iterable[_PartitionFetch]) -> Steps[None]:
         """Add cached batches, and start reading the rest for this request or the next one."""
         behind: list[tuple[_PartitionFetch, Extent]] = []
         for part in parts:
@@ -194,23 +223,48 @@ class FetchHandler:
             if part.pending_read is not None and not part.pending_read.done():
                 continue
             try:
-                if (extent := self._add_cached_batches(fetch, part)) is not None:
-                    behind.append((part, extent))
+                while True:
+                    cost_us, extent = self._add_cached_batches(fetch, part)
+                    yield cost_us
+                    if extent is not None or cost_us < ALLOWANCE_US:
+                        break
             except RefusedError as error:
                 fetch.fail(part, error.code)
-        if not behind:
-            return
+            else:
+                if extent is not None:
+                    behind.append((part, extent))
+        if behind:
+            yield from self._read_ahead(fetch, behind)
+
+    def _read_ahead(
+        self, fetch: _Fetch, behind: list[tuple[_PartitionFetch, Extent]]
+    ) -> Steps[None]:
+        """Start reading for partitions, each from its first extent that is not in the response."""
         # Interleave, so that each partition gets its first extent before any gets a second.
-        misses = [self._read_ahead_misses(part, len(behind)) for part, _ in behind]
+        misses = []
+        for part, _ in behind:
+            misses.append(self._read_ahead_misses(part, len(behind)))
+            yield _PARTITION_US + _EXTENT_US * len(misses[-1])
         self._cache.load(list(filter(None, chain.from_iterable(zip_longest(*misses)))))
         for part, extent in behind:
-            if not part.is_full and (pending_read := self._cache.pending_read(part.led, extent)):
+            if part.is_full:
+                continue
+            if pending_read := self._cache.pending_read(part.led, extent):
                 part.pending_read = pending_read
                 fetch.watched.append((pending_read, notify := partial(fetch.notify, part)))
                 pending_read.add_done_callback(notify)
+            else:
+                # Another request has loaded the extent between the steps.
+                fetch.notify(part)
 
-    def _add_cached_batches(self, fetch: _Fetch, part: _PartitionFetch) -> Extent | None:
-        """Add batches to the response; return the first extent that is uncached or too large."""
+    def _add_cached_batches(
+        self, fetch: _Fetch, part: _PartitionFetch
+    ) -> tuple[int, Extent | None]:
+        """Add batches to the response, until that has cost `ALLOWANCE_US`.
+
+        Return the cost, and the first extent that is uncached or too large if one was reached.
+        """
+        cost_us = _PARTITION_US
         led, cache, trim_mark = part.led, self._cache, self._broker.trim_mark
         loaded, part.pending_read = part.pending_read, None
         if loaded is not None and not loaded.result():
@@ -221,10 +275,13 @@ class FetchHandler:
         for extent in cache.walk(led, part.offset):
             if extent.at < trim_mark:
                 raise RefusedError(Code.OFFSET_OUT_OF_RANGE)
-            if part.offset >= end:
+            if part.offset >= end or cost_us >= ALLOWANCE_US:
                 break
             if isinstance(extent, IndexPage) or not cache.has(extent):
-                return extent
+                return cost_us, extent
+            cost_us += _EXTENT_US
+            if isinstance(extent, NativeExtent):
+                cost_us += _NATIVE_RECORD_US * (extent.end - extent.offset) + extent.size // 4096
             batch, offset = cache.batch(led, extent), extent.offset
             if batch is None:
                 # Send an empty batch, as after compaction: consumers skip it, and their lag reaches
@@ -234,7 +291,7 @@ class FetchHandler:
             if size > bytes_left and not fetch.is_empty:
                 part.is_full = True
                 fetch.bytes_needed -= max(0, bytes_left)
-                return extent
+                return cost_us, extent
             part.records += at_offset(batch, offset)
             part.has_transactions |= fetch.read_committed and is_transactional(batch)
             part.offset = extent.end
@@ -242,7 +299,7 @@ class FetchHandler:
             fetch.bytes_left -= size
             fetch.bytes_needed -= size
             fetch.is_empty = False
-        return None
+        return cost_us, None
 
     def _read_ahead_misses(self, part: _PartitionFetch, partition_count: int) -> list[CacheMiss]:
         """Return the uncached extents within a partition's read-ahead window."""
@@ -274,17 +331,19 @@ class FetchHandler:
                 # time.
                 if now >= deadline and not (is_reading and fetch.is_empty):
                     return
-                fetch.woken = loop.create_future()
-                timer = loop.call_later(deadline - now, fetch.wake) if now < deadline else None
-                try:
-                    await fetch.woken
-                finally:
-                    if timer is not None:
-                        timer.cancel()
+                if not fetch.notified:
+                    fetch.woken = loop.create_future()
+                    timer = loop.call_later(deadline - now, fetch.wake) if now < deadline else None
+                    try:
+                        await fetch.woken
+                    finally:
+                        if timer is not None:
+                            timer.cancel()
+                    fetch.budget.refill()
                 notified, fetch.notified = fetch.notified, {}
                 if not notified:
                     deadline = now
-                self._advance(fetch, notified)
+                await fetch.budget.run(self._advance(fetch, notified))
         finally:
             for part in fetch.parts:
                 waiting = self._waiting[part.led.key]

@@ -54,6 +54,7 @@ from corfu.gateway.state.groups import (
     RosterChange,
 )
 from corfu.gateway.state.model import GatewayState, slot_of_name
+from corfu.gateway.state.partitions import PartitionKey
 from corfu.steps import Steps
 
 ITEM_US = 3
@@ -475,8 +476,9 @@ def _committed_offsets(
     """Describe a group's offsets. Each is read in the same step as whether it is stable."""
     group, wanted = requested.group_id, requested.topics
     yield ITEM_US
+    stored = state.groups.named.get(group, KafkaGroup()).commits
+    unstable: set[PartitionKey] = set()
     if wanted is None:
-        stored = state.groups.named.get(group, KafkaGroup()).commits
         wanted = [OffsetFetchRequest.Topic(state.topics[t].name, sorted(stored[t])) for t in stored]
     topics, read_at = [], -1
     for each in wanted:

@@ -10,6 +10,7 @@ from collections.abc import Sequence
 
 from corfu.errors import UnavailableError
 from corfu.gateway.core.broker import Broker
+from corfu.gateway.core.scheduler import WorkBudget
 from corfu.gateway.core.topics import (
     RESERVED_TOPICS,
     add_partitions,
@@ -65,6 +66,9 @@ NEW_PARTITIONS_MAX = 10_000
 _CHANGES_MAX = 16
 """Limit on concurrent topic changes, so that the sequencer still has time for our heartbeats."""
 
+_PARTITION_US, _TOPIC_US, _CHANGE_US = 2, 15, 150
+"""Estimated costs of describing a partition or a topic, and of starting to change a topic."""
+
 _GROUP_KEY, _TRANSACTION_KEY = 0, 1
 _BROKER_ENDPOINT, _CONTROLLER_ENDPOINT = 1, 2
 _READ, _WRITE, _CREATE, _DELETE, _ALTER, _DESCRIBE = (1 << bit for bit in range(3, 9))
@@ -96,13 +100,18 @@ class MetadataHandler:
             # While the log is unavailable, stale metadata is more useful to clients than an error.
             with contextlib.suppress(UnavailableError):
                 await discover_topics(self._broker)
-            topics = [self._describe(topic) for topic in self._broker.state.topics.values()]
+            topics = [
+                await self._describe(topic, context.budget)
+                for topic in list(self._broker.state.topics.values())
+            ]
         else:
             writes = (context.session.role or Role.READER) >= Role.WRITER
             auto_create = (
                 writes and request.allow_auto_topic_creation and self._defaults.auto_create
             )
-            topics = await self._describe_requested(request.topics, auto_create=auto_create)
+            topics = await self._describe_requested(
+                request.topics, context.budget, auto_create=auto_create
+            )
         allowed = _authorized_operations(
             _TOPIC_OPERATIONS, context, request.include_topic_authorized_operations
         )
@@ -120,7 +129,7 @@ class MetadataHandler:
         )
 
     async def _describe_requested(
-        self, requested: Sequence[MetadataRequest.Topic], *, auto_create: bool
+        self, requested: Sequence[MetadataRequest.Topic], budget: WorkBudget, *, auto_create: bool
     ) -> list[MetadataResponse.Topic]:
         keys = dict.fromkeys(map(_name_or_id, requested))
         errors: dict[str | bytes, Code] = {}
@@ -132,7 +141,7 @@ class MetadataHandler:
             else:
                 new = [
                     key
-                    for key in keys
+                    async for key in budget.paced(keys, _PARTITION_US)
                     if auto_create
                     and isinstance(key, str)
                     and not self._find(key)
@@ -141,11 +150,13 @@ class MetadataHandler:
                 # The remaining topics are created when the client retries.
                 del new[NEW_PARTITIONS_MAX // self._defaults.partitions :]
                 errors = dict(
-                    zip(new, await asyncio.gather(*map(self._auto_create, new)), strict=True)
+                    zip(new, await budget.gather(self._auto_create, new, _CHANGE_US), strict=True)
                 )
         return [
-            self._describe(topic) if (topic := self._find(key)) else _missing(key, errors.get(key))
-            for key in keys
+            await self._describe(topic, budget)
+            if (topic := self._find(key))
+            else _missing(key, errors.get(key))
+            async for key in budget.paced(keys, _TOPIC_US)
         ]
 
     async def _auto_create(self, name: str) -> Code:
@@ -170,7 +181,8 @@ class MetadataHandler:
         state = self._broker.state
         return state.topic(key) if isinstance(key, str) else state.topic_by_id(key)
 
-    def _describe(self, topic: Topic) -> MetadataResponse.Topic:
+    async def _describe(self, topic: Topic, budget: WorkBudget) -> MetadataResponse.Topic:
+        await budget.spend(_TOPIC_US + _PARTITION_US * len(topic.partitions))
         state = self._broker.state
         ids = [node.id for node in self._brokers()]
         partitions = []
@@ -241,7 +253,7 @@ class MetadataHandler:
                 reply(key, node.id, node.host, node.port)
                 if (node := self._broker.state.leader(slot_of_name(key)))
                 else reply(key, error_code=Code.COORDINATOR_NOT_AVAILABLE)
-                for key in request.coordinator_keys
+                async for key in context.budget.paced(request.coordinator_keys, _PARTITION_US)
             ]
         )
 
@@ -278,7 +290,9 @@ class MetadataHandler:
             return reply
 
         distinct = {each.name: each for each in request.topics}
-        return CreateTopicsResponse(await asyncio.gather(*map(create, distinct.values())))
+        return CreateTopicsResponse(
+            await context.budget.gather(create, distinct.values(), _CHANGE_US)
+        )
 
     def _partitions(self, requested: CreateTopicsRequest.Topic) -> int:
         if requested.num_partitions != -1:
@@ -321,22 +335,23 @@ class MetadataHandler:
         named = Counter((each.name, each.topic_id) for each in request.topics)
         reply = [DeleteTopicsResponse.Topic(name, id_) for name, id_ in named]
 
-        async def delete(topic: Topic, result: DeleteTopicsResponse.Topic) -> None:
+        async def delete(deletion: tuple[Topic, DeleteTopicsResponse.Topic]) -> None:
+            topic, result = deletion
             result.name, result.topic_id = topic.name, topic.id
             with report_errors(result):
                 async with self._topic_changes:
                     await delete_topic(self._broker, topic)
 
         deletions = []
-        for each in reply:
+        async for each in context.budget.paced(reply, _TOPIC_US):
             with report_errors(each):
                 _check_not_duplicate(named[each.name, each.topic_id])
                 if (each.name is None) == (each.topic_id == NO_ID):
                     raise RefusedError(Code.INVALID_REQUEST, "give either a name or an id")
                 if (topic := self._find(key := _name_or_id(each))) is None:
                     raise RefusedError(_unknown(key), "there is no such topic")
-                deletions.append(delete(topic, each))
-        await asyncio.gather(*deletions)
+                deletions.append((topic, each))
+        await context.budget.gather(delete, deletions, _CHANGE_US)
         return DeleteTopicsResponse(reply)
 
     async def create_partitions(
@@ -348,6 +363,7 @@ class MetadataHandler:
         named = Counter(each.name for each in request.topics)
         results = []
         for requested in {each.name: each for each in request.topics}.values():
+            await context.budget.spend(_TOPIC_US)
             results.append(CreatePartitionsResponse.Result(requested.name))
             with report_errors(results[-1]):
                 _check_not_duplicate(named[requested.name])
@@ -376,7 +392,7 @@ class MetadataHandler:
         with report_errors():
             await discover_topics(self._broker)
         results = []
-        for requested in request.topic_partitions or ():
+        async for requested in context.budget.paced(request.topic_partitions or (), _PARTITION_US):
             topic = self._find(requested.topic)
             partitions = [
                 ElectLeadersResponse.Partition(index, Code.ELECTION_NOT_NEEDED)
@@ -384,7 +400,7 @@ class MetadataHandler:
                 else ElectLeadersResponse.Partition(
                     index, Code.UNKNOWN_TOPIC_OR_PARTITION, "there is no such partition"
                 )
-                for index in requested.partitions
+                async for index in context.budget.paced(requested.partitions, _PARTITION_US)
             ]
             results.append(ElectLeadersResponse.Topic(requested.topic, partitions))
         return ElectLeadersResponse(replica_election_results=results)
@@ -400,7 +416,8 @@ class MetadataHandler:
             (each.topic, index) for each in request.topics or () for index in each.partitions
         }
         topics = []
-        for topic in broker.state.topics.values():
+        for topic in list(broker.state.topics.values()):
+            await context.budget.spend(_TOPIC_US * len(topic.partitions))
             partitions = [
                 reply.Partition(index, _size(partition, broker.trim_mark))
                 for index, partition in enumerate(topic.partitions)

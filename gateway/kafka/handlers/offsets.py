@@ -7,12 +7,13 @@ from __future__ import annotations
 
 import math
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 
-from corfu.batches import BadBatchError, open_batch
+from corfu.batches import BadBatchError, visit_records
 from corfu.errors import UnavailableError
 from corfu.gateway.core.broker import Broker
 from corfu.gateway.core.read_cache import LedPartition, ReadCache, find_led_partition
+from corfu.gateway.core.scheduler import WorkBudget
 from corfu.gateway.kafka.messages import (
     DeleteRecordsRequest,
     DeleteRecordsResponse,
@@ -40,6 +41,9 @@ _TimestampAndOffset = tuple[int, int]
 
 _NOT_FOUND = NO_TIME, -1
 
+_PARTITION_US = 10
+"""Estimated cost of answering for one partition, apart from reading its records."""
+
 
 class OffsetHandler:
     """Handles ListOffsets, DeleteRecords, DescribeProducers and OffsetForLeaderEpoch."""
@@ -56,12 +60,14 @@ class OffsetHandler:
         named = Counter((t.name, p.partition_index) for t in request.topics for p in t.partitions)
 
         async def one(name: str, number: int, time_ms: int) -> ListOffsetsResponse.Partition:
+            await context.budget.spend(_PARTITION_US)
             if named[name, number] > 1:
                 return ListOffsetsResponse.Partition(number, Code.INVALID_REQUEST)
             if time_ms < 0 and context.version < _SINCE_VERSION.get(time_ms, math.inf):
                 return ListOffsetsResponse.Partition(number, Code.UNSUPPORTED_VERSION)
             try:
-                found = await self._look_up(self._require_led(name, number), time_ms, request)
+                led = self._require_led(name, number)
+                found = await self._look_up(led, time_ms, request, context.budget)
             except RefusedError as error:
                 return ListOffsetsResponse.Partition(number, error.code)
             return ListOffsetsResponse.Partition(number, Code.NONE, *found)
@@ -75,29 +81,37 @@ class OffsetHandler:
         return ListOffsetsResponse(topics)
 
     async def delete_records(
-        self, request: DeleteRecordsRequest, _context: RequestContext
+        self, request: DeleteRecordsRequest, context: RequestContext
     ) -> DeleteRecordsResponse:
         """Handle DeleteRecords: hide records from Kafka clients. Only a trim frees their space."""
         await self._catch_up()
         topics = []
         for topic in request.topics:
-            parts = [await self._delete(topic.name, requested) for requested in topic.partitions]
+            parts = [
+                await self._delete(topic.name, requested)
+                async for requested in context.budget.paced(topic.partitions, _PARTITION_US)
+            ]
             topics.append(DeleteRecordsResponse.Topic(topic.name, parts))
         return DeleteRecordsResponse(topics)
 
     async def describe_producers(
-        self, request: DescribeProducersRequest, _context: RequestContext
+        self, request: DescribeProducersRequest, context: RequestContext
     ) -> DescribeProducersResponse:
         """Handle DescribeProducers: report each partition's idempotent producers."""
         await self._catch_up()
-        topics = []
+        topics, seen = [], set()
         for topic in request.topics:
-            parts = [self._producers(topic.name, number) for number in topic.partition_indexes]
+            parts = []
+            async for number in context.budget.paced(topic.partition_indexes, _PARTITION_US):
+                if (topic.name, number) not in seen:
+                    seen.add((topic.name, number))
+                    parts.append(self._producers(topic.name, number))
+                    await context.budget.spend(len(parts[-1].active_producers))
             topics.append(DescribeProducersResponse.Topic(topic.name, parts))
         return DescribeProducersResponse(topics)
 
     async def end_of_epoch(
-        self, request: OffsetForLeaderEpochRequest, _context: RequestContext
+        self, request: OffsetForLeaderEpochRequest, context: RequestContext
     ) -> OffsetForLeaderEpochResponse:
         """Handle OffsetForLeaderEpoch: report that nothing was truncated, for any epoch."""
         await self._catch_up()
@@ -111,7 +125,7 @@ class OffsetHandler:
                 else response(
                     Code.NONE, requested.partition, requested.leader_epoch, led.partition.end
                 )
-                for requested in topic.partitions
+                async for requested in context.budget.paced(topic.partitions, _PARTITION_US)
             ]
             topics.append(OffsetForLeaderEpochResponse.Topic(topic.topic, parts))
         return OffsetForLeaderEpochResponse(topics)
@@ -128,7 +142,7 @@ class OffsetHandler:
         return led
 
     async def _look_up(
-        self, led: LedPartition, time_ms: int, request: ListOffsetsRequest
+        self, led: LedPartition, time_ms: int, request: ListOffsetsRequest, budget: WorkBudget
     ) -> _TimestampAndOffset:
         partition = led.partition
         if time_ms == LATEST_TIERED:
@@ -146,48 +160,77 @@ class OffsetHandler:
         if time_ms in (EARLIEST, EARLIEST_LOCAL):
             return NO_TIME, start
         if time_ms == MAX_TIMESTAMP:
-            time_ms = max(0, await self._newest_ms(led, partition.extents(), start))
-        found = await self._first_at_or_after(led, partition.extents(), start, time_ms)
+            time_ms = max(0, await self._newest_ms(led, partition.extents(), start, budget))
+        found = await self._first_at_or_after(led, partition.extents(), start, time_ms, budget)
         return found if found and found[1] < end else _NOT_FOUND
 
     async def _first_at_or_after(
-        self, led: LedPartition, extents: Sequence[Extent], start: int, time_ms: int
+        self,
+        led: LedPartition,
+        extents: Sequence[Extent],
+        start: int,
+        time_ms: int,
+        budget: WorkBudget,
     ) -> _TimestampAndOffset | None:
+        found: _TimestampAndOffset | None = None
+
+        def visit(record_ms: int, offset: int) -> None:
+            nonlocal found
+            if found is None and record_ms >= time_ms:
+                found = record_ms, offset
+
         for extent in extents:
             if extent.end <= start or extent.newest_ms < time_ms:
                 continue
             if isinstance(extent, IndexPage):
                 children = await self._cache.read_page(led, extent)
-                found = await self._first_at_or_after(led, children, start, time_ms)
+                found = await self._first_at_or_after(led, children, start, time_ms, budget)
             else:
-                times = await self._times(led, extent, start)
-                found = next((each for each in times if each[0] >= time_ms), None)
+                await self._visit_times(led, extent, start, visit, budget)
             if found:
                 return found
         return None
 
-    async def _newest_ms(self, led: LedPartition, extents: Sequence[Extent], start: int) -> int:
+    async def _newest_ms(
+        self, led: LedPartition, extents: Sequence[Extent], start: int, budget: WorkBudget
+    ) -> int:
         # An extent's timestamp is only an upper bound: its newest record may be deleted or lost.
         newest_ms = NO_TIME
+
+        def visit(record_ms: int, _offset: int) -> None:
+            nonlocal newest_ms
+            newest_ms = max(newest_ms, record_ms)
+
         for extent in sorted(extents, key=lambda each: -each.newest_ms):
             if extent.end <= start or extent.newest_ms <= newest_ms:
                 continue
             if isinstance(extent, IndexPage):
-                own_ms = await self._newest_ms(led, await self._cache.read_page(led, extent), start)
+                children = await self._cache.read_page(led, extent)
+                visit(await self._newest_ms(led, children, start, budget), extent.offset)
             else:
-                own_ms, _ = max(await self._times(led, extent, start), default=_NOT_FOUND)
-            newest_ms = max(newest_ms, own_ms)
+                await self._visit_times(led, extent, start, visit, budget)
         return newest_ms
 
-    async def _times(
-        self, led: LedPartition, extent: LeafExtent, start: int
-    ) -> list[_TimestampAndOffset]:
-        batch = await self._cache.read_batch(led, extent)
-        try:
-            records = enumerate([] if batch is None else open_batch(batch), extent.offset)
-        except BadBatchError as error:
-            raise self._cache.storage_error(led, error) from error
-        return [(record.time_ms, offset) for offset, record in records if offset >= start]
+    async def _visit_times(
+        self,
+        led: LedPartition,
+        extent: LeafExtent,
+        start: int,
+        visit: Callable[[int, int], None],
+        budget: WorkBudget,
+    ) -> None:
+        """Call `visit` with the timestamp and offset of an extent's records from `start` on."""
+
+        def visit_record(index: int, _key: bytes | None, time_ms: int) -> None:
+            if extent.offset + index >= start:
+                visit(time_ms, extent.offset + index)
+
+        await budget.spend(_PARTITION_US)
+        if (batch := await self._cache.read_batch(led, extent)) is not None:
+            try:
+                await budget.run_limited(visit_records(batch, visit_record))
+            except BadBatchError as error:
+                raise self._cache.storage_error(led, error) from error
 
     async def _delete(
         self, name: str, requested: DeleteRecordsRequest.Partition

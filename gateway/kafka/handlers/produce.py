@@ -228,7 +228,7 @@ class ProduceHandler:
         if before is not None:
             await before.wait()
         for steps in self._enqueue_request(request, context, pending):
-            await context.budget.run(steps)
+            await context.budget.run_limited(steps)
 
     def _enqueue_request(
         self, request: ProduceRequest, context: RequestContext, pending: _PendingRequest

@@ -23,6 +23,7 @@ from msgspec import Struct
 
 from corfu.client.log_client import LogClient
 from corfu.errors import UnavailableError, UsageError
+from corfu.gateway.core.scheduler import WorkBudget
 from corfu.gateway.kafka.messages import (
     ClientSession,
     RequestContext,
@@ -37,6 +38,9 @@ from corfu.messages import GetLogins, Login, LoginsAre, name_problem
 
 CHECK_EVERY_S = 1.0
 """Interval at which the sequencer is asked about revoked keys while clients are logged in."""
+
+_HASH_US = 2000
+"""Estimated cost of hashing a PLAIN password."""
 
 _FAILURE_DELAY_S = 0.1
 """Delay of a failed login's response, as in Kafka, because some clients retry without a pause."""
@@ -143,7 +147,7 @@ class SaslHandler:
             return SaslAuthenticateResponse(Code.ILLEGAL_SASL_STATE, "no login is in progress")
         try:
             if exchange.mechanism not in _HASHES:
-                response = await self._check_plain(exchange, message)
+                response = await self._check_plain(exchange, message, context.budget)
             elif exchange.challenge is None:
                 response = await self._challenge(exchange, message)
             else:
@@ -190,7 +194,7 @@ class SaslHandler:
         session.close()
         self._log_close(host, reason)
 
-    async def _check_plain(self, exchange: _Exchange, message: bytes) -> bytes:
+    async def _check_plain(self, exchange: _Exchange, message: bytes, budget: WorkBudget) -> bytes:
         found = _parse(_PLAIN, message)
         try:
             # Reject a password that is not a key before it costs a lookup and a hash.
@@ -199,6 +203,7 @@ class SaslHandler:
             raise _LoginError(_BAD_CREDENTIALS) from None
         exchange.user = _user(found)
         reply = await self._look_up(exchange)
+        await budget.spend(_HASH_US)
         stored, _ = ScramHash.SHA256.verifiers(found["password"].strip(), reply.salt)
         for login in reply.logins:
             if hmac.compare_digest(stored, login.stored_key):
