@@ -91,10 +91,12 @@ class HoleTimeout(Struct):
     Attributes:
         deadline: The caller's deadline, which the wait never exceeds.
         until: Time from which the holes may be filled; None until the first hole is found.
+        began: Time at which the first hole was found.
     """
 
     deadline: float | None = None
     until: float | None = None
+    began: float = 0.0
 
 
 class _MultipartReply:
@@ -348,13 +350,18 @@ class ChainReader:
             empty = await self._complete_partial_writes(holes)
         if empty:
             if wait.until is None:
-                wait.until = self._endpoint.now() + self._cluster.hole_wait_s()
+                wait.began = self._endpoint.now()
+                wait.until = wait.began + self._cluster.hole_wait_s()
             # These offsets are empty at the head too. Give their writers the hole timeout, once for
             # the whole range. A fill that beats a slow writer is harmless, because the writer finds
             # out and appends again.
             deadline = math.inf if wait.deadline is None else wait.deadline
-            wait_until = min(wait.until, deadline)
-            empty = await self._wait_for_writers(span, empty, wait_until)
+            wait_until = -math.inf
+            while empty and wait_until < min(wait.until, deadline):
+                wait_until = min(wait.until, deadline)
+                empty = await self._wait_for_writers(span, empty, wait_until)
+                # Meanwhile the leader may have reported slower writes, such as a large append.
+                wait.until = max(wait.until, wait.began + self._cluster.hole_wait_s())
             if empty and wait_until < wait.until:
                 raise Retry(f"offset {empty[0]} is empty, and its writer may still write it")
             for start, end in span.to_ranges(empty):
