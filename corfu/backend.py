@@ -105,6 +105,12 @@ class Backend(abc.ABC):
         """Return the trim mark and tail. Unless `linearizable`, the tail may be stale."""
         return Edges(self.known.trim_mark, self.known.tail)
 
+    def without_internal(
+        self, lists: AsyncGenerator[list[Value], None]
+    ) -> AsyncGenerator[list[Value], None]:
+        """Remove the gateways' own entries and the parts of large appends from a scan."""
+        return lists
+
     async def read(self, offset: Offset, deadline: float) -> Value:
         """Return the value at an offset. Raises UnwrittenError at or above the tail."""
         if offset >= self.known.tail:

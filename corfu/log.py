@@ -61,12 +61,13 @@ from corfu.places import (
     time_us,
     trim_end,
 )
-from corfu.read_batch import Batch, EntrySlice
+from corfu.read_batch import Batch
 from corfu.seek import ReadRange, seek_time
 from corfu.stats import AppendStats, LogStats, ThroughputCounter, stats_of
 from corfu.stream_records import RecordSelector, StreamBatch, record_in_batch
 from corfu.streams import Stream, StreamRecord, checked_streams
 from corfu.types import Offset, Position, Record, State, StreamId
+from corfu.whole_log import BatchBuilder, check_not_raw, slice_from
 
 T = TypeVar("T")
 
@@ -231,19 +232,24 @@ class Log:
         await self._backend.drain()
 
     @overload
-    async def read(self, place: Position, *, timeout: float | None = None) -> Record: ...
+    async def read(
+        self, place: Position, *, raw: bool = False, timeout: float | None = None
+    ) -> Record: ...
 
     @overload
-    async def read(self, place: int, *, timeout: float | None = None) -> tuple[Record, ...]: ...
+    async def read(
+        self, place: int, *, raw: bool = False, timeout: float | None = None
+    ) -> tuple[Record, ...]: ...
 
     async def read(
-        self, place: Place, *, timeout: float | None = None
+        self, place: Place, *, raw: bool = False, timeout: float | None = None
     ) -> Record | tuple[Record, ...]:
         """Return the record at a position, or all records of the entry at an offset.
 
         If a Kafka producer wrote the entry, its records are raw Kafka record batches. To read a
-        record inside such a batch, pass the position that a stream reader reported for it. The
-        parts of a large append have no records of their own.
+        record inside such a batch, pass the position that a scan reported for it. A large append
+        is read at the offset of its main entry, and its parts have no records of their own, unless
+        `raw` asks for these entries as they are stored.
 
         Raises:
             UnwrittenError: The offset is at or above a tail that was confirmed after the call
@@ -255,12 +261,14 @@ class Log:
                 missing.
         """
         offset, deadline = offset_of(place), self._deadline(timeout)
-        value = await self._joined(await self._read_value(offset, deadline), deadline)
-        if is_part(value.headers):
+        value = await self._read_value(offset, deadline)
+        if not raw and is_part(value.headers):
             value = Value(offset, State.DATA, size=ENTRY_HEAD_BYTES)
+        elif not raw:
+            value = await self._joined(value, deadline)
         self._require_data(value)
         if not isinstance(place, Position):
-            batch = Batch([_slice_from(0, value)])
+            batch = Batch([slice_from(0, value)])
             self._count_read(batch)
             return tuple(batch)
         if place.index < len(value.records):
@@ -281,6 +289,7 @@ class Log:
         *,
         streams: None = None,
         on_lost: OnLost = ...,
+        raw: bool = ...,
         timeout: float | None = ...,
     ) -> AsyncGenerator[Record, None]: ...
 
@@ -302,6 +311,7 @@ class Log:
         *,
         streams: Iterable[str] | None = None,
         on_lost: OnLost = "raise",
+        raw: bool = False,
         timeout: float | None = None,
     ) -> AsyncGenerator[Record | StreamRecord, None]:
         """Iterate over the records in `[start, end)` in log order, skipping junk.
@@ -316,8 +326,12 @@ class Log:
             start: The position or offset to start at, or EARLIEST or LATEST.
             end: The position or offset to stop before. None and LATEST mean the tail.
             streams: Names of the streams to read, whose records are yielded as `StreamRecord`. With
-                None, all records of the log are yielded as `Record`.
+                None, every record that a native client or a Kafka producer has appended, and
+                committed if it is in a transaction, is yielded once as `Record`.
             on_lost: What to do at an offset with no intact copy: "raise" or "skip".
+            raw: Yield the whole log as it is stored: with the gateways' internal records, Kafka
+                batches undecoded, also those of open and aborted transactions, and each large
+                append as empty records followed by its parts.
             timeout: The maximum time to wait for the next records, in seconds.
 
         Raises:
@@ -331,7 +345,10 @@ class Log:
                 missing.
         """
         if streams is None:
-            return _one_by_one(self.scan_batches(start, end, on_lost=on_lost, timeout=timeout))
+            return _one_by_one(
+                self.scan_batches(start, end, on_lost=on_lost, raw=raw, timeout=timeout)
+            )
+        check_not_raw(raw)
         return _one_by_one(
             self.scan_batches(start, end, streams=streams, on_lost=on_lost, timeout=timeout)
         )
@@ -344,6 +361,7 @@ class Log:
         *,
         streams: None = None,
         on_lost: OnLost = ...,
+        raw: bool = ...,
         timeout: float | None = ...,
     ) -> AsyncGenerator[Batch, None]: ...
 
@@ -365,6 +383,7 @@ class Log:
         *,
         streams: Iterable[str] | None = None,
         on_lost: OnLost = "raise",
+        raw: bool = False,
         timeout: float | None = None,
     ) -> AsyncGenerator[Batch | list[StreamRecord], None]:
         """Like `scan`, but yield records in the batches they arrive in, which is faster."""
@@ -375,7 +394,8 @@ class Log:
         check_on_lost(on_lost)
         timeout_s = self._timeout_seconds(timeout)
         if streams is None:
-            return self._scan(start, end, on_lost, timeout_s)
+            return self._scan(start, end, on_lost, timeout_s, raw=raw)
+        check_not_raw(raw)
         names = checked_streams(streams)
         return _with_records(
             self._read_streams(names, start, end, follow=False, on_lost=on_lost, timeout=timeout_s)
@@ -383,7 +403,12 @@ class Log:
 
     @overload
     def follow(
-        self, start: Place | Edge = ..., *, streams: None = None, on_lost: OnLost = ...
+        self,
+        start: Place | Edge = ...,
+        *,
+        streams: None = None,
+        on_lost: OnLost = ...,
+        raw: bool = ...,
     ) -> AsyncGenerator[Record, None]: ...
 
     @overload
@@ -397,6 +422,7 @@ class Log:
         *,
         streams: Iterable[str] | None = None,
         on_lost: OnLost = "raise",
+        raw: bool = False,
     ) -> AsyncGenerator[Record | StreamRecord, None]:
         """Iterate over the records from `start` in log order, waiting for new ones.
 
@@ -405,11 +431,19 @@ class Log:
         raises UnwrittenError if `start` is above the tail, because the records appended below
         `start` would be missed.
         """
+        if streams is None:
+            return _one_by_one(self.follow_batches(start, on_lost=on_lost, raw=raw))
+        check_not_raw(raw)
         return _one_by_one(self.follow_batches(start, streams=streams, on_lost=on_lost))
 
     @overload
     def follow_batches(
-        self, start: Place | Edge = ..., *, streams: None = None, on_lost: OnLost = ...
+        self,
+        start: Place | Edge = ...,
+        *,
+        streams: None = None,
+        on_lost: OnLost = ...,
+        raw: bool = ...,
     ) -> AsyncGenerator[Batch, None]: ...
 
     @overload
@@ -423,13 +457,15 @@ class Log:
         *,
         streams: Iterable[str] | None = None,
         on_lost: OnLost = "raise",
+        raw: bool = False,
     ) -> AsyncGenerator[Batch | list[StreamRecord], None]:
         """Like `follow`, but yield records in the batches they arrive in, which is faster."""
         self._check()
         check_start(start)
         check_on_lost(on_lost)
         if streams is None:
-            return self._follow(start, on_lost)
+            return self._follow(start, on_lost, raw=raw)
+        check_not_raw(raw)
         names = checked_streams(streams)
         return _with_records(self._read_streams(names, start, follow=True, on_lost=on_lost))
 
@@ -672,21 +708,19 @@ class Log:
             return value
         return await join(value, lambda offset: self._backend.read(offset, deadline))
 
-    def _joined_values(
-        self, start: Offset, end: Offset | None, timeout_s: float, only: Filter | None = None
+    def _with_joined(
+        self, values: AsyncGenerator[list[Value], None], timeout_s: float, *, waits: bool
     ) -> AsyncGenerator[list[Value], None]:
-        """Like `Backend.scan`, but join each main entry with its parts."""
+        """Join each main entry of a scan. With `waits`, retry while the cluster is down."""
 
         async def read_part(offset: Offset) -> Value:
             while True:
                 try:
                     return await self._backend.read(offset, self._deadline(timeout_s))
                 except UnavailableError:
-                    # A follower waits while the cluster is unreachable.
-                    if end is not None or self._fatal_error:
+                    if not waits or self._fatal_error:
                         raise
 
-        values = self._backend.scan(start, end, timeout_s, only)
         return with_joined(values, lambda main: join(main, read_part))
 
     async def _next(self, values: AsyncGenerator[list[Value], None]) -> list[Value] | None:
@@ -708,14 +742,20 @@ class Log:
         return read_range
 
     async def _scan(
-        self, start: Place | Edge, end: Place | Edge | None, on_lost: OnLost, timeout_s: float
+        self,
+        start: Place | Edge,
+        end: Place | Edge | None,
+        on_lost: OnLost,
+        timeout_s: float,
+        *,
+        raw: bool,
     ) -> AsyncGenerator[Batch, None]:
         self._enter()
         begin, stop = await self._scan_range(start, end, timeout_s)
         if begin >= stop:
             return
-        values = self._joined_values(begin, stop, timeout_s)
-        async with aclosing(self._batches(values, start, on_lost)) as batches:
+        batches = self._batches(start, begin, stop, on_lost, timeout_s, raw=raw)
+        async with aclosing(batches):
             async for batch in batches:
                 kept = batch.before(end) if isinstance(end, Position) else batch
                 if kept:
@@ -753,11 +793,13 @@ class Log:
             # The whole range is known to be granted, so no majority has to confirm the tail.
             return Edges(backend.known.trim_mark, backend.known.tail)
 
-    async def _follow(self, start: Place | Edge, on_lost: OnLost) -> AsyncGenerator[Batch, None]:
+    async def _follow(
+        self, start: Place | Edge, on_lost: OnLost, *, raw: bool
+    ) -> AsyncGenerator[Batch, None]:
         self._enter()
         begin = await self._follow_begin(start)
-        values = self._joined_values(begin, None, self._timeout_s)
-        async with aclosing(self._batches(values, start, on_lost)) as batches:
+        batches = self._batches(start, begin, None, on_lost, self._timeout_s, raw=raw)
+        async with aclosing(batches):
             async for batch in batches:
                 self._count_read(batch)
                 yield batch
@@ -797,7 +839,8 @@ class Log:
         # Units see only the stored slots.
         by_stored_slot = slots is not None and mapping is SlotMapping.STORED
         only = Filter(frozenset(wanted), slot_bits(slots or ()) if by_stored_slot else ALL_SLOTS)
-        values = self._joined_values(begin, stop, timeout_s, only)
+        values = self._backend.scan(begin, stop, timeout_s, only)
+        values = self._with_joined(values, timeout_s, waits=follow)
         # A stream can get a shape at any time, and a member must not depend on hearing of it.
         may_be_shaped = slots is not None or self._has_shape(names)
         selector = RecordSelector(
@@ -863,31 +906,39 @@ class Log:
             return
 
     async def _batches(
-        self, values: AsyncGenerator[list[Value], None], start: Place | Edge, on_lost: OnLost
+        self,
+        start: Place | Edge,
+        begin: Offset,
+        stop: Offset | None,
+        on_lost: OnLost,
+        timeout_s: float,
+        *,
+        raw: bool,
     ) -> AsyncGenerator[Batch, None]:
-        """Convert values to batches of records. Never yields an empty batch."""
-        first = start if isinstance(start, Position) else None
+        """Read the whole log from `start`, whose offset is `begin`. Never yields an empty batch."""
+        values = self._backend.scan(begin, stop, timeout_s)
+        if not raw:
+            values = self._backend.without_internal(values)
+            values = self._with_joined(values, timeout_s, waits=stop is None)
+        builder = BatchBuilder(start if isinstance(start, Position) else None, raw=raw)
         # EARLIEST tracks the trim mark, even if that advances before the first record is read.
         may_skip_trimmed = start is EARLIEST
         async with aclosing(values):
             while (found := await self._next(values)) is not None:
-                parts: list[EntrySlice] = []
                 try:
                     for value in found:
-                        if is_part(value.headers):
-                            continue
                         if value.state is State.DATA and value.missing is None:
                             may_skip_trimmed = False
-                            index = first.index if first and first.offset == value.offset else 0
-                            parts.append(_slice_from(index, value))
+                            for full in builder.add(value):
+                                yield full
                         elif not _is_skipped(value.state, on_lost, may_skip_trimmed):
                             self._require_data(value)
-                except (TrimmedError, LostError, MissingCodecError):
+                except CorfuError:
                     # Yield the valid records before the failing offset first.
-                    if batch := Batch(parts):
+                    if batch := builder.take():
                         yield batch
                     raise
-                if batch := Batch(parts):
+                if batch := builder.take():
                     yield batch
 
     def _require_data(self, value: Value) -> None:
@@ -913,12 +964,6 @@ async def close_with_loop(log: Log) -> None:
     if not log._closed:
         await log.close()
         log._fatal_error = log._fatal_error or UsageError(OTHER_LOOP)
-
-
-def _slice_from(first: int, value: Value) -> EntrySlice:
-    packed = value.size - ENTRY_HEAD_BYTES - len(value.headers)
-    part = EntrySlice(value.offset, 0, value.records, value.timestamp_us, packed)
-    return part.only(first) if first else part
 
 
 def _is_skipped(state: State, on_lost: OnLost, may_skip_trimmed: bool) -> bool:

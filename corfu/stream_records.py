@@ -10,7 +10,7 @@ from typing import NamedTuple
 from msgspec import Struct
 from msgspec.structs import replace
 
-from corfu.batches import expand_batch, fields_of
+from corfu.batches import Fields, expand_batch, fields_of
 from corfu.client.value import Value
 from corfu.compression import EntryCodec, MissingCodec
 from corfu.errors import ConflictError, MissingCodecError, WireError
@@ -170,7 +170,7 @@ class RecordSelector:
     def _select_from_batches(self, value: Value, labels: list[BatchLabel]) -> bool:
         offset = value.offset
         start = max(self._start, (self._next, self._next_index))
-        for batch, label, indexes in _batches_in(value, labels):
+        for batch, label, indexes in batches_in(value, labels):
             is_inside = start < (offset, indexes.stop) and (offset, indexes.start) < self._end
             may_match = self._by_key or self._slots[label.slot]
             if is_inside and label.stream in self._names and may_match:
@@ -234,7 +234,7 @@ def record_in_batch(value: Value, index: int) -> StreamRecord | None:
     """
     try:
         labels = batch_labels(value.headers)
-        for batch, label, indexes in _batches_in(value, labels) if labels else ():
+        for batch, label, indexes in batches_in(value, labels) if labels else ():
             if index in indexes:
                 found, _ = _expand_records(value, batch, indexes, "", label, by_key=True)
                 return found[index - indexes.start]
@@ -243,31 +243,35 @@ def record_in_batch(value: Value, index: int) -> StreamRecord | None:
     return None
 
 
-def _batches_in(
-    value: Value, labels: list[BatchLabel]
-) -> Iterator[tuple[bytes, BatchLabel, range]]:
+def batches_in(value: Value, labels: list[BatchLabel]) -> Iterator[tuple[bytes, BatchLabel, range]]:
     """Return an entry's Kafka batches, each with its label and its range of record indexes."""
     if len(labels) != len(value.records):
         raise WireError(f"{len(labels)} labels for {len(value.records)} batches")
     return zip(value.records, labels, batch_indexes(labels), strict=True)
 
 
-def _expand_records(
-    value: Value, batch: bytes, indexes: range, stream: str, label: BatchLabel, *, by_key: bool
-) -> tuple[list[StreamRecord], int]:
-    """Return the records of a Kafka batch, and its size after decompression."""
+def expand_fields(value: Value, batch: bytes, count: int) -> tuple[Fields, int]:
+    """Return the fields of a Kafka batch's `count` records, and its size after decompression."""
     try:
         expanded = expand_batch(batch)
-        keys, data, headers, times_ms = fields_of(expanded)
+        fields = fields_of(expanded)
     except ImportError as error:
         raise MissingCodecError(value.offset, str(error.name).partition(".")[0], 0) from error
     except WireError as error:
         raise ConflictError(f"offset {value.offset} holds {error}") from error
-    if len(data) != len(indexes):
-        raise WireError(f"a batch's label counts {len(indexes)} records, but it has {len(data)}")
+    if (found := len(fields[1])) != count:
+        raise WireError(f"a batch's label counts {count} records, but it has {found}")
+    return fields, len(expanded.data)
+
+
+def _expand_records(
+    value: Value, batch: bytes, indexes: range, stream: str, label: BatchLabel, *, by_key: bool
+) -> tuple[list[StreamRecord], int]:
+    """Return the records of a Kafka batch, and its size after decompression."""
+    (keys, data, headers, times_ms), size = expand_fields(value, batch, len(indexes))
     # In Kafka, -1 means no timestamp. Producers may also send out-of-range values.
     appended, end_ms = value.timestamp_us / 1e6, TIME_RANGE_US.stop // 1000
     times = [ms / 1e3 if 0 <= ms < end_ms else appended for ms in times_ms]
     slots = key_slots(keys, repeat(keyless_slot(label))) if by_key else repeat(label.slot)
     fields = (_positions(value.offset, indexes), data, keys, headers, times, slots)
-    return list(map(StreamRecord, repeat(stream), *fields)), len(expanded.data)
+    return list(map(StreamRecord, repeat(stream), *fields)), size

@@ -54,6 +54,7 @@ from corfu.runtime.key_files import KeyFile
 from corfu.runtime.program import print_error
 from corfu.streams import GivenHeaders, Stream, StreamRecord
 from corfu.types import Offset, Position, Record, State
+from corfu.whole_log import check_not_raw
 
 
 class SubmittedFuture(concurrent.futures.Future[Position]):
@@ -179,16 +180,22 @@ class SyncLog:
         self._call(self._log.drain())
 
     @overload
-    def read(self, place: Position, *, timeout: float | None = None) -> Record: ...
+    def read(
+        self, place: Position, *, raw: bool = False, timeout: float | None = None
+    ) -> Record: ...
 
     @overload
-    def read(self, place: int, *, timeout: float | None = None) -> tuple[Record, ...]: ...
+    def read(
+        self, place: int, *, raw: bool = False, timeout: float | None = None
+    ) -> tuple[Record, ...]: ...
 
-    def read(self, place: Place, *, timeout: float | None = None) -> Record | tuple[Record, ...]:
+    def read(
+        self, place: Place, *, raw: bool = False, timeout: float | None = None
+    ) -> Record | tuple[Record, ...]:
         """See `Log.read`."""
         if isinstance(place, Position):
-            return self._call(self._log.read(place, timeout=timeout))
-        return self._call(self._log.read(place, timeout=timeout))
+            return self._call(self._log.read(place, raw=raw, timeout=timeout))
+        return self._call(self._log.read(place, raw=raw, timeout=timeout))
 
     @overload
     def scan(
@@ -198,6 +205,7 @@ class SyncLog:
         *,
         streams: None = None,
         on_lost: OnLost = ...,
+        raw: bool = ...,
         timeout: float | None = ...,
     ) -> Generator[Record, None, None]: ...
 
@@ -219,11 +227,15 @@ class SyncLog:
         *,
         streams: Iterable[str] | None = None,
         on_lost: OnLost = "raise",
+        raw: bool = False,
         timeout: float | None = None,
     ) -> Generator[Record | StreamRecord, None, None]:
         """See `Log.scan`."""
         if streams is None:
-            return _one_by_one(self.scan_batches(start, end, on_lost=on_lost, timeout=timeout))
+            return _one_by_one(
+                self.scan_batches(start, end, on_lost=on_lost, raw=raw, timeout=timeout)
+            )
+        check_not_raw(raw)
         return _one_by_one(
             self.scan_batches(start, end, streams=streams, on_lost=on_lost, timeout=timeout)
         )
@@ -236,6 +248,7 @@ class SyncLog:
         *,
         streams: None = None,
         on_lost: OnLost = ...,
+        raw: bool = ...,
         timeout: float | None = ...,
     ) -> Generator[Batch, None, None]: ...
 
@@ -257,18 +270,25 @@ class SyncLog:
         *,
         streams: Iterable[str] | None = None,
         on_lost: OnLost = "raise",
+        raw: bool = False,
         timeout: float | None = None,
     ) -> Generator[Batch | list[StreamRecord], None, None]:
         """See `Log.scan_batches`."""
         self._check()
         scan = self._log.scan_batches
         if streams is None:
-            return self._iterate(scan(start, end, on_lost=on_lost, timeout=timeout))
+            return self._iterate(scan(start, end, on_lost=on_lost, raw=raw, timeout=timeout))
+        check_not_raw(raw)
         return self._iterate(scan(start, end, streams=streams, on_lost=on_lost, timeout=timeout))
 
     @overload
     def follow(
-        self, start: Place | Edge = ..., *, streams: None = None, on_lost: OnLost = ...
+        self,
+        start: Place | Edge = ...,
+        *,
+        streams: None = None,
+        on_lost: OnLost = ...,
+        raw: bool = ...,
     ) -> Generator[Record, None, None]: ...
 
     @overload
@@ -282,13 +302,22 @@ class SyncLog:
         *,
         streams: Iterable[str] | None = None,
         on_lost: OnLost = "raise",
+        raw: bool = False,
     ) -> Generator[Record | StreamRecord, None, None]:
         """See `Log.follow`. LATEST is resolved at the first call of `next`."""
+        if streams is None:
+            return _one_by_one(self.follow_batches(start, on_lost=on_lost, raw=raw))
+        check_not_raw(raw)
         return _one_by_one(self.follow_batches(start, streams=streams, on_lost=on_lost))
 
     @overload
     def follow_batches(
-        self, start: Place | Edge = ..., *, streams: None = None, on_lost: OnLost = ...
+        self,
+        start: Place | Edge = ...,
+        *,
+        streams: None = None,
+        on_lost: OnLost = ...,
+        raw: bool = ...,
     ) -> Generator[Batch, None, None]: ...
 
     @overload
@@ -302,9 +331,13 @@ class SyncLog:
         *,
         streams: Iterable[str] | None = None,
         on_lost: OnLost = "raise",
+        raw: bool = False,
     ) -> Generator[Batch | list[StreamRecord], None, None]:
         """See `Log.follow_batches`."""
         self._check()
+        if streams is None:
+            return self._iterate(self._log.follow_batches(start, on_lost=on_lost, raw=raw))
+        check_not_raw(raw)
         return self._iterate(self._log.follow_batches(start, streams=streams, on_lost=on_lost))
 
     def group(

@@ -23,6 +23,7 @@ from corfu.client.fast_path import FastPathBinding
 from corfu.client.filtered import FilteredReader
 from corfu.client.follow import follow
 from corfu.client.heartbeat import HeartbeatRunner
+from corfu.client.internal_streams import InternalEntryFilter
 from corfu.client.packing import AnyRecord, Submitted
 from corfu.client.read import Reader
 from corfu.client.settings import ClientSettings
@@ -93,6 +94,7 @@ class ClusterBackend(Backend):
         self._filtered = FilteredReader(cluster, self.reader, self._spawn)
         heads = Reader(cluster, self._spawn, ValueCache(0), heads=True)
         self._heads = FilteredReader(cluster, heads, self._spawn)
+        self._internal = InternalEntryFilter(cluster, directory)
         self._endpoint = cluster.endpoint
         self._settings = cluster.settings
         self._on_close = on_close
@@ -193,6 +195,12 @@ class ClusterBackend(Backend):
         if end is None:
             return self._until_closed(follow(self.cluster, self.reader, start))
         return self._until_closed(self.reader.windows(start, end, timeout_s))
+
+    def without_internal(
+        self, lists: AsyncGenerator[list[Value], None]
+    ) -> AsyncGenerator[list[Value], None]:
+        """See `Backend`."""
+        return self._internal.filtered(lists, self._run)
 
     async def fill(self, offset: Offset, deadline: float) -> State:
         """See `Backend`."""

@@ -22,6 +22,11 @@ REMOVAL_VERSION = 4
 """The version of the directory commands that added `RemoveStreams`."""
 
 COMMANDS_STREAM = "kafka:notes"
+CHECKPOINTS_STREAM = "kafka:checkpoints"
+PENDING_STREAM = "kafka:pending"
+INTERNAL_STREAMS = (COMMANDS_STREAM, CHECKPOINTS_STREAM, PENDING_STREAM)
+"""The streams that gateways keep for themselves. Readers of the whole log skip them."""
+
 GATEWAYS_GROUP = "kafka:gateways"
 
 PARTITIONS_MAX = GROUP_SLOTS

@@ -47,6 +47,7 @@ class ReadOptions:
     dictionaries: tuple[bytes, ...]
     form: RecordFormat
     streams: tuple[str, ...] = ()
+    raw: bool = False
 
 
 async def read_records(cluster: str, options: ReadOptions, timeout_s: float) -> None:
@@ -70,18 +71,25 @@ async def read_records(cluster: str, options: ReadOptions, timeout_s: float) -> 
 
 
 def _scan(
-    log: corfu.Log, start: Place | Edge, end: Place | None, on_lost: OnLost, streams: Sequence[str]
+    log: corfu.Log,
+    start: Place | Edge,
+    end: Place | None,
+    on_lost: OnLost,
+    streams: Sequence[str],
+    raw: bool,
 ) -> Batches:
     if streams:
         return log.scan_batches(start, end, streams=streams, on_lost=on_lost)
-    return log.scan_batches(start, end, on_lost=on_lost)
+    return log.scan_batches(start, end, on_lost=on_lost, raw=raw)
 
 
 async def _start_place(log: corfu.Log, options: ReadOptions) -> Place | Edge:
     if options.since is not None:
         return await log.seek(options.since)
     if options.last is not None:
-        return await last_place(log, options.last, options.on_lost, options.streams)
+        return await last_place(
+            log, options.last, options.on_lost, options.streams, raw=options.raw
+        )
     return corfu.EARLIEST if options.start is None else options.start
 
 
@@ -90,18 +98,24 @@ _BACK_OFFSETS = 64
 
 
 async def last_place(
-    log: corfu.Log, count: int, on_lost: OnLost, streams: Sequence[str] = ()
+    log: corfu.Log, count: int, on_lost: OnLost, streams: Sequence[str] = (), *, raw: bool = False
 ) -> Place | Edge:
     """Return the position of the `count`-th last record; EARLIEST if there are fewer."""
     try:
         end = await log.tail(timeout=TAIL_TIMEOUT_S)
     except UnavailableError:
         end = await log.tail(linearizable=False)
-    return await place_before(log, end, count, on_lost, streams)
+    return await place_before(log, end, count, on_lost, streams, raw=raw)
 
 
 async def place_before(
-    log: corfu.Log, end: Place, count: int, on_lost: OnLost, streams: Sequence[str] = ()
+    log: corfu.Log,
+    end: Place,
+    count: int,
+    on_lost: OnLost,
+    streams: Sequence[str] = (),
+    *,
+    raw: bool = False,
 ) -> Place | Edge:
     """Return the position `count` records before `end`; EARLIEST if there are fewer."""
     place, until = end, end_of(end)
@@ -110,7 +124,7 @@ async def place_before(
         start = Offset(max(earliest, until - max(reach, count)))
         places: deque[Position] = deque(maxlen=count)
         try:
-            async with aclosing(_scan(log, start, end, on_lost, streams)) as batches:
+            async with aclosing(_scan(log, start, end, on_lost, streams, raw)) as batches:
                 async for batch in batches:
                     places.extend(record.position for record in batch)
         except TrimmedError as error:
@@ -120,14 +134,18 @@ async def place_before(
         place = places[0] if places else place
         count -= len(places)
         end = until = start
-        # The records of a low-traffic stream may be far back.
-        reach *= 2 if streams else 1
+        # The records of a low-traffic stream may be far back, as may those before internal entries.
+        reach *= 2 if streams or not places else 1
     return corfu.EARLIEST if count else place
 
 
 async def _follow(log: corfu.Log, options: ReadOptions) -> None:
     place = await _start_place(log, options)
-    batches = log.follow_batches(place, streams=options.streams or None, on_lost=options.on_lost)
+    batches: Batches = (
+        log.follow_batches(place, streams=options.streams, on_lost=options.on_lost)
+        if options.streams
+        else log.follow_batches(place, on_lost=options.on_lost, raw=options.raw)
+    )
     printing = _RecordPrinter(options)
     await printing.print(batches)
     await printing.end()
@@ -143,7 +161,9 @@ async def _read(log: corfu.Log, options: ReadOptions, timeout_s: float) -> None:
         if isinstance(place, Edge) or offset_of(place) < unconfirmed_tail:
             is_all = options.end is not None and end_of(options.end) <= unconfirmed_tail
             end = options.end if is_all else unconfirmed_tail
-            await printing.print(_scan(log, place, end, options.on_lost, options.streams))
+            await printing.print(
+                _scan(log, place, end, options.on_lost, options.streams, options.raw)
+            )
             if is_all or printing.is_done:
                 await printing.end()
                 return
@@ -152,7 +172,9 @@ async def _read(log: corfu.Log, options: ReadOptions, timeout_s: float) -> None:
     if not isinstance(place, Edge) and offset_of(place) > tail:
         # Empty output would wrongly suggest that nothing has been appended.
         raise UnwrittenError(offset_of(place), f"the tail is {tail}")
-    await printing.print(_scan(log, place, options.end, options.on_lost, options.streams))
+    await printing.print(
+        _scan(log, place, options.end, options.on_lost, options.streams, options.raw)
+    )
     await printing.end()
 
 

@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import json
+from functools import partial
 from typing import BinaryIO
 
 import click
 
 import corfu
 from corfu.client.directory import checked_name
+from corfu.entry import RECORD_BYTES_MAX
+from corfu.large import LARGE_BYTES_MAX, LARGE_LABEL_BYTES_MAX
 from corfu.places import OnLost
 from corfu.types import Offset
 
@@ -33,6 +36,7 @@ Examples:
   echo hello | corfu append -o json
   corfu append --compression zstd access.log
   corfu append --stream clicks --key-sep '\\t' clicks.tsv
+  corfu append --stream scans --large --frames scans.bin
   find . -print0 | corfu append --delimiter '\\0'
   corfu read -o frames --cluster A | corfu append --frames --cluster B
 
@@ -51,6 +55,7 @@ command fails, it reports on stderr how many records are certainly in the log.
     "--delimiter", metavar="D", help=r"Split records at D, such as \0.  [default: newline]"
 )
 @click.option("--frames", is_flag=True, help="Read the output of `corfu read -o frames`.")
+@click.option("--large", is_flag=True, help="Allow records of up to 16 MiB. Needs --stream.")
 @compression_options
 @dictionary_option
 @cluster_option
@@ -62,6 +67,7 @@ def append(
     key_sep: str | None,
     delimiter: str | None,
     frames: bool,
+    large: bool,
     compression: str,
     level: int | None,
     dictionaries: tuple[bytes, ...],
@@ -71,12 +77,25 @@ def append(
 ) -> None:
     """Append each line of FILE, or of standard input, as a record."""
     chosen = compression_of_options(compression, level, dictionaries)
-    splitter = _splitter(delimiter, frames=frames)
+    if large and stream is None:
+        raise click.UsageError("only the records of a stream can be large: add --stream")
+    # A line may hold a key too. The client checks the key and the data separately.
+    bytes_max = (
+        LARGE_BYTES_MAX + LARGE_LABEL_BYTES_MAX * bool(key_sep) if large else RECORD_BYTES_MAX
+    )
+    splitter = _splitter(delimiter, bytes_max, frames=frames)
     stream = None if stream is None else checked_name(stream)
     key_separator = _key_separator(key_sep, has_stream=stream is not None)
     totals = run(
         append_records(
-            cluster, file, timeout, chosen, splitter, stream=stream, key_separator=key_separator
+            cluster,
+            file,
+            timeout,
+            chosen,
+            splitter,
+            stream=stream,
+            key_separator=key_separator,
+            large=large,
         )
     )
     try:
@@ -99,18 +118,18 @@ def _key_separator(key_sep: str | None, *, has_stream: bool) -> bytes | None:
     return unescape(key_sep)
 
 
-def _splitter(delimiter: str | None, *, frames: bool) -> Splitter:
+def _splitter(delimiter: str | None, bytes_max: int, *, frames: bool) -> Splitter:
     """Return the splitter that the options select."""
     if frames:
         if delimiter is not None:
             raise click.UsageError("--delimiter and --frames cannot be combined")
-        return split_frames
+        return partial(split_frames, bytes_max=bytes_max)
     if delimiter is None:
-        return lines
+        return partial(lines, bytes_max=bytes_max)
     end = unescape(delimiter)
     if not end:
         raise click.UsageError("--delimiter must not be empty")
-    return lambda chunks: split(chunks, end)
+    return partial(split, delimiter=end, bytes_max=bytes_max)
 
 
 def _summary(totals: Totals) -> str:
@@ -203,6 +222,12 @@ there may be more.
 @click.option(
     "--delimiter", default=r"\n", show_default=True, metavar="D", help="Print D after each record."
 )
+@click.option(
+    "--raw",
+    is_flag=True,
+    help="Print entries as stored: with the gateways' internal records, Kafka batches undecoded "
+    "(including aborted ones), and large records in parts.",
+)
 @click.option("--skip-lost", is_flag=True, help="Skip lost offsets instead of failing.")
 @dictionary_option
 @click.option(
@@ -222,6 +247,7 @@ def read(
     output: str,
     template: str | None,
     delimiter: str,
+    raw: bool,
     skip_lost: bool,
     dictionaries: tuple[bytes, ...],
     verbose: bool,
@@ -235,6 +261,8 @@ def read(
         raise click.UsageError("--from, --from-time and --last cannot be combined")
     if follow and output == "json" and count is None:
         raise click.UsageError("-o json prints one array, which --follow never ends: use -o jsonl")
+    if raw and streams:
+        raise click.UsageError("--raw prints the whole log, and cannot be combined with --stream")
     on_lost: OnLost = "skip" if skip_lost else "raise"
     streams = tuple(map(checked_name, streams))
     key_separator = _key_separator(key_sep, has_stream=bool(streams))
@@ -242,7 +270,7 @@ def read(
         output, template, delimiter, of_streams=bool(streams), key_separator=key_separator
     )
     options = ReadOptions(
-        start, since, last, end, count, follow, on_lost, verbose, dictionaries, form, streams
+        start, since, last, end, count, follow, on_lost, verbose, dictionaries, form, streams, raw
     )
     run(read_records(cluster, options, timeout))
 

@@ -81,7 +81,7 @@ async def _scan(
     """Read `[start, tail)` into `entries`, and add lost offsets to `lost`."""
     while start < tail:
         try:
-            async for record in log.scan(start, tail):
+            async for record in log.scan(start, tail, raw=True):
                 entries.setdefault(record.position.offset, []).append(key_of(record.data))
         except LostError as error:
             lost.append((error.offset, error.offset + 1))

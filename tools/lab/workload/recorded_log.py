@@ -1,4 +1,7 @@
-"""Performs single log operations with random arguments, and records their results."""
+"""Performs single log operations with random arguments, and records their results.
+
+The whole log is read raw, because the checker takes an offset without records for junk.
+"""
 
 from __future__ import annotations
 
@@ -180,9 +183,9 @@ class RecordedLog:
         seen: Seen | None = None
         try:
             if isinstance(place, Position):
-                seen = (key_of((await self.log.read(place, timeout=TIMEOUT_S)).data),)
+                seen = (key_of((await self.log.read(place, raw=True, timeout=TIMEOUT_S)).data),)
             else:
-                records = await self.log.read(place, timeout=TIMEOUT_S)
+                records = await self.log.read(place, raw=True, timeout=TIMEOUT_S)
                 seen = tuple(key_of(record.data) for record in records)
         except UnwrittenError:
             seen = Mark.UNWRITTEN
@@ -444,13 +447,13 @@ class RecordedLog:
             return
         if self._rng.random() < 0.5:
             async with contextlib.aclosing(
-                self.log.scan(start, end, on_lost=on_lost, timeout=TIMEOUT_S)
+                self.log.scan(start, end, on_lost=on_lost, raw=True, timeout=TIMEOUT_S)
             ) as records:
                 async for record in records:
                     yield record
             return
         async with contextlib.aclosing(
-            self.log.scan_batches(start, end, on_lost=on_lost, timeout=TIMEOUT_S)
+            self.log.scan_batches(start, end, on_lost=on_lost, raw=True, timeout=TIMEOUT_S)
         ) as batches:
             async for batch in batches:
                 for record in batch:
@@ -469,11 +472,15 @@ class RecordedLog:
                     yield each
             return
         if self._rng.random() < 0.5:
-            async with contextlib.aclosing(self.log.follow(start, on_lost="skip")) as records:
+            async with contextlib.aclosing(
+                self.log.follow(start, on_lost="skip", raw=True)
+            ) as records:
                 async for record in records:
                     yield record
             return
-        async with contextlib.aclosing(self.log.follow_batches(start, on_lost="skip")) as batches:
+        async with contextlib.aclosing(
+            self.log.follow_batches(start, on_lost="skip", raw=True)
+        ) as batches:
             async for batch in batches:
                 for record in batch:
                     yield record

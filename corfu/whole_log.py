@@ -1,0 +1,94 @@
+"""Converts the values of a scan of the whole log into batches of records."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from corfu.client.value import Value
+from corfu.entry import ENTRY_HEAD_BYTES, RECORD_LENGTH_BYTES
+from corfu.errors import ConflictError, UsageError, WireError
+from corfu.labels import BatchLabel, batch_labels
+from corfu.read_batch import Batch, EntrySlice
+from corfu.stream_records import batches_in, expand_fields
+from corfu.types import Position
+
+_EXPANDED_BYTES_MAX = 4 << 20
+"""After expanding this many bytes of Kafka batches, deliver their records before expanding more."""
+
+
+class BatchBuilder:
+    """Collects the records of consecutive entries, from a start position on.
+
+    Unless `raw` is set, a Kafka batch is replaced by the records inside it. The batches of
+    transactions are skipped, because gateways append a copy of each one that is committed.
+    """
+
+    def __init__(self, start: Position | None, *, raw: bool) -> None:
+        self._start = start
+        self._raw = raw
+        self._slices: list[EntrySlice] = []
+        self._expanded_bytes = 0
+
+    def add(self, value: Value) -> Iterator[Batch]:
+        """Add the records of an entry. Yield a batch whenever many bytes have been decompressed.
+
+        Raises:
+            MissingCodecError: The library for a Kafka batch is missing.
+            ConflictError: A Kafka batch is malformed.
+        """
+        start = self._start
+        first = start.index if start is not None and start.offset == value.offset else 0
+        labels = None if self._raw or not value.headers else _readable_labels(value)
+        if labels:
+            return self._add_batches(value, labels, first)
+        self._slices.append(slice_from(first, value))
+        return _NO_BATCHES
+
+    def take(self) -> Batch:
+        """Return the records that were added since the last batch. There may be none."""
+        slices, self._slices, self._expanded_bytes = self._slices, [], 0
+        return Batch(slices)
+
+    def _add_batches(self, value: Value, labels: list[BatchLabel], first: int) -> Iterator[Batch]:
+        try:
+            for batch, label, indexes in batches_in(value, labels):
+                if label.stream != label.topic or indexes.stop <= first:
+                    continue
+                if self._expanded_bytes >= _EXPANDED_BYTES_MAX:
+                    yield self.take()
+                (_, values, _, _), size = expand_fields(value, batch, len(indexes))
+                skipped = max(0, first - indexes.start)
+                data = [each or b"" for each in values[skipped:]]
+                packed = sum(map(len, data)) + RECORD_LENGTH_BYTES * len(data)
+                self._slices.append(
+                    EntrySlice(value.offset, indexes[skipped], data, value.timestamp_us, packed)
+                )
+                self._expanded_bytes += size
+        except WireError as error:
+            raise ConflictError(
+                f"offset {value.offset} holds unreadable labels: {error}"
+            ) from error
+
+
+_NO_BATCHES: Iterator[Batch] = iter(())
+
+
+def check_not_raw(raw: bool) -> None:
+    """Raise UsageError if a reader of streams asks for the raw view."""
+    if raw:
+        raise UsageError("raw=True reads the whole log, and cannot be combined with streams")
+
+
+def slice_from(first: int, value: Value) -> EntrySlice:
+    """Return an entry's records as they are stored, from the index `first` on."""
+    packed = value.size - ENTRY_HEAD_BYTES - len(value.headers)
+    part = EntrySlice(value.offset, 0, value.records, value.timestamp_us, packed)
+    return part.only(first) if first else part
+
+
+def _readable_labels(value: Value) -> list[BatchLabel]:
+    try:
+        return batch_labels(value.headers)
+    except WireError:
+        # The records of an entry stay readable even if its labels are from a later version.
+        return []
