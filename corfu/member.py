@@ -25,6 +25,7 @@ from corfu.client.heartbeat import (
     error_of,
 )
 from corfu.errors import TrimmedError, UnavailableError, UsageError
+from corfu.labels import NewRecord
 from corfu.messages import (
     GROUP_SLOTS,
     MEMBER_LABEL_MAX,
@@ -574,7 +575,12 @@ class Worker:
 
     async def _dead_letter(self, record: StreamRecord, error: Exception, dead: str) -> None:
         log, group = self._member._log, self._member._options.group
-        await self._in_loop(append_dead_letter(log, dead, group, record, error))
+
+        async def append(letter: NewRecord) -> None:
+            # The backend makes a large append if necessary, whatever the log's setting.
+            await log._backend.append((letter,), log._deadline(None))
+
+        await self._in_loop(append_dead_letter(append, dead, group, record, error))
 
     def _skipped(self) -> None:
         if (task := self._handling) is not None:

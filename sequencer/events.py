@@ -17,7 +17,7 @@ from corfu.messages import (
     SetRetention,
     Trim,
 )
-from corfu.types import Address, Ballot
+from corfu.types import Address, Ballot, Offset
 
 
 class TermStarted(Struct, frozen=True):
@@ -59,6 +59,13 @@ class RetentionRequested(Struct, frozen=True):
     sender: Address
 
 
+class GroupScanRequested(Struct, frozen=True):
+    """A report waits to learn whether these groups have pending records below `tail`."""
+
+    groups: tuple[str, ...]
+    tail: Offset
+
+
 class ReplicaMoveReported(Struct, frozen=True):
     """A replica reports an address that differs from the one in the membership list."""
 
@@ -89,7 +96,14 @@ class Alarm(Struct, frozen=True):
     text: str
 
 
-TermEvent = StateChanged | UnitsChanged | TrimRequested | GoalRequested | RetentionRequested
+TermEvent = (
+    StateChanged
+    | UnitsChanged
+    | TrimRequested
+    | GoalRequested
+    | RetentionRequested
+    | GroupScanRequested
+)
 """The events that the process forwards to the leader's tasks."""
 
 ReplicaEvent = (

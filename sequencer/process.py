@@ -26,6 +26,7 @@ from corfu.types import Address, Ballot, Epoch, Incarnation, ReplicaId, Slot
 from .events import (
     Alarm,
     GoalRequested,
+    GroupScanRequested,
     KeysRequested,
     OrderReceived,
     ReplicaEvent,
@@ -336,6 +337,7 @@ class ReplicaProcess:
                 | TrimRequested()
                 | GoalRequested()
                 | RetentionRequested()
+                | GroupScanRequested()
             ):
                 if isinstance(event, StateChanged):
                     self._key_handler.on_applied()

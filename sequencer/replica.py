@@ -195,7 +195,7 @@ class ReplicaCore:
         self.directory_handler = DirectoryHandler(self, self._out, settings.waiting_max)
         self.ages = OffsetAges(self.directory, now)
         self._add_timers()
-        self._group_handler = ConsumerGroupHandler(self, settings)
+        self.group_handler = ConsumerGroupHandler(self, self._out, settings)
         self._handlers = self._table()
 
     def _table(self) -> dict[type[Message], Handler]:
@@ -218,7 +218,7 @@ class ReplicaCore:
             GetImage: self._paxos.catchup.on_get_image,
             ImagePart: self._on_image_part,
             **self.directory_handler.handlers,
-            **self._group_handler.handlers,
+            **self.group_handler.handlers,
         }
 
     def report_orders(self, order: type[Message]) -> None:
@@ -427,7 +427,7 @@ class ReplicaCore:
         """Stop granting tokens, and redirect all waiting requests."""
         self._out.notify(TermEnded())
         self.directory_handler.on_deposed()
-        self._group_handler.on_deposed()
+        self.group_handler.on_deposed()
         if self._token_handler is not None:
             for request, sender in self._token_handler.waiting():
                 self.not_leader(request.request, sender)
@@ -458,7 +458,7 @@ class ReplicaCore:
 
     def on_confirmed(self, now: float) -> None:
         """Answer the requests that waited for a majority to confirm this leader."""
-        self._group_handler.mark_leading(now)
+        self.group_handler.mark_leading(now)
         self.directory_handler.on_confirmed(now)
         if self._token_handler is None:
             return

@@ -2,16 +2,13 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from collections.abc import Awaitable, Callable
 
 from corfu.client.large_limits import check_large
 from corfu.errors import UsageError
-from corfu.labels import Headers, new_record
+from corfu.labels import Headers, NewRecord, new_record
 from corfu.runtime.loggers import LOG
 from corfu.stream_records import TIME_RANGE_US, StreamRecord
-
-if TYPE_CHECKING:
-    from corfu.client.log_client import LogClient
 
 _ERROR_BYTES_MAX = 1000
 
@@ -24,11 +21,15 @@ class MemberCrashedError(Exception):
 
 
 async def append_dead_letter(
-    log: LogClient, dead: str, group: str, record: StreamRecord, error: Exception
+    append_record: Callable[[NewRecord], Awaitable[object]],
+    dead: str,
+    group: str,
+    record: StreamRecord,
+    error: Exception,
 ) -> None:
     """Append a record to the stream `dead`, with its key, headers, time and data.
 
-    The copy is a large append if it does not fit one entry, whatever the log's setting.
+    `append_record` must use a large append if the copy does not fit one entry.
     """
     text = f"{type(error).__name__}: {error}".encode(errors="replace")[:_ERROR_BYTES_MAX]
     origin = (
@@ -43,7 +44,7 @@ async def append_dead_letter(
     async def append(data: bytes | None, key: bytes | None, headers: Headers) -> None:
         letter = new_record(dead, data, key, headers, time_us)
         check_large([letter])
-        await log._backend.append((letter,), log._deadline(None))
+        await append_record(letter)
 
     try:
         await append(record.data, record.key, (*record.headers, *origin))

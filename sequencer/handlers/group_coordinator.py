@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import math
 from collections import OrderedDict
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from typing import Protocol
 
 from corfu.errors import LimitError
@@ -49,7 +49,7 @@ from corfu.sequencer.state.groups import (
 from corfu.sequencer.state.model import ApplyResult
 from corfu.sequencer.state.retention import OffsetAges
 from corfu.timers import Timer, Timers
-from corfu.types import Address, Offset
+from corfu.types import Address, Offset, Position
 
 from .context import HandlerContext
 from .directory import DirectoryHandler
@@ -430,6 +430,21 @@ class GroupCoordinator:
             return
         self._again_at = math.inf
         self._directory_handler.propose(self._command, self._on_outcome, self.now)
+
+    def cursor_advances(self, ids: Iterable[GroupId]) -> Iterator[ChangeRanges]:
+        """Yield commands that raise the cursors of groups to their first pending record."""
+        builder = _CommandBuilder()
+        for group in filter(None, map(self.group, ids)):
+            cursor = Position(group.frontier.offset, 0)
+            for owner, owned in group.owned.items():
+                ranges: Sequence[RangeCursor] = [
+                    slots._replace(cursor=cursor) for slots in owned if slots.cursor < cursor
+                ]
+                while ranges := builder.add(group, owner, None, ranges):
+                    yield ChangeRanges(self._ballot, tuple(builder.updates))
+                    builder = _CommandBuilder()
+        if builder.updates:
+            yield ChangeRanges(self._ballot, tuple(builder.updates))
 
     def _next_change(self) -> ChangeRanges | None:
         builder = _CommandBuilder()

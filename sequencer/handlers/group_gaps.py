@@ -6,7 +6,7 @@ stay true whatever happens to the group. Slots are sets of `Filter.slots` bits.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from typing import NamedTuple
 
 from corfu.filters import ALL_SLOTS
@@ -28,14 +28,17 @@ def bits_of(slots: RangeCursor | OwnedRange, mapping: SlotMapping) -> int:
 class Frontier(NamedTuple):
     """Where the search for a group's first pending record stands.
 
-    No record below `offset` is pending. Entries in `[offset, until)` are pending if they match
-    `bits`. If `is_pending`, the entry at `offset` is known to match.
+    No record below `offset` is pending. `bits` are those that have not got further. If
+    `is_pending`, the entry at `offset` is known to match them.
     """
 
     offset: Offset
     bits: int
-    until: Offset
     is_pending: bool
+
+    def needs_scan(self, trim_mark: Offset, end: Offset) -> bool:
+        """Return True if a scan up to `end` could move the frontier."""
+        return not self.is_pending and trim_mark <= self.offset < end
 
 
 class GroupGaps:
@@ -50,42 +53,51 @@ class GroupGaps:
         self._scanned = [nothing] * SLOT_BITS
         self._match = (OFFSET_MAX, 0)
         """The offset and the bits of the entry at which the latest forward scan stopped."""
+        self._cached: tuple[object, SlotMapping, Frontier] | None = None
 
-    def frontier(self, ranges: Iterable[OwnedRange], mapping: SlotMapping) -> Frontier:
+    def frontier(self, ranges: Sequence[OwnedRange], mapping: SlotMapping) -> Frontier:
         """Return the lowest offset that may have a pending record, given the group's cursors."""
+        if self._cached is None or self._cached[0] is not ranges or self._cached[1] is not mapping:
+            self._cached = ranges, mapping, self._find_frontier(ranges, mapping)
+        return self._cached[2]
+
+    def _find_frontier(self, ranges: Sequence[OwnedRange], mapping: SlotMapping) -> Frontier:
         lowest: dict[int, Offset] = {}
         for slots in ranges:
             bits = bits_of(slots, mapping)
             lowest[bits] = min(lowest.get(bits, OFFSET_MAX), slots.cursor.offset)
         starts = [OFFSET_MAX] * SLOT_BITS
         for bits, cursor in lowest.items():
-            for bit in _each_bit(bits):
+            for bit in each_bit(bits):
                 starts[bit] = min(starts[bit], cursor)
-        for known in (self._trimmed, self._scanned):
+        for known in (self._trimmed, self._scanned, self._trimmed):
             starts = [
                 end if start <= at < end else at
                 for at, (start, end) in zip(starts, known, strict=True)
             ]
         offset = min(starts)
         bits = sum(1 << bit for bit, at in enumerate(starts) if at == offset)
-        until = min((at for at in starts if at > offset), default=OFFSET_MAX)
-        return Frontier(offset, bits, until, self._match[0] == offset and self._match[1] & bits > 0)
+        return Frontier(offset, bits, self._match[0] == offset and self._match[1] & bits > 0)
 
     def add_scanned(self, frontier: Frontier, end: Offset, match_bits: int) -> None:
         """Record that no entry from the frontier up to `end` matches its bits.
 
         `match_bits` has the bits of the entry at `end` if that matches, and is otherwise 0.
         """
-        self._match = end, match_bits
-        for bit in _each_bit(frontier.bits):
-            known = self._scanned[bit]
-            if known.start <= frontier.offset <= known.end:
-                self._scanned[bit] = Range(known.start, max(known.end, end))
-            else:
-                self._scanned[bit] = Range(frontier.offset, end)
+        self._match, self._cached = (end, match_bits), None
+        # Bits with equal ranges share one object, since there may be 10,000 groups.
+        extended = {
+            known: Range(known.start, max(known.end, end))
+            if known.start <= frontier.offset <= known.end
+            else Range(frontier.offset, end)
+            for known in set(self._scanned)
+        }
+        for bit in each_bit(frontier.bits):
+            self._scanned[bit] = extended[self._scanned[bit]]
 
     def add_trimmed(self, starts: Sequence[Offset], mark: Offset) -> None:
         """Record for each bit that no entry from its start up to `mark` has it."""
+        self._cached = None
         for bit, start in enumerate(starts):
             known = self._trimmed[bit]
             if mark > known.end:
@@ -100,9 +112,10 @@ class GroupGaps:
         bits = 0
         for slots in owned:
             bits |= bits_of(slots, mapping)
-        return Range(max(self._trimmed[bit].start for bit in _each_bit(bits)), end)
+        return Range(max(self._trimmed[bit].start for bit in each_bit(bits)), end)
 
 
-def _each_bit(bits: int) -> Iterable[int]:
-    lowest = (bits & -bits).bit_length() - 1
+def each_bit(bits: int) -> list[int]:
+    """Return the numbers of the bits that are set."""
+    lowest = max(0, (bits & -bits).bit_length() - 1)
     return [bit for bit in range(lowest, bits.bit_length()) if bits >> bit & 1]

@@ -16,7 +16,7 @@ from corfu.messages import (
     SlotRange,
 )
 from corfu.sequencer.state.groups import RangeTable
-from corfu.types import Address
+from corfu.types import Address, StreamId
 
 from .group_crashes import CrashTracker
 from .group_gaps import Frontier, GroupGaps
@@ -39,6 +39,8 @@ class GroupSessions:
         self.id = id_
         self.of_gateways = of_gateways
         self.members: dict[MemberId, MemberSession] = {}
+        self.streams: frozenset[StreamId] = frozenset()
+        """Set by `ConsumerGroupHandler.sessions`, since streams are stored by group name."""
         self.crashes = CrashTracker()
         self.gaps = GroupGaps()
         self.is_paused = False
@@ -65,6 +67,11 @@ class GroupSessions:
     def has_owners(self) -> bool:
         """Whether a member owns any slot."""
         return self.owned.keys() != {NO_MEMBER}
+
+    @property
+    def has_record_in_progress(self) -> bool:
+        """Whether a member's last heartbeat reported a record in progress."""
+        return any(each.last and each.last[0].in_progress for each in self.members.values())
 
     @property
     def frontier(self) -> Frontier:

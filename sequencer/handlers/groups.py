@@ -6,9 +6,9 @@ No I/O. The handler is part of `ReplicaCore`. It forwards member heartbeats to t
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from heapq import nsmallest
-from typing import Any
+from typing import Any, NamedTuple
 
 from corfu.messages import (
     BY_KEY_NONCE,
@@ -36,6 +36,7 @@ from corfu.messages import (
     SlotMapping,
     name_problem,
 )
+from corfu.sequencer.events import GroupScanRequested, PendingEffects
 from corfu.sequencer.settings import SequencerSettings
 from corfu.sequencer.state.directory import DirectoryCommand, Kind
 from corfu.sequencer.state.gateways import shape_of
@@ -45,14 +46,16 @@ from corfu.sequencer.state.groups import (
     OLD_FENCE,
     TOO_MANY_GROUPS,
     TOO_MANY_RANGES,
+    ChangeRanges,
     CreateGroup,
     DeleteGroup,
     ResetRanges,
+    consumer_groups,
     find_group,
     mapping_of,
 )
 from corfu.sequencer.state.model import ApplyResult
-from corfu.types import Address, Position, StreamId
+from corfu.types import Address, Offset, Position, RequestId, StreamId
 
 from .context import Handler
 from .group_coordinator import GroupCoordinator, GroupHandlerContext
@@ -61,6 +64,12 @@ from .target_assignment import NO_SLOTS
 
 _LISTED_MAX = 200
 """Limit on the groups plus streams in one `ListGroups` reply, since token requests wait for it."""
+
+REPORT_WAIT_S = 0.2
+"""How long a report waits for the scan that tells a group's records from those of other streams."""
+
+_REPORT_POLL_S = 0.005
+_REPORTS_MAX = 16
 
 _REFUSALS = {
     NO_GROUP: GroupRefusal.NO_GROUP,
@@ -71,14 +80,30 @@ _REFUSALS = {
 }
 
 
+class _WaitingReport(NamedTuple):
+    """A `ListGroups` or `GetGroup` that waits for a scan of `groups` up to `tail`."""
+
+    message: Message
+    sender: Address
+    groups: tuple[str, ...]
+    tail: Offset
+    reply: Callable[[Offset], Message]
+    until: float
+
+
 class ConsumerGroupHandler:
     """Handles all consumer group requests, replying only after a majority confirms the leader."""
 
-    def __init__(self, core: GroupHandlerContext, settings: SequencerSettings) -> None:
+    def __init__(
+        self, core: GroupHandlerContext, outbox: PendingEffects, settings: SequencerSettings
+    ) -> None:
+        self._out = outbox
         self._core = core
         self._directory_handler = core.directory_handler
         self._settings = settings
         self._timer = core.timers.add(self._tick)
+        self._report_timer = core.timers.add(self._send_reports)
+        self._reports: dict[RequestId, _WaitingReport] = {}
         self._current_coordinator: GroupCoordinator | None = None
         self._stream_names: dict[int, str] = {}
         self._requests: dict[type[Message], Callable[[Any, Address], None]] = {
@@ -108,6 +133,25 @@ class ConsumerGroupHandler:
         if self._current_coordinator is not None:
             self._current_coordinator.end()
             self._current_coordinator = None
+        while self._reports:
+            self._directory_handler.ask_to_retry(*self._reports.popitem()[1][:2])
+
+    # Methods for `leader/group_scanner.py`.
+
+    def sessions(self, name: str) -> GroupSessions | None:
+        """Return the leader's view of a group; None if it does not exist or there is no term."""
+        found = find_group(self._core.directory, name)
+        if found is None or self._current_coordinator is None:
+            return None
+        group = self._current_coordinator.group(found[0])
+        if group is not None and not group.streams:
+            group.streams = frozenset(found[1])
+        return group
+
+    def cursor_advances(self, groups: Iterable[GroupSessions]) -> Iterable[ChangeRanges]:
+        """See `GroupCoordinator.cursor_advances`."""
+        coordinator = self._current_coordinator
+        return () if coordinator is None else coordinator.cursor_advances(g.id for g in groups)
 
     @property
     def _coordinator(self) -> GroupCoordinator:
@@ -239,41 +283,83 @@ class ConsumerGroupHandler:
     # Reports for operators.
 
     def _list(self, message: ListGroups, sender: Address) -> None:
-        after = message.after.encode()
-        # Hide the gateways' group: it consumes nothing, and its lag would raise alarms.
-        names, hidden = self._core.directory.entries(Kind.GROUP), GATEWAYS_GROUP.encode()
-        later = [name for name in names if name > after and name != hidden]
-        page: list[GroupSummary] = []
+        directory = self._core.directory
+        later = [name for name in consumer_groups(directory) if name > message.after]
+        page: list[str] = []
         named = 0
         for name in nsmallest(_LISTED_MAX, later):
-            page.append(self._summarize(name.decode())[1])
-            named += 1 + len(page[-1].streams)
+            page.append(name)
+            named += 1 + len((find_group(directory, name) or (None, ()))[1])
             if named >= _LISTED_MAX:
                 break
-        more, trim_mark = len(page) < len(later), self._core.state.trim_mark
-        self._directory_handler.send(
-            sender, GroupsAre(message.request, tuple(page), more, trim_mark)
-        )
+
+        def reply(tail: Offset) -> Message:
+            found = [(name, self.sessions(name)) for name in page]
+            summaries = tuple(self._summarize(name, group, tail) for name, group in found if group)
+            more, trim_mark = len(page) < len(later), self._core.state.trim_mark
+            return GroupsAre(message.request, summaries, more, trim_mark)
+
+        self._report(message, sender, page, reply)
 
     def _show(self, message: GetGroup, sender: Address) -> None:
-        if find_group(self._core.directory, message.name) is None:
-            text = f"there is no group {message.name!r}"
-            self._refuse(message, sender, GroupRefusal.NO_GROUP, text)
+        def reply(tail: Offset) -> Message:
+            if (group := self.sessions(message.name)) is None:
+                text = f"there is no group {message.name!r}"
+                return GroupRefused(message.request, GroupRefusal.NO_GROUP, text)
+            summary = self._summarize(message.name, group, tail)
+            return GroupIs(
+                message.request,
+                summary,
+                group.table.fence,
+                tuple(
+                    RangeStatus(
+                        r.to_message(), r.member, *self._lag(max(r.cursor, summary.cursor), tail)
+                    )
+                    for r in group.table.ranges
+                ),
+                tuple(sorted(self._members(group), key=lambda each: each.target)),
+                self._core.state.trim_mark,
+                self._coordinator.tail,
+            )
+
+        self._report(message, sender, [message.name], reply)
+
+    def _report(
+        self,
+        message: Message,
+        sender: Address,
+        names: list[str],
+        reply: Callable[[Offset], Message],
+    ) -> None:
+        """Reply once a scan has found each group's first pending record, or has taken too long."""
+        if message.request in self._reports:
             return
-        group, summary = self._summarize(message.name)
-        reply = GroupIs(
-            message.request,
-            summary,
-            group.table.fence,
-            tuple(
-                RangeStatus(r.to_message(), r.member, *self._lag(r.cursor))
-                for r in group.table.ranges
-            ),
-            tuple(sorted(self._members(group), key=lambda each: each.target)),
-            self._core.state.trim_mark,
-            self._coordinator.tail,
+        tail, now = self._coordinator.tail, self._coordinator.now
+        unknown = self._needing_scan(names, tail)
+        if not unknown or len(self._reports) >= _REPORTS_MAX:
+            self._directory_handler.send(sender, reply(tail))
+            return
+        report = _WaitingReport(message, sender, unknown, tail, reply, now + REPORT_WAIT_S)
+        self._reports[message.request] = report
+        self._report_timer.set(min(self._report_timer.at, now + _REPORT_POLL_S))
+        self._out.notify(GroupScanRequested(unknown, tail))
+
+    def _needing_scan(self, names: Iterable[str], tail: Offset) -> tuple[str, ...]:
+        """Return the groups that may seem to lag only because other streams were written."""
+        return tuple(
+            name
+            for name in names
+            if (group := self.sessions(name)) is not None
+            and not (group.of_gateways or group.has_record_in_progress)
+            and group.frontier.needs_scan(self._core.state.trim_mark, tail)
         )
-        self._directory_handler.send(sender, reply)
+
+    def _send_reports(self, now: float) -> None:
+        for request, report in list(self._reports.items()):
+            if now >= report.until or not self._needing_scan(report.groups, report.tail):
+                del self._reports[request]
+                self._directory_handler.send(report.sender, report.reply(report.tail))
+        self._report_timer.set(now + _REPORT_POLL_S if self._reports else None)
 
     def _show_mapping(self, message: GetGroupMapping, sender: Address) -> None:
         if (found := find_group(self._core.directory, message.name)) is None:
@@ -282,16 +368,13 @@ class ConsumerGroupHandler:
             mapping = mapping_of(self._core.directory, found[0])
             self._directory_handler.send(sender, GroupMappingIs(message.request, mapping))
 
-    def _summarize(self, name: str) -> tuple[GroupSessions, GroupSummary]:
-        found = find_group(self._core.directory, name)
-        assert found is not None
-        group = self._coordinator.group(found[0])
-        assert group is not None
+    def _summarize(self, name: str, group: GroupSessions, tail: Offset) -> GroupSummary:
         cursor, members = min(slots.cursor for slots in group.table.ranges), self._members(group)
+        cursor = max(cursor, Position(group.frontier.offset, 0))
         longest_ms = max((held.for_ms for each in members for held in each.in_progress), default=0)
-        return group, GroupSummary(
-            name, group.id, self._names(found[1]), len(members), len(group.table.ranges), cursor,
-            *self._lag(cursor), longest_ms,
+        return GroupSummary(
+            name, group.id, self._names(sorted(group.streams)), len(members),
+            len(group.table.ranges), cursor, *self._lag(cursor, tail), longest_ms,
         )  # fmt: skip
 
     def _members(self, group: GroupSessions) -> list[MemberStatus]:
@@ -307,9 +390,9 @@ class ConsumerGroupHandler:
                 found.append(MemberStatus(id_, label, target, silent_ms, in_progress))
         return found
 
-    def _lag(self, cursor: Position) -> tuple[int, int]:
+    def _lag(self, cursor: Position, tail: Offset) -> tuple[int, int]:
         """Return how far a cursor lags behind the tail, in offsets and in milliseconds."""
-        offsets = max(0, self._coordinator.tail - cursor.offset)
+        offsets = max(0, tail - cursor.offset)
         return offsets, round(self._core.ages.age_s(cursor.offset) * 1000) if offsets else 0
 
     def _names(self, streams: Sequence[StreamId]) -> tuple[str, ...]:

@@ -31,6 +31,7 @@ from corfu.sequencer.state.retention import ChangeRetention, retention_of
 from corfu.types import Address, Offset, Range, RequestId, UnitId
 
 from .context import TermContext
+from .group_scanner import RETENTION_WAIT_S, prepare_trim
 from .trim_limit import current_holds, request_limit
 
 _REQUESTS_MAX = 16
@@ -114,8 +115,10 @@ class RetentionManager:
             measurement = SizeMeasurement(context, self._sizes)
             mark = max(mark, await measurement.start_of_newest(retention.size_bytes))
             self._settled = None if measurement.unmeasured else checked
+        scanned = current_holds(context).allowed(mark)
+        await prepare_trim(context, scanned, RETENTION_WAIT_S)
         async with self._deciding:
-            allowed = current_holds(context).allowed(mark)
+            allowed = current_holds(context).allowed(scanned)
             if retention == self._enforced and allowed > context.state.trim_mark:
                 # All offsets below the mark are closed, and probes carry the mark to the units.
                 await context.decide(RaiseTrimMark(allowed))

@@ -22,6 +22,7 @@ from corfu.messages import (
 )
 from corfu.sequencer.events import (
     GoalRequested,
+    GroupScanRequested,
     RetentionRequested,
     StateChanged,
     TermEvent,
@@ -39,6 +40,7 @@ from .context import RetryBackoff, TermContext
 from .credentials import KeyDistributor
 from .failure_detector import FailureDetector
 from .goals import GoalHandler
+from .group_scanner import GroupScanner
 from .reconfiguration import Reconfigurator, install
 from .repair import DoubtResolver, Rebuilder
 from .retention import RetentionManager
@@ -240,6 +242,7 @@ class LeaderTerm:
         self._reconfigurator = Reconfigurator(context, FailureDetector(context, keys.may_join))
         self._goals = GoalHandler(context, self._reconfigurator.survey, keys)
         self._retention_manager = RetentionManager(context)
+        self._group_scanner = GroupScanner(context)
         self._outage_chains: frozenset[int] = frozenset()
         """The chains that were last logged as accepting no appends."""
 
@@ -275,6 +278,7 @@ class LeaderTerm:
     def end(self) -> None:
         """Stop the tasks that must not outlive the term, even if `run` never started."""
         self._retention_manager.close()
+        self._group_scanner.close()
 
     def handle_event(self, event: TermEvent) -> None:
         """Handle an event from the replica core."""
@@ -286,6 +290,7 @@ class LeaderTerm:
             case StateChanged():
                 self._keys.distribute_rules()
                 self._retention_manager.start_if_ready()
+                self._group_scanner.start_if_needed()
                 plan_inputs = self._current_plan_inputs()
                 if plan_inputs != self._plan_inputs:
                     # The next layout depends on these, so plan again.
@@ -297,6 +302,8 @@ class LeaderTerm:
                 self._goals.handle(request, sender)
             case RetentionRequested(request, sender):
                 self._retention_manager.handle(request, sender)
+            case GroupScanRequested(groups, tail):
+                self._group_scanner.scan_for_report(groups, tail)
 
     def _log_outage(self) -> None:
         outage = self._context.core.outage

@@ -17,6 +17,7 @@ from msgspec import Struct
 
 from corfu.errors import LimitError
 from corfu.messages import (
+    GATEWAYS_GROUP,
     GROUP_SLOTS,
     GROUP_STREAMS_MAX,
     GROUPS_MAX,
@@ -83,6 +84,12 @@ def find_group(directory: Directory, name: str) -> tuple[GroupId, tuple[StreamId
         return None
     group, *streams = struct.unpack(f"<{len(row) // 4}I", row)
     return group, tuple(streams)
+
+
+def consumer_groups(directory: Directory) -> list[str]:
+    """Return the names of all groups except that of the gateways, which consumes nothing."""
+    names = map(bytes.decode, directory.entries(Kind.GROUP))
+    return [name for name in names if name != GATEWAYS_GROUP]
 
 
 def packed_ranges(directory: Directory, group: GroupId) -> bytes | None:

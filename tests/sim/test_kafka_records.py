@@ -14,7 +14,7 @@ from corfu import Position, batches, stream_records
 from corfu.batches import Codec
 from corfu.errors import ConflictError
 from corfu.labels import partition_of, slot_of
-from corfu.messages import KeyHash, Shape
+from corfu.messages import KeyHash, Shape, SlotMapping
 from corfu.tools.console.app import _records
 from tests.sim.test_member import join, produce, rest, simulated
 from tests.unit.corfu.batching import RECORDS, entry_of
@@ -46,7 +46,8 @@ async def test_follower_gets_keys_nulls_headers_and_times_of_every_codec(log, wo
         await log.append_entry(entry_of((log.directory.known["s"], 256, RECORDS), codec=codec))
         found = [await anext(following) for _ in RECORDS]
         assert [(r.key, r.data, r.headers, round(r.time * 1e3)) for r in found] == RECORDS
-        assert {(r.stream, r.slot) for r in found} == {("s", 256)}
+        assert {r.stream for r in found} == {"s"}
+        assert all(r.slot == slot_of(r.key) for r in found if r.key is not None)
     await following.aclose()
 
 
@@ -96,7 +97,9 @@ async def test_highly_compressed_entry_is_yielded_in_parts_that_report_their_ext
     offset = await log.append_entry(entry_of(*parts, codec=Codec.ZSTD))
     found = [
         ([record.position.index for record in records], reached)
-        async for records, reached in log._read_streams(["s"], offset, follow=False, slots={0})
+        async for records, reached in log._read_streams(
+            ["s"], offset, follow=False, slots={0}, mapping=SlotMapping.STORED
+        )
     ]
     assert found == [([6, 7], (offset, 9)), ([9, 10], (offset, 11)), ([11], (offset + 1, 0))]
 
@@ -147,5 +150,7 @@ async def test_native_writer_puts_keys_where_kafkas_producers_do(log, world):
         await log.directory.shape_streams({"s": shape}, log._deadline(None))
         for submitted in [log.stream("s").submit(b"", key=key) for key in keys]:
             await submitted
-        assert [record.slot for record in await scanned(log, start)] == slots
+        stored = log._read_streams(["s"], start, follow=False, mapping=SlotMapping.STORED)
+        assert [record.slot async for batch in stored for record in batch.records] == slots
+        assert [record.slot for record in await scanned(log, start)] == wanted[KeyHash.NATIVE]
         assert [slot_of(key, shape) for key in keys] == slots

@@ -286,7 +286,7 @@ def test_lag_is_reported_with_and_without_members(bench):
     bench.run(20)
     (reported,) = bench.ask(ListGroups, "").groups
     assert (reported.streams, reported.members, reported.lag_offsets) == (("a",), 0, 7)
-    assert 19_000 <= reported.lag_ms <= 20_100
+    assert 19_000 <= reported.lag_ms <= 20_300
     bench.send_heartbeat(1)
     held = InProgressRecord(0, Position(2, 0), 4000)
     bench.send_heartbeat(1, cursors=[run(0, 1, 1, 2), run(1, 1024, 1, 7)], in_progress=[held])

@@ -1,0 +1,116 @@
+"""Lag and trims of a consumer group while other streams are written, on a simulated cluster."""
+
+import asyncio
+
+import pytest
+
+import corfu
+from corfu.tools.cli.group_client import GroupClient
+from tests.sim.test_member import join, produce, rest, simulated
+
+
+async def write_other(log, count=20):
+    for _ in range(count):
+        await log.stream("other").append(b"x", key=b"0")
+
+
+async def lag(log):
+    """Return the lag of the group in offsets, on which all reports must agree."""
+    client = GroupClient(log)
+    (listed,), shown = await client.all(), await client.one("g")
+    assert listed.lag_offsets == shown.summary.lag_offsets
+    assert listed.lag_offsets == max(each.lag_offsets for each in shown.ranges)
+    assert listed.lag_offsets or not listed.lag_ms
+    assert listed.cursor.offset >= shown.trim_mark
+    return listed.lag_offsets
+
+
+@simulated
+async def test_group_without_members_lags_only_from_its_first_pending_record(log, world):
+    await produce(log, [0])
+    assert await rest(log) == [0]
+    await write_other(log)
+    await asyncio.sleep(2)
+    assert await lag(log) == 0
+    await produce(log, [1])
+    await write_other(log, 3)
+    assert await lag(log) == 4
+    assert await rest(log) == [1]
+
+
+@simulated
+async def test_idle_members_show_no_lag_while_another_stream_is_written(log, world):
+    async with join(log), join(log):
+        for _ in range(3):
+            await write_other(log)
+            assert await lag(log) == 0
+
+
+@pytest.mark.rule("scan-before-trim")
+@simulated
+async def test_stopped_group_survives_a_trim_of_other_streams_and_a_failover(log, world):
+    await produce(log, [0])
+    assert await rest(log) == [0]
+    await write_other(log)
+    await log.trim(corfu.LATEST)
+    (leader,) = world.leaders()
+    leader.kill()
+    await produce(log, [1])
+    assert await rest(log) == [1]
+
+
+@simulated
+async def test_stopped_group_survives_retention_of_other_streams(log, world):
+    assert await rest(log) == []
+    await write_other(log)
+    for pause_s in (2.5, 1.2):
+        # Each change of the policy makes the leader sample the tail and trim at once.
+        await asyncio.sleep(pause_s)
+        await log.directory.set_retention(1, 0, log._deadline(None))
+    await asyncio.sleep(0.1)
+    with pytest.raises(corfu.TrimmedError):
+        await log.read(19)
+    await produce(log, [1])
+    assert await rest(log) == [1]
+
+
+@pytest.mark.rule("scan-before-trim")
+@simulated
+async def test_members_that_have_read_their_records_survive_a_trim(log, world):
+    seen, trimmed = [], asyncio.Event()
+
+    async def handle(record):
+        await trimmed.wait()
+        seen.append(int(record.data))
+        if len(seen) == 4:
+            first.stop()
+            second.stop()
+
+    async with join(log) as first, join(log) as second:
+        runs = asyncio.gather(first.run(handle), second.run(handle))
+        await asyncio.sleep(0.5)
+        # One member holds these records unprocessed. The other's filter hides them from it.
+        await produce(log, range(3))
+        await asyncio.sleep(0.05)
+        for _ in range(2):
+            await write_other(log)
+            await log.trim(corfu.LATEST)
+        trimmed.set()
+        await asyncio.sleep(2)
+        await produce(log, [3])
+        await runs
+    assert seen == [0, 1, 2, 3]
+
+
+@simulated
+async def test_member_that_has_not_read_a_trimmed_record_gets_an_error(log, world):
+    async with join(log) as member:
+        member._assignment.front.queued_bytes += 1 << 30
+        await write_other(log)
+        await asyncio.sleep(3)
+        await produce(log, [0])
+        await write_other(log)
+        await log.trim(corfu.LATEST)
+        member._assignment.front.queued_bytes -= 1 << 30
+        with pytest.raises(corfu.TrimmedError):
+            await anext(aiter(member))
