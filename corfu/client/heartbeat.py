@@ -119,7 +119,8 @@ class HeartbeatLoop:
         self._cluster = cluster
         self._source = source
         self._identity = identity
-        self._label = label
+        self.label = label
+        self._numbers = itertools.count(EXTENDED_NUMBER_MIN)
         self._due = ThreadSafeEvent()
         self._listening: asyncio.Task[bool] | None = None
         source.wake_heartbeat = self._due.notify
@@ -135,12 +136,12 @@ class HeartbeatLoop:
         """
         source, endpoint, backoff = self._source, self._cluster.endpoint, self._cluster.backoff()
         try:
-            for number in itertools.count(EXTENDED_NUMBER_MIN):
+            for number in self._numbers:
                 self._due.clear()
                 payload = source.heartbeat()._asdict()
                 kind = IsolatedHeartbeat if payload.pop("is_isolated") else GroupHeartbeat
                 message = kind(
-                    endpoint.new_request(), *self._identity, number, self._label, **payload
+                    endpoint.new_request(), *self._identity, number, self.label, **payload
                 )
                 sent = source.now()
                 reply = await self._send(message)

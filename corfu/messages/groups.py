@@ -30,6 +30,9 @@ IN_PROGRESS_MAX = 16
 """The maximum number of in-progress records that one heartbeat reports."""
 MEMBER_LABEL_MAX = 100
 
+CUT_OFF_SUFFIX = " units=unreachable"
+"""The end of a gateway's member label while it cannot reach the storage units."""
+
 EXTENDED_NUMBER_MIN = 1 << 32
 """Heartbeats numbered from here on ask for an `ExtendedHeartbeatReply`.
 

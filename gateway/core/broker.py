@@ -66,7 +66,9 @@ from corfu.types import Offset, State
 from .checkpoints import REQUEST_TIMEOUT_S, request_deadline
 from .full_disk import TRIAL_S, FullDiskDetector
 from .membership import GatewayMembership, live_gateways
+from .reachability import ReachabilityMonitor
 from .recovery import BrokerSettings, RecoveringReplayer
+from .scheduler import Scheduler
 from .standby import wait_on_standby
 from .stream_removal import run_stream_removal
 from .tasks import LOG, POLL_INTERVAL_S, retry_until_available, run_until_first
@@ -134,6 +136,7 @@ class Broker:
         node: This gateway's node id, valid once `ready` is set.
         member: A random id of this process, used as its member id in the gateways' group.
         ready: Set when the gateway has caught up and leads its first slots, or is on standby.
+        scheduler: Limits the work that clients cause in one turn of the event loop.
         shape_requests: Limits concurrent directory requests about topics.
         on_slots: Callbacks that receive the gained and the lost slots. One of the sets is empty.
         on_applied: Callbacks that run after each entry that belongs to a stream.
@@ -173,6 +176,7 @@ class Broker:
         self.node = NO_NODE
         self.member = rng.randrange(1, 2**64)
         self.ready = asyncio.Event()
+        self.scheduler = Scheduler()
         self.shape_requests = asyncio.Semaphore(_SHAPE_REQUESTS_MAX)
         self.on_slots: list[Callable[[frozenset[int], frozenset[int]], None]] = []
         self.on_applied: list[Callable[[AppliedEntry], None]] = []
@@ -217,7 +221,7 @@ class Broker:
 
     @property
     def is_disconnected(self) -> bool:
-        """Whether the lease expired so long ago that other gateways may lead these slots."""
+        """Whether the lease was given up, or expired so long ago that others may lead the slots."""
         return self.now() > self._membership.lease_until + _DISCONNECTED_AFTER_S
 
     @property
@@ -506,6 +510,9 @@ class Broker:
             return
         await run_until_first(
             self._membership.run(),
+            ReachabilityMonitor(
+                self.log, self._membership, self.catch_up, lambda: self.state.at
+            ).run(),
             retry_until_available(self.log, self._claim),
             retry_until_available(self.log, self._run_maintenance),
             run_stream_removal(self),

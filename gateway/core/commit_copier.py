@@ -25,10 +25,14 @@ from corfu.large import LARGE_BYTES_MAX
 from corfu.types import Offset
 
 from .broker import Broker
+from .scheduler import WorkBudget
 from .tasks import LOG, retry_until_available
 
 _FULL_DISK_S = 1.0
 """The pause before copies that found the disk full are tried again."""
+
+_LABEL_US = 2
+"""Estimated cost of decoding the label of one batch."""
 
 _READS_MAX = 64
 """Limit on the entries read to build one entry of copies. Each may be up to a megabyte."""
@@ -66,6 +70,7 @@ class CommitCopier:
 
     def __init__(self, broker: Broker) -> None:
         self._broker = broker
+        self._budget = WorkBudget(broker.scheduler)
         self._changed = asyncio.Event()
         broker.on_applied.append(self._on_applied)
         broker.on_slots.append(lambda *_: self._changed.set())
@@ -117,4 +122,5 @@ class CommitCopier:
             value = await self._broker.log.entry_at(offset)
         except ConflictError:
             return (), ()
+        await self._budget.spend(_LABEL_US * value.record_count)
         return (batch_labels(value.headers), value.records) if value.records else ((), ())

@@ -17,6 +17,7 @@ from corfu.client.heartbeat import HeartbeatLoop
 from corfu.client.log_client import LogClient
 from corfu.errors import UnavailableError, UsageError
 from corfu.messages import (
+    CUT_OFF_SUFFIX,
     GATEWAYS_GROUP,
     MEMBER_LABEL_MAX,
     GetGroup,
@@ -32,6 +33,12 @@ from corfu.types import Offset, Position
 
 _DRAIN_S = 2.5
 """Longest wait for in-flight appends. It exceeds the lease, within which an append gives up."""
+
+_WITHDRAWN_HEARTBEAT_S = 0.5
+"""Interval of the heartbeats that keep a withdrawn gateway in `corfu status`."""
+
+_SESSION_S = 3.5
+"""Silence after which the leader has ended a gateway's session. Only a new session gets slots."""
 
 _REQUEST_TIMEOUT_S = 5.0
 _NO_CURSOR = Position(Offset(0), 0)
@@ -64,8 +71,8 @@ class GatewayMembership:
         self.fences: dict[int, int] = {}
         self.lease_until = -math.inf
         self._log = log
-        self._member = MemberId(member)
-        self._label = label[:MEMBER_LABEL_MAX]
+        self.member = MemberId(member)
+        self._label = label[: MEMBER_LABEL_MAX - len(CUT_OFF_SUFFIX)]
         self._changed = changed
         self._drain = drain
         self._last_reply: GroupHeartbeatReply | None = None
@@ -73,7 +80,12 @@ class GatewayMembership:
         """The slots that the sequencer has on record: `fences`, plus those being released."""
         self._highest: dict[int, int] = {}
         self._draining: dict[asyncio.Task[None], frozenset[int]] = {}
+        self._heartbeats: HeartbeatLoop | None = None
         self._leaving = False
+        """Whether the gateway is releasing all slots, because it stops or has withdrawn."""
+        self._is_stopping = False
+        self._is_cut_off = False
+        self._is_rejoining = False
 
     def fence(self, slot: int) -> int | None:
         """Return a slot's fencing token, or None if it is not held or the lease has expired."""
@@ -81,20 +93,44 @@ class GatewayMembership:
 
     async def run(self) -> None:
         """Send heartbeats, even without replies, until `leave` has handed over all slots."""
-        identity = GATEWAYS_GROUP, await self._group_id(), self._member
+        identity = GATEWAYS_GROUP, await self._group_id(), self.member
+        self._heartbeats = HeartbeatLoop(self._log._backend.cluster, self, identity, self._label)
         try:
-            await HeartbeatLoop(
-                self._log._backend.cluster, self, identity, self._label
-            ).run_until_left(lambda: None)
+            while True:
+                await self._heartbeats.run_until_left(lambda: None)
+                await self._pause(_WITHDRAWN_HEARTBEAT_S)
+                if not self._is_cut_off:
+                    await self._pause(_SESSION_S)
+                    self._leaving, self._is_rejoining = False, True
+                if self._is_stopping:
+                    return
         finally:
             for task in self._draining:
                 task.cancel()
 
     def leave(self) -> None:
         """Release all slots permanently."""
-        self._leaving = True
+        self._leaving = self._is_stopping = True
         self._set_fences({})
         self.wake_heartbeat()
+
+    def set_cut_off(self, is_cut_off: bool) -> None:
+        """Report in the member label whether this gateway is cut off from the storage units."""
+        self._is_cut_off = is_cut_off
+        if self._heartbeats is not None:
+            self._heartbeats.label = self._label + CUT_OFF_SUFFIX * is_cut_off
+            self.wake_heartbeat()
+
+    def withdraw(self) -> None:
+        """Release all slots and the lease. The gateway rejoins once it is no longer cut off."""
+        self._leaving, self.lease_until = True, -math.inf
+        self._set_fences({})
+        self.wake_heartbeat()
+
+    async def _pause(self, seconds: float) -> None:
+        until = self.now() + seconds
+        while not self._is_stopping and (left_s := until - self.now()) > 0:
+            await self._log.endpoint.sleep(min(left_s, _WITHDRAWN_HEARTBEAT_S))
 
     def heartbeat(self) -> HeartbeatPayload:
         """Return the next heartbeat's payload, which releases the slots that have drained."""
@@ -108,7 +144,12 @@ class GatewayMembership:
 
     def handle_reply(self, reply: GroupHeartbeatReply, sent: float) -> None:
         """Renew the lease, and update the held slots from a heartbeat reply."""
-        self.lease_until = sent + reply.lease_ms / 1e3
+        if self._is_rejoining and reply.target.first == reply.target.end:
+            # The old session has outlasted the pause, so leave and pause again.
+            self._leaving = True
+        self._is_rejoining = False
+        if self._is_stopping or not self._leaving:
+            self.lease_until = sent + reply.lease_ms / 1e3
         last, self._last_reply = self._last_reply, reply
         if last is not None and (last.ranges, last.target) == (reply.ranges, reply.target):
             return

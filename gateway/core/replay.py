@@ -26,6 +26,9 @@ from .tasks import LOG, POLL_INTERVAL_S, retry_until_available, run_until_first
 _YIELD_EVERY_ENTRIES = 256
 """Replay yields to clients and heartbeats after applying this many entries in a row."""
 
+_RECORDS_PER_ENTRY = 16
+"""For that purpose, an entry counts once more for each this many records."""
+
 _THROTTLE_S = 0.01
 """The pause between reads that nobody waits for. A read costs far more than an entry in it."""
 
@@ -168,7 +171,8 @@ class StateReplayer:
     async def _apply_all(self, values: list[Value]) -> bool:
         """Apply the entries that are new. Return False if the current read must be restarted."""
         state = self.state
-        for number, value in enumerate(values, 1):
+        work = 0
+        for value in values:
             if value.state is not State.DATA:
                 # One value represents a whole trimmed range. If it starts below the state's offset,
                 # read again from that offset.
@@ -180,7 +184,9 @@ class StateReplayer:
                 parsed = state.parse_entry(value, self._codec)
                 if not self._apply(parsed):
                     await self._prepare_apply(parsed)
-            if not number % _YIELD_EVERY_ENTRIES:
+            work += 1 + value.record_count // _RECORDS_PER_ENTRY
+            if work >= _YIELD_EVERY_ENTRIES:
+                work = 0
                 await asyncio.sleep(0)
         return self.is_replaying
 

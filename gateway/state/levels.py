@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import re
 
-from corfu.messages import MEMBER_LABEL_MAX
+from corfu.messages import CUT_OFF_SUFFIX, MEMBER_LABEL_MAX
 
 FIRST_LEVEL = 1
 """The level of gateways, checkpoints and commands that name none."""
@@ -25,7 +25,7 @@ _LABEL = re.compile(r"(.*) level=([0-9]+)(?: .*)?")
 def member_label(name: str) -> str:
     """Return a gateway's label in the gateways' group: its name and the level that it supports."""
     suffix = f" level={LATEST_LEVEL}"
-    return name[: MEMBER_LABEL_MAX - len(suffix)] + suffix
+    return name[: MEMBER_LABEL_MAX - len(suffix + CUT_OFF_SUFFIX)] + suffix
 
 
 def parse_label(label: str) -> tuple[str, int]:

@@ -20,6 +20,7 @@ from corfu.types import Address, UnitId
 
 from .admin_client import COMMIT_US, AdminClient, with_any_key
 from .failure import Status
+from .gateway_status import read_gateways, with_gateways
 from .goal_text import goal_as_json
 from .key_status import key_lines, keys_json
 from .level_status import read_level, with_level
@@ -99,6 +100,7 @@ async def _collect(client: AdminClient, cluster: str, budget_s: float) -> Status
     commit_s = {to: us / 1e6 for to in units if (us := counts.get(to, {}).get(COMMIT_US))}
     health = with_overload(with_disk_usage(health, counts), counts)
     health = with_slow(with_refused(health, refused), answer_s, commit_s)
+    health = with_gateways(health, await read_gateways(client, health, counts))
     level = await read_level(client, health, counts)
     health = await client.with_trim_holds(with_level(health, level), counts)
     if client.key is None and own_key() is not None:

@@ -68,6 +68,9 @@ RULES = {
 }
 
 _RESTART_S = 0.5
+
+_WITHDRAWAL_S = 9.0
+"""About the time after which a gateway that cannot reach the units gives up its slots."""
 _DESTRUCTIVE_FAULTS = "lost chain", "gateway_state_trimmed"
 
 
@@ -318,20 +321,20 @@ class SimulatedGateways:
         await self._block(rng, self._world.hosts)
 
     async def gateway_without_units(self, rng: random.Random) -> None:
-        """Cut a gateway off from the units. It keeps its slots, but append outcomes are unknown."""
-        await self._block(rng, self._world.units)
+        """Cut a gateway off from the units. If that lasts, it withdraws, and rejoins later."""
+        await self._block(rng, self._world.units, rng.choice((0.0, _WITHDRAWAL_S)))
 
     async def connections_reset(self, rng: random.Random) -> None:
         """Reset a gateway's connections, so that clients retry requests still in progress."""
         for connection in list((await self._busy_host(rng)).connections):
             connection.close()
 
-    async def _block(self, rng: random.Random, others: list[Host]) -> None:
+    async def _block(self, rng: random.Random, others: list[Host], longer_s: float = 0.0) -> None:
         if (address := (await self._busy_host(rng)).address) is not None:
             ends = [[address], [host.address for host in others]]
             rng.shuffle(ends)
             self._world.network.block(*ends)
-            await asyncio.sleep(_absence_s(rng))
+            await asyncio.sleep(longer_s + _absence_s(rng))
             self._world.network.unblock(*ends)
 
     async def _busy_host(self, rng: random.Random) -> GatewayHost:
