@@ -12,6 +12,7 @@ from typing import Any, NamedTuple
 
 from corfu.messages import (
     BY_KEY_NONCE,
+    CUT_OFF_SUFFIX,
     GATEWAYS_GROUP,
     GROUP_STREAMS_MAX,
     GetGroup,
@@ -381,8 +382,12 @@ class ConsumerGroupHandler:
         found = []
         for id_, member in group.members.items():
             target = group.targets.of(id_)
-            if target != NO_SLOTS or id_ in group.owned:
-                heartbeat = None if member.last is None else member.last[0]
+            heartbeat = None if member.last is None else member.last[0]
+            # A gateway that has withdrawn has no slots, but `corfu status` must report it.
+            is_cut_off = (
+                group.of_gateways and heartbeat and heartbeat.label.endswith(CUT_OFF_SUFFIX)
+            )
+            if target != NO_SLOTS or id_ in group.owned or is_cut_off:
                 label, in_progress = (
                     ("", ()) if heartbeat is None else (heartbeat.label, heartbeat.in_progress)
                 )
