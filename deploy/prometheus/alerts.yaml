@@ -42,6 +42,11 @@ groups:
         for: 10m
         annotations:
           summary: The disk of unit {{ $labels.unit }} is nearly full or will fill within a day (run corfu trim, or add a unit)
+      - alert: CorfuTrimHeldBack
+        expr: corfu_trim_held > 0
+        for: 15m
+        annotations:
+          summary: Kafka gateways or topics hold back a trim or retention, so the log grows (see corfu status)
       - alert: CorfuDiskSlow
         expr: corfu_commit_seconds > 0.1
         for: 5m
