@@ -4,8 +4,8 @@
 #   kcat -b 127.0.0.1:9092,127.0.0.1:9093 -P -t clicks <<< hello
 #   docker compose -f deploy/compose.kafka.yaml run --rm client read --stream clicks
 #
-# Clients connect to the addresses in --advertise, whichever address they bootstrap from. For clients in
-# containers on the network `log`, advertise gateway-1:9092 and gateway-2:9092 instead.
+# Each gateway has a second listener for clients in containers on the network `log`. They bootstrap from
+# gateway-1:19092,gateway-2:19092.
 #
 # There are no keys, so anyone who can reach a gateway has full access. The ports are published on
 # loopback only. Read docs/security.md before you change that.
@@ -41,12 +41,14 @@ x-gateway: &gateway
 services:
   gateway-1:
     <<: *gateway
-    command: [corfu, gateway, kafka, --listen, "0.0.0.0:9092", --advertise, "127.0.0.1:9092"]
+    command: [corfu, gateway, kafka, --listen, "0.0.0.0:9092", --advertise, "127.0.0.1:9092",
+              --listener, "name=INTERNAL,listen=0.0.0.0:19092,advertise=gateway-1:19092"]
     ports: ["127.0.0.1:9092:9092"]
     networks: {log: {ipv4_address: 172.28.9.31}}
 
   gateway-2:
     <<: *gateway
-    command: [corfu, gateway, kafka, --listen, "0.0.0.0:9092", --advertise, "127.0.0.1:9093"]
+    command: [corfu, gateway, kafka, --listen, "0.0.0.0:9092", --advertise, "127.0.0.1:9093",
+              --listener, "name=INTERNAL,listen=0.0.0.0:19092,advertise=gateway-2:19092"]
     ports: ["127.0.0.1:9093:9092"]
     networks: {log: {ipv4_address: 172.28.9.32}}

@@ -1,4 +1,4 @@
-"""The gateway process: its listening socket, TLS, clock, randomness, signals and logging."""
+"""The gateway process: its listening sockets, TLS, clock, randomness, signals and logging."""
 
 from __future__ import annotations
 
@@ -24,6 +24,7 @@ from corfu.gateway.kafka.connection import CLIENT_TIMEOUT_S
 from corfu.gateway.kafka.handlers.config_defs import TopicDefaults
 from corfu.gateway.kafka.handlers.sasl import SaslSettings
 from corfu.gateway.kafka.router import RequestRouter
+from corfu.gateway.state.listeners import Listener
 from corfu.keys import Role
 from corfu.runtime.server_log import LogHandler, ServerLog
 from corfu.runtime.serving import new_loop
@@ -81,37 +82,77 @@ class TlsContext:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class GatewayOptions:
-    """The options of `corfu gateway kafka`."""
+class ListenerOptions:
+    """The addresses and the security of one listener."""
 
-    cluster: str
-    connect_timeout_s: float
+    name: str
     listen: Address
     advertise: Address | None
-    node: int | None
-    defaults: TopicDefaults
-    dictionaries: tuple[bytes, ...]
     anonymous: Role | None
     """The role of clients that have not logged in, or None if they must log in."""
     mechanisms: tuple[str, ...]
     tls: TlsContext | None
 
 
+@dataclass(frozen=True, slots=True, kw_only=True)
+class GatewayOptions:
+    """The options of `corfu gateway kafka`. The first listener's address identifies the gateway."""
+
+    cluster: str
+    connect_timeout_s: float
+    listeners: tuple[ListenerOptions, ...]
+    node: int | None
+    defaults: TopicDefaults
+    dictionaries: tuple[bytes, ...]
+
+
+class _BoundListener:
+    """A listener whose port is bound, and therefore known."""
+
+    def __init__(self, options: ListenerOptions, bound: socket.socket) -> None:
+        self.options = options
+        self.socket = bound
+        self.address = options.advertise or Address(options.listen.host, bound.getsockname()[1])
+        self.advertised = Listener(options.name, *self.address, tls=options.tls is not None)
+
+    async def start(self, gateway: RequestRouter) -> asyncio.Server:
+        options, tls = self.options, self.options.tls
+        try:
+            server = await asyncio.get_running_loop().create_server(
+                lambda: gateway.connect(options.anonymous, self.advertised, options.mechanisms),
+                sock=self.socket,
+                backlog=_BACKLOG,
+                ssl=None if tls is None else tls.context,
+                ssl_handshake_timeout=None if tls is None else CLIENT_TIMEOUT_S,
+            )
+        except OSError as error:
+            raise ListenError(f"cannot listen at {options.listen}: {error.strerror}") from error
+        LOG.info("listener %s is advertised as %s", self.advertised.title, self.address)
+        if mechanisms := ", ".join(options.mechanisms):
+            LOG.info("clients log in by SASL (%s) with a key's name and text", mechanisms)
+        return server
+
+
 def serve(options: GatewayOptions) -> None:
     """Run a gateway until SIGINT or SIGTERM.
 
     Raises:
-        ListenError: The port cannot be used.
+        ListenError: A port cannot be used.
         CorfuError: The cluster does not answer at the start, or the gateway cannot go on.
     """
     # Each connection is an open file, and the usual soft limit is 1024.
     _, most = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))
     with (
-        _bind(options.listen) as bound,
+        contextlib.ExitStack() as sockets,
         ServerLog() as lines,
         asyncio.Runner(loop_factory=new_loop) as runner,
     ):
+        bound = [
+            _BoundListener(each, sockets.enter_context(_bind(each.listen)))
+            for each in options.listeners
+        ]
+        _check_distinct(bound)
         handler = LogHandler(lines)
         handler.setLevel(logging.INFO)
         LOG.setLevel(logging.INFO)
@@ -135,23 +176,38 @@ def _bind(address: Address) -> socket.socket:
     return bound
 
 
+def _check_distinct(listeners: list[_BoundListener]) -> None:
+    """Raise ListenError for a repeated address, which SO_REUSEADDR hides until `listen`."""
+    addresses = [Address(*each.socket.getsockname()[:2]) for each in listeners]
+    for address in addresses:
+        if addresses.count(address) > 1:
+            raise ListenError(f"cannot listen at {address} twice: give each listener its own port")
+
+
 class _Server:
-    def __init__(self, options: GatewayOptions, bound: socket.socket, lines: ServerLog) -> None:
+    def __init__(
+        self, options: GatewayOptions, bound: list[_BoundListener], lines: ServerLog
+    ) -> None:
         self._options = options
         self._bound = bound
         self._lines = lines
-        self._address = options.advertise or Address(options.listen.host, bound.getsockname()[1])
+        self._address = bound[0].address
         self._serving: Broker | None = None
 
     async def run(self) -> None:
         work = asyncio.create_task(self._work())
         for number in (signal.SIGINT, signal.SIGTERM):
             asyncio.get_running_loop().add_signal_handler(number, self._stop, work)
-        if self._options.tls is not None:
-            asyncio.get_running_loop().add_signal_handler(signal.SIGHUP, self._options.tls.reload)
+        if any(each.tls for each in self._options.listeners):
+            asyncio.get_running_loop().add_signal_handler(signal.SIGHUP, self._reload_tls)
         await asyncio.wait([work])
         if not work.cancelled():
             work.result()
+
+    def _reload_tls(self) -> None:
+        for listener in self._options.listeners:
+            if listener.tls is not None:
+                listener.tls.reload()
 
     def _stop(self, work: asyncio.Task[None]) -> None:
         """Hand over gracefully. Exit immediately on a second signal, or if not yet serving."""
@@ -177,29 +233,21 @@ class _Server:
                 rng=random.Random(os.urandom(16)),  # noqa: S311 - for ids, not for secrets
                 wall_ms=lambda: time.time_ns() // 1_000_000,
                 node=options.node,
+                listeners=[each.advertised for each in self._bound],
             )
-            gateway = RequestRouter(
-                broker, options.defaults, SaslSettings(options.mechanisms, os.urandom)
-            )
+            gateway = RequestRouter(broker, options.defaults, SaslSettings(os.urandom))
             await run_until_first(gateway.run(), self._listen(gateway))
         finally:
             # No client waits for the appends that are still in flight.
             await log.close(timeout=0.1)
 
     async def _listen(self, gateway: RequestRouter) -> None:
-        broker, tls = gateway.broker, self._options.tls
+        broker = gateway.broker
         await broker.ready.wait()
-        server = await asyncio.get_running_loop().create_server(
-            lambda: gateway.connect(self._options.anonymous),
-            sock=self._bound,
-            backlog=_BACKLOG,
-            ssl=None if tls is None else tls.context,
-            ssl_handshake_timeout=None if tls is None else CLIENT_TIMEOUT_S,
-        )
-        with contextlib.closing(server):
+        with contextlib.ExitStack() as servers:
+            for listener in self._bound:
+                servers.callback((await listener.start(gateway)).close)
             self._serving = broker
-            if mechanisms := ", ".join(self._options.mechanisms):
-                LOG.info("clients log in by SASL (%s) with a key's name and text", mechanisms)
             gc.freeze()
             self._lines.announce(
                 f"ready: gateway {broker.node} of cluster {broker.log.cluster} "

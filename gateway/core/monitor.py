@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 from collections import Counter
 from collections.abc import Container
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any
 
 from msgspec import Struct, to_builtins
@@ -75,6 +75,8 @@ class GatewayStatus:
     up: bool
     partitions: int
     groups: int
+    listeners: dict[str, str] = field(default_factory=dict)
+    """The advertised addresses by listener title. It is empty at gateway level 1."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -189,7 +191,12 @@ def take_snapshot(
     coordinated = Counter(leaders[slot_of_name(each.name)] for each in groups)
     gateways = tuple(
         GatewayStatus(
-            id_, str(Address(node.host, node.port)), id_ in up, led[id_], coordinated[id_]
+            id_,
+            str(Address(node.host, node.port)),
+            id_ in up,
+            led[id_],
+            coordinated[id_],
+            {each.title: str(Address(each.host, each.port)) for each in node.listeners},
         )
         for id_, node in sorted(state.nodes.items())
         if id_ in up or id_ in state.leaders

@@ -14,6 +14,7 @@ from msgspec import Struct
 
 from corfu.gateway.core.scheduler import WorkBudget
 from corfu.gateway.state.errors import Code
+from corfu.gateway.state.listeners import Listener
 from corfu.keys import Role
 
 Buffer = bytes | bytearray | memoryview
@@ -40,6 +41,10 @@ class ClientSession(Struct, eq=False, weakref=True):
     """True from SaslHandshake v0 until the login: frames are then raw SASL messages."""
     transactional_id: str | None = None
     """The id of a producer that uses transaction version 1, "" for others, or None if unknown."""
+    listener: Listener | None = None
+    """The listener that accepted the connection. None means every gateway's first listener."""
+    mechanisms: tuple[str, ...] = ()
+    """The SASL mechanisms that the listener offers."""
 
 
 class RequestContext(Struct, frozen=True):

@@ -23,6 +23,7 @@ from corfu.gateway.kafka.handlers.produce import ProduceHandler
 from corfu.gateway.kafka.handlers.sasl import SaslHandler, SaslSettings
 from corfu.gateway.kafka.handlers.transactions import TransactionHandler, identify_client
 from corfu.gateway.state.errors import Code, RefusedError
+from corfu.gateway.state.listeners import Listener
 from corfu.keys import Role
 
 from . import messages as m
@@ -132,9 +133,13 @@ class RequestRouter:
     def _sessions(self) -> list[m.ClientSession]:
         return [each.session for each in self.connections.open]
 
-    def connect(self, role: Role | None) -> ClientConnection:
+    def connect(
+        self, role: Role | None, listener: Listener, mechanisms: tuple[str, ...]
+    ) -> ClientConnection:
         """Return the protocol for a new connection, which has `role` without logging in."""
-        return ClientConnection(self.connections, role)
+        connection = ClientConnection(self.connections, role)
+        connection.session.listener, connection.session.mechanisms = listener, mechanisms
+        return connection
 
     async def run(self) -> None:
         """Serve until `broker.stop()` has handed over all slots.

@@ -15,6 +15,7 @@ from corfu.sequencer import server as sequencer
 from corfu.storage_units import server as storage
 from corfu.tools.cli.failure import Status
 from corfu.tools.cli.gateway import kafka
+from corfu.tools.cli.listener_option import parse_listener
 
 DEPLOY = Path(__file__).parents[2] / "deploy"
 COMPOSE: dict[str, Any] = yaml.safe_load((DEPLOY / "compose.yaml").read_text())
@@ -94,9 +95,11 @@ def test_systemd_example_options_are_ones_that_the_server_takes(role: str) -> No
 def test_gateways_of_compose_are_published_on_loopback_where_they_advertise():
     services = yaml.safe_load((DEPLOY / "compose.kafka.yaml").read_text())["services"]
     assert len({each["ports"][0] for each in services.values()}) == 2
-    for service in services.values():
+    for name, service in services.items():
         given = kafka.make_context("kafka", [*service["command"][3:], "--cluster", REPLICAS]).params
         assert given["advertise"].startswith("127.0.0.1:")
+        [internal] = map(parse_listener, given["more_listeners"])
+        assert internal.advertise == internal.listen.replace("0.0.0.0", name)
         assert service["ports"] == [f"{given['advertise']}:{given['listen'].split(':')[1]}"]
         assert service["environment"]["CORFU_CLUSTER"] == REPLICAS
 

@@ -5,8 +5,11 @@ from __future__ import annotations
 import importlib.util
 import json
 import time
+from collections import Counter
+from typing import TYPE_CHECKING
 
 import click
+from click.core import ParameterSource
 
 import corfu
 from corfu.addresses import (
@@ -17,6 +20,7 @@ from corfu.addresses import (
     parse_reachable,
 )
 from corfu.gateway.state.levels import LATEST_LEVEL
+from corfu.gateway.state.listeners import LISTENERS_MAX, default_listener_name
 from corfu.keys import Role
 from corfu.labels import SLOTS
 from corfu.messages import KeyHash
@@ -24,10 +28,12 @@ from corfu.messages import KeyHash
 from .compression_options import dictionary_option
 from .failure import CommandError, Status
 from .gateway_release import release
+from .listener_option import MECHANISMS, ROLES, ListenerFlags, parse_listener
 from .options import TIMEOUT_S, cluster_option, output_option, own_key, require_role, timeout_option
 from .runner import run
 
-MECHANISMS = ("PLAIN", "SCRAM-SHA-256", "SCRAM-SHA-512")
+if TYPE_CHECKING:
+    from corfu.gateway.server import ListenerOptions
 
 _FILE = click.Path(exists=True, dir_okay=False)
 _EXTRA = ("kio", "crc32c", "cramjam", "lz4", "re2", "zstandard")
@@ -52,10 +58,17 @@ Examples:
   corfu gateway kafka                              for clients on this machine
   corfu gateway kafka --listen 0.0.0.0:9092 --advertise kafka1:9092
   corfu gateway kafka --key gateway.key --tls-cert kafka1.crt --tls-key kafka1.key
+  corfu gateway kafka --listen 127.0.0.1:9092 \\
+    --listener listen=0.0.0.0:9093,advertise=kafka1:9093,tls-cert=kafka1.pem
   kcat -b 127.0.0.1:9092 -P -t clicks <<< hello    then: corfu read --stream clicks
 
 Each topic is a stream. A gateway keeps its state in the log and needs no data folder. Several
 gateways share the partitions and groups, and take over when one of them fails.
+
+Each --listener adds a listener with its own address and security. Its keys are name, and listen,
+advertise, tls-cert, tls-key, tls-client-ca, sasl and anonymous, which mean the same as the options.
+The name defaults to SSL with a certificate, and otherwise to PLAINTEXT. Clients are sent to the
+listeners with the same name, so give all gateways the same names.
 
 In a cluster with keys, the gateway needs a writer key. Clients then log in with SASL: the user
 is a key's name, the password is the key's text, and the client gets the key's role. A gateway
@@ -127,8 +140,15 @@ or SIGTERM it hands its work over to the other gateways and exits with status 0.
 )
 @click.option(
     "--anonymous",
-    type=click.Choice(["reader", "writer", "admin"]),
+    type=click.Choice(ROLES),
     help="Give this role to clients that do not log in.  [default: none with a key, else admin]",
+)
+@click.option(
+    "--listener",
+    "more_listeners",
+    multiple=True,
+    metavar="KEY=VALUE,...",
+    help="Add a listener; may be repeated. It replaces the default of --listen.",
 )
 @dictionary_option
 @cluster_option
@@ -144,41 +164,44 @@ def kafka(
     tls_client_ca: str | None,
     sasl: tuple[str, ...],
     anonymous: str | None,
+    more_listeners: tuple[str, ...],
     dictionaries: tuple[bytes, ...],
     cluster: str,
 ) -> None:
     """Run a Kafka gateway until Ctrl-C."""
     parse_addresses(cluster)
-    address = parse_address(listen, port_min=0)
-    advertised = None if advertise is None else parse_reachable(advertise)
-    if advertised is None and is_unspecified(address):
+    first = ListenerFlags(
+        listen=listen,
+        advertise=advertise,
+        tls_cert=tls_cert,
+        tls_key=tls_key,
+        tls_client_ca=tls_client_ca,
+        sasl=sasl,
+        anonymous=anonymous,
+    )
+    flags = list(map(parse_listener, more_listeners))
+    is_given = click.get_current_context().get_parameter_source("listen") != ParameterSource.DEFAULT
+    if is_given or not flags:
+        flags.insert(0, first)
+    elif first != ListenerFlags(listen=listen):
         raise CommandError(
-            f"clients cannot connect to the wildcard address {address}: give this gateway's "
-            "reachable address with --advertise HOST:PORT",
+            "--advertise, --tls-*, --sasl and --anonymous apply only to the address in --listen: "
+            "add --listen, or put them into --listener",
             Status.USAGE,
         )
     require_role(Role.WRITER, "a gateway")
-    if tls_cert is None and (tls_key or tls_client_ca):
-        raise CommandError("TLS needs the gateway's certificate: add --tls-cert", Status.USAGE)
-    role, mechanisms = _authentication(
-        anonymous, sasl, is_private=bool(tls_cert) or address.host in LOOPBACK_HOSTS
-    )
-    require_extra()
+    listeners = _checked_listeners(flags)
     # Imported late because they are slow to load, and `corfu --help` loads this module.
     from corfu.gateway.kafka.handlers.config_defs import TopicDefaults
-    from corfu.gateway.server import GatewayOptions, ListenError, TlsContext, serve
+    from corfu.gateway.server import GatewayOptions, ListenError, serve
 
     options = GatewayOptions(
         cluster=cluster,
         connect_timeout_s=TIMEOUT_S,
-        listen=address,
-        advertise=advertised,
+        listeners=listeners,
         node=node,
         defaults=TopicDefaults(partitions, KeyHash[key_hash.upper()], auto_create),
         dictionaries=dictionaries,
-        anonymous=role,
-        mechanisms=mechanisms,
-        tls=None if tls_cert is None else TlsContext(tls_cert, tls_key, tls_client_ca),
     )
     try:
         serve(options)
@@ -226,6 +249,49 @@ async def _raise_level(cluster: str, timeout_s: float) -> int | None:
     async with corfu.connect(cluster, timeout=timeout_s) as log:
         assert isinstance(log, LogClient)
         return await raise_level(log, time.time_ns() // 1000)
+
+
+def _checked_listeners(flags: list[ListenerFlags]) -> tuple[ListenerOptions, ...]:
+    if len(flags) > LISTENERS_MAX:
+        text = f"a gateway has at most {LISTENERS_MAX} listeners, not {len(flags)}"
+        raise CommandError(text, Status.USAGE)
+    listeners = tuple(map(_checked_listener, flags))
+    [(name, count)] = Counter(each.name for each in listeners).most_common(1)
+    if count > 1:
+        text = f"{count} listeners are named {name}: add a different name=NAME to each --listener"
+        raise CommandError(text, Status.USAGE)
+    return listeners
+
+
+def _checked_listener(flags: ListenerFlags) -> ListenerOptions:
+    address = parse_address(flags.listen, port_min=0)
+    advertised = None if flags.advertise is None else parse_reachable(flags.advertise)
+    if advertised is None and is_unspecified(address):
+        raise CommandError(
+            f"clients cannot connect to the wildcard address {address}: give this gateway's "
+            "reachable address with --advertise HOST:PORT, or with advertise= in --listener",
+            Status.USAGE,
+        )
+    certificate = flags.tls_cert
+    if certificate is None and (flags.tls_key or flags.tls_client_ca):
+        raise CommandError(
+            "TLS needs the gateway's certificate: add --tls-cert, or tls-cert= in --listener",
+            Status.USAGE,
+        )
+    role, mechanisms = _authentication(
+        flags.anonymous, flags.sasl, is_private=bool(certificate) or address.host in LOOPBACK_HOSTS
+    )
+    require_extra()
+    from corfu.gateway.server import ListenerOptions, TlsContext
+
+    return ListenerOptions(
+        name=(flags.name or default_listener_name(tls=bool(certificate))).upper(),
+        listen=address,
+        advertise=advertised,
+        anonymous=role,
+        mechanisms=mechanisms,
+        tls=TlsContext(certificate, flags.tls_key, flags.tls_client_ca) if certificate else None,
+    )
 
 
 def _authentication(

@@ -283,8 +283,10 @@ def _kafka_tables(kafka: GatewaySnapshot) -> tuple[Table, ...]:
     gateways = _table("gateway", "address", "state", "partitions>", "groups>")
     for each in kafka.gateways:
         state = "up" if each.up else "down"
+        named = ", ".join(f"{title} {address}" for title, address in each.listeners.items())
+        address = named if len(each.listeners) > 1 else each.address
         gateways.add_row(
-            str(each.id), _escaped(each.address), state, f"{each.partitions:,}", f"{each.groups:,}"
+            str(each.id), _escaped(address), state, f"{each.partitions:,}", f"{each.groups:,}"
         )
     heading = "topic" if len(kafka.topics) <= _KAFKA_ROWS else "busiest topics"
     topics = _table(heading, "partitions>", "offsets>", "records/s>")

@@ -10,7 +10,6 @@ from collections.abc import Sequence
 
 from corfu.errors import UnavailableError
 from corfu.gateway.core.broker import Broker
-from corfu.gateway.core.scheduler import WorkBudget
 from corfu.gateway.core.topics import (
     RESERVED_TOPICS,
     add_partitions,
@@ -101,7 +100,7 @@ class MetadataHandler:
             with contextlib.suppress(UnavailableError):
                 await discover_topics(self._broker)
             topics = [
-                await self._describe(topic, context.budget)
+                await self._describe(topic, context)
                 for topic in list(self._broker.state.topics.values())
             ]
         else:
@@ -110,18 +109,18 @@ class MetadataHandler:
                 writes and request.allow_auto_topic_creation and self._defaults.auto_create
             )
             topics = await self._describe_requested(
-                request.topics, context.budget, auto_create=auto_create
+                request.topics, context, auto_create=auto_create
             )
         allowed = _authorized_operations(
             _TOPIC_OPERATIONS, context, request.include_topic_authorized_operations
         )
         for topic in topics:
             topic.topic_authorized_operations = allowed
-        nodes = self._brokers()
+        nodes = self._brokers(context)
         return MetadataResponse(
             brokers=[MetadataResponse.Broker(node.id, node.host, node.port) for node in nodes],
             cluster_id=self._cluster_id(),
-            controller_id=self._controller(),
+            controller_id=self._controller(context),
             topics=topics,
             cluster_authorized_operations=_authorized_operations(
                 _CLUSTER_OPERATIONS, context, request.include_cluster_authorized_operations
@@ -129,9 +128,13 @@ class MetadataHandler:
         )
 
     async def _describe_requested(
-        self, requested: Sequence[MetadataRequest.Topic], budget: WorkBudget, *, auto_create: bool
+        self,
+        requested: Sequence[MetadataRequest.Topic],
+        context: RequestContext,
+        *,
+        auto_create: bool,
     ) -> list[MetadataResponse.Topic]:
-        keys = dict.fromkeys(map(_name_or_id, requested))
+        budget, keys = context.budget, dict.fromkeys(map(_name_or_id, requested))
         errors: dict[str | bytes, Code] = {}
         if not all(map(self._find, keys)):
             try:
@@ -153,7 +156,7 @@ class MetadataHandler:
                     zip(new, await budget.gather(self._auto_create, new, _CHANGE_US), strict=True)
                 )
         return [
-            await self._describe(topic, budget)
+            await self._describe(topic, context)
             if (topic := self._find(key))
             else _missing(key, errors.get(key))
             async for key in budget.paced(keys, _TOPIC_US)
@@ -181,10 +184,10 @@ class MetadataHandler:
         state = self._broker.state
         return state.topic(key) if isinstance(key, str) else state.topic_by_id(key)
 
-    async def _describe(self, topic: Topic, budget: WorkBudget) -> MetadataResponse.Topic:
-        await budget.spend(_TOPIC_US + _PARTITION_US * len(topic.partitions))
+    async def _describe(self, topic: Topic, context: RequestContext) -> MetadataResponse.Topic:
+        await context.budget.spend(_TOPIC_US + _PARTITION_US * len(topic.partitions))
         state = self._broker.state
-        ids = [node.id for node in self._brokers()]
+        ids = [node.id for node in self._brokers(context)]
         partitions = []
         for index in range(len(topic.partitions)):
             reply = MetadataResponse.Partition(partition_index=index)
@@ -199,10 +202,10 @@ class MetadataHandler:
             partitions.append(reply)
         return MetadataResponse.Topic(name=topic.name, topic_id=topic.id, partitions=partitions)
 
-    def _brokers(self) -> list[GatewayNode]:
-        """Return the gateways to advertise. Clients stop using a gateway that is omitted."""
-        broker = self._broker
-        nodes = broker.state.live_nodes()
+    def _brokers(self, context: RequestContext) -> list[GatewayNode]:
+        """Return the gateways on the client's listener. Clients stop using one that is omitted."""
+        broker, listener = self._broker, context.session.listener
+        nodes = [node for each in broker.state.live_nodes() if (node := each.on_listener(listener))]
         return (
             [node for node in nodes if node.id != broker.node]
             if broker.should_redirect_clients
@@ -214,9 +217,9 @@ class MetadataHandler:
         raw = b"corfulog" + bytes.fromhex(self._broker.log.cluster)
         return base64.urlsafe_b64encode(raw).decode().rstrip("=")
 
-    def _controller(self) -> int:
+    def _controller(self, context: RequestContext) -> int:
         """Return the node for admin requests. Any will do, and this one is known to be alive."""
-        ids = [node.id for node in self._brokers()]
+        ids = [node.id for node in self._brokers(context)]
         return self._broker.node if self._broker.node in ids else min(ids, default=-1)
 
     async def describe_cluster(
@@ -229,10 +232,10 @@ class MetadataHandler:
             raise RefusedError(Code.UNSUPPORTED_ENDPOINT_TYPE, "unknown type of endpoint")
         return DescribeClusterResponse(
             cluster_id=self._cluster_id(),
-            controller_id=self._controller(),
+            controller_id=self._controller(context),
             brokers=[
                 DescribeClusterResponse.Broker(node.id, node.host, node.port)
-                for node in self._brokers()
+                for node in self._brokers(context)
             ],
             cluster_authorized_operations=_authorized_operations(
                 _CLUSTER_OPERATIONS, context, request.include_cluster_authorized_operations
@@ -251,7 +254,8 @@ class MetadataHandler:
         return FindCoordinatorResponse(
             [
                 reply(key, node.id, node.host, node.port)
-                if (node := self._broker.state.leader(slot_of_name(key)))
+                if (leader := self._broker.state.leader(slot_of_name(key)))
+                and (node := leader.on_listener(context.session.listener))
                 else reply(key, error_code=Code.COORDINATOR_NOT_AVAILABLE)
                 async for key in context.budget.paced(request.coordinator_keys, _PARTITION_US)
             ]

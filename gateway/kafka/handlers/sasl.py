@@ -66,9 +66,8 @@ _MALFORMED = "the message does not fit the SASL mechanism"
 
 
 class SaslSettings(Struct, frozen=True):
-    """The enabled SASL mechanisms, and a source of cryptographically secure random bytes."""
+    """A source of cryptographically secure random bytes. Each listener has its own mechanisms."""
 
-    mechanisms: tuple[str, ...]
     entropy: Callable[[int], bytes]
 
 
@@ -119,7 +118,7 @@ class SaslHandler:
         self, request: SaslHandshakeRequest, context: RequestContext
     ) -> SaslHandshakeResponse:
         """Handle SaslHandshake: select a mechanism, once per connection."""
-        session, offered = context.session, self._settings.mechanisms
+        session, offered = context.session, context.session.mechanisms
         if session in self._exchanges:
             return SaslHandshakeResponse(Code.ILLEGAL_SASL_STATE)
         if request.mechanism not in offered:

@@ -17,8 +17,9 @@ from corfu.gateway.kafka.handlers.config_defs import TopicDefaults
 from corfu.gateway.kafka.handlers.sasl import SaslSettings
 from corfu.gateway.kafka.messages import Buffer, ProduceRequest, Request
 from corfu.gateway.kafka.router import RequestRouter
+from corfu.gateway.state.listeners import Listener
 from corfu.keys import Role
-from corfu.tools.cli.gateway import MECHANISMS
+from corfu.tools.cli.listener_option import MECHANISMS
 from corfu.types import Address
 
 from .invariants import RuleBroken
@@ -44,6 +45,8 @@ class GatewayHost:
         self.name = name
         self.settings = settings or BrokerSettings()
         self.defaults = defaults or TopicDefaults()
+        self.listeners: tuple[Listener, ...] = ()
+        """The listeners of the next process. By default, one without TLS."""
         self.gateway: RequestRouter | None = None
         self.group: ProcessTasks | None = None
         self.address: Address | None = None
@@ -79,9 +82,10 @@ class GatewayHost:
             rng=random.Random(world.entropy(8)),  # noqa: S311
             wall_ms=lambda: int(world.loop.now * 1000),
             settings=self.settings,
+            listeners=self.listeners,
         )
         self.on_broker(broker)
-        self.gateway = RequestRouter(broker, self.defaults, SaslSettings(MECHANISMS, world.entropy))
+        self.gateway = RequestRouter(broker, self.defaults, SaslSettings(world.entropy))
         await self.gateway.run()
 
     def _ended(self, task: asyncio.Task[None]) -> None:
@@ -124,11 +128,15 @@ class GatewayHost:
             self.group.resume()
             self.world.network.resume(self.address)
 
-    def connect(self, client_id: str = "client", role: Role | None = Role.ADMIN) -> SimConnection:
-        """Open a connection whose initial role is `role`, or raise ConnectionRefusedError."""
+    def connect(
+        self, client_id: str = "client", role: Role | None = Role.ADMIN, listener: int = 0
+    ) -> SimConnection:
+        """Connect to the listener with this index as `role`, or raise ConnectionRefusedError."""
         if self.group is None or self.gateway is None or not self.serves:
             raise ConnectionRefusedError(self.name)
-        client = SimConnection(self.group.run(self.gateway.connect, role), self.group, client_id)
+        accepted_on = self.gateway.broker.listeners[listener]
+        protocol = self.group.run(self.gateway.connect, role, accepted_on, MECHANISMS)
+        client = SimConnection(protocol, self.group, client_id)
         self.connections = {
             each: None for each in (*self.connections, client) if not each.is_closing()
         }
