@@ -1,0 +1,238 @@
+"""The streams of deleted topics are removed, unless native clients use them."""
+
+import asyncio
+import random
+
+import pytest
+from msgspec import structs
+
+from corfu.client.directory import SHAPES_EVERY_S
+from corfu.client.stream_listing import StreamListing
+from corfu.errors import UnknownStreamError
+from corfu.gateway.core.recovery import BrokerSettings
+from corfu.gateway.core.stream_removal import remove_streams
+from corfu.gateway.core.topics import create_topic, delete_topic
+from corfu.gateway.kafka import messages as m
+from corfu.gateway.state.commands import BeginStreamRemoval
+from corfu.gateway.state.model import GatewayState
+from corfu.messages import (
+    GATEWAYS_VERSION,
+    NAMES_PER_MESSAGE_MAX,
+    STREAMS_MAX,
+    DirectoryIs,
+    NamedStream,
+    OpenGroup,
+    StreamsAre,
+)
+from corfu.sequencer.paxos.storage import IDENTITY_NAME, WITH_REMOVAL_VERSION
+from corfu.sequencer.state import directory as directory_module
+from corfu.sequencer.state.directory import Kind
+from tests.sim.gateways import scenario_test
+from tests.sim.test_kafka_admin import codes, names, produce
+
+KEEP_NONE = BrokerSettings(deleted_streams_kept=0)
+REMOVED_S = 4
+
+
+def broker_of(scenario, index=0):
+    return scenario.gateways[index].gateway.broker
+
+
+def directory_of(scenario):
+    cores = (host.process.core for host in scenario.replicas if host.process)
+    return next(core for core in cores if core.leads).directory
+
+
+def streams(scenario):
+    found = map(bytes.decode, directory_of(scenario).entries(Kind.STREAM))
+    return [name for name in found if not name.startswith("kafka:")]
+
+
+def within(scenario):
+    return scenario.loop.time() + 10
+
+
+async def delete(scenario, *topics):
+    request = m.DeleteTopicsRequest([m.DeleteTopicsRequest.Topic(name) for name in topics])
+    assert not any(codes((await scenario.ask(request)).responses))
+
+
+async def create_and_delete(scenario, topics):
+    request = m.CreateTopicsRequest([m.CreateTopicsRequest.Topic(name, 1, -1) for name in topics])
+    assert not any(codes((await scenario.ask(request)).topics))
+    await delete(scenario, *topics)
+
+
+async def read(log, name):
+    return [record.data async for record in log.stream(name).scan()]
+
+
+async def sizes_after(scenario, numbers, batch):
+    """Create and delete topics, and return the sizes of everything that could grow with them."""
+    for at in range(0, len(numbers), batch):
+        await create_and_delete(scenario, [f"topic-{n:05}" for n in numbers[at : at + batch]])
+    await asyncio.sleep(REMOVED_S + SHAPES_EVERY_S)
+    brokers = [host.gateway.broker for host in scenario.gateways]
+    cached = [(each.log.directory.known, each.log.directory.names) for each in brokers]
+    return (
+        [len(each.state.generations) for each in brokers],
+        [len(cache) for caches in cached for cache in caches],
+        len(directory_of(scenario).pack()),
+    )
+
+
+@pytest.mark.more
+@scenario_test(gateways=2, settings=BrokerSettings(deleted_streams_kept=5))
+async def test_state_stops_growing_with_deleted_topics_and_the_newest_keep_streams(scenario):
+    first = await sizes_after(scenario, range(20), 10)
+    assert await sizes_after(scenario, range(20, 60), 1) == first
+    assert streams(scenario) == [f"topic-{n:05}" for n in range(55, 60)]
+    assert await names(scenario) == []
+    state = broker_of(scenario).state
+    assert GatewayState.unpack(state.pack()).deleted == state.deleted
+
+
+@pytest.mark.long
+@scenario_test()
+async def test_fifty_thousand_topics_are_created_and_deleted(scenario):
+    first = await sizes_after(scenario, range(2000), 100)
+    assert await sizes_after(scenario, range(2000, 5 * STREAMS_MAX), 100) == first
+
+
+@scenario_test()
+async def test_full_directory_gives_up_a_deleted_topic_for_a_new_one(scenario, monkeypatch):
+    monkeypatch.setitem(directory_module._LIMITS, Kind.STREAM, ("streams", 5))
+    monkeypatch.setattr("corfu.client.directory.STREAMS_MAX", 5)
+    await scenario.create("live")
+    for number in range(3):
+        await create_and_delete(scenario, [f"t{number}"])
+    await scenario.create("last")
+    assert streams(scenario) == ["live", "last"]
+    reply = await scenario.ask(m.CreateTopicsRequest([m.CreateTopicsRequest.Topic("x", 1, -1)]))
+    assert reply.topics[0].error_code.name == "POLICY_VIOLATION"
+
+
+@scenario_test(settings=KEEP_NONE)
+async def test_native_reader_follows_a_removed_name_to_its_new_stream(scenario):
+    log, old_id = await scenario.log(), await scenario.create("t")
+    await produce(scenario, 0, b"old")
+    assert await read(log, "t") == [b"old"]
+    await delete(scenario, "t")
+    await asyncio.sleep(REMOVED_S + SHAPES_EVERY_S)
+    with pytest.raises(UnknownStreamError):
+        await read(log, "t")
+    assert await scenario.create("t") != old_id
+    await produce(scenario, 0, b"new")
+    assert await read(log, "t") == [b"new"]
+
+
+@pytest.mark.rule("used-streams-stay")
+@scenario_test(settings=KEEP_NONE)
+async def test_streams_of_native_writers_and_groups_stay(scenario):
+    log, used = await scenario.log(), ["written", "looked-up", "grouped"]
+    for name in (*used, "unused", "first"):
+        await scenario.create(name)
+    # Only the gateway knows of this writer, because the directory does not record writers yet.
+    await log.stream("written").append(b"before")
+    await delete(scenario, "first")
+    await asyncio.sleep(REMOVED_S)
+    await log.stream("looked-up").create()
+    request = OpenGroup(log.endpoint.new_request(), "g", ("grouped",), None)
+    await log.directory.ask(request, within(scenario), "open a group")
+    await delete(scenario, *used, "unused")
+    await asyncio.sleep(REMOVED_S)
+    assert streams(scenario) == used
+    assert not broker_of(scenario).state.deleted
+    await log.stream("looked-up").append(b"after")
+    assert await read(await scenario.log(), "looked-up") == [b"after"]
+    assert await names(scenario) == []
+    await scenario.create("grouped")
+
+
+@pytest.mark.rule("used-streams-stay")
+@pytest.mark.parametrize("ordered", [False, True])
+@scenario_test(settings=KEEP_NONE)
+async def test_append_never_uses_an_id_that_a_read_has_cached(scenario, ordered):
+    log = await scenario.open_client(ordered=ordered)[0].open(timeout=20)
+    await scenario.create("t")
+    await log.stream("other").create()
+    assert await read(log, "t") == []
+    await delete(scenario, "t")
+    await asyncio.sleep(REMOVED_S)
+    assert "t" in log.directory.known
+    assert streams(scenario) == ["other"]
+    await asyncio.gather(*(log.stream(name).submit(b"native") for name in ("other", "t")))
+    assert await read(await scenario.log(), "t") == [b"native"]
+    assert await names(scenario) == ["other", "t"]
+
+
+@scenario_test()
+async def test_removal_that_a_gateway_left_unfinished_does_not_block_the_name(scenario):
+    await scenario.create("t")
+    broker = broker_of(scenario)
+    stream = broker.state.topic("t").stream
+    await delete(scenario, "t")
+    await broker.write(BeginStreamRemoval((stream,)))
+    await scenario.create("t")
+    assert broker.state.topic("t").stream == directory_of(scenario).stream_id("t") > stream
+
+
+@scenario_test(gateways=2)
+async def test_slow_creation_does_not_use_a_stream_that_was_removed_meanwhile(scenario):
+    slow, other = broker_of(scenario), broker_of(scenario, 1)
+    await create_and_delete(scenario, ["t"])
+    write = slow.write
+
+    async def write_after_removal(command, slot=None):
+        slow.write = write
+        await other.catch_up()
+        await remove_streams(other, 1)
+        return await write(command, slot)
+
+    slow.write = write_after_removal
+    topic = await create_topic(slow, "t", 1, {})
+    assert topic.stream == directory_of(scenario).stream_id("t")
+    await delete_topic(slow, topic)
+
+
+@pytest.mark.more
+@pytest.mark.rule("all-know-the-directory", "old-versions-stay-out")
+@scenario_test(replicas=3, settings=BrokerSettings(deleted_streams_kept=0, maintenance_s=2))
+async def test_streams_stay_until_every_replica_is_upgraded(scenario, caplog):
+    old = scenario.replicas[0]
+    handler = old.process.core.directory_handler
+    send = handler.send
+    handler.send = lambda to, reply: send(
+        to,
+        structs.replace(reply, version=GATEWAYS_VERSION) if type(reply) is DirectoryIs else reply,
+    )
+    for _ in range(2):
+        await create_and_delete(scenario, ["t"])
+        await asyncio.sleep(REMOVED_S)
+    assert (streams(scenario), directory_of(scenario).version) == (["t"], GATEWAYS_VERSION)
+    assert "runs a version without removable streams" in caplog.text
+    handler.send = send
+    await asyncio.sleep(REMOVED_S + 2)
+    assert streams(scenario) == []
+    old.kill()
+    assert old.disk.read(IDENTITY_NAME, 8, 2) == WITH_REMOVAL_VERSION.to_bytes(2, "little")
+    old.start()
+    await asyncio.sleep(2)
+    assert old.process.core.directory.digest == directory_of(scenario).digest
+
+
+@pytest.mark.parametrize("seed", range(5))
+def test_listing_misses_no_stream_while_others_are_removed(seed):
+    rng, live, listed = random.Random(seed), [], []
+    ids, listing = iter(range(1, 10**6)), StreamListing()
+    for _ in range(20):
+        live += [NamedStream("s", next(ids)) for _ in range(rng.choice([0, 1, 199, 200, 700]))]
+        listing, is_complete = listing.resume(), False
+        while not is_complete:
+            share = rng.choice([0, 0, 0, 0.01, 0.6])
+            live = [each for each in live if rng.random() >= share]
+            page = live[listing.skip : listing.skip + NAMES_PER_MESSAGE_MAX]
+            is_complete = listing.add_page(StreamsAre(None, tuple(page), len(live)))
+        listed += [each.id for each in listing.found]
+        assert {each.id for each in live} <= set(listed)
+    assert listed == sorted(set(listed))
