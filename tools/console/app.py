@@ -183,6 +183,7 @@ async def _records(log: corfu.Log, request: Request) -> dict[str, object]:
     """
     query = request.query_params
     count = min(RECORDS_MAX, max(1, int(query.get("count", 50))))
+    raw = query.get("raw") == "true"
     tail = await log.tail(linearizable=False)
     place: corfu.Place | corfu.Edge
     end: corfu.Place | None = None
@@ -190,15 +191,15 @@ async def _records(log: corfu.Log, request: Request) -> dict[str, object]:
         place = parse_place(query["from"])
     elif query.get("before"):
         end = parse_place(query["before"])
-        place = await place_before(log, end, count, "skip")
+        place = await place_before(log, end, count, "skip", raw=raw)
     elif query.get("time"):
         place = await log.seek(parse_time(query["time"]))
     else:
-        place = await last_place(log, count, "skip")
+        place = await last_place(log, count, "skip", raw=raw)
     found: list[dict[str, object]] = []
     try:
         async with asyncio.timeout(_SCAN_TIMEOUT_S):
-            async for batch in log.scan_batches(place, end, on_lost="skip"):
+            async for batch in log.scan_batches(place, end, on_lost="skip", raw=raw):
                 for record in islice(batch, count - len(found)):
                     found.append(_as_json(record))
                     # Decoding Kafka batches is slow, so let the timeout and other requests run.

@@ -13,7 +13,7 @@ const opened = new Set();
 async function load(query) {
   let answer;
   try {
-    answer = await (await fetch(`records?${new URLSearchParams({ count: PAGE, ...query })}`)).json();
+    answer = await (await fetch(`records?${new URLSearchParams({ count: PAGE, raw: $("raw").checked, ...query })}`)).json();
   } catch {
     answer = { error: "the console does not answer" };
   }
@@ -143,6 +143,9 @@ $("find").addEventListener("submit", (event) => {
 });
 $("older").addEventListener("click", () => turn(-1));
 $("newer").addEventListener("click", () => turn(1));
+$("raw").addEventListener("change", () => {
+  load($("live").checked || !shown.length ? {} : { from: shown[0].position.split(".")[0] });
+});
 $("view").addEventListener("change", draw);
 NARROW.addEventListener("change", draw);
 $("live").addEventListener("change", () => {
