@@ -26,8 +26,6 @@ from corfu.messages import Cell
 from corfu.trim_holds import POINTER_CELL
 from corfu.types import Offset, State, StreamId
 
-CHECKPOINTS_STREAM = "kafka:checkpoints"
-
 REQUEST_TIMEOUT_S = 10.0
 """Timeout of one request to the cluster."""
 

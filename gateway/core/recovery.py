@@ -32,15 +32,13 @@ from corfu.gateway.state.partitions import ApplyContext
 from corfu.gateway.state.topics import TopicSpec, stream_of
 from corfu.labels import Label, encode_headers
 from corfu.large import LARGE_BYTES_MAX
-from corfu.messages import COMMANDS_STREAM, Retention
+from corfu.messages import INTERNAL_STREAMS, Retention
 from corfu.types import Position, State
 
-from .checkpoints import CHECKPOINTS_STREAM, REQUEST_TIMEOUT_S, CheckpointPointer, request_deadline
+from .checkpoints import REQUEST_TIMEOUT_S, CheckpointPointer, request_deadline
 from .membership import live_gateways
 from .replay import StateReplayer
 from .tasks import LOG, POLL_INTERVAL_S, retry_until_available, run_until_first
-
-PENDING_STREAM = "kafka:pending"
 
 _REBUILD_WAIT_S = 30.0
 """How long a rebuild waits for a live gateway that may have replayed further."""
@@ -97,7 +95,7 @@ class RecoveringReplayer(StateReplayer):
 
     async def open(self) -> None:
         """Create the gateways' internal streams and their group, unless they exist."""
-        log, names = self.log, (COMMANDS_STREAM, CHECKPOINTS_STREAM, PENDING_STREAM)
+        log, names = self.log, INTERNAL_STREAMS
         await log.directory.open_gateways(request_deadline(log))
         ids = await log.directory.stream_ids(names, request_deadline(log), create=True)
         self.state = GatewayState(

@@ -9,6 +9,7 @@ from . import (
     fan_out,
     kafka,
     keys,
+    large,
     parallel,
     paxos,
     storage,
@@ -19,7 +20,20 @@ from .bug import Bug
 from .harmless import HARMLESS
 from .unfound import UNFOUND
 
-_MODULES = (paxos, epochs, chains, parallel, fan_out, trims, storage, clients, streams, keys, kafka)
+_MODULES = (
+    paxos,
+    epochs,
+    chains,
+    parallel,
+    fan_out,
+    trims,
+    storage,
+    clients,
+    streams,
+    large,
+    keys,
+    kafka,
+)
 
 BUGS: dict[str, Bug] = {bug.name: bug for part in _MODULES for bug in part.BUGS}
 """The bugs that the simulator must find."""

@@ -170,7 +170,7 @@ async def test_writes_of_a_resumed_frozen_gateway_have_no_effect(world, log, a):
     await a.leads(512)
     await agree(a, b)
     assert (b.ends(), b.broker.state.topic("t").configs) == ([7], {"a": "b"})
-    assert [record.data async for record in log.scan()].count(b"batch") == 1
+    assert [record.data async for record in log.scan(raw=True)].count(b"batch") == 1
 
 
 @simulated
