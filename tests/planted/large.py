@@ -35,8 +35,9 @@ BUGS = (
                     "            token = await self._tokens.take(part)\n"
                     "            if token is None:\n"
                     "                return None\n"
-                    "            writing = asyncio.create_task(self._writer.append_at(part, token))\n"
-                    "            writing.add_done_callback(lambda t: t.cancelled() or t.exception())\n"
+                    "            write = self._writer.append_at(part, token)\n"
+                    "            task = asyncio.create_task(write)\n"
+                    "            task.add_done_callback(lambda t: t.cancelled() or t.exception())\n"
                     "            future.set_result(planted(Position(token.token.offset, 0)))\n"
                     "            in_flight.append(future)",
                 ),
@@ -54,7 +55,8 @@ BUGS = (
                 (
                     "offsets = await self._write_parts(entry, granted)",
                     "old = vars(entry.contents).get('parts')\n"
-                    "        offsets = planted(old) if old else await self._write_parts(entry, granted)\n"
+                    "        offsets = old and planted(old)\n"
+                    "        offsets = offsets or await self._write_parts(entry, granted)\n"
                     "        entry.contents.parts = offsets",
                 ),
             ),

@@ -68,8 +68,9 @@ async def test_every_position_names_one_record_for_read_and_for_both_ends_of_a_s
         assert await scanned(log, record.position) == records[number:]
         assert await scanned(log, 0, record.position) == records[:number]
     whole = [record async for record in log.scan()]
-    assert len(whole) == 6
-    for record in (*records, *whole):
+    raw = [record async for record in log.scan(raw=True)]
+    assert (len(whole), len(raw)) == (len(records) + len(RECORDS), 6)
+    for record in (*records, *whole, *raw):
         assert (await log.read(record.position)).data == record.data
     with pytest.raises(corfu.UnwrittenError):
         await log.read(Position(offset, 11))
@@ -113,7 +114,7 @@ async def test_label_that_miscounts_is_an_error(log, world):
 
 
 @simulated
-async def test_missing_codec_is_named_and_stops_only_readers_of_that_stream(log, world):
+async def test_missing_codec_is_named_and_stops_only_readers_of_its_records(log, world):
     await log.append_entry(entry_of((99, 0, RECORDS), codec=Codec.SNAPPY))
     await produce(log, [0])
     await log.append_entry(entry_of((log.directory.known["s"], 0, RECORDS), codec=Codec.SNAPPY))
@@ -124,13 +125,17 @@ async def test_missing_codec_is_named_and_stops_only_readers_of_that_stream(log,
         assert (await anext(scan)).data == b"0"
         with pytest.raises(corfu.MissingCodecError, match="the package cramjam"):
             await anext(scan)
-        assert len([record async for record in log.scan()]) == 3
+        with pytest.raises(corfu.MissingCodecError, match="the package cramjam"):
+            await anext(log.scan())
+        assert len([record async for record in log.scan(raw=True)]) == 3
 
 
 @simulated
 async def test_console_shows_the_data_inside_a_batch(log, world):
     await mixed(log)
     shown = (await _records(log, SimpleNamespace(query_params={})))["records"]
+    assert [base64.b64decode(each["data"]) for each in shown[:3]] == [b"0", b"1", b"2"]
+    shown = (await _records(log, SimpleNamespace(query_params={"raw": "true"})))["records"]
     assert [each.get("holds") for each in shown] == [None, 3, 3, 2, 3, None]
     assert [base64.b64decode(each) for each in shown[1]["first"]] == [b"1", b"2", b"3"]
 

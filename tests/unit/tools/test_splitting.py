@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import asyncio
+import os
+import threading
 from pathlib import Path
 
 import pytest
@@ -84,3 +87,28 @@ async def test_batches_of_a_source_that_cannot_be_read_name_it(tmp_path: Path) -
     with (tmp_path / "lines").open("wb") as unreadable, pytest.raises(CommandError, match="lines"):
         async for _ in batches(unreadable, split):
             pass
+
+
+def test_split_finds_a_delimiter_across_chunks_and_obeys_a_higher_limit() -> None:
+    long = b"x" * (RECORD_BYTES_MAX + 1)
+    chunks = [long[:5], long[5:] + b"<", b"-", b">y"]
+    assert list(split(iter(chunks), b"<->", bytes_max=len(long) + 2)) == [[long], [b"y"]]
+
+
+def test_reading_thread_ends_quietly_if_input_arrives_after_the_command_has_failed(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    errors: list[object] = []
+    monkeypatch.setattr(threading, "excepthook", errors.append)
+    before, (output, input_) = {*threading.enumerate()}, os.pipe()
+    with open(output, "rb") as source, open(input_, "wb", buffering=0) as pipe:  # noqa: PTH123
+
+        async def take_one_batch() -> None:
+            pipe.write(b"first\n")
+            assert await anext(batches(source, split)) == [b"first"]
+
+        asyncio.run(take_one_batch())
+        (thread,) = [each for each in {*threading.enumerate()} - before if each.daemon]
+        pipe.write(b"unread\n")
+        thread.join()
+    assert errors == []
