@@ -101,7 +101,7 @@ def test_reading_thread_ends_quietly_if_input_arrives_after_the_command_has_fail
     errors: list[object] = []
     monkeypatch.setattr(threading, "excepthook", errors.append)
     before, (output, input_) = {*threading.enumerate()}, os.pipe()
-    with open(output, "rb") as source, open(input_, "wb", buffering=0) as pipe:  # noqa: PTH123
+    with open(output, "rb") as source, open(input_, "wb", buffering=0) as pipe:
 
         async def take_one_batch() -> None:
             pipe.write(b"first\n")
