@@ -1,20 +1,21 @@
 """librdkafka's transactions across gateway failures."""
 
 import asyncio
+import random
 from contextlib import closing
 
 import pytest
 from confluent_kafka import Consumer, Producer, TopicPartition
+from confluent_kafka.admin import AdminClient, NewTopic
 
 import corfu
-from corfu.batches import BATCH_BYTES_MAX
 from tests.integration.running import DEADLINE_S, local_cluster, remove_journals
 
 # No signal interrupts a call that hangs in librdkafka.
 pytestmark = [pytest.mark.processes, pytest.mark.long, pytest.mark.timeout(180, method="thread")]
 
-LONGEST = bytes(BATCH_BYTES_MAX - 72)
-"""With the heads of record and batch, as much as a batch may have."""
+LONGEST = bytes(1_048_588 - 72)
+"""With the headers of its record and batch, as much as a batch may have by default."""
 
 
 async def test_open_transaction_outlives_each_gateway_and_both_kinds_of_reader_get_it(tmp_path):
@@ -51,4 +52,36 @@ async def test_open_transaction_outlives_each_gateway_and_both_kinds_of_reader_g
             following = log.stream("t").follow(corfu.EARLIEST)
             assert [(await anext(following)).data for _ in found] == [*found.values()]
             await following.aclose()
+    remove_journals(tmp_path)
+
+
+async def test_records_of_10_mb_pass_between_kafka_and_native_clients(tmp_path):
+    plain, aborted, committed, native = (random.Random(n).randbytes(10_000_000) for n in range(4))
+    async with local_cluster(tmp_path, chains=1, gateways=2) as cluster:
+        settings = {"bootstrap.servers": cluster.kafka, "log_level": 0}
+        admin, topic = AdminClient(settings), NewTopic("t", 1, config={"max.message.bytes": 2**24})
+        admin.create_topics([topic])["t"].result(DEADLINE_S)
+        producing = settings | {"message.max.bytes": 2**24}
+        producer = Producer(producing)
+        producer.produce("t", plain)
+        assert producer.flush(DEADLINE_S) == 0
+        producer = Producer(producing | {"transactional.id": "a"})
+        producer.init_transactions(DEADLINE_S)
+        for value, end in (
+            (aborted, producer.abort_transaction),
+            (committed, producer.commit_transaction),
+        ):
+            producer.begin_transaction()
+            producer.produce("t", value)
+            assert producer.flush(DEADLINE_S) == 0
+            end(DEADLINE_S)
+        async with asyncio.timeout(DEADLINE_S), corfu.connect(cluster.cluster, large=True) as log:
+            following = log.stream("t").follow(corfu.EARLIEST)
+            assert [(await anext(following)).data for _ in range(2)] == [plain, committed]
+            await following.aclose()
+            await log.stream("t").append(native)
+        with closing(Consumer(settings | {"group.id": "g"})) as consumer:
+            consumer.assign([TopicPartition("t", 0, 0)])
+            found = {each.offset(): each.value() for each in consumer.consume(3, DEADLINE_S)}
+            assert found == {0: plain, 3: committed, 5: native}
     remove_journals(tmp_path)
