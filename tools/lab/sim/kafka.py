@@ -22,7 +22,6 @@ from corfu.client.log_client import LogClient
 from corfu.errors import AppendError, UnavailableError
 from corfu.gateway.core.broker import Broker
 from corfu.gateway.core.recovery import BrokerSettings
-from corfu.gateway.core.upgrade import raise_level
 from corfu.gateway.state.commands import (
     FENCED,
     AppliedEntry,
@@ -31,10 +30,10 @@ from corfu.gateway.state.commands import (
     decode_command,
 )
 from corfu.gateway.state.errors import Code
-from corfu.gateway.state.levels import LATEST_LEVEL
 from corfu.gateway.state.model import GatewayState
 from corfu.gateway.state.partitions import ALL_PRODUCERS
 from corfu.labels import BATCH_COPY, batch_labels
+from corfu.large import LARGE_BYTES_MAX
 from corfu.tools.lab.history.operations import FinalLog
 from corfu.tools.lab.workload.recorder import Recorder
 
@@ -45,11 +44,13 @@ from .invariants import RuleBroken
 from .kafka_clients import EARLIEST, KEYS, LATEST, PARTITIONS, TOPIC, Client, Observations, retry
 from .kafka_transactions import CounterWorkload
 from .kafka_trims import TopicChanges, TrimFaults
+from .levels import LevelChecker
 from .world import Host, World
 
 RULES = {
     "ledger": "gateways of one era have equal state at equal offsets, also after a checkpoint",
     "claim": "a slot's fence never decreases, and no write takes effect after a newer claim",
+    "level": "no large append is counted at level 1, and an upgrade reaches running gateways",
     "one-offset": "an offset always refers to the same record, at every gateway",
     "once": "a record has one offset, however often it was sent",
     "order": "each partition has a producer's records in the order in which they were sent",
@@ -88,12 +89,15 @@ class SimulatedGateways:
             checkpoint_poll_s=0.3,
             page_extents=rng.choice((3, 16, 128)),
             initial_level=world.options.gateway_level,
+            # At the lower sizes, some or all batches become large appends.
+            large_batch_bytes=rng.choice((0, 120, LARGE_BYTES_MAX, LARGE_BYTES_MAX)),
         )
         names = [f"gateway{n}" for n in range(1, world.options.gateways + 1)]
         self.hosts = [GatewayHost(world, name, settings) for name in names]
         for host in self.hosts:
             host.on_broker = self._watch
         self.observed = Observations(world)
+        self._levels = LevelChecker(world)
         self._counting = CounterWorkload(self.hosts) if world.options.transactions else None
         self._trims = TrimFaults(world, recorder, self._outage)
         self._changes = TopicChanges()
@@ -119,13 +123,14 @@ class SimulatedGateways:
             self._world.check()
             raise RuleBroken("liveness: no gateway created the topic") from None
         log = await self._world.client()[0].open()
+        await self._levels.begin(log)
         programs = [*[Client.producing, Client.consuming] * 2, Client.watching, Client.remaking]
         for number, program in enumerate(programs):
             self.launch(f"{program.__name__}{number}", program)
         self.launch("native", partial(_append_natively, log))
         self.launch("configuring", self._changes.run)
         if self._world.options.gateway_upgrade:
-            self.launch("upgrade", self._upgrade)
+            self.launch("upgrade", self._levels.upgrade)
         if self._counting is not None:
             await self._counting.begin(self._client("admin"), self.launch)
 
@@ -195,16 +200,6 @@ class SimulatedGateways:
         self._clients.append(Client(name, self.hosts, self.observed))
         return self._clients[-1]
 
-    async def _upgrade(self, client: Client) -> None:
-        """Raise the gateway level at a random time, and retry after errors."""
-        async with await self._world.client()[0].open() as log:
-            await asyncio.sleep(client.rng.uniform(0, self._world.options.seconds / 2))
-            while not client.ends:
-                with suppress(AppendError, UnavailableError):
-                    if await raise_level(log, int(self._world.loop.now * 1e6)) != LATEST_LEVEL:
-                        self._world.count("gateway upgrade")
-                    return
-
     async def _supervise(self) -> None:
         """Keep restarting every gateway that no fault holds down, like a service manager."""
         while True:
@@ -246,6 +241,8 @@ class SimulatedGateways:
         if place in self._digests:
             return None if self._digests[place] == digest else "ledger: two gateways differ"
         self._digests[place] = digest
+        if violation := self._levels.find_violation(state):
+            return violation
         before = self._fences.get(state.era, [0] * len(state.fences))
         if any(isinstance(note, ClaimSlots) for note in applied.commands):
             self._fences[state.era] = list(state.fences)
