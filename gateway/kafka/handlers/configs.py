@@ -7,6 +7,7 @@ from collections.abc import Sequence
 
 from corfu.gateway.core.broker import Broker
 from corfu.gateway.core.scheduler import WorkBudget
+from corfu.gateway.core.topic_retention import check_retention
 from corfu.gateway.core.topics import configure_topic, discover_topics
 from corfu.gateway.kafka.connection import CONNECTIONS_MAX, REQUEST_BYTES_MAX, RESERVED_BYTES_MAX
 from corfu.gateway.kafka.messages import (
@@ -20,7 +21,7 @@ from corfu.gateway.kafka.messages import (
     ListConfigResourcesResponse,
     RequestContext,
 )
-from corfu.gateway.state.commands import ConfigureBroker, ConfigureGroup
+from corfu.gateway.state.commands import ConfigureBroker, ConfigureGroup, ConfigureTopic
 from corfu.gateway.state.errors import Code, RefusedError
 from corfu.gateway.state.groups import CONFIGS
 from corfu.messages import Retention
@@ -275,7 +276,11 @@ class ConfigHandler:
             case ResourceType.TOPIC:
                 topic = require_topic(broker, name)
                 values = topic_config_changes(topic.configs, topic.hash, changes, retention)
-                if not validate_only:
+                if validate_only:
+                    command = ConfigureTopic(topic.generation, values, replace)
+                    after = command.apply_to(topic.configs)
+                    await check_retention(broker.log, name, topic.configs, after)
+                else:
                     await configure_topic(broker, topic, values, replace=replace)
             case ResourceType.GROUP if name:
                 numbers: dict[str, int | None] = dict.fromkeys(CONFIGS if replace else ())

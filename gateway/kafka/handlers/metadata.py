@@ -10,6 +10,7 @@ from collections.abc import Sequence
 
 from corfu.errors import UnavailableError
 from corfu.gateway.core.broker import Broker
+from corfu.gateway.core.topic_retention import check_retention
 from corfu.gateway.core.topics import (
     RESERVED_TOPICS,
     add_partitions,
@@ -282,7 +283,9 @@ class MetadataHandler:
                 partitions = self._partitions(requested)
                 given = {each.name: each.value for each in requested.configs}
                 configs, hash_ = new_topic_configs(given, self._defaults, retention)
-                if not request.validate_only:
+                if request.validate_only:
+                    await check_retention(self._broker.log, requested.name, {}, configs)
+                else:
                     topic = await self._create(requested.name, partitions, configs, hash_)
                     reply.topic_id = topic.id
                 reply.num_partitions = partitions
