@@ -50,6 +50,8 @@ class UnitContext(Struct):
     settings: UnitSettings
     log: Callable[[str], None]
     free_bytes: int = 0
+    is_chain_full: bool = False
+    """Whether this unit is a head, and a later unit of its chain has reported a full disk."""
     logged_no_room_errno: int | None = None
     """Error number of the most recently reported cause for a lack of journal room."""
     logged_sender: Address | None = None

@@ -66,6 +66,7 @@ from .copies import EntryCopier
 from .damage_repair import DamageRepairer
 from .fast_path import UnitFastPath
 from .fills import FillHandler
+from .full_chain import FullChainReporter
 from .index import min_entry_bytes
 from .loads import RecordLoader
 from .notices import NoticeHandler
@@ -151,6 +152,7 @@ class StorageUnit:
         self._successor_monitor = SuccessorMonitor(
             store.unit_state, settings.ping_interval_s, self._copier.new_request, timers
         )
+        self._full_chain = FullChainReporter(context, self._copier.new_request, timers)
         self._control = ControlHandler(
             context,
             session=session,
@@ -402,7 +404,7 @@ class StorageUnit:
     def _table(self) -> dict[type[Message], Handler]:
         """Return the handler of each message type."""
         control = (Seal, Install, TrimTo, Probe, Resolve, Scrub)
-        replies = (Filled, NotWritten, Refused, WrongEpoch)
+        replies = (Filled, NotWritten, WrongEpoch)
         offers: dict[type[Message], Handler] = {
             FanOutWrite: self._writes.write,
             Offer: self._writes.offer,
@@ -412,7 +414,7 @@ class StorageUnit:
         return {
             **(offers if self._context.settings.offers else {}),
             Write: self._writes.write,
-            Forward: self._writes.forward,
+            Forward: self._forward,
             Durable: lambda message, sender, _now: self._notices.handle_durable(message, sender),
             Read: self._reads.read,
             ReadFiltered: self._filtered.read,
@@ -430,8 +432,12 @@ class StorageUnit:
             Entries: self._copier.on_entries,
             Ping: self._ping,
             Pong: self._pong,
+            Refused: self._on_refused,
             **dict.fromkeys(replies, self._on_repair_reply),
         }
+
+    def _forward(self, message: Forward, sender: Address, now: float) -> list[Effect]:
+        return [*self._writes.forward(message, sender, now), *self._full_chain.report_if_full(now)]
 
     def _inspect(self, message: Inspect, sender: Address, now: float) -> list[Effect]:
         def job(_: float) -> list[Effect]:
@@ -462,6 +468,10 @@ class StorageUnit:
     def _pong(self, message: Pong, sender: Address, now: float) -> list[Effect]:
         self._successor_monitor.on_pong(message, sender, now)
         return []
+
+    def _on_refused(self, message: Refused, sender: Address, now: float) -> list[Effect]:
+        self._repairer.on_reply(message.request)
+        return self._full_chain.on_refused(message, sender, now)
 
     def _on_repair_reply(self, message: Message, _sender: Address, _now: float) -> list[Effect]:
         self._repairer.on_reply(message.request)
@@ -500,6 +510,7 @@ class StorageUnit:
                 return [
                     *self._control.probe(message, sender, now),
                     *self._successor_monitor.ping_if_nearly_due(now),
+                    *self._full_chain.report_if_full(now),
                 ]
             case Seal():
                 return self._control.seal(message, sender, now)

@@ -344,6 +344,8 @@ class WriteHandler:
             return Reason.BUSY
         # Rule `reserve-to-settle`: junk, seals, layouts and trim marks must still fit when entries
         # do not. Otherwise a full unit could never free space.
+        if at_head and context.is_chain_full and reserve_of(entry) is None:
+            return Reason.NO_SPACE
         size = len(entry)
         fits = store.has_room(size, reserve=False)
         if not fits and (reserve := reserve_of(entry)) is not None:

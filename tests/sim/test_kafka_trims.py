@@ -15,9 +15,10 @@ from corfu.gateway.kafka import messages as m
 from corfu.gateway.state.commands import ConfigureTopic
 from corfu.gateway.state.errors import Code
 from corfu.sequencer.settings import SequencerSettings
+from corfu.storage_units.full_chain import FullChainReporter
 from corfu.tools.lab.sim.kafka_transactions import TOPIC, stable_offset
 from tests.sim.forced_trim import release_and_trim
-from tests.sim.gateways import scenario_test
+from tests.sim.gateways import Scenario, scenario_test
 from tests.sim.test_kafka_admin import SET, alter, configs, names
 from tests.sim.test_kafka_transactions import client, consumed, native, started
 
@@ -68,7 +69,7 @@ async def creation(scenario, name, given, *, dry=False):
 # The trim limit.
 
 
-@pytest.mark.parametrize("by_retention", [False, True])
+@pytest.mark.parametrize("by_retention", [False, pytest.param(True, marks=pytest.mark.more)])
 @scenario_test(sequencer=OFTEN)
 async def test_state_survives_a_trim_without_gateways(scenario, by_retention):
     producer, log = await started(scenario), await scenario.log()
@@ -122,7 +123,7 @@ async def test_trim_is_served_by_another_gateway_if_the_leader_of_slot_0_does_no
     assert await log.trim(tail, timeout=10) == tail
 
 
-@pytest.mark.parametrize("is_committed", [False, True])
+@pytest.mark.parametrize("is_committed", [False, pytest.param(True, marks=pytest.mark.more)])
 @scenario_test()
 async def test_trim_waits_for_a_transaction_until_it_is_copied(scenario, monkeypatch, is_committed):
     producer, log = await started(scenario), await scenario.log()
@@ -143,6 +144,7 @@ async def test_trim_waits_for_a_transaction_until_it_is_copied(scenario, monkeyp
     assert await native(scenario) == [b"pending"]
 
 
+@pytest.mark.more
 @scenario_test(sequencer=OFTEN)
 async def test_release_lets_retention_go_on_until_a_gateway_starts(scenario):
     await scenario.create("t", configs=FOR_EVER)
@@ -160,6 +162,7 @@ async def test_release_lets_retention_go_on_until_a_gateway_starts(scenario):
         await log.trim(await log.tail())
 
 
+@pytest.mark.more
 @scenario_test()
 async def test_running_gateway_sets_the_limit_again_after_a_release(scenario):
     log = await scenario.log()
@@ -170,6 +173,7 @@ async def test_running_gateway_sets_the_limit_again_after_a_release(scenario):
         await log.trim(await log.tail())
 
 
+@pytest.mark.more
 def test_older_gateways_hold_trims_back_only_while_none_runs(monkeypatch):
     monkeypatch.setattr(TrimLimitKeeper, "hold", lambda _: asyncio.sleep(0))
     monkeypatch.setattr(TrimLimitKeeper, "run", lambda *_: asyncio.Event().wait())
@@ -204,7 +208,7 @@ async def test_topic_cannot_keep_more_than_the_log(scenario):
         ("retention.bytes", "1000001"),
         ("cleanup.policy", "compact"),
     ):
-        for dry in (False,):
+        for dry in (True, False):
             refused = await creation(scenario, "new", {name: value}, dry=dry)
             assert refused.error_code is Code.POLICY_VIOLATION
             assert "corfu retention off" in refused.error_message
@@ -228,6 +232,7 @@ async def test_log_cannot_keep_less_than_a_topic_even_without_gateways(scenario)
     await log.directory.set_retention(2 * DAY_S, 0, soon(log))
 
 
+@pytest.mark.more
 @scenario_test()
 async def test_refused_retention_advises_no_change_to_a_compacted_topic(scenario):
     log = await scenario.log()
@@ -237,6 +242,7 @@ async def test_refused_retention_advises_no_change_to_a_compacted_topic(scenario
     assert not re.search("delete them|cleanup.policy|retention.ms", str(refused.value))
 
 
+@pytest.mark.more
 @scenario_test(sequencer=OFTEN)
 async def test_config_that_an_older_gateway_accepted_holds_retention_back(scenario):
     log, broker = await scenario.log(), scenario.gateways[0].gateway.broker
@@ -257,11 +263,12 @@ async def test_config_that_an_older_gateway_accepted_holds_retention_back(scenar
 # Full disks.
 
 
-async def fill_disk(scenario, log, unit=0):
+async def fill_disk(scenario, log):
+    """Fill the disk of the chain's tail unit."""
     for _ in range(20):
         await log.append(bytes(20_000))
     await asyncio.sleep(3)
-    disk = scenario.units[unit].disk
+    disk = scenario.units[-1].disk
     disk.capacity_bytes = disk.used_bytes
     with suppress(AppendError):
         while True:
@@ -272,8 +279,19 @@ async def fill_disk(scenario, log, unit=0):
 
 
 @pytest.mark.rule("reserve-to-settle")
-@scenario_test(unit_journal_bytes=128 << 10)
-async def test_full_disk_refuses_producers_but_serves_consumers_and_trims(scenario):
+@pytest.mark.parametrize(
+    ("units", "options"),
+    [
+        (1, {}),
+        pytest.param(3, {"native_share": 0.0}, marks=pytest.mark.more),
+        pytest.param(3, {"native_share": 1.0, "keys": "on"}, marks=pytest.mark.more),
+    ],
+)
+def test_full_disk_refuses_producers_but_serves_consumers_and_trims(units, options):
+    Scenario(unit_journal_bytes=256 << 10, units_per_chain=units, **options).play(use_full_disk)
+
+
+async def use_full_disk(scenario):
     producer, log = await started(scenario), await scenario.log()
     await scenario.create("t")
     await producer.write(0, b"stored")
@@ -290,7 +308,7 @@ async def test_full_disk_refuses_producers_but_serves_consumers_and_trims(scenar
     assert not await client(scenario).commit("group", TOPIC, 0, 1, (-1, ""))
     assert await consumed(scenario) == {0: b"stored"}
     await log.trim(await log.tail())
-    await asyncio.sleep(1)
+    await asyncio.sleep(2)
     assert (await produce(scenario)).base_offset == 0
 
 
@@ -315,10 +333,13 @@ async def test_disk_that_is_too_full_for_junk_is_trimmed_without_losing_state(sc
 
 @pytest.mark.more
 @scenario_test(unit_journal_bytes=128 << 10, units_per_chain=2)
-async def test_full_tail_unit_refuses_producers_until_a_trim(scenario):
+async def test_full_tail_unit_behind_an_older_head_refuses_producers_until_a_trim(
+    scenario, monkeypatch
+):
+    monkeypatch.setattr(FullChainReporter, "on_refused", lambda *_: [])
     log = await scenario.log()
     await scenario.create("t")
-    await fill_disk(scenario, log, unit=1)
+    await fill_disk(scenario, log)
     for _ in range(3):
         async with asyncio.timeout(5):
             assert (

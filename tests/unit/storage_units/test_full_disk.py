@@ -141,6 +141,19 @@ def test_downstream_unit_accepts_more_entries_than_the_head(
     assert accepted[2] > accepted[1] > 0
 
 
+def test_head_refuses_entries_while_its_successor_reports_a_full_disk() -> None:
+    bench = Bench.fresh(1)
+    bench.epoch(layout(1, [1, 2]))
+    unrelated = write(9, 9)
+    report = Refused(unrelated.request, unrelated.epoch, Offset(0), Reason.NO_SPACE)
+    bench.give(report, CLIENT)
+    assert isinstance(bench.reply(write(0, 1)), Forward)
+    bench.give(report, unit_value(2).address)
+    assert bench.reply(write(1, 2)).reason is Reason.NO_SPACE
+    bench.unit.tick(bench.now + 1.0)
+    assert isinstance(bench.reply(write(1, 2)), Forward)
+
+
 def test_failed_file_allocation_is_no_space_regardless_of_free_bytes(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

@@ -22,6 +22,7 @@ from corfu.messages import (
     Ping,
     Probe,
     Read,
+    Refused,
     Seal,
     TrimTo,
     Write,
@@ -231,9 +232,14 @@ class Bench:
         return [] if self.fast_path is None else self.fast_path.turn(self.unit, self.now)
 
     def reply(self, message: Message, sender: Address = CLIENT) -> Message:
-        """Deliver a message, and return the only message that is sent, ignoring pings."""
-        (send,) = [each for each in self.give(message, sender) if type(each.message) is not Ping]
-        return send.message
+        """Deliver a message; return the only message sent, ignoring pings and full-disk reports."""
+        sent = [each.message for each in self.give(message, sender)]
+        (only,) = [
+            each
+            for each in sent
+            if not isinstance(each, Ping | Refused) or each.request == message.request
+        ]
+        return only
 
     def commit(self) -> None:
         journal = self.unit.journal
