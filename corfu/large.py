@@ -72,26 +72,26 @@ class LargeAppend:
 
     Attributes:
         timestamp_us: The timestamp of the main entry and the parts.
-        record_bytes: The total size of the records.
+        size: The size of the payload, which is the records and their labels.
     """
 
     def __init__(self, records: Sequence[bytes], headers: bytes, timestamp_us: int) -> None:
         """Encode records and their uncompressed labels, which must be within the limits."""
         self.timestamp_us = timestamp_us
-        self._record_count, self.record_bytes = len(records), sum(map(len, records))
+        self._record_count = len(records)
         assert 0 < len(records) <= LARGE_RECORDS_MAX
-        assert self.record_bytes <= LARGE_BYTES_MAX
+        assert sum(map(len, records)) <= LARGE_BYTES_MAX
         assert len(headers) <= LARGE_LABEL_BYTES_MAX
         self._counted_headers = counted_headers(headers)
         lengths = struct.pack(f">{len(records)}I", *map(len, records))
         self._payload = b"".join((_LABELS_LENGTH.pack(len(headers)), headers, lengths, *records))
+        self.size = len(self._payload)
         self._digest = xxhash.xxh3_64_intdigest(self._payload)
 
     def piece_bounds(self, part_bytes: int) -> list[tuple[int, int]]:
         """Return the range of the payload for each part. Parts grow if there would be too many."""
-        length = len(self._payload)
-        step = max(part_bytes, -(-length // PARTS_MAX))
-        return list(pairwise([*range(0, length, step), length]))
+        step = max(part_bytes, -(-self.size // PARTS_MAX))
+        return list(pairwise([*range(0, self.size, step), self.size]))
 
     def piece(self, start: int, end: int) -> bytes:
         """Return the record of the part with these bounds."""
@@ -99,7 +99,7 @@ class LargeAppend:
 
     def main_entry(self, offsets: Sequence[Offset]) -> bytes:
         """Encode the main entry, given the offsets of the parts."""
-        column = _PAYLOAD.pack(len(self._payload), self._digest)
+        column = _PAYLOAD.pack(self.size, self._digest)
         column += struct.pack(f">{len(offsets)}Q", *offsets)
         headers = encode_main_headers(self._counted_headers, column)
         return encode_entry([b""] * self._record_count, self.timestamp_us, headers)

@@ -92,7 +92,7 @@ class LargeWriter:
                 if await self._attempt(entry, granted):
                     return granted.token.offset
         raise NotAppendedError(
-            f"a large append of {entry.contents.record_bytes:,} bytes lost its offset {_TRIES} "
+            f"a large append of {entry.contents.size:,} bytes lost its offset {_TRIES} "
             f"times ({entry.last_error}). It must be sent in about a second: append less at a "
             "time, or from nearer the cluster"
         )

@@ -31,6 +31,10 @@ from corfu.types import Offset, Record
 from .invariants import RuleBroken
 from .world import World
 
+RULES = {
+    "large": "readers get a large append whole and once, or not at all, as its writer was told",
+}
+
 STREAMS = ("large-a", "large-b")
 
 _MARK = b"<large>"
