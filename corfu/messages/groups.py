@@ -32,6 +32,8 @@ MEMBER_LABEL_MAX = 100
 
 CUT_OFF_SUFFIX = " units=unreachable"
 """The end of a gateway's member label while it cannot reach the storage units."""
+STANDBY_SUFFIX = " state=standby"
+"""Ends the label of a gateway that takes no slots because it lacks a listener."""
 
 EXTENDED_NUMBER_MIN = 1 << 32
 """Heartbeats numbered from here on ask for an `ExtendedHeartbeatReply`.

@@ -172,6 +172,7 @@ class Broker:
         self.log, self.host, self.port, self.rng, self.wall_ms = log, host, port, rng, wall_ms
         plain = Listener(default_listener_name(tls=False), host, port, tls=False)
         self.listeners = tuple(listeners) or (plain,)
+        self.label = member_label(label or f"{host}:{port}", [e.title for e in self.listeners])
         self.now = log.endpoint.now
         self.node = NO_NODE
         self.member = rng.randrange(1, 2**64)
@@ -192,7 +193,7 @@ class Broker:
         self._membership = GatewayMembership(
             log,
             self.member,
-            member_label(label or f"{host}:{port}"),
+            self.label,
             lambda gained, lost: self._slots_changed(),
             lambda slots: self._drain(),
         )

@@ -10,7 +10,7 @@ import asyncio
 import math
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import suppress
-from itertools import groupby
+from itertools import count, groupby
 
 from corfu.client.assignment import HeartbeatPayload
 from corfu.client.heartbeat import HeartbeatLoop
@@ -20,7 +20,9 @@ from corfu.messages import (
     CUT_OFF_SUFFIX,
     GATEWAYS_GROUP,
     MEMBER_LABEL_MAX,
+    STANDBY_SUFFIX,
     GetGroup,
+    GroupHeartbeat,
     GroupHeartbeatReply,
     GroupId,
     GroupIs,
@@ -204,7 +206,24 @@ class GatewayMembership:
 
 async def live_gateways(log: LogClient, deadline: float) -> tuple[MemberStatus, ...]:
     """Return the live gateways. One that a new sequencer leader has not heard from has no label."""
-    return (await _get_group(log, deadline)).members
+    members = (await _get_group(log, deadline)).members
+    return tuple(each for each in members if not each.label.endswith(STANDBY_SUFFIX))
+
+
+async def report_standby(log: LogClient, member: int, label: str) -> None:
+    """List a gateway on standby in `corfu status`, until cancelled. A leaving member gets no slots.
+
+    `member` must not be the id under which the gateway joins later. May raise UnavailableError.
+    """
+    group = (await _get_group(log, log.endpoint.now() + _REQUEST_TIMEOUT_S)).summary.group
+    identity = GATEWAYS_GROUP, group, MemberId(member)
+    for number in count(1):
+        heartbeat = GroupHeartbeat(
+            log.endpoint.new_request(), *identity, number, label + STANDBY_SUFFIX, (), (), (), True
+        )
+        deadline = log.endpoint.now() + _REQUEST_TIMEOUT_S
+        await log.directory.ask(heartbeat, deadline, "report the standby")
+        await log.endpoint.sleep(_WITHDRAWN_HEARTBEAT_S)
 
 
 async def _get_group(log: LogClient, deadline: float) -> GroupIs:

@@ -8,6 +8,7 @@ over when the last gateway with the old listener stops.
 from __future__ import annotations
 
 import asyncio
+import random
 from collections.abc import Iterable, Sequence
 from typing import Protocol
 
@@ -16,8 +17,8 @@ from corfu.gateway.state.listeners import Listener
 from corfu.gateway.state.model import GatewayNode, GatewayState
 
 from .checkpoints import request_deadline
-from .membership import live_gateways
-from .tasks import LOG, POLL_INTERVAL_S
+from .membership import live_gateways, report_standby
+from .tasks import LOG, POLL_INTERVAL_S, run_until_first
 
 _JOIN_S = 2.0
 """Time for a gateway that has just registered to join the gateways' group."""
@@ -27,7 +28,9 @@ class RegisteredGateway(Protocol):
     """The parts of the broker that standby needs."""
 
     log: LogClient
+    rng: random.Random
     node: int
+    label: str
     listeners: tuple[Listener, ...]
     ready: asyncio.Event
 
@@ -59,18 +62,23 @@ async def wait_on_standby(broker: RegisteredGateway) -> None:
     # Of two gateways that start together, the one that registered first gets the slots.
     if broker.node in nodes and any(each.since < nodes[broker.node].since for each in others):
         await log.endpoint.sleep(_JOIN_S)
-    reported: list[str] = []
-    while True:
-        members = {each.member for each in await live_gateways(log, request_deadline(log))}
-        live = (node for node in broker.state.nodes.values() if node.member in members)
-        if not (missing := missing_listeners(broker.listeners, live)):
-            return
-        if missing != reported:
-            reported = missing
-            LOG.warning(
-                "on standby: the other gateways have the listener %s, and this one does not. It "
-                "leads no partitions until they stop: give all gateways the same listeners",
-                " and ".join(missing),
-            )
+    if missing := await _missing_now(broker):
+        LOG.warning(
+            "on standby: the other gateways have the listener %s, and this one does not. It leads "
+            "no partitions until they stop: give all gateways the same listeners",
+            " and ".join(missing),
+        )
         broker.ready.set()
-        await log.endpoint.sleep(POLL_INTERVAL_S)
+        member = broker.rng.randrange(1, 2**64)
+        await run_until_first(report_standby(log, member, broker.label), _wait_for_others(broker))
+
+
+async def _wait_for_others(broker: RegisteredGateway) -> None:
+    while await _missing_now(broker):
+        await broker.log.endpoint.sleep(POLL_INTERVAL_S)
+
+
+async def _missing_now(broker: RegisteredGateway) -> list[str]:
+    members = {e.member for e in await live_gateways(broker.log, request_deadline(broker.log))}
+    live = (node for node in broker.state.nodes.values() if node.member in members)
+    return missing_listeners(broker.listeners, live)

@@ -8,6 +8,7 @@ Kafka's `metadata.version`. docs/reference/formats.md lists what each level adds
 from __future__ import annotations
 
 import re
+from collections.abc import Sequence
 
 from corfu.messages import CUT_OFF_SUFFIX, MEMBER_LABEL_MAX
 
@@ -20,12 +21,24 @@ LATEST_LEVEL = 2
 UPGRADE_ADVICE = "upgrade corfu-log on all gateways, and then run `corfu gateway upgrade`"
 
 _LABEL = re.compile(r"(.*) level=([0-9]+)(?: .*)?")
+_LISTENERS = re.compile(r" listeners=(\S+)")
 
 
-def member_label(name: str) -> str:
-    """Return a gateway's label in the gateways' group: its name and the level that it supports."""
-    suffix = f" level={LATEST_LEVEL}"
-    return name[: MEMBER_LABEL_MAX - len(suffix + CUT_OFF_SUFFIX)] + suffix
+def member_label(name: str, listeners: Sequence[str] = ()) -> str:
+    """Return a gateway's label in the gateways' group.
+
+    It has the gateway's name, the level that it supports, and its listeners' titles if they fit.
+    """
+    suffix, room = f" level={LATEST_LEVEL}", MEMBER_LABEL_MAX - len(CUT_OFF_SUFFIX)
+    label = name[: room - len(suffix)] + suffix
+    longer = f"{label} listeners={','.join(listeners)}"
+    return longer if listeners and len(longer) <= room else label
+
+
+def listeners_in_label(label: str) -> tuple[str, ...]:
+    """Return the listener titles in a gateway's label, which may omit them."""
+    found = _LISTENERS.search(label)
+    return tuple(found[1].split(",")) if found else ()
 
 
 def parse_label(label: str) -> tuple[str, int]:

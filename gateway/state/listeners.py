@@ -23,7 +23,7 @@ class Listener(Struct, frozen=True, array_like=True):
     @property
     def title(self) -> str:
         """The text that identifies corresponding listeners, as shown to operators."""
-        return f"{self.name} (TLS)" if self.tls else self.name
+        return f"{self.name}/TLS" if self.tls else self.name
 
     @property
     def is_valid(self) -> bool:

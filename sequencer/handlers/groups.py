@@ -15,6 +15,7 @@ from corfu.messages import (
     CUT_OFF_SUFFIX,
     GATEWAYS_GROUP,
     GROUP_STREAMS_MAX,
+    STANDBY_SUFFIX,
     GetGroup,
     GetGroupMapping,
     GroupDone,
@@ -383,11 +384,10 @@ class ConsumerGroupHandler:
         for id_, member in group.members.items():
             target = group.targets.of(id_)
             heartbeat = None if member.last is None else member.last[0]
-            # A gateway that has withdrawn has no slots, but `corfu status` must report it.
-            is_cut_off = (
-                group.of_gateways and heartbeat and heartbeat.label.endswith(CUT_OFF_SUFFIX)
-            )
-            if target != NO_SLOTS or id_ in group.owned or is_cut_off:
+            # `corfu status` must report a gateway that has withdrawn or is on standby.
+            suffixes = CUT_OFF_SUFFIX, STANDBY_SUFFIX
+            is_idle = group.of_gateways and heartbeat and heartbeat.label.endswith(suffixes)
+            if target != NO_SLOTS or id_ in group.owned or is_idle:
                 label, in_progress = (
                     ("", ()) if heartbeat is None else (heartbeat.label, heartbeat.in_progress)
                 )

@@ -1,6 +1,7 @@
 """Real gateways with a plain and a TLS listener, and the errors of `--listener`."""
 
 import contextlib
+import json
 import shutil
 import subprocess
 
@@ -11,7 +12,7 @@ from confluent_kafka import Producer
 from corfu.tools.cli.failure import CommandError
 from corfu.tools.cli.gateway import kafka
 from corfu.tools.cli.local_cluster import free_base_port
-from tests.integration.running import DEADLINE_S, command, dev, environment, shape_options
+from tests.integration.running import DEADLINE_S, command, corfu, dev, environment, shape_options
 from tests.integration.test_kafka_security import certify
 
 ANY_PORT = "listen=127.0.0.1:0"
@@ -84,3 +85,11 @@ def test_plain_and_tls_clients_reach_every_partition_on_their_own_listener(tmp_p
         tls_addresses = produce_everywhere(second, **secure)
         assert len(plain_addresses | tls_addresses) == 4
         assert produce_everywhere(standby, **secure) == tls_addresses
+        status = json.loads(corfu("status", "-o", "json", cluster=log.cluster).stdout)
+    assert {each["address"]: each["listeners"] for each in status["gateways"]} == {
+        first: ["PLAINTEXT", "SSL/TLS"],
+        second: ["SSL/TLS", "PLAINTEXT"],
+        standby: ["SSL/TLS"],
+    }
+    (problem,) = status["problems"]
+    assert problem.startswith(f"gateway {standby} is on standby")

@@ -2,12 +2,18 @@
 
 import asyncio
 
+import pytest
+
 from corfu.errors import UsageError
 from corfu.gateway.core.recovery import BrokerSettings
 from corfu.gateway.kafka import messages as m
 from corfu.gateway.state.commands import RaiseLevel
 from corfu.gateway.state.errors import Code
+from corfu.gateway.state.levels import member_label
 from corfu.gateway.state.listeners import Listener
+from corfu.health import Health
+from corfu.messages import MemberStatus
+from corfu.tools.cli.gateway_status import with_gateways
 from corfu.tools.lab.sim.gateways import PORT, GatewayHost
 from tests.sim.gateways import scenario_test
 from tests.sim.test_kafka_admin import about
@@ -102,3 +108,17 @@ async def test_listeners_are_registered_when_the_level_rises(scenario):
     await broker.write(RaiseLevel(2))
     await asyncio.sleep(1)
     assert broker.state.nodes[broker.node].listeners == broker.listeners
+
+
+@pytest.mark.parametrize(
+    ("offered", "problems", "remarks"),
+    [
+        ([["A", "B/TLS"], ["B/TLS", "A"], []], 0, 0),
+        ([["A", "B/TLS"], ["A"]], 0, 1),
+        ([["A"], ["A/TLS"]], 2, 0),
+    ],
+)
+def test_status_reports_listeners_that_only_some_gateways_have(offered, problems, remarks):
+    members = [MemberStatus(1, member_label("a:1", titles), None, 0, ()) for titles in offered]
+    health = with_gateways(Health(None, None, (), ()), members)
+    assert (len(health.problems), len(health.remarks)) == (problems, remarks)

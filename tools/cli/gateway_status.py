@@ -1,13 +1,20 @@
-"""The gateways that cannot reach the storage units, in `corfu status`."""
+"""The live gateways, their listeners and their problems, in `corfu status`."""
 
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 
-from corfu.gateway.state.levels import parse_label
+from corfu.gateway.state.levels import listeners_in_label, parse_label
 from corfu.health import Health
-from corfu.messages import CUT_OFF_SUFFIX, GATEWAYS_GROUP, GetGroup, GroupIs, MemberStatus
+from corfu.messages import (
+    CUT_OFF_SUFFIX,
+    GATEWAYS_GROUP,
+    STANDBY_SUFFIX,
+    GetGroup,
+    GroupIs,
+    MemberStatus,
+)
 from corfu.types import Address
 
 from .admin_client import SERVER_TIMEOUT_S, AdminClient
@@ -26,9 +33,51 @@ async def read_gateways(
 
 
 def with_gateways(health: Health, gateways: Sequence[MemberStatus]) -> Health:
-    """Return `health` with a problem for each gateway that cannot reach the storage units."""
+    """Return `health` with the gateways that are cut off from the units, or lack a listener."""
     found = [_problem(each) for each in gateways if each.label.endswith(CUT_OFF_SUFFIX)]
-    return replace(health, problems=(*health.problems, *found))
+    found += [
+        f"gateway {parse_label(each.label)[0]} is on standby, because it lacks a listener that the "
+        "others have: give all gateways the same listeners"
+        for each in gateways
+        if _is_on_standby(each)
+    ]
+    offered = [set(listeners_in_label(e.label)) for e in gateways if not _is_on_standby(e)]
+    offered = [titles for titles in offered if titles]
+    common = set.intersection(*offered) if offered else set()
+    partial = [
+        f"only some gateways have the listener {title}, so its clients cannot reach every "
+        "partition: give all gateways the same listeners"
+        for title in sorted(set[str]().union(*offered) - common)
+    ]
+    # While a listener is being added, the clients of the common ones are served.
+    remarks, found = (partial, found) if common else ([], found + partial)
+    return replace(health, problems=(*health.problems, *found), remarks=(*health.remarks, *remarks))
+
+
+def gateways_json(gateways: Sequence[MemberStatus]) -> list[dict[str, object]]:
+    """Return the address and listeners of each gateway that the leader has heard from."""
+    return [
+        {
+            "address": parse_label(each.label)[0],
+            "listeners": list(listeners_in_label(each.label)),
+            "standby": _is_on_standby(each),
+        }
+        for each in gateways
+        if each.label
+    ]
+
+
+def gateway_lines(gateways: Sequence[MemberStatus]) -> list[str]:
+    """Return a line with the listeners of each gateway that reports them."""
+    return sorted(
+        f"gateway {parse_label(each.label)[0]} has the listeners: {', '.join(titles)}"
+        for each in gateways
+        if (titles := listeners_in_label(each.label))
+    )
+
+
+def _is_on_standby(gateway: MemberStatus) -> bool:
+    return gateway.label.endswith(STANDBY_SUFFIX)
 
 
 def _problem(gateway: MemberStatus) -> str:

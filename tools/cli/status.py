@@ -15,12 +15,12 @@ from corfu.addresses import parse_addresses
 from corfu.departures import Departure, departure_text, departures
 from corfu.goals import GoalStatus
 from corfu.health import Health, is_up, with_disk_usage, with_overload, with_refused, with_slow
-from corfu.messages import KeysAre
+from corfu.messages import KeysAre, MemberStatus
 from corfu.types import Address, UnitId
 
 from .admin_client import COMMIT_US, AdminClient, with_any_key
 from .failure import Status
-from .gateway_status import read_gateways, with_gateways
+from .gateway_status import gateway_lines, gateways_json, read_gateways, with_gateways
 from .goal_text import goal_as_json
 from .key_status import key_lines, keys_json
 from .level_status import read_level, with_level
@@ -54,6 +54,7 @@ class StatusReport:
     left: tuple[DepartedUnit, ...]
     keys: KeysAre | None
     gateway_level: int | None = None
+    gateways: tuple[MemberStatus, ...] = ()
 
 
 @click.command(
@@ -100,12 +101,13 @@ async def _collect(client: AdminClient, cluster: str, budget_s: float) -> Status
     commit_s = {to: us / 1e6 for to in units if (us := counts.get(to, {}).get(COMMIT_US))}
     health = with_overload(with_disk_usage(health, counts), counts)
     health = with_slow(with_refused(health, refused), answer_s, commit_s)
-    health = with_gateways(health, await read_gateways(client, health, counts))
+    gateways = await read_gateways(client, health, counts)
+    health = with_gateways(health, gateways)
     level = await read_level(client, health, counts)
     health = await client.with_trim_holds(with_level(health, level), counts)
     if client.key is None and own_key() is not None:
         health = replace(health, remarks=(*health.remarks, _UNAUTHENTICATED_NOTE))
-    return StatusReport(health, compiled, answer_s, commit_s, left, keys, level)
+    return StatusReport(health, compiled, answer_s, commit_s, left, keys, level, gateways)
 
 
 async def missing_units(
@@ -193,6 +195,7 @@ def as_json(report: StatusReport) -> dict[str, object]:
         "drained": list(best.drained),
         "keys": None if report.keys is None else keys_json(report.keys),
         "gateway_level": report.gateway_level,
+        "gateways": gateways_json(report.gateways),
     }
 
 
@@ -212,6 +215,8 @@ def _print(report: StatusReport) -> None:
         console.print(f"keys: {line}", soft_wrap=True, emoji=False)
     if report.gateway_level is not None:
         console.print(f"gateway level: {report.gateway_level}")
+    for line in gateway_lines(report.gateways):
+        console.print(line, soft_wrap=True, emoji=False, markup=False)
     for record in best.goals:
         if record.status is GoalStatus.ACTIVE:
             console.print(f"under way: {record.goal}", style="yellow", soft_wrap=True)
