@@ -174,6 +174,8 @@ class GroupCoordinator:
         """The members that lose or gain slots through the command in flight."""
         self._switching: dict[GroupId, None] = {}
         """Groups that are paused and have no owners, so that their mapping can change."""
+        self._polling: dict[GroupId, None] = {}
+        """Groups that are paused until the replicas have answered the first poll."""
         self._version = core.directory.version
         self._first_polled_at, self._polled_at = math.inf, -math.inf
 
@@ -221,6 +223,10 @@ class GroupCoordinator:
             # Groups should map by key before the first gateway stores a batch.
             self._version = self._core.directory.version
             self._unsettled |= {id_: None for id_, group in self._groups.items() if group.members}
+            self._arm()
+        if self._polling and self.now >= self._first_polled_at + _POLL_WAIT_S:
+            self._unsettled |= self._polling
+            self._polling.clear()
             self._arm()
 
     def _drop_silent(self) -> None:
@@ -358,10 +364,7 @@ class GroupCoordinator:
         if member.last is None:
             return
         moves = member in self._released or (member.group.id, member.id) in self._moving
-        switches = (
-            isinstance(self._command, SwitchMapping) and self._command.group == member.group.id
-        )
-        if moves or switches or not self._gives_leases():
+        if moves or self._is_switching(member.group) or not self._gives_leases():
             self._confirmed[member] = None
             return
         (heartbeat, sender), group = member.last, self.group(member.group.id)
@@ -372,6 +375,12 @@ class GroupCoordinator:
             )
             return
         self._directory_handler.send(sender, self._reply(group, heartbeat))
+
+    def _is_switching(self, group: GroupSessions) -> bool:
+        """Return True if a group's slots will be assigned as soon as its mapping has changed."""
+        command = self._command
+        is_proposed = isinstance(command, SwitchMapping) and command.group == group.id
+        return is_proposed or (group.is_paused and group.id in self._polling)
 
     def _reply(self, group: GroupSessions, heartbeat: GroupHeartbeat) -> GroupHeartbeatReply:
         dead_ms = self._dead_s(group) * 1000
@@ -475,6 +484,7 @@ class GroupCoordinator:
         """Pause a group while its slot mapping is due to change, and resume it afterwards."""
         directory = self._core.directory
         group.update_legacy_targets()
+        self._polling.pop(group.id, None)
         pauses = group.next_step(has_gateways=directory.has_gateways) is not None
         if pauses and not directory.has_removal:
             self._first_polled_at = min(self._first_polled_at, self.now)
@@ -483,6 +493,8 @@ class GroupCoordinator:
                 self._directory_handler.open_removal()
             # While a replica is old or down, the group continues with the stored slots.
             pauses = not group.has_owners and self.now < self._first_polled_at + _POLL_WAIT_S
+            if pauses:
+                self._polling[group.id] = None
         elif pauses and not group.has_owners:
             self._switching[group.id] = None
         if pauses and not group.is_paused:

@@ -1,12 +1,14 @@
 """Lag and trims of a consumer group while other streams are written, on a simulated cluster."""
 
 import asyncio
+import random
 
 import pytest
 
 import corfu
 from corfu.tools.cli.group_client import GroupClient
 from tests.sim.test_member import join, produce, rest, simulated
+from tests.size import sized
 
 
 async def write_other(log, count=20):
@@ -38,6 +40,7 @@ async def test_group_without_members_lags_only_from_its_first_pending_record(log
     assert await rest(log) == [1]
 
 
+@pytest.mark.more
 @simulated
 async def test_idle_members_show_no_lag_while_another_stream_is_written(log, world):
     async with join(log), join(log):
@@ -59,6 +62,7 @@ async def test_stopped_group_survives_a_trim_of_other_streams_and_a_failover(log
     assert await rest(log) == [1]
 
 
+@pytest.mark.more
 @simulated
 async def test_stopped_group_survives_retention_of_other_streams(log, world):
     assert await rest(log) == []
@@ -68,8 +72,7 @@ async def test_stopped_group_survives_retention_of_other_streams(log, world):
         await asyncio.sleep(pause_s)
         await log.directory.set_retention(1, 0, log._deadline(None))
     await asyncio.sleep(0.1)
-    with pytest.raises(corfu.TrimmedError):
-        await log.read(19)
+    assert (await GroupClient(log).one("g")).trim_mark == 20
     await produce(log, [1])
     assert await rest(log) == [1]
 
@@ -102,6 +105,7 @@ async def test_members_that_have_read_their_records_survive_a_trim(log, world):
     assert seen == [0, 1, 2, 3]
 
 
+@pytest.mark.more
 @simulated
 async def test_member_that_has_not_read_a_trimmed_record_gets_an_error(log, world):
     async with join(log) as member:
@@ -114,3 +118,43 @@ async def test_member_that_has_not_read_a_trimmed_record_gets_an_error(log, worl
         member._assignment.front.queued_bytes -= 1 << 30
         with pytest.raises(corfu.TrimmedError):
             await anext(aiter(member))
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("seed", range(sized(2, 6, 30)))
+def test_trims_at_random_times_never_lose_a_record_without_an_error(seed):
+    rng, seen = random.Random(seed), []
+
+    async def work(log):
+        async def handle(record):
+            await asyncio.sleep(rng.expovariate(20))
+            seen.append(int(record.data))
+
+        while True:
+            await asyncio.sleep(rng.uniform(0, 0.5))
+            async with join(log) as member:
+                asyncio.get_running_loop().call_later(rng.uniform(0, 2), member.stop)
+                await member.run(handle, parallel=2)
+
+    @simulated
+    async def run(log, world):
+        await rest(log)
+        workers = [asyncio.create_task(work(log)) for _ in range(3)]
+        for number in range(12):
+            await produce(log, [number], keys=5)
+            is_safe = rng.random() < 0.9
+            while is_safe and (await GroupClient(log).one("g")).summary.lag_offsets:  # noqa: ASYNC110
+                await asyncio.sleep(0.3)
+            await write_other(log, rng.randrange(5))
+            await log.trim(corfu.LATEST)
+            await asyncio.sleep(0 if is_safe else 3)
+            if errors := [worker.exception() for worker in workers if worker.done()]:
+                assert not is_safe
+                assert all(isinstance(error, corfu.TrimmedError) for error in errors)
+                break
+            assert seen == list(range(number + 1))
+        for worker in workers:
+            worker.cancel()
+        await asyncio.gather(*workers, return_exceptions=True)
+
+    run()

@@ -169,6 +169,8 @@ def with_groups(options: Options, seed: int) -> Options:
         group_kinds=rng.choice((GROUP_KINDS, (*some, "failover_in_hand_over"), some)),
         seconds=max(options.seconds, dead_s + rng.uniform(0.5, 2.5)),
         fault_gap_s=rng.choice((0.15, 0.3, 0.6)),
+        # The fault `mapping_changes` needs a run without trims.
+        trim_clients=0.0 if seed % 5 < 2 else options.trim_clients,
         read_gap_s=0.15,
     )
 

@@ -32,6 +32,7 @@ class GroupFaults:
             self.failover_in_hand_over,
             self.reset,
             self.other_streams,
+            self.mapping_changes,
         )
         return {step.__name__: step for step in steps}
 
@@ -120,6 +121,25 @@ class GroupFaults:
         with suppress(UnavailableError):
             admin = await self._groups.admin()
             await admin.join_with_other_streams(rng.choice(self._groups.names), rng)
+
+    async def mapping_changes(self, rng: random.Random) -> None:
+        """Make the groups map by key. Then start a legacy member, or repartition the streams.
+
+        A run does only one of the two, because the checker expects each key in its native slot.
+        """
+        groups, options = self._groups, self._world.options
+        if options.gateways or options.trim_clients:
+            # Without a gateway that raises the trim limit, no trim would succeed.
+            return
+        with suppress(UnavailableError):
+            admin = await groups.admin()
+            await admin.enable_gateways()
+            await asyncio.sleep(self._absence_s(rng))
+            if self._world.seed % 2:
+                rng.choice(groups.members).stop()
+                groups.replace_ended(is_legacy=rng.random() < 0.5)
+            elif groups.map_by_key:
+                await admin.repartition(rng)
 
     def _absence_s(self, rng: random.Random) -> float:
         """Draw an absence: well within a lease, near its end, or until slots are reassigned."""

@@ -13,18 +13,24 @@ from collections import defaultdict
 from collections.abc import Awaitable, Callable
 from itertools import pairwise
 
+from msgspec.structs import replace
+
 from corfu.client.cluster import Cluster
 from corfu.client.heartbeat import HeartbeatRunner, HeartbeatTask
 from corfu.client.log_client import LogClient
 from corfu.errors import UnavailableError
 from corfu.keys import Role
 from corfu.messages import (
+    EXTENDED_NUMBER_MIN,
     GROUP_SLOTS,
     NO_MEMBER,
     GroupHeartbeat,
     GroupHeartbeatReply,
+    GroupIs,
+    GroupMapping,
     Message,
     RangeCursor,
+    SlotMapping,
 )
 from corfu.runtime.driver import Driver
 from corfu.sequencer.process import ReplicaProcess
@@ -34,11 +40,13 @@ from corfu.sequencer.state.groups import (
     OwnedRange,
     RangeTable,
     ResetRanges,
+    SwitchMapping,
     find_group,
+    mapping_of,
 )
 from corfu.sequencer.state.model import decode
 from corfu.streams import StreamRecord
-from corfu.tools.lab.history.operations import Cursors, Handling, Operation, Place
+from corfu.tools.lab.history.operations import Cursors, Handling, Operation, Place, Reset
 from corfu.tools.lab.workload.members import GROUPS, GroupAdminClient, MemberWorkload, place_of
 from corfu.tools.lab.workload.recorder import Recorder
 from corfu.types import Address, Slot
@@ -107,6 +115,7 @@ class SimulatedGroups:
         self.names = list(GROUPS)[: min(world.options.groups, world.options.members)]
         self.members: list[MemberHost] = []
         self.tables: dict[str, RangeTable] = {}
+        self._mappings: dict[str, GroupMapping] = {}
         self.reset_fences: dict[str, int] = defaultdict(int)
         self.done_by: dict[tuple[str, Place], tuple[MemberHost, int]] = {}
         self._all: dict[str, MemberHost] = {}
@@ -119,21 +128,27 @@ class SimulatedGroups:
         """Whether all replica clocks have so far stayed within the drift that leases tolerate."""
         return self.world.fastest_replica_clock * LEASE_SHARE < 1
 
+    @property
+    def map_by_key(self) -> bool:
+        """Whether all groups have finished switching to `SlotMapping.KEY`."""
+        return all(self._mappings.get(name) == (SlotMapping.KEY, None) for name in self.names)
+
     def begin(self) -> None:
         """Start all members."""
         self.members = [self._new_member(index) for index in range(self.world.options.members)]
 
-    def replace_ended(self) -> None:
-        """Replace every member that was killed or stopped."""
+    def replace_ended(self, *, is_legacy: bool = False) -> None:
+        """Replace every member that was killed or stopped, optionally by an older version."""
         for index, member in enumerate(self.members):
             if member.ended:
                 self.members[index] = self._new_member(index)
+                self.members[index].is_legacy = is_legacy
 
     async def finish(self) -> None:
         """After healing, wait until the groups have processed every record, then stop members."""
         self.replace_ended()
         for name in self.names:
-            await (await self.admin()).caught_up(name)
+            self._check_shares(await (await self.admin()).caught_up(name))
         for member in self.members:
             member.stop()
         await asyncio.gather(*(each.task for each in self._all.values() if not each.tasks.killed))
@@ -167,6 +182,11 @@ class SimulatedGroups:
             member = self._all[operation.client]
             self.done_by[operation.group, operation.place] = member, operation.fence
 
+    def _check_shares(self, group: GroupIs) -> None:
+        sizes = [size for each in group.members if (size := len(range(*each.target)))]
+        if sizes and max(sizes) * len(sizes) > 2 * GROUP_SLOTS:
+            raise RuleBroken(f"shares: the members of {group.summary.name} have {sizes} slots")
+
     def _new_member(self, index: int) -> MemberHost:
         name = f"member{len(self._all) + 1}"
         self._all[name] = MemberHost(self, name, self.names[index % len(self.names)])
@@ -176,9 +196,17 @@ class SimulatedGroups:
         for name in self.names:
             found = find_group(directory, name)
             table = found and RangeTable.load(directory, found[0])
+            if found:
+                self._mappings[name] = mapping_of(directory, found[0])
             if not table or table == self.tables.get(name):
                 continue
-            by_reset = isinstance(decode(value), ResetRanges)
+            command = decode(value)
+            by_reset = isinstance(command, ResetRanges)
+            if isinstance(command, SwitchMapping):
+                self.world.note(name, f"maps by {command.to.name}, fence {table.fence}")
+                if by_reset := command.rewind:
+                    now, to = self.recorder.now(), place_of(table.ranges[0].cursor)
+                    self.recorder.save(Reset(now, now, "leader", name, table.fence - 1, to))
             if problem := check_range_change(
                 self.tables.get(name, table), table, by_reset=by_reset
             ):
@@ -213,6 +241,8 @@ class MemberHost(HeartbeatRunner):
         world = self._world = groups.world
         super().__init__(lambda: world.loop.now, name)
         self.ended = False
+        self.is_legacy = False
+        """Whether its heartbeats are those of a version that supports only stored slots."""
         self.tasks = world.loop.group(name)
         self.addresses: list[Address] = []
         """Addresses of its log client and then of its heartbeat socket, as in production."""
@@ -373,7 +403,12 @@ class _ObservedCluster(Cluster):
         sent = self._host._world.loop.now
         if isinstance(message, GroupHeartbeat):
             self._host.on_heartbeat(message)
-        answer = await super().ask_leader(message, deadline, doing, budget_s, ask=ask)
+        on_wire = message
+        if isinstance(message, GroupHeartbeat) and self._host.is_legacy:
+            on_wire = replace(message, number=message.number - EXTENDED_NUMBER_MIN)
+        answer = await super().ask_leader(on_wire, deadline, doing, budget_s, ask=ask)
         if isinstance(message, GroupHeartbeat) and isinstance(answer, GroupHeartbeatReply):
+            if on_wire is not message:
+                answer = replace(answer, number=answer.number + EXTENDED_NUMBER_MIN)
             self._host.on_reply(message, sent, answer)
         return answer

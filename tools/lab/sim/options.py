@@ -69,6 +69,7 @@ GROUP_KINDS = (
     "failover_in_hand_over",
     "reset",
     "other_streams",
+    "mapping_changes",
 )
 
 GATEWAY_KINDS = (

@@ -19,9 +19,11 @@ from corfu.messages import (
     GetGroup,
     GroupDone,
     GroupIs,
+    KeyHash,
     Message,
     RangeCursor,
     ResetGroup,
+    Shape,
 )
 from corfu.streams import StreamRecord
 from corfu.tools.lab.history.operations import Cursors, Handling, Join, Place, Reset
@@ -160,6 +162,21 @@ class GroupAdminClient:
     def __init__(self, log: LogClient, recorder: Recorder) -> None:
         self._log = log
         self._recorder = recorder
+        self._revision = 0
+
+    async def enable_gateways(self) -> None:
+        """Prepare the directory as a first gateway would, which makes groups map by key."""
+        await self._log.directory.open_gateways(self._log.endpoint.now() + _REQUEST_TIMEOUT_S)
+
+    async def repartition(self, rng: random.Random) -> None:
+        """Give each stream another partition count and key hash, which writers adopt later."""
+        self._revision += 1
+        shapes = {
+            name: Shape(rng.randint(1, 8), rng.choice(list(KeyHash)), False, self._revision)
+            for name in STREAMS
+        }
+        deadline = self._log.endpoint.now() + _REQUEST_TIMEOUT_S
+        await self._log.directory.shape_streams(shapes, deadline)
 
     async def describe(self, group: str) -> GroupIs | None:
         """Fetch and record a group's state. Return None if the group does not exist yet."""
@@ -174,7 +191,7 @@ class GroupAdminClient:
         self._recorder.save(Cursors(invoked, self._recorder.now(), self.NAME, group, runs))
         return state
 
-    async def caught_up(self, group: str) -> None:
+    async def caught_up(self, group: str) -> GroupIs:
         """Wait until all cursors of a group reach the current tail, retrying through outages."""
         tail: Offset | None = None
         while True:
@@ -182,7 +199,7 @@ class GroupAdminClient:
                 tail = await self._log.tail(timeout=_REQUEST_TIMEOUT_S) if tail is None else tail
                 state = await self.describe(group)
                 if state is not None and state.summary.cursor.offset >= tail:
-                    return
+                    return state
             await asyncio.sleep(_POLL_S)
 
     async def reset(self, group: str, rng: random.Random) -> None:
