@@ -80,7 +80,7 @@ class GatewayNode(Struct, frozen=True):
         if listener is None or not self.listeners:
             return self
         own = next((each for each in self.listeners if each.title == listener.title), None)
-        return own and replace(self, host=own.host, port=own.port)
+        return None if own is None else replace(self, host=own.host, port=own.port)
 
 
 class InternalStreams(NamedTuple):

@@ -221,3 +221,27 @@ def test_records_of_streams_are_read_plain_and_compressed(commit, tmp_path):
             check=False,
         )
     assert (told.stderr, told.stdout) == ("", f"{[b'a' * 400, b'', b'bare'] * 3}\n")
+
+
+WITH_REMOVAL = """
+import asyncio, os, corfu
+from corfu.messages import NamedStream
+
+async def main():
+    async with corfu.connect(os.environ["CORFU_CLUSTER"]) as log:
+        directory, deadline = log.directory, log.endpoint.now() + 20
+        streams = await directory.streams(deadline)
+        print(*streams)
+        await directory.remove_streams([NamedStream(*each) for each in streams.items()], deadline)
+        print(*await directory.streams(deadline))
+
+asyncio.run(main())
+"""
+
+
+@pytest.mark.more
+@pytest.mark.parametrize("commit", ["b28b415"])
+def test_folder_with_removed_streams_keeps_the_others_and_the_permanent_one(commit, tmp_path):
+    """Two of four streams were removed, and a native client has appended to `written`."""
+    folder = unpacked(commit, tmp_path) / "cluster"
+    assert run_dev(folder, "--", sys.executable, "-c", WITH_REMOVAL) == "written kept\nwritten\n"
