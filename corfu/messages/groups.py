@@ -182,6 +182,13 @@ class GroupHeartbeatWanted(Message, frozen=True):
     """An extra reply to a member's last heartbeat: send the next one now, to get an update."""
 
 
+class CrashCount(NamedTuple):
+    """A record, and how many members died while they processed it in isolation."""
+
+    position: Position
+    crashes: int
+
+
 class Suspects(NamedTuple):
     """The records that may have crashed members: those of `slots` below the offset `until`.
 
@@ -194,7 +201,7 @@ class Suspects(NamedTuple):
     slots: tuple[SlotRange, ...]
     until: Offset
     deaths: int
-    crashes: tuple[tuple[Position, int], ...]
+    crashes: tuple[CrashCount, ...]
 
 
 @numbered(157, reply=True)

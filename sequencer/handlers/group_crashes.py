@@ -8,7 +8,14 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
 
-from corfu.messages import GroupHeartbeat, IsolatedHeartbeat, RangeCursor, SlotRange, Suspects
+from corfu.messages import (
+    CrashCount,
+    GroupHeartbeat,
+    IsolatedHeartbeat,
+    RangeCursor,
+    SlotRange,
+    Suspects,
+)
 from corfu.sequencer.state.groups import OwnedRange
 from corfu.types import Offset, Position
 
@@ -61,7 +68,7 @@ class CrashTracker:
         slots = self._died_twice and self._died_twice & _mask(owned)
         if not slots:
             return None
-        crashes = tuple(self._crashes.items())
+        crashes = tuple(CrashCount(*each) for each in self._crashes.items())
         return Suspects(tuple(_ranges(slots)), self._until, self._deaths, crashes)
 
 
