@@ -68,7 +68,7 @@ from .full_disk import TRIAL_S, FullDiskDetector
 from .membership import GatewayMembership, live_gateways
 from .reachability import ReachabilityMonitor
 from .recovery import BrokerSettings, RecoveringReplayer
-from .scheduler import Scheduler
+from .scheduler import SliceScheduler
 from .standby import wait_on_standby
 from .stream_removal import run_stream_removal
 from .tasks import LOG, POLL_INTERVAL_S, retry_until_available, run_until_first
@@ -177,7 +177,7 @@ class Broker:
         self.node = NO_NODE
         self.member = rng.randrange(1, 2**64)
         self.ready = asyncio.Event()
-        self.scheduler = Scheduler()
+        self.scheduler = SliceScheduler()
         self.shape_requests = asyncio.Semaphore(_SHAPE_REQUESTS_MAX)
         self.on_slots: list[Callable[[frozenset[int], frozenset[int]], None]] = []
         self.on_applied: list[Callable[[AppliedEntry], None]] = []

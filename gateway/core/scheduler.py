@@ -28,7 +28,7 @@ LONG_JOBS_MAX = 2
 """Limit on suspended computations that have used a whole slice. Each may hold 64 MiB or more."""
 
 
-class Scheduler:
+class SliceScheduler:
     """Grants time slices to the clients of one gateway, in the order in which they ask."""
 
     def __init__(self) -> None:
@@ -55,7 +55,7 @@ class WorkBudget:
 
     __slots__ = ("_left_us", "_scheduler")
 
-    def __init__(self, scheduler: Scheduler) -> None:
+    def __init__(self, scheduler: SliceScheduler) -> None:
         self._scheduler = scheduler
         self._left_us = ALLOWANCE_US
 

@@ -18,7 +18,7 @@ from typing import cast
 from msgspec import Struct
 
 from corfu.errors import CorfuError
-from corfu.gateway.core.scheduler import Scheduler, WorkBudget
+from corfu.gateway.core.scheduler import SliceScheduler, WorkBudget
 from corfu.gateway.core.tasks import LOG
 from corfu.gateway.state.errors import Code, RefusedError
 from corfu.keys import Role
@@ -85,8 +85,9 @@ class ConnectionManager:
         self,
         offered: Iterable[type[Request]],
         handle: Callable[[Request, RequestContext], Awaitable[Response]],
+        scheduler: SliceScheduler,
     ) -> None:
-        self.scheduler = Scheduler()
+        self.scheduler = scheduler
         self.offered = {kind.api_key: kind for kind in offered}
         self.handle = handle
         self.open: dict[ClientConnection, None] = {}
@@ -241,6 +242,11 @@ class ClientConnection(asyncio.BufferedProtocol):
             self._release(len(self._large) + _OVERHEAD_BYTES)
         self._unread, self._large, self._missing_bytes = memoryview(b""), None, 0
         self._loop.call_soon(self.advance)
+
+    def abort(self) -> None:
+        """Close the connection without answering the requests in progress."""
+        self.close()
+        self._close_transport()
 
     def advance(self, _done: object = None) -> None:
         """Send the responses that are ready, in order, and start the requests that may start."""
@@ -408,8 +414,7 @@ class ClientConnection(asyncio.BufferedProtocol):
         if buffers and self._transport is not None and not self._transport.is_closing():
             self._transport.writelines(buffers)
         if failed:
-            self.close()
-            self._close_transport()
+            self.abort()
 
     def _encoded(self, in_flight: _InFlightRequest) -> list[Buffer] | None:
         """Return a completed request's encoded response, or None while it is being encoded."""

@@ -51,7 +51,15 @@ class RequestRouter:
         self._add_transactions()
         self._add_topics(defaults)
         self._add_logins(sasl)
-        self.connections = ConnectionManager(self._routes, self._dispatch)
+        self.connections = ConnectionManager(self._routes, self._dispatch, broker.scheduler)
+        broker.on_slots.append(self._on_slots_changed)
+
+    def _on_slots_changed(self, _gained: frozenset[int], lost: frozenset[int]) -> None:
+        # A withdrawn gateway cannot learn the outcome of its appends. Its clients would wait for
+        # their request timeout before they look for the new leader.
+        if lost and self.broker.is_disconnected:
+            for connection in list(self.connections.open):
+                connection.abort()
 
     def _add_records(self, cache: ReadCache) -> None:
         produce, offsets = ProduceHandler(self.broker, cache), OffsetHandler(self.broker, cache)

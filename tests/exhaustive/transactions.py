@@ -17,7 +17,7 @@ from msgspec.structs import replace
 
 from corfu.gateway.core.broker import FencedError
 from corfu.gateway.core.commit_copier import next_copies
-from corfu.gateway.core.scheduler import Scheduler, WorkBudget
+from corfu.gateway.core.scheduler import SliceScheduler, WorkBudget
 from corfu.gateway.kafka import messages as m
 from corfu.gateway.kafka.handlers.transactions import StaleRequestDetector, TransactionHandler
 from corfu.gateway.state import transactions
@@ -199,7 +199,7 @@ class Gateway:
     async def answer(self, ask):
         session = m.ClientSession(None, lambda: None, connection_number=ask.line.opened)
         caller = m.RequestContext(
-            3 if ask.version == 1 else 5, "", "", session, WorkBudget(Scheduler())
+            3 if ask.version == 1 else 5, "", "", session, WorkBudget(SliceScheduler())
         )
         handler, by = self.handler, ask.by
         match ask.step:

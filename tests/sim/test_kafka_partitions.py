@@ -14,7 +14,7 @@ from corfu.client.value import Value
 from corfu.compression import Compression
 from corfu.gateway.core import read_cache as cache
 from corfu.gateway.core.recovery import BrokerSettings
-from corfu.gateway.core.scheduler import Scheduler, WorkBudget
+from corfu.gateway.core.scheduler import SliceScheduler, WorkBudget
 from corfu.gateway.kafka import messages as m
 from corfu.gateway.kafka.handlers import fetch as fetching
 from corfu.gateway.kafka.handlers.offsets import EARLIEST, LATEST, MAX_TIMESTAMP
@@ -505,7 +505,7 @@ async def test_fetches_share_a_batch_and_a_slow_read_ahead_keeps_no_answer_alive
     part = m.FetchRequest.Partition(0, partition_max_bytes=1 << 20)
     request = m.FetchRequest(topics=[m.FetchRequest.Topic("t", [part])])
 
-    context = m.RequestContext(12, "", "", None, WorkBudget(Scheduler()))
+    context = m.RequestContext(12, "", "", None, WorkBudget(SliceScheduler()))
 
     async def fetched():
         return (await handler(request, context)).responses[0].partitions[0].records[1].obj

@@ -73,7 +73,7 @@ class OffsetHandler:
             return ListOffsetsResponse.Partition(number, Code.NONE, *found)
 
         topics = []
-        for topic in request.topics:
+        async for topic in context.budget.paced(request.topics, _PARTITION_US):
             parts = [
                 await one(topic.name, p.partition_index, p.timestamp) for p in topic.partitions
             ]
@@ -86,7 +86,7 @@ class OffsetHandler:
         """Handle DeleteRecords: hide records from Kafka clients. Only a trim frees their space."""
         await self._catch_up()
         topics = []
-        for topic in request.topics:
+        async for topic in context.budget.paced(request.topics, _PARTITION_US):
             parts = [
                 await self._delete(topic.name, requested)
                 async for requested in context.budget.paced(topic.partitions, _PARTITION_US)
@@ -100,7 +100,7 @@ class OffsetHandler:
         """Handle DescribeProducers: report each partition's idempotent producers."""
         await self._catch_up()
         topics, seen = [], set()
-        for topic in request.topics:
+        async for topic in context.budget.paced(request.topics, _PARTITION_US):
             parts = []
             async for number in context.budget.paced(topic.partition_indexes, _PARTITION_US):
                 if (topic.name, number) not in seen:
@@ -116,7 +116,7 @@ class OffsetHandler:
         """Handle OffsetForLeaderEpoch: report that nothing was truncated, for any epoch."""
         await self._catch_up()
         response, topics = OffsetForLeaderEpochResponse.Partition, []
-        for topic in request.topics:
+        async for topic in context.budget.paced(request.topics, _PARTITION_US):
             parts = [
                 response(led, requested.partition)
                 if isinstance(

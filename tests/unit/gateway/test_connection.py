@@ -6,6 +6,7 @@ import random
 
 import pytest
 
+from corfu.gateway.core.scheduler import SliceScheduler
 from corfu.gateway.kafka import connection, wire
 from corfu.gateway.kafka import messages as m
 from corfu.gateway.kafka.connection import CLIENT_TIMEOUT_S, ClientConnection, ConnectionManager
@@ -20,7 +21,7 @@ LARGE = 200_000
 class Harness:
     def __init__(self, loop):
         self.loop = loop
-        self.all = ConnectionManager(m.RESPONSES, self._take)
+        self.all = ConnectionManager(m.RESPONSES, self._take, SliceScheduler())
         self.started = []
         self.answers = []
         self.clients = []
