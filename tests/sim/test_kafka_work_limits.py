@@ -7,9 +7,8 @@ import pytest
 from corfu import batches
 from corfu.batches import Codec, make_batch
 from corfu.gateway.kafka import messages as m
-from corfu.gateway.state.errors import Code
 from tests.sim.gateways import scenario_test
-from tests.sim.test_kafka_partitions import batch, fetch_all, producing, result
+from tests.sim.test_kafka_partitions import batch, producing, result
 
 
 @pytest.mark.parametrize("codec", [Codec.GZIP, Codec.LZ4, Codec.ZSTD])
@@ -45,15 +44,3 @@ async def test_request_decoded_in_several_turns_is_not_overtaken(scenario):
     assert result(await line.ask(producing(batch("last")))) == 1500
     offsets = [each.base_offset for each in (await wide).responses[0].partition_responses]
     assert offsets == list(range(1500))
-
-
-@pytest.mark.more
-@scenario_test()
-async def test_request_above_16_mib_is_stored_and_its_memory_released(scenario):
-    await scenario.create("t", 20)
-    records = memoryview(make_batch([(None, bytes(900_000), (), 0)]))
-    topic = m.ProduceRequest.Topic("t", [m.ProduceRequest.Partition(n, records) for n in range(20)])
-    response = await scenario.ask(m.ProduceRequest(acks=-1, topic_data=[topic]))
-    assert {each.error_code for each in response.responses[0].partition_responses} == {Code.NONE}
-    assert (await fetch_all(scenario, {19: 0}))[0].high_watermark == 1
-    assert scenario.gateways[0].gateway.connections.reserved_bytes == 0

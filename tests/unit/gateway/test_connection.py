@@ -111,6 +111,14 @@ def test_requests_cut_anywhere_start_whole_in_order_and_within_the_bound(harness
     assert [[each for each in received if each[0] == n] for n in range(4)] == records
 
 
+@pytest.mark.more
+def test_request_of_100_mib_fits_in_the_reserved_memory(harness, monkeypatch):
+    monkeypatch.undo()
+    harness.connect().send(encoded(produce(bytes((100 << 20) - 100))))
+    assert harness.wait() == 1
+    assert 100 << 20 < harness.all.reserved_bytes <= connection.RESERVED_BYTES_MAX
+
+
 def test_stalled_large_requests_hold_up_no_heartbeat_and_are_closed(harness):
     large = encoded(produce(bytes(LARGE)))
     for end in (100, -1, -1, None):
