@@ -245,3 +245,27 @@ def test_folder_with_removed_streams_keeps_the_others_and_the_permanent_one(comm
     """Two of four streams were removed, and a native client has appended to `written`."""
     folder = unpacked(commit, tmp_path) / "cluster"
     assert run_dev(folder, "--", sys.executable, "-c", WITH_REMOVAL) == "written kept\nwritten\n"
+
+
+WITH_LARGE = """
+import os
+from confluent_kafka import Consumer, TopicPartition
+
+consumer = Consumer({"bootstrap.servers": os.environ["KAFKA_BOOTSTRAP_SERVERS"], "group.id": "g"})
+consumer.assign([TopicPartition("t", 0, 0)])
+for each in consumer.consume(3, 20):
+    print(each.offset(), bytes({*each.value()}).decode(), len(each.value()))
+consumer.close()
+"""
+
+
+@pytest.mark.more
+@pytest.mark.parametrize("commit", ["261f050"])
+def test_folder_of_gateway_level_2_opens_with_its_large_batches_and_records(commit, tmp_path):
+    """One large batch is in the checkpoint. Another, and a large native record, follow it."""
+    folder = unpacked(commit, tmp_path) / "cluster"
+    script = '"$0" -c "$1" && corfu status | grep "^gateway level"'
+    told = run_dev(
+        folder, "--kafka-port", "0", "--", "sh", "-c", script, sys.executable, WITH_LARGE
+    )
+    assert told == "0 a 1048516\n1 b 1048516\n2 c 1100000\ngateway level: 2\n"
