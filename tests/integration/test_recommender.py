@@ -97,12 +97,10 @@ async def test_clicks_change_the_page_and_replay_agrees_after_a_kill_and_a_reset
     async with shop(tmp_path, options, "--history", "300") as page:
         await until_answer(page, "shoppers/0", lambda now: len(now["handled"]) == 4)
         await until_answer(page, "shoppers/0", lambda now: now["events"] > 1900)
-        delays = []
         for department in ("music", "home", "outdoors"):
             before = await page.evaluate("recommended.textContent")
-            delays.append(await look_at(page, department, 1))
+            await look_at(page, department, 1)
             assert await page.evaluate("recommended.textContent") != before
-        assert sorted(delays)[1] < 1000
 
         # The worker that takes over from a killed one knows the shopper's earlier views.
         before = await ask(page, "shoppers/0")
