@@ -24,7 +24,7 @@ pytestmark = pytest.mark.processes
 
 RELEASED = Path(__file__).parent / "released"
 LINES = "".join(f"line {n}\n" for n in range(1, 501)) + "last\n"
-"""What stands in the cluster's log. It was trimmed, then appended to, then killed."""
+"""The content of the cluster's log. It was trimmed, then appended to, then killed."""
 
 
 def unpacked(commit, folder):
@@ -36,7 +36,7 @@ def unpacked(commit, folder):
 
 
 def old_environment(sources):
-    """Return one in which Python imports those, and not today's from the working folder."""
+    """Return an environment in which Python imports the package from `sources`."""
     found = {**environment(None), "PYTHONPATH": str(sources), "PYTHONSAFEPATH": "1"}
     argv = [sys.executable, "-c", "import corfu.sequencer as it; print(it.__file__)"]
     assert subprocess.check_output(argv, env=found, text=True).startswith(str(sources))
@@ -82,10 +82,10 @@ asyncio.run(main())
 
 @pytest.mark.parametrize("commit", ["528d2dd"])
 def test_folder_with_a_directory_opens_with_its_streams_group_and_retention(commit, tmp_path):
-    """The stream `late` stands in the journal alone; the group has done the first record."""
+    """The stream `late` is only in the journal. The group has processed the first record."""
     folder = unpacked(commit, tmp_path) / "cluster"
-    told = run_dev(folder, "--", sys.executable, "-c", WITH_DIRECTORY)
-    assert told.splitlines() == ["True", "604800", "[b'a', b'b']", "b'b'"]
+    output = run_dev(folder, "--", sys.executable, "-c", WITH_DIRECTORY)
+    assert output.splitlines() == ["True", "604800", "[b'a', b'b']", "b'b'"]
 
 
 WITH_SHAPES = """
@@ -109,10 +109,10 @@ asyncio.run(main())
 def test_folder_that_is_open_to_gateways_keeps_its_shapes_and_cells(commit, tmp_path):
     folder = unpacked(commit, tmp_path) / "cluster"
     script = '"$0" -c "$1" && corfu stream show configs && corfu trim 0 --dry-run 2>&1'
-    told = run_dev(folder, "--", "sh", "-c", script, sys.executable, WITH_SHAPES)
-    assert told.startswith("True\nTrue\n")
-    assert "3 partitions, keys by crc32, compacted" in told
-    assert "compacted Kafka topics (configs)" in told
+    output = run_dev(folder, "--", "sh", "-c", script, sys.executable, WITH_SHAPES)
+    assert output.startswith("True\nTrue\n")
+    assert "3 partitions, keys by crc32, compacted" in output
+    assert "compacted Kafka topics (configs)" in output
 
 
 WITH_GATEWAY = """
@@ -133,15 +133,15 @@ for name in ("early", "late"):
 @pytest.mark.more
 @pytest.mark.parametrize("commit", ["9e981b3"])
 def test_folder_of_a_gateway_opens_with_its_topics_offsets_and_commits(commit, tmp_path):
-    """The topic `early` is in the checkpoint, `late` only in the notes behind it.
+    """The topic `early` is in the checkpoint, `late` only in the commands after it.
 
-    Each was widened, and has deleted records, an index note, and an aborted and a committed
+    Each was widened, and has deleted records, an index page, and an aborted and a committed
     transaction. The latter moved its group to offset 7. Two more topics were deleted.
     """
     folder = unpacked(commit, tmp_path) / "cluster"
-    told = run_dev(folder, "--kafka-port", "0", "--", sys.executable, "-c", WITH_GATEWAY)
+    output = run_dev(folder, "--kafka-port", "0", "--", sys.executable, "-c", WITH_GATEWAY)
     records = [*((n, b"%d" % n) for n in range(7, 140)), (140, b"native"), (143, b"committed")]
-    assert told.splitlines() == ["['early', 'late'] 2 (2, 145)", str(records)] * 2
+    assert output.splitlines() == ["['early', 'late'] 2 (2, 145)", str(records)] * 2
 
 
 @pytest.mark.more
@@ -152,8 +152,8 @@ def test_folder_with_keys_opens_and_keeps_its_access_rules(commit, tmp_path):
     reads = (
         f"CORFU_KEY={key} corfu read 2>&1" for key in (folder / "shop.key", folder / "lost.key", "")
     )
-    told = run_dev(folder, "--", "sh", "-c", f"{'; '.join(reads)}; corfu key ls")
-    shop, lost, keyless, listed = told.split("\n", 3)
+    output = run_dev(folder, "--", "sh", "-c", f"{'; '.join(reads)}; corfu key ls")
+    shop, lost, keyless, listed = output.split("\n", 3)
     assert shop == "sealed"
     assert "revoked" in lost
     assert "CORFU_KEY" in keyless
@@ -186,8 +186,25 @@ def test_program_runs(commit, tmp_path):
         *("--base-port", str(free_base_port(3)), "--sequencers", "1"),
         *("--chains", "2", "--replicas", "1"),
     )
-    told = run_dev(tmp_path / "cluster", *shape, "--", sys.executable, str(program))
-    assert told == "all calls work\n"
+    output = run_dev(tmp_path / "cluster", *shape, "--", sys.executable, str(program))
+    assert output == "all calls work\n"
+
+
+@pytest.mark.more
+def test_folder_of_the_second_release_opens_whole(tmp_path):
+    folder, program = unpacked("038a95d", tmp_path) / "cluster", RELEASED / "038a95d_program.py"
+    output = run_dev(folder, "--kafka-port", "0", "--", sys.executable, str(program), "check")
+    assert output == "all calls work\n"
+
+
+@pytest.mark.more
+def test_program_of_the_second_release_runs(tmp_path):
+    shape = shape_options(
+        free_base_port(2), "--sequencers", "1", "--chains", "1", "--replicas", "1"
+    )
+    program = (sys.executable, str(RELEASED / "038a95d_program.py"), "write", "check")
+    output = run_dev(tmp_path / "cluster", *shape, "--kafka", "--kafka-port", "0", "--", *program)
+    assert output == "all calls work\n"
 
 
 READ = """
@@ -210,9 +227,9 @@ def test_records_of_streams_are_read_plain_and_compressed(commit, tmp_path):
             with corfu.sync.connect(running.cluster, compression=codec) as log:
                 first = log.stream("a").record(b"a" * 400, key=bytes(400), headers={"h": b"1"})
                 log.append_many([first, log.stream("b").record(None, time=5), b"bare"])
-            told = run_corfu("entry", str(offset), "-o", "json", cluster=running.cluster)
-            assert json.loads(told.stdout)["entry"]["compression"] == (codec or "none")
-        told = subprocess.run(
+            output = run_corfu("entry", str(offset), "-o", "json", cluster=running.cluster)
+            assert json.loads(output.stdout)["entry"]["compression"] == (codec or "none")
+        output = subprocess.run(
             [sys.executable, "-c", READ, running.cluster],
             env=old_environment(old),
             capture_output=True,
@@ -220,7 +237,7 @@ def test_records_of_streams_are_read_plain_and_compressed(commit, tmp_path):
             timeout=DEADLINE_S,
             check=False,
         )
-    assert (told.stderr, told.stdout) == ("", f"{[b'a' * 400, b'', b'bare'] * 3}\n")
+    assert (output.stderr, output.stdout) == ("", f"{[b'a' * 400, b'', b'bare'] * 3}\n")
 
 
 WITH_REMOVAL = """
@@ -265,7 +282,7 @@ def test_folder_of_gateway_level_2_opens_with_its_large_batches_and_records(comm
     """One large batch is in the checkpoint. Another, and a large native record, follow it."""
     folder = unpacked(commit, tmp_path) / "cluster"
     script = '"$0" -c "$1" && corfu status | grep "^gateway level"'
-    told = run_dev(
+    output = run_dev(
         folder, "--kafka-port", "0", "--", "sh", "-c", script, sys.executable, WITH_LARGE
     )
-    assert told == "0 a 1048516\n1 b 1048516\n2 c 1100000\ngateway level: 2\n"
+    assert output == "0 a 1048516\n1 b 1048516\n2 c 1100000\ngateway level: 2\n"
