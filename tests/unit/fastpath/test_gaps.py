@@ -13,7 +13,7 @@ from corfu.config import LinkSettings
 from corfu.link import Link
 from corfu.messages import Grant, Write
 from corfu.types import Epoch, Offset
-from tests.unit.fastpath.test_client import CLUSTER, HEAD, LEADER, SESSION, World
+from tests.unit.fastpath.test_client import CLUSTER, HEAD, LEADER, SESSION, SETTINGS, World
 
 if TYPE_CHECKING:
     from corfu.fastpath._native import Endpoint
@@ -78,3 +78,26 @@ def test_fast_path_retransmits_what_the_python_link_reports_missing(
     assert world.endpoint.outgoing() == sent[2:3]
     ((message, _),) = link.receive(sent[2][0], LEADER, 0.02)
     assert isinstance(message, Write)
+
+
+@pytest.mark.parametrize(("arrived", "sends_more"), [(0.9, True), (0.1, False)])
+def test_heavy_reported_loss_shrinks_the_window_of_the_fast_path(
+    fast_path: ModuleType, link: Link, arrived: float, sends_more: bool
+) -> None:
+    world = World(fast_path, (SETTINGS[0], 41_000, *SETTINGS[2:]))
+    world.endpoint = endpoint(fast_path)
+
+    def write(offset: int) -> list[tuple[bytes, object]]:
+        world.client.submit(bytes(40_000))
+        ((_, asked),) = world.pump()
+        world.answer(Grant(asked.request, Epoch(1), Offset(offset), 1, Offset(99), 1, 1))
+        return world.endpoint.outgoing()
+
+    sent = write(7)
+    for datagram, _ in [*sent[: int(arrived * len(sent))], sent[-1]]:
+        link.receive(datagram, LEADER, 0.0)
+    for ack, _ in link.outgoing():
+        world.endpoint.receive(ack, HEAD)
+    assert world.endpoint.next(world.handler, 0.01) is None
+    assert world.endpoint.outgoing()
+    assert bool(write(8)) == sends_more

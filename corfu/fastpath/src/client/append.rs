@@ -486,11 +486,6 @@ impl<C> Client<C> {
         std::mem::take(&mut self.appended)
     }
 
-    /// Returns true if `take_appended` would return an entry.
-    pub fn has_appended(&self) -> bool {
-        !self.appended.is_empty()
-    }
-
     /// Returns true if `take_handed_over` would return anything.
     pub fn has_handed_over(&self) -> bool {
         !(self.handed_over.is_empty() && self.calls_handed_over.is_empty())
@@ -771,6 +766,10 @@ impl<C> FastPathHandler for Client<C> {
             self.send_all_writes(now, out);
         }
         true
+    }
+
+    fn needs_python(&self) -> bool {
+        !self.appended.is_empty() || self.has_handed_over()
     }
 
     fn lost(&mut self, request: &Request, size: usize, now: f64) {

@@ -22,8 +22,6 @@ use crate::client::packing::{Call, Entry, EntrySize, Records};
 use crate::client::relay::RelayRoute;
 use crate::client::stats::ThroughputCounter;
 use crate::labels::{Label, Shape};
-use crate::link::handler::{self, Message};
-use crate::link::outbox::Outbox;
 use crate::link::peer::LinkSettings;
 use crate::shared::Shared;
 
@@ -217,7 +215,7 @@ impl Client {
 
     /// Returns the handler to attach to an endpoint.
     fn handler(&self) -> FastPathHandler {
-        FastPathHandler::new(ClientHandler(self.appender.clone()))
+        FastPathHandler::new(self.appender.clone())
     }
 
     /// Queues the records of one call, each bytes or a `NewRecord`, whose result goes to `future`.
@@ -725,22 +723,6 @@ impl StreamWriter {
         let fits =
             EntrySize::default().with(record, Some(&label)).entry_bytes() <= client.bytes_target;
         (fits && client.is_open_here()).then_some((record, label))
-    }
-}
-
-struct ClientHandler(Shared<Appender>);
-
-impl handler::FastPathHandler for ClientHandler {
-    fn handle(&mut self, message: &Message<'_>, now: f64, out: &mut Outbox) -> bool {
-        self.0.with(|appender| appender.handle(message, now, out))
-    }
-
-    fn needs_python(&self) -> bool {
-        self.0.with(|appender| appender.has_appended() || appender.has_handed_over())
-    }
-
-    fn release(&mut self, now: f64, out: &mut Outbox) {
-        self.0.with(|appender| appender.release(now, out));
     }
 }
 
