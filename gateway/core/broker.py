@@ -226,6 +226,11 @@ class Broker:
         return self.now() > self._membership.lease_until + _DISCONNECTED_AFTER_S
 
     @property
+    def is_withdrawn(self) -> bool:
+        """Whether the gateway has released its slots while it cannot reach the storage units."""
+        return self._membership.is_withdrawn
+
+    @property
     def should_redirect_clients(self) -> bool:
         """Whether this gateway is disconnected and knows others that clients should use."""
         return self.is_disconnected and any(

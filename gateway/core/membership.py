@@ -123,6 +123,11 @@ class GatewayMembership:
             self._heartbeats.label = self._label + CUT_OFF_SUFFIX * is_cut_off
             self.wake_heartbeat()
 
+    @property
+    def is_withdrawn(self) -> bool:
+        """Whether the gateway has released its slots while it cannot reach the storage units."""
+        return self._leaving and self._is_cut_off
+
     def withdraw(self) -> None:
         """Release all slots and the lease. The gateway rejoins once it is no longer cut off."""
         self._leaving, self.lease_until = True, -math.inf

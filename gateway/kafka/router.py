@@ -57,7 +57,7 @@ class RequestRouter:
     def _on_slots_changed(self, _gained: frozenset[int], lost: frozenset[int]) -> None:
         # A withdrawn gateway cannot learn the outcome of its appends. Its clients would wait for
         # their request timeout before they look for the new leader.
-        if lost and self.broker.is_disconnected:
+        if lost and self.broker.is_withdrawn:
             for connection in list(self.connections.open):
                 connection.abort()
 
