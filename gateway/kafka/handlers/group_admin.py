@@ -215,25 +215,35 @@ class GroupAdminHandler:
     ) -> OffsetDeleteResponse:
         """Handle OffsetDelete."""
         await self._coordinator.catch_up(context)
-        deleted, topics = [], []
+        budget, wanted = context.budget, dict[str, dict[int, Code]]()
+        async for requested in budget.paced(request.topics, ITEM_US):
+            codes = wanted.setdefault(requested.name, {})
+            async for each in budget.paced(requested.partitions, ITEM_US):
+                codes[each.partition_index] = Code.UNKNOWN_TOPIC_OR_PARTITION
         async with self._coordinator.use_group(require_group_id(request.group_id)) as group:
             await self._coordinator.refresh_catalog(group)
             _check_exists(group)
-            subscribed = _subscribed(group)
-            for requested in request.topics:
-                topic, partitions = self._broker.state.topic(requested.name), []
-                for each in requested.partitions:
-                    number, code = each.partition_index, Code.NONE
-                    if topic is None or not 0 <= number < len(topic.partitions):
-                        code = Code.UNKNOWN_TOPIC_OR_PARTITION
-                    elif topic.name in subscribed:
-                        code = Code.GROUP_SUBSCRIBED_TO_TOPIC
-                    else:
-                        deleted.append((topic.generation, number))
-                    partitions.append(OffsetDeleteResponse.Partition(number, code))
-                topics.append(OffsetDeleteResponse.Topic(requested.name, partitions))
+            # No await follows, so the subscriptions stay current. Only existing partitions cost
+            # more than a lookup.
+            subscribed, deleted = _subscribed(group), []
+            for name, codes in wanted.items():
+                if (topic := self._broker.state.topic(name)) is None:
+                    continue
+                numbers = [number for number in codes if 0 <= number < len(topic.partitions)]
+                if topic.name in subscribed:
+                    codes.update(dict.fromkeys(numbers, Code.GROUP_SUBSCRIBED_TO_TOPIC))
+                else:
+                    codes.update(dict.fromkeys(numbers, Code.NONE))
+                    deleted += [(topic.generation, number) for number in numbers]
             if deleted:
                 group.enqueue(OffsetsDeleted(tuple(deleted)))
+        topics = []
+        async for name, codes in budget.paced(wanted.items(), ITEM_US):
+            partitions = [
+                OffsetDeleteResponse.Partition(number, code)
+                async for number, code in budget.paced(codes.items(), ITEM_US)
+            ]
+            topics.append(OffsetDeleteResponse.Topic(name, partitions))
         return OffsetDeleteResponse(topics=topics)
 
 
