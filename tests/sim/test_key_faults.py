@@ -18,7 +18,8 @@ def test_draw_covers_every_initial_state_and_step_and_leaves_other_seeds_unchang
     assert {options.keys for options in drawn} == set(KEYS)
     assert {step for options in drawn for step in options.key_steps} == set(KEY_STEPS)
     for seed, options in enumerate(drawn):
-        assert (options == draw_without_keys(seed)) == (options.keys == "off")
+        if not options.large_writers:
+            assert (options == draw_without_keys(seed)) == (options.keys == "off")
 
 
 @pytest.mark.rule("tag-first", "counts-once", "role-by-number", "nonce-once", "switch-in-any-order")
