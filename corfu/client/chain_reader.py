@@ -16,7 +16,7 @@ from functools import partial
 import xxhash
 from msgspec import Struct, field
 
-from corfu.client.chain_span import ChainSpan
+from corfu.chain_span import ChainSpan
 from corfu.client.cluster import Cluster, Spawn
 from corfu.client.value import Value, data_value, head_value
 from corfu.client.write import Inconclusive, ask_fill, describe_reply, state_without_chain

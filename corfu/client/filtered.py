@@ -15,9 +15,9 @@ from contextlib import suppress
 
 from msgspec import Struct, field
 
+from corfu.chain_span import ChainSpan, spans_of
 from corfu.client.cache import memory_cost
 from corfu.client.chain_reader import HoleTimeout, ReadResult, Retry
-from corfu.client.chain_span import ChainSpan, spans_of
 from corfu.client.cluster import Backoff, Cluster, Spawn
 from corfu.client.fast_path import LongBursts
 from corfu.client.read import Reader

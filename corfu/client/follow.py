@@ -11,8 +11,8 @@ import asyncio
 from collections.abc import AsyncGenerator, Coroutine
 from contextlib import aclosing, suppress
 
+from corfu.chain_span import ChainSpan, spans_of
 from corfu.client.chain_reader import ReadResult, Retry
-from corfu.client.chain_span import ChainSpan, spans_of
 from corfu.client.cluster import Cluster
 from corfu.client.read import Reader
 from corfu.client.value import Value

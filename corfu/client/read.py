@@ -13,9 +13,9 @@ from collections.abc import AsyncGenerator, Coroutine, Sequence
 
 from msgspec import Struct, field
 
+from corfu.chain_span import ChainSpan, spans_of
 from corfu.client.cache import ValueCache
 from corfu.client.chain_reader import ChainReader, HoleTimeout, ReadResult, Retry
-from corfu.client.chain_span import ChainSpan, spans_of
 from corfu.client.cluster import Backoff, Cluster, Spawn
 from corfu.client.read_ahead import ReadAhead
 from corfu.client.value import Value

@@ -14,7 +14,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from typing import NamedTuple
 
-from corfu.client.chain_span import ChainSpan, spans_of
+from corfu.chain_span import ChainSpan, spans_of
 from corfu.config import PART_BYTES_MAX
 from corfu.filters import ALL_SLOTS, Filter, streams_in
 from corfu.messages import FILTER_STREAMS_MAX, Entries, ReadFiltered, SlotMapping

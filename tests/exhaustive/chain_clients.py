@@ -12,8 +12,8 @@ from collections.abc import Callable, Coroutine, Generator, Hashable, Mapping
 from types import SimpleNamespace
 from typing import Any, cast
 
+from corfu.chain_span import spans_of
 from corfu.client.chain_reader import ChainReader, Retry
-from corfu.client.chain_span import spans_of
 from corfu.client.cluster import Cluster
 from corfu.client.packing import Call, GrantedToken, OutgoingEntry, encode_calls
 from corfu.client.settings import ClientSettings
