@@ -6,8 +6,6 @@ pointer stops those that would later start from a checkpoint beyond that command
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-
 from corfu.client.log_client import LogClient
 from corfu.entry import encode_entry
 from corfu.errors import CorfuError, UnavailableError
@@ -24,7 +22,7 @@ from .tasks import POLL_INTERVAL_S
 class OldGatewaysError(CorfuError):
     """The level was not raised, because live gateways do not support the new one."""
 
-    def __init__(self, names: Sequence[str]) -> None:
+    def __init__(self, names: list[str]) -> None:
         super().__init__(
             f"gateway level {LATEST_LEVEL} is not supported by the gateways at {', '.join(names)}: "
             "upgrade corfu-log there and restart them, or stop them"
