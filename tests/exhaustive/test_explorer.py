@@ -91,6 +91,7 @@ def test_search_of_a_small_model_sees_as_many_states_as_a_naive_search() -> None
 
 
 @pytest.mark.parametrize("name", sorted(models()))
+@pytest.mark.more
 def test_cached_transitions_match_live_cores_along_random_schedules(name: str) -> None:
     """A state is remembered by one way to it; here the nodes got there by another."""
     explorer = Explorer(models()[name])

@@ -62,6 +62,7 @@ def test_program_with_an_open_log_exits_silently(running: Dev, text: str) -> Non
 
 
 @pytest.mark.parametrize(("end", "status"), [("", 0), ("raise SystemExit(3)", 3)])
+@pytest.mark.more
 def test_records_submitted_just_before_exit_are_appended(
     running: Dev, end: str, status: int
 ) -> None:

@@ -17,6 +17,7 @@ from tests.size import sized
 
 @pytest.mark.parametrize("seed", range(sized(1, 1, 3)))
 @pytest.mark.parametrize("codec", ["zstd", "lz4"])
+@pytest.mark.more
 def test_simulate_seeds_with_compression_break_no_rule(
     seed: int, codec: CodecName, monkeypatch: pytest.MonkeyPatch
 ) -> None:

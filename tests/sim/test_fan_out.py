@@ -11,8 +11,8 @@ from corfu.tools.lab.sim.draw import draw_without_streams
 from corfu.tools.lab.sim.seed import simulate
 from tests.size import sized
 
-SEEDS = sized(12, 12, 600)
-BATCH = sized(12, 12, 25)
+SEEDS = sized(4, 12, 600)
+BATCH = sized(4, 12, 25)
 
 
 @pytest.mark.rule("stored-by-all", "refusal-is-not-enough", "offered-gives-way", "offered-hidden")

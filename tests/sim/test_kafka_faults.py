@@ -11,6 +11,7 @@ from tests.sim.test_group_faults import passing_run
 from tests.size import sized
 
 
+@pytest.mark.more
 def test_simulate_same_seed_with_gateways_gives_the_same_run():
     options = gateway_options(*GATEWAY_KINDS, seconds=1.0, fault_gap_s=0.3)
     report = passing_run(1, options)

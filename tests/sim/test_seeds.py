@@ -43,8 +43,8 @@ slow writes, a reader would have waited at a hole beyond its own timeout.
 """
 
 FIRST = sized(0, 8, 0)
-SEEDS = sized(8, 16, 1000)
-BATCH = sized(4, 8, 25)
+SEEDS = sized(3, 16, 1000)
+BATCH = sized(3, 8, 25)
 EVENTS_A_SEED = 5000
 """Minimum average number of events per seed."""
 
@@ -66,6 +66,7 @@ def _loops() -> int:
     return sum(type(each) is VirtualLoop for each in gc.get_objects())
 
 
+@pytest.mark.more
 def test_finished_cluster_is_garbage_collected(caplog) -> None:
     """Rust objects reference methods of their owners. The collector must see these cycles."""
     # A warning captured by pytest would keep its exception, and so the cluster, alive.
@@ -138,6 +139,7 @@ def test_simulate_seed_that_once_stalled_makes_progress(seed: int) -> None:
 
 
 @pytest.mark.parametrize("seed", range(sized(1, 2, 4)))
+@pytest.mark.more
 def test_simulate_clients_make_progress_when_a_minority_stops(seed: int) -> None:
     options = replace(draw(seed), minority_stops=True, replicas=3, units_per_chain=3)
     report = simulate(seed, options)

@@ -14,6 +14,7 @@ pytestmark = [pytest.mark.processes, pytest.mark.timeout(120)]
 
 @pytest.mark.rule("greet-through-firewalls")
 @pytest.mark.parametrize("fast_path", ["on", "off"])
+@pytest.mark.more
 async def test_append_through_a_stateful_firewall_is_acknowledged(
     tmp_path: Path, network: OwnNetwork, monkeypatch: pytest.MonkeyPatch, fast_path: str
 ) -> None:

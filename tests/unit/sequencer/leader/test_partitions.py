@@ -54,6 +54,7 @@ async def longest_pause(world, cut):
 
 @pytest.mark.parametrize("trip_s", TRIPS_S)
 @pytest.mark.parametrize("with_leader", [True, False])
+@pytest.mark.more
 def test_appends_pause_for_less_than_a_second_where_a_host_is_cut_off(with_leader, trip_s):
     found = []
 
@@ -108,6 +109,7 @@ def test_time_of_a_restart_is_not_taken_for_a_broken_link():
 
 @pytest.mark.timeout(sized(120, 120, 900))
 @pytest.mark.parametrize("trip_s", TRIPS_S)
+@pytest.mark.more
 def test_lost_packets_alone_make_no_epoch_and_no_election(trip_s):
     async def steps(world):
         await leader(world)
