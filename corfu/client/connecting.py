@@ -21,7 +21,6 @@ from corfu.client.heartbeat import (
     HeartbeatRunner,
     HeartbeatTask,
     ThreadSafeEvent,
-    call_soon_if_open,
 )
 from corfu.client.log_client import LogClient
 from corfu.client.settings import ClientSettings
@@ -34,10 +33,11 @@ from corfu.log import close_with_loop
 from corfu.opening import Dictionary, LogOpener, Trace, Tracing, dictionaries_of, trace_of
 from corfu.places import checked_timeout
 from corfu.runtime.endpoint import open_client_endpoint
-from corfu.runtime.event_loop import EventLoopCheck, shut_down_loop, until_loop_ends
+from corfu.runtime.event_loop import EventLoopCheck, until_loop_ends
 from corfu.runtime.key_files import KeyFile, find_key
 from corfu.runtime.loggers import log_opened
 from corfu.runtime.program import UnclosedLogGuard, process_id
+from corfu.runtime.shared_loop import SharedLoop
 from corfu.types import Address, ClusterId
 
 
@@ -137,8 +137,11 @@ def lease_now() -> float:
 _LEASE_CLOCK: int = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
 
 
+_HEARTBEAT_LOOP = SharedLoop("corfu-heartbeats")
+
+
 class ThreadHeartbeatRunner(HeartbeatRunner):
-    """Runs each member's heartbeats on a dedicated thread and socket.
+    """Runs each member's heartbeats on its own socket, on the process's heartbeat thread.
 
     A record handler that blocks the event loop therefore does not cost the member its slots.
     """
@@ -154,28 +157,20 @@ class ThreadHeartbeatRunner(HeartbeatRunner):
 
     async def run(self, heartbeats: HeartbeatTask, cluster: Cluster) -> None:
         """See `HeartbeatRunner`."""
-        loop, ended = asyncio.new_event_loop(), ThreadSafeEvent()
-        sending = loop.create_task(
-            self._run_on_own_socket(
-                heartbeats, cluster.replicas, cluster.layout.cluster, cluster.settings
-            )
-        )
+        ended, finished = ThreadSafeEvent(), list[asyncio.Task[None]]()
 
-        def serve() -> None:
-            try:
-                loop.run_until_complete(asyncio.wait((sending,)))
-                shut_down_loop(loop)
-            finally:
-                loop.close()
-                ended.notify()
+        def on_done(task: asyncio.Task[None]) -> None:
+            finished.append(task)
+            ended.notify()
 
-        threading.Thread(target=serve, name="corfu-words", daemon=True).start()
+        known = (cluster.replicas, cluster.layout.cluster, cluster.settings)
+        cancel = _HEARTBEAT_LOOP.start(lambda: self._run_on_own_socket(heartbeats, *known), on_done)
         try:
             await ended.wait()
         finally:
-            call_soon_if_open(loop, sending.cancel)
+            cancel()
             await ended.wait()
-        sending.result()
+        finished[0].result()
 
     async def _run_on_own_socket(
         self,
