@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import gc
 import signal
 from collections.abc import Iterator, Sequence
 from itertools import chain, zip_longest
@@ -62,12 +61,6 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     first = _merged(waits, computes)
     early = set(first)
     items[:] = [*first, *(item for item in items if item not in early)]
-
-
-def pytest_collection_finish() -> None:
-    """Exempt modules and test items from garbage collection, which would rescan them all."""
-    gc.collect()
-    gc.freeze()
 
 
 def _shares_with_its_file(item: pytest.Function) -> bool:
