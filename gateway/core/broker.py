@@ -73,7 +73,7 @@ from .standby import wait_on_standby
 from .stream_removal import run_stream_removal
 from .tasks import LOG, POLL_INTERVAL_S, retry_until_available, run_until_first
 from .topics import discover_topics, repair_shapes, stale_shapes
-from .trim_limit import TrimLimitKeeper
+from .trim_limit import TrimLimitPublisher
 
 V = TypeVar("V")
 
@@ -186,7 +186,7 @@ class Broker:
         self._replayer.on_applied.append(self._on_applied)
         self._replayer.on_replaying_changed = self._slots_changed
         self._replayer.may_throttle = self._may_throttle
-        self._trim_limit = TrimLimitKeeper(self._replayer, self.settings.checkpoint_poll_s)
+        self._trim_limit = TrimLimitPublisher(self._replayer, self.settings.checkpoint_poll_s)
         self._full_disk = FullDiskDetector()
         self._unthrottled_until = 0.0
         self._applied_us = 0

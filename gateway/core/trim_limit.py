@@ -65,7 +65,7 @@ def needed_from(state: GatewayState, pointer: CheckpointPointer) -> TrimLimit:
     return TrimLimit(checkpointed, LimitReason.CHECKPOINT)
 
 
-class TrimLimitKeeper:
+class TrimLimitPublisher:
     """Publishes the trim limit. Every call may raise UnavailableError or AppendError."""
 
     def __init__(self, replayer: RecoveringReplayer, poll_s: float) -> None:

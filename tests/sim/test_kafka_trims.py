@@ -10,7 +10,7 @@ from corfu.batches import make_batch
 from corfu.client.trim_holds import read_trim_holds, release_compacted_topics, release_trim_limit
 from corfu.errors import AppendError, NotAppendedError, TrimHeldError, UsageError
 from corfu.gateway.core.commit_copier import CommitCopier
-from corfu.gateway.core.trim_limit import TrimLimitKeeper
+from corfu.gateway.core.trim_limit import TrimLimitPublisher
 from corfu.gateway.kafka import messages as m
 from corfu.gateway.state.commands import ConfigureTopic
 from corfu.gateway.state.errors import Code
@@ -175,8 +175,8 @@ async def test_running_gateway_sets_the_limit_again_after_a_release(scenario):
 
 @pytest.mark.more
 def test_older_gateways_hold_trims_back_only_while_none_runs(monkeypatch):
-    monkeypatch.setattr(TrimLimitKeeper, "hold", lambda _: asyncio.sleep(0))
-    monkeypatch.setattr(TrimLimitKeeper, "run", lambda *_: asyncio.Event().wait())
+    monkeypatch.setattr(TrimLimitPublisher, "hold", lambda _: asyncio.sleep(0))
+    monkeypatch.setattr(TrimLimitPublisher, "run", lambda *_: asyncio.Event().wait())
 
     @scenario_test()
     async def run(scenario):
