@@ -105,10 +105,10 @@ def test_sync_open_failure_is_raised_and_leaves_no_thread() -> None:
 
 def test_sync_after_fork_is_refused(tmp_path: Path) -> None:
     with corfu.sync.local(tmp_path / "log") as log:
-        log._pid += 1
+        log._thread._pid += 1
         with pytest.raises(UsageError, match="fork"):
             log.append(b"x")
-        log._pid -= 1
+        log._thread._pid -= 1
 
 
 def test_sync_stream_has_each_method_of_the_async_one(tmp_path: Path) -> None:

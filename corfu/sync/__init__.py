@@ -1,0 +1,84 @@
+"""The blocking API, for programs without an event loop.
+
+    with corfu.sync.connect("127.0.0.1:9700") as log:
+        position = log.append(b"hello")
+        for record in log.scan():
+            ...
+
+Each log runs an event loop in one background thread, and may be called from any thread. Ctrl-C
+during a call has the same effect as cancelling the async call.
+
+A program may exit without closing its logs. They are then closed at exit, which waits for submitted
+records up to the timeout of `close`, and reports on stderr any that were not appended.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import (
+    Sequence,
+)
+
+import corfu.client.connecting
+import corfu.embedded.opening
+from corfu.client.settings import ClientSettings
+from corfu.compression import CodecName, Compression
+from corfu.config import LinkSettings
+from corfu.keys import AccessKey
+from corfu.opening import Dictionary, Tracing
+from corfu.runtime.key_files import KeyFile
+from corfu.sync.log import SyncLog, SyncStream
+from corfu.sync.member import SyncMember
+
+
+def connect(
+    cluster: str | None = None,
+    *,
+    key: KeyFile | AccessKey | None = None,
+    ordered: bool = False,
+    large: bool = False,
+    timeout: float | None = None,
+    compression: CodecName | Compression | None = None,
+    dictionary: Dictionary | Sequence[Dictionary] | None = None,
+    cache_bytes: int | None = None,
+    settings: ClientSettings | None = None,
+    link: LinkSettings | None = None,
+    tracing: Tracing = False,
+) -> SyncLog:
+    """Open the log of a running cluster. See `corfu.connect`."""
+    opening = corfu.client.connecting.connect(
+        cluster,
+        key=key,
+        ordered=ordered,
+        large=large,
+        timeout=timeout,
+        compression=compression,
+        dictionary=dictionary,
+        cache_bytes=cache_bytes,
+        settings=settings,
+        link=link,
+        tracing=tracing,
+    )
+    return SyncLog(lambda: opening)
+
+
+def local(
+    path: str | os.PathLike[str],
+    *,
+    file_bytes: int = 32 << 20,
+    compression: CodecName | Compression | None = None,
+    dictionary: Dictionary | Sequence[Dictionary] | None = None,
+    tracing: Tracing = False,
+) -> SyncLog:
+    """Open the embedded log in a folder. See `corfu.local`."""
+    opening = corfu.embedded.opening.local(
+        path,
+        file_bytes=file_bytes,
+        compression=compression,
+        dictionary=dictionary,
+        tracing=tracing,
+    )
+    return SyncLog(lambda: opening)
+
+
+__all__ = ["SyncLog", "SyncMember", "SyncStream", "connect", "local"]

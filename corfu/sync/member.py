@@ -1,0 +1,165 @@
+"""`SyncMember`: a consumer group member with blocking methods."""
+
+from __future__ import annotations
+
+import inspect
+import math
+import queue
+import threading
+import time
+from collections.abc import (
+    Coroutine,
+    Iterator,
+)
+from types import TracebackType
+from typing import Self, TypeVar
+
+from corfu.errors import UsageError
+from corfu.member import HandlerJob, Member, NotAwaitedError, RecordHandler, Worker
+from corfu.streams import StreamRecord
+from corfu.sync.thread import LogThread
+from corfu.types import Position
+
+T = TypeVar("T")
+
+
+class SyncMember:
+    """A consumer group member with blocking methods. See `corfu.Member`.
+
+    Handlers and `on_slots` run in the program's threads, never in the log's background thread, so
+    they may call the log.
+    """
+
+    def __init__(self, thread: LogThread, member: Member) -> None:
+        self._thread = thread
+        self._member = member
+
+    @property
+    def slots(self) -> frozenset[int]:
+        """See `Member.slots`."""
+        return self._member.slots
+
+    def cursor(self, slot: int) -> Position:
+        """See `Member.cursor`."""
+        return self._member.cursor(slot)
+
+    def __iter__(self) -> Iterator[StreamRecord]:
+        worker = self._worker()
+        self._member._loop_with(worker)
+        return worker
+
+    def done(self) -> None:
+        """See `Member.done`."""
+        self._member.done()
+
+    def stop(self) -> None:
+        """See `Member.stop`."""
+        self._member.stop()
+
+    def run(
+        self, handle: RecordHandler, *, parallel: int = 1, tries: int = 1, dead: str | None = None
+    ) -> None:
+        """See `Member.run`. Calls `handle` in this thread and in `parallel - 1` other threads.
+
+        Threads cannot be cancelled. A handler whose record is skipped keeps running, and Ctrl-C
+        waits for the handlers in the other threads.
+        """
+        self._member._begin_run(handle, parallel, tries, dead)
+        job = HandlerJob(handle, tries, dead, [self._worker() for _ in range(parallel)], [])
+        threads: list[threading.Thread] = []
+
+        def work(worker: Worker) -> None:
+            try:
+                _blocking(worker.work(job))
+            except BaseException as error:  # noqa: BLE001 - such as SystemExit; raised below
+                job.failures.append(error)
+
+        try:
+            if dead is not None:
+                self._thread.call(self._member._log.stream(dead).create())
+            for worker in job.workers[1:]:
+                thread = threading.Thread(target=work, args=(worker,), daemon=True)
+                thread.start()
+                threads.append(thread)
+            _blocking(job.workers[0].work(job))
+        finally:
+            job.halt()
+            self._member._running = False
+            for thread in threads:
+                thread.join()
+        if job.failures:
+            self._thread.block_if_exiting()
+            raise job.failures[0]
+
+    def __enter__(self) -> Self:
+        self._thread.call(self._member.__aenter__())
+        return self
+
+    def __exit__(
+        self,
+        kind: type[BaseException] | None,
+        error: BaseException | None,
+        traceback: TracebackType | None,
+    ) -> None:
+        if self._thread.is_forked:
+            return
+        try:
+            _blocking(self._member._release_slots(self._worker()))
+        finally:
+            if not self._thread.closed:
+                self._thread.call(self._member._exit(failed=error is not None))
+
+    def _worker(self) -> _BlockingWorker:
+        return _BlockingWorker(self._thread, self._member)
+
+
+class _BlockingEvent:
+    def __init__(self) -> None:
+        self._signals: queue.SimpleQueue[None] = queue.SimpleQueue()
+
+    def notify(self) -> None:
+        self._signals.put(None)
+
+    async def wait_and_clear(self) -> None:
+        self._signals.get()
+
+
+class _BlockingWorker(Worker):
+    """A `Worker` that blocks its thread instead of awaiting, so it needs no event loop."""
+
+    def __init__(self, thread: LogThread, member: Member) -> None:
+        super().__init__(member, _BlockingEvent(), math.inf)
+        self._thread = thread
+
+    def __iter__(self) -> Self:
+        return self
+
+    def __next__(self) -> StreamRecord:
+        try:
+            return _blocking(self.__anext__())
+        except StopAsyncIteration:
+            raise StopIteration from None
+        except UsageError:
+            self._thread.block_if_exiting()
+            raise
+
+    async def _await_result(self, result: object) -> None:
+        if inspect.iscoroutine(result):
+            result.close()
+            raise NotAwaitedError("corfu.sync cannot call an `async` function: pass a normal one")
+
+    async def _sleep(self, seconds: float) -> None:
+        time.sleep(seconds)  # noqa: ASYNC251 - in no event loop
+
+    async def _in_loop(self, work: Coroutine[object, object, None]) -> None:
+        self._thread.call(work)
+
+
+def _blocking(work: Coroutine[object, object, T]) -> T:
+    """Run a coroutine that never suspends."""
+    try:
+        work.send(None)
+    except StopIteration as end:
+        result: T = end.value
+        return result
+    raise AssertionError("a blocking worker has waited for an event loop")
