@@ -21,7 +21,6 @@ from corfu.client.heartbeat import (
     HeartbeatLoop,
     HeartbeatRunner,
     ThreadSafeEvent,
-    call_soon_if_open,
     error_of,
 )
 from corfu.errors import TrimmedError, UnavailableError, UsageError
@@ -37,7 +36,7 @@ from corfu.messages import (
     SlotMapping,
 )
 from corfu.places import EARLIEST, Edge, OnLost, Place, offset_of
-from corfu.runtime.event_loop import background_task
+from corfu.runtime.event_loop import background_task, call_soon_if_open
 from corfu.runtime.loggers import LOG
 from corfu.streams import StreamRecord
 from corfu.types import Position

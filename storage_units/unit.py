@@ -437,7 +437,10 @@ class StorageUnit:
         }
 
     def _forward(self, message: Forward, sender: Address, now: float) -> list[Effect]:
-        return [*self._writes.forward(message, sender, now), *self._full_chain.report_if_full(now)]
+        effects = self._writes.forward(message, sender, now)
+        if self._writes.is_disk_full:
+            effects += self._full_chain.report_if_full(now)
+        return effects
 
     def _inspect(self, message: Inspect, sender: Address, now: float) -> list[Effect]:
         def job(_: float) -> list[Effect]:

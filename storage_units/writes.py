@@ -37,6 +37,8 @@ class WriteHandler:
     def __init__(self, context: UnitContext, notices: NoticeHandler) -> None:
         self._context = context
         self._notices = notices
+        self.is_disk_full = False
+        """True if the last new entry did not fit outside the journal's reserve."""
 
     def write(self, message: Write | FanOutWrite, sender: Address, now: float) -> list[Effect]:
         """Handle a Write or FanOutWrite at the head, which decides the offset's value."""
@@ -348,6 +350,7 @@ class WriteHandler:
             return Reason.NO_SPACE
         size = len(entry)
         fits = store.has_room(size, reserve=False)
+        self.is_disk_full = not fits
         if not fits and (reserve := reserve_of(entry)) is not None:
             fits = store.has_reserve_room(size, reserve, at_head=at_head)
         if not (fits or (not at_head and store.has_completion_room(size))):

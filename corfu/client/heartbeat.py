@@ -25,7 +25,7 @@ from corfu.messages import (
     MemberId,
     Message,
 )
-from corfu.runtime.event_loop import background_task
+from corfu.runtime.event_loop import background_task, call_soon_if_open
 from corfu.runtime.loggers import LOG
 from corfu.types import Address
 
@@ -73,12 +73,6 @@ class ThreadSafeEvent(asyncio.Event):
         """Wait until the event is set, then clear it."""
         await self.wait()
         self.clear()
-
-
-def call_soon_if_open(loop: asyncio.AbstractEventLoop, call: Callable[[], object]) -> None:
-    """Schedule a call in `loop` from any thread. Do nothing if the loop is closed."""
-    with suppress(RuntimeError):
-        loop.call_soon_threadsafe(call)
 
 
 def error_of(refused: GroupRefused) -> UsageError:

@@ -144,8 +144,6 @@ class Committer:
         # Each send waits until the journal's `commits_done` reaches the number stored with it.
         self._deferred: deque[tuple[int, Send | SendEncoded]] = deque()
         self._deferred_read_bytes = 0
-        self.is_backlogged = False
-        """True while the deferred read replies exceed `DEFERRED_READ_BYTES_MAX`."""
         self._busy = False
         self._started_at = 0.0
         self._finishing = False
@@ -164,6 +162,11 @@ class Committer:
         self.counts = [0] * (len(COMMIT_BOUNDS_US) + 1)
         """Number of commits in each bucket of `COMMIT_BOUNDS_US`, and above the last bound."""
 
+    @property
+    def is_backlogged(self) -> bool:
+        """True while the deferred read replies exceed `DEFERRED_READ_BYTES_MAX`."""
+        return self._deferred_read_bytes > DEFERRED_READ_BYTES_MAX
+
     def send_when_durable(self, send: Send | SendEncoded) -> None:
         """Release `send` once all appends so far are durable, or immediately if they are."""
         # Ask the journal instead of counting Persist effects: a missing effect must not release a
@@ -175,7 +178,6 @@ class Committer:
             self._deferred.append((needed, send))
             if type(send) is not Send or type(send.message) is Entries:
                 self._deferred_read_bytes += _read_reply_bytes(send)
-                self.is_backlogged = self._deferred_read_bytes > DEFERRED_READ_BYTES_MAX
         else:
             self.sends_dropped += 1
 
@@ -258,7 +260,6 @@ class Committer:
             send = deferred.popleft()[1]
             if self._deferred_read_bytes:
                 self._deferred_read_bytes -= _read_reply_bytes(send)
-                self.is_backlogged = self._deferred_read_bytes > DEFERRED_READ_BYTES_MAX
             self._release(send)
 
     def _schedule_mark(self) -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import threading
 from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine
+from contextlib import suppress
 from typing import TypeVar
 
 T = TypeVar("T")
@@ -30,6 +31,12 @@ class EventLoopCheck:
             return False
         self._thread = thread
         return True
+
+
+def call_soon_if_open(loop: asyncio.AbstractEventLoop, call: Callable[[], object]) -> None:
+    """Schedule a call in `loop` from any thread. Do nothing if the loop is closed."""
+    with suppress(RuntimeError):
+        loop.call_soon_threadsafe(call)
 
 
 def shut_down_loop(loop: asyncio.AbstractEventLoop) -> None:

@@ -6,9 +6,8 @@ import asyncio
 import os
 import threading
 from collections.abc import Callable, Coroutine
-from contextlib import suppress
 
-from corfu.runtime.event_loop import shut_down_loop
+from corfu.runtime.event_loop import call_soon_if_open, shut_down_loop
 
 Job = Callable[[], Coroutine[object, object, None]]
 OnDone = Callable[[asyncio.Task[None]], None]
@@ -48,9 +47,7 @@ class SharedLoop:
             started[0].add_done_callback(lambda task: self._finish(thread, task, on_done))
 
         def cancel() -> None:
-            # A closed loop has no task left to cancel.
-            with suppress(RuntimeError):
-                thread.loop.call_soon_threadsafe(lambda: started[0].cancel())
+            call_soon_if_open(thread.loop, lambda: started[0].cancel())
 
         thread.loop.call_soon_threadsafe(create)
         return cancel
