@@ -20,6 +20,7 @@ from corfu.messages import (
     COMMANDS_STREAM,
     DIRECTORY_VERSION,
     GATEWAYS_VERSION,
+    HANDLES_REMOVAL,
     NAMES_PER_MESSAGE_MAX,
     REMOVAL_VERSION,
     RETENTION_IS_SET,
@@ -428,11 +429,11 @@ class DirectoryClient:
 
     async def _get_shapes(self, names: tuple[str, ...], deadline: float) -> int:
         """Fetch and cache streams with their shapes. Return the lowest `ShapesAre.reshaped`."""
-        revisions = []
-        for at in range(0, max(1, len(names)), NAMES_PER_MESSAGE_MAX):
-            part = names[at : at + NAMES_PER_MESSAGE_MAX]
+        revisions, step = [], NAMES_PER_MESSAGE_MAX - 1
+        for at in range(0, max(1, len(names)), step):
+            part = names[at : at + step]
             cached = {NamedStream(name, self.known[name]) for name in part if name in self.known}
-            message = GetShapes(self._cluster.endpoint.new_request(), part)
+            message = GetShapes(self._cluster.endpoint.new_request(), (*part, HANDLES_REMOVAL))
             reply = await self.expect(ShapesAre, message, deadline, "get the shapes of streams")
             self._forget(cached.difference(reply.streams))
             self._apply_shapes(reply)

@@ -82,9 +82,16 @@ class ShapeStreams(SequencerMessage, frozen=True):
     streams: tuple[ShapedStream, ...]
 
 
+HANDLES_REMOVAL = ""
+"""Not a valid name. In `GetShapes`, it states that the client appends only to permanent streams."""
+
+
 @numbered(191, Role.READER)
 class GetShapes(SequencerMessage, frozen=True):
-    """Client to leader: look up the shapes of these streams."""
+    """Client to leader: look up the ids and shapes of these streams.
+
+    Unless the names include `HANDLES_REMOVAL`, the leader first makes the streams permanent.
+    """
 
     names: tuple[str, ...]
 

@@ -40,19 +40,21 @@ class StreamRemover(Protocol):
 
 
 async def run_stream_removal(broker: StreamRemover) -> None:
-    """Remove surplus streams whenever this gateway leads slot 0, until cancelled."""
+    """Start removals at level 2, then remove surplus streams while this gateway leads slot 0."""
     while True:
-        await broker.log.endpoint.sleep(broker.settings.checkpoint_poll_s)
-        if broker.fence(0) is None or not broker.state.deleted:
-            continue
         try:
-            # From now on, the directory records the streams that native writers look up.
-            await broker.log.directory.open_removal(request_deadline(broker.log))
-            while broker.state.deleted.removing or _surplus(broker):
+            if broker.state.level >= 2:
+                # This does not wait for a deleted topic, since earlier streams are never removed.
+                await broker.log.directory.open_removal(request_deadline(broker.log))
+            while broker.fence(0) is not None and (
+                broker.state.deleted.removing or _surplus(broker)
+            ):
                 await remove_streams(broker, _surplus(broker))
         except UnavailableError as error:
-            LOG.warning("cannot free the names of deleted topics: %s", error)
+            if broker.state.deleted:
+                LOG.warning("cannot free the names of deleted topics: %s", error)
             await broker.log.endpoint.sleep(broker.settings.maintenance_s)
+        await broker.log.endpoint.sleep(broker.settings.checkpoint_poll_s)
 
 
 def _surplus(broker: StreamRemover) -> int:

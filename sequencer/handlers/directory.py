@@ -14,6 +14,7 @@ from corfu.messages import (
     COMMANDS_STREAM,
     DIRECTORY_VERSION,
     GATEWAYS_VERSION,
+    HANDLES_REMOVAL,
     NAMES_PER_MESSAGE_MAX,
     REMOVAL_VERSION,
     SHAPES_PER_COMMAND_MAX,
@@ -57,7 +58,7 @@ from corfu.sequencer.state.gateways import (
     shape_of,
 )
 from corfu.sequencer.state.model import ApplyResult
-from corfu.sequencer.state.removal import DeleteStreams, OpenRemoval
+from corfu.sequencer.state.removal import DeleteStreams, KeepStreams, OpenRemoval, StartRemoval
 from corfu.sequencer.state.retention import retention_problem
 from corfu.types import Address, Incarnation, RequestId
 
@@ -339,13 +340,44 @@ class DirectoryHandler:
             self.ask_to_retry(message, sender)
         elif message.request not in self._changing:
             self._changing.add(message.request)
-            self.propose(DeleteStreams(message.streams), done, now)
+            is_removing = self._core.directory.is_removing
+            command = DeleteStreams(message.streams) if is_removing else StartRemoval()
+            self.propose(command, done, now)
 
     def _on_get_shapes(self, message: GetShapes, sender: Address, now: float) -> None:
+        def kept(outcome: ApplyResult | None) -> None:
+            self._changing.discard(message.request)
+            if outcome is None:
+                self.ask_to_retry(message, sender)
+            else:
+                # Omit a stream that was created after the command was proposed.
+                names = list(filter(self._core.directory.is_permanent, message.names))
+                self.send(sender, self._shapes(message, names))
+
+        def proceed(leads: bool) -> None:
+            if not leads:
+                self.ask_to_retry(message, sender)
+            elif not (names := self._names_to_keep(message)):
+                self.send(sender, self._shapes(message, message.names))
+            elif message.request not in self._changing:
+                self._changing.add(message.request)
+                self.propose(KeepStreams(names), kept, now)
+
         if len(message.names) > NAMES_PER_MESSAGE_MAX:
             self.refuse(message, sender, f"more than {NAMES_PER_MESSAGE_MAX} names")
         else:
-            self._read(message, sender, lambda: self._shapes(message, message.names), now)
+            self.confirm(proceed, now)
+
+    def _names_to_keep(self, message: GetShapes) -> tuple[str, ...]:
+        """Return the streams that must become permanent before the reply (`used-streams-stay`).
+
+        In a cluster with gateways, an older client caches only the ids in replies to `GetShapes`.
+        """
+        directory = self._core.directory
+        if HANDLES_REMOVAL in message.names or not directory.is_removing:
+            return ()
+        existing = filter(directory.stream_id, message.names)
+        return tuple(name for name in existing if not directory.is_permanent(name))
 
     def _shapes(self, message: Message, names: Sequence[str]) -> ShapesAre:
         directory = self._core.directory
@@ -358,25 +390,18 @@ class DirectoryHandler:
         self._change(command, message, sender, lambda: self._cells(message, names), now)
 
     def _on_get_cells(self, message: GetCells, sender: Address, now: float) -> None:
-        def answer() -> CellsAre:
-            return self._cells(message, map(bytes.decode, self._core.directory.entries(Kind.CELL)))
-
-        self._read(message, sender, answer, now)
-
-    def _cells(self, message: Message, names: Iterable[str]) -> CellsAre:
-        cells = (cell_of(self._core.directory, name) for name in names)
-        return CellsAre(message.request, tuple(filter(None, cells)))
-
-    def _read(
-        self, message: Message, sender: Address, answer: Callable[[], Message], now: float
-    ) -> None:
         def proceed(leads: bool) -> None:
             if leads:
-                self.send(sender, answer())
+                names = map(bytes.decode, self._core.directory.entries(Kind.CELL))
+                self.send(sender, self._cells(message, names))
             else:
                 self.ask_to_retry(message, sender)
 
         self.confirm(proceed, now)
+
+    def _cells(self, message: Message, names: Iterable[str]) -> CellsAre:
+        cells = (cell_of(self._core.directory, name) for name in names)
+        return CellsAre(message.request, tuple(filter(None, cells)))
 
     def _change(
         self,

@@ -64,6 +64,9 @@ _ROW = struct.Struct("<BHI")
 
 _OPENED_AT, _LAST_ID = b"opened", b"id"
 
+EXEMPT_STREAMS = b"exempt"
+"""The row with the number of streams that do not count towards the limit; see `StartRemoval`."""
+
 
 class Directory:
     """Byte values by kind and name. The same commands produce the same rows in the same order."""
@@ -147,6 +150,11 @@ class Directory:
         """Whether streams may be removed."""
         return self.version >= REMOVAL_VERSION
 
+    @property
+    def is_removing(self) -> bool:
+        """Whether `StartRemoval` has been applied."""
+        return self.get(Kind.OWN, EXEMPT_STREAMS) is not None
+
     def is_permanent(self, name: str) -> bool:
         """Return True if a stream is recorded as one that must never be removed."""
         return name.encode() in self.entries(Kind.PERMANENT)
@@ -156,6 +164,7 @@ class Directory:
         new = [name for name in dict.fromkeys(names) if self.stream_id(name) is None]
         # The gateways' streams still fit when users have filled the directory.
         spare = _INTERNAL_STREAMS if all(map(is_internal, new)) else 0
+        spare += self.number(Kind.OWN, EXEMPT_STREAMS)
         refusal = self.names_problem(new) or self.full(Kind.STREAM, len(new), spare)
         if refusal is None:
             for name in new:

@@ -40,7 +40,7 @@ from .credentials import ChangeKeys
 from .directory import CreateStreams, Directory, DirectoryCommand, OpenDirectory, OpenKeys
 from .gateways import ChangeCell, ChangeShapes, OpenGateways
 from .groups import ChangeRanges, CreateGroup, DeleteGroup, ResetRanges, SwitchMapping
-from .removal import DeleteStreams, OpenRemoval
+from .removal import DeleteStreams, KeepStreams, OpenRemoval, StartRemoval
 from .retention import ChangeRetention, RecordTailSample
 
 HISTORY_MAX = 64
@@ -412,7 +412,9 @@ KINDS: dict[int, type[Command]] = {
     28: ChangeCell,
     32: OpenRemoval,
     33: DeleteStreams,
+    34: KeepStreams,
     35: SwitchMapping,
+    36: StartRemoval,
 }
 KIND_OF: dict[type[Command], int] = {command: number for number, command in KINDS.items()}
 

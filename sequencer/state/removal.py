@@ -3,13 +3,16 @@
 No I/O. A native writer caches a stream's id for its lifetime, and a group stores it. A stream that
 either of them may use is therefore *permanent* (rule `used-streams-stay`). Ids are never reused, so
 a topic that is created again after the removal gets a new stream.
+
+An older client appends with any id that it has cached, even from a read or a listing. Every stream
+whose id such a client may know is permanent too: see `StartRemoval` and `KeepStreams`.
 """
 
 from __future__ import annotations
 
 from corfu.messages import NamedStream
 
-from .directory import Directory, DirectoryCommand, Kind, OpenDirectory
+from .directory import EXEMPT_STREAMS, Directory, DirectoryCommand, Kind, OpenDirectory
 from .gateways import count_reshapes
 from .groups import find_group
 
@@ -24,6 +27,34 @@ class OpenRemoval(OpenDirectory, frozen=True):
             if name not in shaped:
                 directory.put(Kind.PERMANENT, name, b"")
         return super().apply(directory)
+
+
+class StartRemoval(DirectoryCommand, frozen=True):
+    """Command for a cluster's first `RemoveStreams`. It tolerates being applied twice."""
+
+    def apply(self, directory: Directory) -> str | None:
+        """Make all existing streams permanent, and exempt those of topics from the limit.
+
+        Nothing has recorded which of their ids older clients know. Without the exemption, a cluster
+        that had used up its names before the upgrade could never create a topic again.
+        """
+        if not directory.is_removing:
+            for name in directory.entries(Kind.STREAM):
+                directory.put(Kind.PERMANENT, name, b"")
+            directory.put_number(Kind.OWN, EXEMPT_STREAMS, len(directory.entries(Kind.SHAPE)))
+        return None
+
+
+class KeepStreams(DirectoryCommand, frozen=True):
+    """Command that makes streams permanent before an older client learns their ids."""
+
+    names: tuple[str, ...]
+
+    def apply(self, directory: Directory) -> str | None:
+        """Make those of the streams permanent that exist."""
+        for name in filter(directory.stream_id, self.names):
+            directory.put(Kind.PERMANENT, name.encode(), b"")
+        return None
 
 
 class DeleteStreams(DirectoryCommand, frozen=True):

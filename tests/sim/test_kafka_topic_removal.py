@@ -8,18 +8,21 @@ from msgspec import structs
 
 from corfu.client.directory import SHAPES_EVERY_S
 from corfu.client.stream_listing import StreamListing
+from corfu.entry import encode_entry
 from corfu.errors import UnknownStreamError
 from corfu.gateway.core.recovery import BrokerSettings
 from corfu.gateway.core.stream_removal import remove_streams
 from corfu.gateway.core.topics import create_topic, delete_topic
 from corfu.gateway.kafka import messages as m
-from corfu.gateway.state.commands import BeginStreamRemoval
+from corfu.gateway.state.commands import BeginStreamRemoval, RaiseLevel
 from corfu.gateway.state.model import GatewayState
+from corfu.labels import Label, encode_headers
 from corfu.messages import (
     GATEWAYS_VERSION,
     NAMES_PER_MESSAGE_MAX,
     STREAMS_MAX,
     DirectoryIs,
+    GetShapes,
     NamedStream,
     OpenGroup,
     StreamsAre,
@@ -27,10 +30,11 @@ from corfu.messages import (
 from corfu.sequencer.paxos.storage import IDENTITY_NAME, WITH_REMOVAL_VERSION
 from corfu.sequencer.state import directory as directory_module
 from corfu.sequencer.state.directory import Kind
-from tests.sim.gateways import scenario_test
+from tests.sim.gateways import Scenario, scenario_test
 from tests.sim.test_kafka_admin import codes, names, produce
 
 KEEP_NONE = BrokerSettings(deleted_streams_kept=0)
+FROM_LEVEL_1 = BrokerSettings(deleted_streams_kept=0, maintenance_s=2, initial_level=1)
 REMOVED_S = 4
 
 
@@ -130,12 +134,9 @@ async def test_native_reader_follows_a_removed_name_to_its_new_stream(scenario):
 @scenario_test(settings=KEEP_NONE)
 async def test_streams_of_native_writers_and_groups_stay(scenario):
     log, used = await scenario.log(), ["written", "looked-up", "grouped"]
-    for name in (*used, "unused", "first"):
+    for name in (*used, "unused"):
         await scenario.create(name)
-    # Only the gateway knows of this writer, because the directory does not record writers yet.
     await log.stream("written").append(b"before")
-    await delete(scenario, "first")
-    await asyncio.sleep(REMOVED_S)
     await log.stream("looked-up").create()
     request = OpenGroup(log.endpoint.new_request(), "g", ("grouped",), None)
     await log.directory.ask(request, within(scenario), "open a group")
@@ -164,6 +165,45 @@ async def test_append_never_uses_an_id_that_a_read_has_cached(scenario, ordered)
     await asyncio.gather(*(log.stream(name).submit(b"native") for name in ("other", "t")))
     assert await read(await scenario.log(), "t") == [b"native"]
     assert await names(scenario) == ["other", "t"]
+
+
+async def ids_for_older_client(log, *topics):
+    """Look up streams as a client of 038a95d does, which appends with any id that it has cached."""
+    request = GetShapes(log.endpoint.new_request(), topics)
+    return dict(map(structs.astuple, (await log.directory.ask(request, 1e9, "find")).streams))
+
+
+@pytest.mark.rule("used-streams-stay")
+@scenario_test(settings=KEEP_NONE)
+async def test_stream_whose_id_an_older_client_has_read_stays(scenario):
+    log = await scenario.log()
+    for name in ("t", "unused"):
+        await scenario.create(name)
+    cached = await ids_for_older_client(log, "t", "missing")
+    await delete(scenario, "t", "unused")
+    await asyncio.sleep(REMOVED_S)
+    assert streams(scenario) == ["t"]
+    await log.append_entry(encode_entry([b"late"], 1, encode_headers([Label(cached["t"])])))
+    assert await read(await scenario.log(), "t") == [b"late"]
+
+
+@pytest.mark.more
+@pytest.mark.rule("used-streams-stay")
+def test_cluster_that_used_up_its_names_at_level_1_creates_topics_after_the_upgrade(monkeypatch):
+    async def run(scenario):
+        await create_and_delete(scenario, ["a", "b"])
+        reply = await scenario.ask(m.CreateTopicsRequest([m.CreateTopicsRequest.Topic("c", 1, -1)]))
+        assert reply.topics[0].error_code.name == "POLICY_VIOLATION"
+        await broker_of(scenario).write(RaiseLevel(2))
+        await asyncio.sleep(REMOVED_S)
+        for number in range(6):
+            await create_and_delete(scenario, [f"t{number}"])
+        await asyncio.sleep(REMOVED_S)
+        assert streams(scenario) == ["a", "b"]
+
+    monkeypatch.setitem(directory_module._LIMITS, Kind.STREAM, ("streams", 5))
+    monkeypatch.setattr("corfu.client.directory.STREAMS_MAX", 5)
+    Scenario(settings=FROM_LEVEL_1).play(run)
 
 
 @scenario_test()
@@ -197,7 +237,7 @@ async def test_slow_creation_does_not_use_a_stream_that_was_removed_meanwhile(sc
 
 @pytest.mark.more
 @pytest.mark.rule("all-know-the-directory", "old-versions-stay-out")
-@scenario_test(replicas=3, settings=BrokerSettings(deleted_streams_kept=0, maintenance_s=2))
+@scenario_test(replicas=3, settings=FROM_LEVEL_1)
 async def test_streams_stay_until_every_replica_is_upgraded(scenario, caplog):
     old = scenario.replicas[0]
     handler = old.process.core.directory_handler
@@ -206,6 +246,7 @@ async def test_streams_stay_until_every_replica_is_upgraded(scenario, caplog):
         to,
         structs.replace(reply, version=GATEWAYS_VERSION) if type(reply) is DirectoryIs else reply,
     )
+    await broker_of(scenario).write(RaiseLevel(2))
     for _ in range(2):
         await create_and_delete(scenario, ["t"])
         await asyncio.sleep(REMOVED_S)
@@ -213,7 +254,9 @@ async def test_streams_stay_until_every_replica_is_upgraded(scenario, caplog):
     assert "runs a version without removable streams" in caplog.text
     handler.send = send
     await asyncio.sleep(REMOVED_S + 2)
-    assert streams(scenario) == []
+    await create_and_delete(scenario, ["later"])
+    await asyncio.sleep(REMOVED_S)
+    assert streams(scenario) == ["t"]
     old.kill()
     assert old.disk.read(IDENTITY_NAME, 8, 2) == WITH_REMOVAL_VERSION.to_bytes(2, "little")
     old.start()

@@ -59,7 +59,7 @@ from corfu.sequencer.state.model import (
     encode,
     first_state,
 )
-from corfu.sequencer.state.removal import DeleteStreams, OpenRemoval
+from corfu.sequencer.state.removal import DeleteStreams, KeepStreams, OpenRemoval, StartRemoval
 from corfu.sequencer.state.retention import ChangeRetention, RecordTailSample
 from corfu.types import Address, Ballot, Epoch, GoalId, Offset, Position, Range, ReplicaId, UnitId
 from tests.size import some
@@ -542,6 +542,8 @@ def test_command_of_every_kind_survives_its_encoding() -> None:
         ChangeShapes((ShapedStream("a", Shape(4, KeyHash.MURMUR2, True, 9)),)),
         ChangeCell(Cell("a", 9, b"b")),
         OpenRemoval(4),
+        StartRemoval(),
+        KeepStreams(("a",)),
         DeleteStreams((NamedStream("a", 7),)),
     ]
     assert {type(command) for command in commands} == set(KINDS.values())
