@@ -25,7 +25,9 @@ POINTER_CELL = "ledger"
 LIMIT_CELL = "trim-limit"
 REQUEST_CELL = "trim-request"
 TOPICS_CELL = "topic-retention"
-CELLS = POINTER_CELL, LIMIT_CELL, REQUEST_CELL, TOPICS_CELL
+SIZE_HELD_CELL = "size-held"
+"""Set by the leader. Its number is odd while a topic's retention.ms holds back the size limit."""
+CELLS = POINTER_CELL, LIMIT_CELL, REQUEST_CELL, TOPICS_CELL, SIZE_HELD_CELL
 
 HELD_BACK = "held back at offset"
 """Occurs in every description of the trim limit. Clients recognize the leader's rejection by it."""
@@ -85,8 +87,8 @@ class TopicRetention(Struct, frozen=True):
     def exceeds(self, retention: Retention) -> bool:
         """Return True if the log's retention would delete records that the topic must keep.
 
-        A log with only a size limit guarantees no time. With both limits, the size limit also
-        applies to topics that set only a time, as `log.retention.bytes` does in Kafka.
+        A log with only a size limit accepts no time. With both limits, the size limit deletes
+        nothing within an accepted time: see `TopicRetentions.longest_s`.
         """
         return retention.trims and (
             self.time_ms > retention.time_s * 1000 or 0 < retention.size_bytes < self.size_bytes
@@ -129,6 +131,11 @@ class TopicRetentions(Struct, frozen=True):
         except WireError:
             return TopicRetentions((TopicRetention("an unknown topic", UNLIMITED, UNLIMITED),), 1)
 
+    @property
+    def longest_s(self) -> int:
+        """The longest retention.ms in seconds. The log's size limit deletes no younger entry."""
+        return -(-max((each.time_ms for each in self.topics), default=0) // 1000)
+
     def exceeding(self, retention: Retention) -> list[TopicRetention]:
         """Return the listed topics that keep more than a retention of the log would."""
         return [each for each in self.topics if each.exceeds(retention)]
@@ -165,6 +172,16 @@ class TopicRetentions(Struct, frozen=True):
             f"{_RELEASE_ADVICE}"
         )
 
+    def size_hold_text(self, size_bytes: int) -> str:
+        """Describe how the longest retention.ms holds back the log's size limit."""
+        longest = max(self.topics, key=lambda each: each.time_ms)
+        return (
+            f"retention is held back, and the log keeps more than {size_text(size_bytes)}, because "
+            f"the Kafka topic {longest} is configured to keep its records longer. Make sure that "
+            "the disks have room, or lower that retention.ms if nothing needs the topic's old "
+            f"records. {_RELEASE_ADVICE}"
+        )
+
     def _names(self, topics: Sequence[TopicRetention]) -> str:
         may_omit = self.total > len(self.topics) and len(topics) >= _LISTED_MAX
         return ", ".join(map(str, topics)) + (", and possibly more" if may_omit else "")
@@ -191,12 +208,14 @@ class TrimHolds(Struct, frozen=True):
         wanted: The highest trim mark that a trim or retention has asked for beyond the limit.
         topics: The retention that topics have set.
         is_inferred: Whether the limit is that of older gateways, which publish none.
+        is_size_held: Whether the topics' retention.ms held back the size limit at the last check.
     """
 
     limit: TrimLimit | None = None
     wanted: Offset = Offset(0)
     topics: TopicRetentions = TopicRetentions()
     is_inferred: bool = False
+    is_size_held: bool = False
 
     @staticmethod
     def from_cells(cells: Mapping[str, Cell], trim_mark: Offset) -> TrimHolds:
@@ -215,7 +234,9 @@ class TrimHolds(Struct, frozen=True):
         topics = TopicRetentions()
         if TOPICS_CELL in cells:
             topics = TopicRetentions.from_cell(cells[TOPICS_CELL])
-        return TrimHolds(replace(limit, offset=max(limit.offset, trim_mark)), wanted, topics)
+        limit = replace(limit, offset=max(limit.offset, trim_mark))
+        is_size_held = SIZE_HELD_CELL in cells and cells[SIZE_HELD_CELL].number % 2 == 1
+        return TrimHolds(limit, wanted, topics, is_size_held=is_size_held)
 
     def allowed(self, mark: Offset) -> Offset:
         """Return the highest trim mark up to `mark` that keeps what the gateways need."""
@@ -224,6 +245,8 @@ class TrimHolds(Struct, frozen=True):
     def descriptions(self, retention: Retention) -> list[str]:
         """Describe what is being held back now, with the remedies."""
         found = [self.topics.hold_text(retention)]
+        if self.is_size_held and retention.size_bytes and self.topics.longest_s:
+            found.append(self.topics.size_hold_text(retention.size_bytes))
         if self.allowed(self.wanted) < self.wanted:
             found.append(f"trims and retention are {self.limit_text(self.wanted)}")
         return [text for text in found if text is not None]

@@ -3,8 +3,8 @@
 A cursor is a position in the whole log, so it falls behind when only other streams are written.
 The leader sends filtered Reads to find each group's first pending record. It uses the result to
 report lag, and to keep a trim from failing a group that has missed nothing (rule
-`scan-before-trim`). Every scan is best effort: offsets that it has not covered count as pending.
-Asynchronous, using only the ports.
+`scan-before-trim`). A trim waits for its scan. The other scans have time limits, and offsets that
+they have not covered count as pending. Asynchronous, using only the ports.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from typing import NamedTuple
 from corfu.chain_span import ChainSpan, spans_of
 from corfu.config import PART_BYTES_MAX
 from corfu.filters import ALL_SLOTS, Filter, streams_in
-from corfu.messages import FILTER_STREAMS_MAX, Entries, ReadFiltered, SlotMapping
+from corfu.messages import FILTER_STREAMS_MAX, Entries, Read, ReadFiltered, SlotMapping
 from corfu.sequencer.handlers.group_gaps import SLOT_BITS, each_bit
 from corfu.sequencer.handlers.group_sessions import GroupSessions
 from corfu.sequencer.handlers.groups import REPORT_WAIT_S
@@ -25,10 +25,7 @@ from corfu.sequencer.state.directory import Kind
 from corfu.sequencer.state.groups import consumer_groups
 from corfu.types import Offset, Range, State, StreamId
 
-from .context import TermContext
-
-TRIM_WAIT_S, RETENTION_WAIT_S = 2.0, 30.0
-"""How long a scan may delay a client's trim, and a trim by retention."""
+from .context import RetryBackoff, TermContext
 
 _EVERY_S = 5.0
 """Interval of the scans for groups without members. Units find recent entries in memory."""
@@ -101,22 +98,31 @@ class GroupScanner:
                 await context.driver.sleep(0)
 
 
-async def prepare_trim(context: TermContext, mark: Offset, wait_s: float) -> None:
-    """Find the groups that a trim up to `mark`, at most closed_until, would take nothing from."""
-    if mark <= context.state.trim_mark:
-        return
-    behind: list[GroupSessions] = []
-    with suppress(TimeoutError):
-        async with asyncio.timeout(wait_s):
-            for batch in _batches(context, consumer_groups(context.core.directory)):
-                behind += batch
-                await _scan_forward(context, batch, mark)
-                await context.driver.sleep(0)
-            if context.core.ages.age_s(Offset(mark - 1)) < _RECENT_S:
-                for group in behind:
-                    if group.has_owners and group.frontier.offset < mark:
-                        await _scan_backward(context, group, mark)
-    await _advance_cursors(context, behind)
+async def prepare_trim(context: TermContext, mark: Offset) -> None:
+    """Find the groups that a trim up to `mark`, at most closed_until, would take nothing from.
+
+    This has no time limit. After the trim, nobody could tell whether a group had missed a record.
+    """
+    backoff = RetryBackoff(context)
+    while mark > context.state.trim_mark and not await _scan_for_trim(context, mark):
+        await backoff.wait()
+
+
+async def _scan_for_trim(context: TermContext, mark: Offset) -> bool:
+    """Scan for all groups, and replicate the result. Return False if a Read has failed."""
+    groups: list[GroupSessions] = []
+    for batch in _batches(context, consumer_groups(context.core.directory)):
+        groups += batch
+        if not await _scan_forward(context, batch, mark):
+            return False
+        await context.driver.sleep(0)
+    if context.core.ages.age_s(Offset(mark - 1)) < _RECENT_S:
+        for group in groups:
+            is_behind = group.has_owners and group.frontier.offset < mark
+            if is_behind and not await _scan_backward(context, group, mark):
+                return False
+    await _advance_cursors(context, groups)
+    return True
 
 
 def _batches(context: TermContext, names: Iterable[str]) -> Iterator[list[GroupSessions]]:
@@ -141,15 +147,18 @@ async def _advance_cursors(context: TermContext, groups: Sequence[GroupSessions]
         await context.decide(command)
 
 
-async def _scan_forward(context: TermContext, groups: Sequence[GroupSessions], end: Offset) -> None:
-    """Scan until each group's first pending record is known, or known to be at `end` or above."""
+async def _scan_forward(context: TermContext, groups: Sequence[GroupSessions], end: Offset) -> bool:
+    """Scan until each group's first pending record is known, or known to be at `end` or above.
+
+    Returns False if a Read has failed.
+    """
     # A busy stream matches at once, and then one entry is enough.
     bytes_max = 1
     while True:
         todo = [(group, group.frontier) for group in groups]
         todo = [each for each in todo if each[1].needs_scan(context.state.trim_mark, end)]
         if not todo:
-            return
+            return True
         # Groups at the same offset share the Reads. Those with the least left to scan go first.
         start = max(frontier.offset for _, frontier in todo)
         todo = [(group, frontier) for group, frontier in todo if frontier.offset == start]
@@ -158,7 +167,7 @@ async def _scan_forward(context: TermContext, groups: Sequence[GroupSessions], e
             streams, bits = streams | group.streams, bits | frontier.bits
         found = await _read(context, Range(start, end), Filter(streams, bits), bytes_max)
         if found is None:
-            return
+            return False
         for group, frontier in todo:
             own = Filter(group.streams, frontier.bits)
             matches = ((at, entry.slots) for at, entry in found.matches if own.overlaps(entry))
@@ -166,31 +175,30 @@ async def _scan_forward(context: TermContext, groups: Sequence[GroupSessions], e
         bytes_max = PART_BYTES_MAX
 
 
-async def _scan_backward(context: TermContext, group: GroupSessions, mark: Offset) -> None:
-    """Find the last entries below `mark` that a group's members need.
+async def _scan_backward(context: TermContext, group: GroupSessions, mark: Offset) -> bool:
+    """Find the last entries below `mark` that a group's members need; False if a Read has failed.
 
     A member reads ahead of its cursor, so it has missed nothing if it has read those entries.
     """
     floor = Offset(max(context.state.trim_mark, group.frontier.offset, mark - _RECENT_OFFSETS))
     starts, end, width, bits = [mark] * SLOT_BITS, mark, _WINDOW_OFFSETS_MIN, ALL_SLOTS
     by_key = group.mapping.current is SlotMapping.KEY
-    try:
-        while bits and end > floor:
-            start = at = Offset(max(floor, end - width))
-            window, unmatched = dict.fromkeys(each_bit(bits), start), bits
-            while at < end:
-                only = Filter(group.streams, bits)
-                if (found := await _read(context, Range(at, end), only, PART_BYTES_MAX)) is None:
-                    return
-                for offset, entry in found.matches:
-                    matched = bits if by_key else bits & entry.slots
-                    window |= dict.fromkeys(each_bit(matched), Offset(offset + 1))
-                    unmatched &= ~matched
-                at = found.end
-            starts = [window.get(bit, known) for bit, known in enumerate(starts)]
-            end, width, bits = start, min(2 * width, _WINDOW_OFFSETS_MAX), unmatched
-    finally:
-        group.gaps.add_trimmed(starts, mark)
+    while bits and end > floor:
+        start = at = Offset(max(floor, end - width))
+        window, unmatched = dict.fromkeys(each_bit(bits), start), bits
+        while at < end:
+            only = Filter(group.streams, bits)
+            if (found := await _read(context, Range(at, end), only, PART_BYTES_MAX)) is None:
+                return False
+            for offset, entry in found.matches:
+                matched = bits if by_key else bits & entry.slots
+                window |= dict.fromkeys(each_bit(matched), Offset(offset + 1))
+                unmatched &= ~matched
+            at = found.end
+        starts = [window.get(bit, known) for bit, known in enumerate(starts)]
+        end, width, bits = start, min(2 * width, _WINDOW_OFFSETS_MAX), unmatched
+    group.gaps.add_trimmed(starts, mark)
+    return True
 
 
 async def _read(context: TermContext, wanted: Range, only: Filter, bytes_max: int) -> _Found | None:
@@ -221,6 +229,10 @@ async def _read_chain(
     )  # fmt: skip
     budget_s = _READ_WAIT_MS / 1000 + context.settings.probe_budget_s
     reply = await context.ask(span.tail_unit.address, message, budget_s)
+    if reply is None:
+        # A unit of the first release ignores filtered Reads, and must not block trims.
+        plain = Read(context.driver.new_request(), epoch, first, wanted.end, PART_BYTES_MAX, 0)
+        reply = await context.ask(span.tail_unit.address, plain, budget_s)
     if not isinstance(reply, Entries) or reply.epoch != epoch or reply.trim_mark > first:
         return _Found([], first)
     # A damaged or lost entry may be of any stream.

@@ -31,8 +31,8 @@ from corfu.sequencer.state.retention import ChangeRetention, retention_of
 from corfu.types import Address, Offset, Range, RequestId, UnitId
 
 from .context import TermContext
-from .group_scanner import RETENTION_WAIT_S, prepare_trim
-from .trim_limit import current_holds, request_limit
+from .group_scanner import prepare_trim
+from .trim_limit import current_holds, record_size_hold, request_limit
 
 _REQUESTS_MAX = 16
 
@@ -109,27 +109,32 @@ class RetentionManager:
 
     async def _trim(self) -> None:
         context, retention = self._context, self._enforced
-        mark = self._mark_by_time(retention)
-        checked = retention, context.state.closed_until
+        by_size, checked = Offset(0), (retention, context.state.closed_until)
         if retention.size_bytes and checked != self._settled:
             measurement = SizeMeasurement(context, self._sizes)
-            mark = max(mark, await measurement.start_of_newest(retention.size_bytes))
+            by_size = await measurement.start_of_newest(retention.size_bytes)
             self._settled = None if measurement.unmeasured else checked
+        mark = self._mark(retention, by_size)
+        await record_size_hold(context, is_held=mark < by_size)
         scanned = current_holds(context).allowed(mark)
-        await prepare_trim(context, scanned, RETENTION_WAIT_S)
+        await prepare_trim(context, scanned)
         async with self._deciding:
-            allowed = current_holds(context).allowed(scanned)
+            # A topic may have been configured to keep more in the meantime.
+            allowed = current_holds(context).allowed(min(scanned, self._mark(retention, by_size)))
             if retention == self._enforced and allowed > context.state.trim_mark:
                 # All offsets below the mark are closed, and probes carry the mark to the units.
                 await context.decide(RaiseTrimMark(allowed))
-        if allowed < mark:
+        if allowed < max(mark, by_size):
             self._settled = None
             await request_limit(context, mark)
 
-    def _mark_by_time(self, retention: Retention) -> Offset:
-        context = self._context
-        aged = context.core.ages.older_than(retention.time_s) if retention.time_s else Offset(0)
-        return max(aged, context.state.trim_mark)
+    def _mark(self, retention: Retention, by_size: Offset) -> Offset:
+        """Return the trim mark for a policy whose size limit alone would trim up to `by_size`."""
+        context, ages = self._context, self._context.core.ages
+        if longest_s := current_holds(context).topics.longest_s:
+            by_size = min(by_size, ages.older_than(longest_s))
+        by_time = ages.older_than(retention.time_s) if retention.time_s else Offset(0)
+        return max(by_time, by_size, context.state.trim_mark)
 
     async def _answer(self, request: GetRetention | SetRetention) -> Message:
         context = self._context
@@ -162,12 +167,13 @@ class RetentionManager:
     ) -> RetentionIs:
         """Return what a retention policy would trim now."""
         context = self._context
-        state, mark = context.state, self._mark_by_time(retention)
+        state, mark = context.state, self._mark(retention, Offset(0))
         oldest_s = int(context.core.ages.recorded_age_s(state.trim_mark))
         measurement, held, trimmable = SizeMeasurement(context, self._sizes), 0, 0
         if measure:
             if retention.size_bytes:
-                mark = max(mark, await measurement.start_of_newest(retention.size_bytes))
+                by_size = await measurement.start_of_newest(retention.size_bytes)
+                mark = self._mark(retention, by_size)
             held, trimmable = (
                 await measurement.below(state.closed_until),
                 await measurement.below(mark),

@@ -16,7 +16,7 @@ from corfu.sequencer.state.model import CloseUntil, RaiseTrimMark
 from corfu.types import Offset, Range, UnitId
 
 from .context import RetryBackoff, TermContext
-from .group_scanner import TRIM_WAIT_S, prepare_trim
+from .group_scanner import prepare_trim
 from .trim_limit import current_holds, limit_rejection, wait_for_limit
 
 # Closing: the leader settles all old offsets with range fills, and then raises closed_until.
@@ -191,7 +191,7 @@ class TrimOperation:
             # Trim the closed part first, through the probes. A unit with a full disk may need that
             # space before it can store the junk that closes the rest.
             closed = context.state.closed_until
-            await prepare_trim(context, closed, TRIM_WAIT_S)
+            await prepare_trim(context, closed)
             await context.decide(RaiseTrimMark(closed))
         # Trimmed offsets must be decided. Otherwise one slow writer could be told that its entry is
         # in the log after it was trimmed, and another that it is not.
@@ -200,7 +200,7 @@ class TrimOperation:
             if closer is not None:
                 closer.close_now(target)
             await context.driver.sleep(_CLOSE_POLL_S)
-        await prepare_trim(context, target, TRIM_WAIT_S)
+        await prepare_trim(context, target)
         # A gateway that started in the meantime may have set a limit.
         await context.decide(RaiseTrimMark(current_holds(context).allowed(target)))
 

@@ -7,9 +7,9 @@ outdated view of it is safe. Asynchronous, using only the ports.
 from __future__ import annotations
 
 from corfu.messages import Cell, Rejected, Rejection
-from corfu.sequencer.state.gateways import ChangeCell
+from corfu.sequencer.state.gateways import ChangeCell, cell_of
 from corfu.sequencer.state.trim_holds import has_running_gateway, trim_holds_of
-from corfu.trim_holds import REQUEST_CELL, TrimHolds
+from corfu.trim_holds import REQUEST_CELL, SIZE_HELD_CELL, TrimHolds
 from corfu.types import Offset, RequestId
 
 from .context import TermContext
@@ -32,6 +32,14 @@ async def request_limit(context: TermContext, mark: Offset) -> bool:
         return False
     await context.decide(ChangeCell(Cell(REQUEST_CELL, mark, b"")))
     return True
+
+
+async def record_size_hold(context: TermContext, *, is_held: bool) -> None:
+    """Record for `corfu status` whether a topic's retention.ms holds back the size limit."""
+    cell = cell_of(context.core.directory, SIZE_HELD_CELL)
+    changes = 0 if cell is None else cell.number
+    if changes % 2 != is_held:
+        await context.decide(ChangeCell(Cell(SIZE_HELD_CELL, changes + 1, b"")))
 
 
 async def wait_for_limit(context: TermContext, mark: Offset) -> None:

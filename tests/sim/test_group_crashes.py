@@ -67,6 +67,26 @@ async def test_record_that_crashes_at_once_is_the_only_dead_letter(log, world):
 
 @pytest.mark.more
 @simulated
+async def test_crashing_record_becomes_a_dead_letter_despite_failovers(log, world):
+    await produce(log, range(3))
+    done, crashes = [], []
+
+    async def handle(record, crash):
+        if record.data == b"1":
+            crashes.append(record)
+            if len(crashes) in (2, 4):
+                (leader,) = world.leaders()
+                leader.kill()
+                leader.start()
+            await crash()
+        done.append(record.data)
+
+    await supervise(world, handle, lambda: b"2" in done, tries=1, dead="dead")
+    assert [letter.data for letter in await letters(log)] == [b"1"]
+
+
+@pytest.mark.more
+@simulated
 async def test_unrelated_deaths_cause_no_dead_letter_and_limit_parallelism_only_briefly(log, world):
     await produce(log, range(200), keys=50)
     done, running, most, deaths = set(), set(), [], []

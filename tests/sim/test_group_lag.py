@@ -6,6 +6,8 @@ import random
 import pytest
 
 import corfu
+from corfu.messages import Read, ReadFiltered
+from corfu.sequencer.leader.context import TermContext
 from corfu.tools.cli.group_client import GroupClient
 from tests.sim.test_member import join, produce, rest, simulated
 from tests.size import sized
@@ -60,6 +62,28 @@ async def test_stopped_group_survives_a_trim_of_other_streams_and_a_failover(log
     leader.kill()
     await produce(log, [1])
     assert await rest(log) == [1]
+
+
+@pytest.mark.rule("scan-before-trim")
+def test_trim_waits_for_a_scan_that_units_answer_late_and_without_filters(monkeypatch):
+    ask, ignored = TermContext.ask, [Read, ReadFiltered]
+
+    async def ask_unless_ignored(context, address, message, budget_s):
+        if type(message) in ignored:
+            return await asyncio.sleep(budget_s)
+        return await ask(context, address, message, budget_s)
+
+    @simulated
+    async def run(log, world):
+        assert await rest(log) == []
+        await write_other(log)
+        asyncio.get_running_loop().call_later(6, ignored.remove, Read)
+        assert await log.trim(corfu.LATEST, timeout=20) == 20
+        await produce(log, [1])
+        assert await rest(log) == [1]
+
+    monkeypatch.setattr(TermContext, "ask", ask_unless_ignored)
+    run()
 
 
 @pytest.mark.more

@@ -260,6 +260,25 @@ async def test_config_that_an_older_gateway_accepted_holds_retention_back(scenar
     assert await trim_mark(log) >= tail
 
 
+@scenario_test(sequencer=OFTEN)
+async def test_size_limit_deletes_nothing_within_the_retention_time_of_a_topic(scenario):
+    log = await scenario.log()
+    await log.directory.set_retention(DAY_S, 10_000, soon(log))
+    await scenario.create("t", configs={"retention.ms": "8000"})
+    assert not await held_back(log)
+    first = await log.tail()
+    await produce(scenario)
+    for _ in range(3):
+        await log.append(bytes(20_000))
+    await asyncio.sleep(6)
+    assert await trim_mark(log) <= first
+    assert (await log.directory.retention(soon(log), measure=True)).mark <= first
+    assert "more than 10 kB, because the Kafka topic t (" in await held_back(log)
+    await asyncio.sleep(6)
+    assert await trim_mark(log) > first
+    assert not await held_back(log)
+
+
 # Full disks.
 
 
