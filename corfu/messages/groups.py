@@ -63,6 +63,11 @@ class GroupMapping(NamedTuple):
     current: SlotMapping = SlotMapping.STORED
     barrier: Position | None = None
 
+    @property
+    def is_leaving_stored(self) -> bool:
+        """Whether the group is processing its last records under `SlotMapping.STORED`."""
+        return self.current is SlotMapping.STORED and self.barrier is not None
+
 
 class SlotRange(NamedTuple):
     """The hash slots `[first, end)`."""

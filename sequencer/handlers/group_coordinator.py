@@ -127,8 +127,7 @@ class _CommandBuilder:
         """Add updates that pass ranges to their target owners; return those that do not fit."""
         by_owner: dict[MemberId, list[RangeCursor]] = {}
         for slots in ranges:
-            parts = [(NO_MEMBER, slots)] if group.is_paused else group.targets.split_by_owner(slots)
-            for new_owner, part in parts:
+            for new_owner, part in group.split_by_owner(slots):
                 by_owner.setdefault(new_owner, []).append(part)
         return [
             slots

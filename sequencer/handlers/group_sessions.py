@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from typing import NamedTuple
 
 from corfu.messages import (
     EXTENDED_NUMBER_MIN,
+    GROUP_SLOTS,
     NO_MEMBER,
     GroupHeartbeat,
     GroupId,
@@ -80,7 +82,24 @@ class GroupSessions:
 
     def target_of(self, member: MemberId) -> SlotRange:
         """Return the slots that a member should own now."""
-        return NO_SLOTS if self.is_paused else self.targets.of(member)
+        if (owner := self._sole_owner) is None:
+            return self.targets.of(member)
+        return SlotRange(0, GROUP_SLOTS) if member == owner else NO_SLOTS
+
+    def split_by_owner(self, slots: RangeCursor) -> Iterable[tuple[MemberId, RangeCursor]]:
+        """Return each member that should own a part of these slots now, with its part."""
+        owner = self._sole_owner
+        return self.targets.split_by_owner(slots) if owner is None else [(owner, slots)]
+
+    @property
+    def _sole_owner(self) -> MemberId | None:
+        """The target owner of all slots, which may be `NO_MEMBER`; None if they are shared.
+
+        Rule `one-owner-below-barrier`: a key may have several stored slots.
+        """
+        if self.is_paused:
+            return NO_MEMBER
+        return self.targets.first_member if self.mapping.is_leaving_stored else None
 
     def join(self, heartbeat: GroupHeartbeat) -> MemberId:
         """Handle a member's first heartbeat of this term. Return the member that gives it slots."""

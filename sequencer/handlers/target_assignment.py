@@ -47,6 +47,11 @@ class TargetAssignment:
         """Whether each member has only one slot, so that no other can join."""
         return len(self._order) == GROUP_SLOTS
 
+    @property
+    def first_member(self) -> MemberId:
+        """The member whose range starts at slot 0, if any. It changes only when that one leaves."""
+        return self._order[0] if self._order else NO_MEMBER
+
     def of(self, member: MemberId) -> SlotRange:
         """Return a member's target range; `NO_SLOTS` if it has none."""
         return self._of.get(member, NO_SLOTS)

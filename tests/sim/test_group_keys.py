@@ -3,6 +3,7 @@
 import asyncio
 import random
 from collections import defaultdict
+from contextlib import suppress
 
 import pytest
 from msgspec.structs import replace
@@ -155,6 +156,27 @@ async def test_rolling_upgrade_with_a_backlog_skips_and_repeats_nothing(log, wor
     await workers.stop()
     assert sorted(workers.seen) == list(range(400))
     assert workers.is_ordered(range(200), 10)
+
+
+@pytest.mark.rule("one-owner-below-barrier")
+@simulated
+async def test_backlog_under_stored_slots_has_one_owner_and_keeps_key_order(log, world):
+    await shape(log, 4)
+    workers = Workers(log)
+    await produce_batches(log, range(60), 3, workers.rng)
+    with suppress(TimeoutError):
+        async with asyncio.timeout(0.5), join(log, name="old") as member:
+            backlog = [int(each.data) async for each in log.stream("s").scan() if each.slot]
+            # Only the first of the four stored slots makes progress.
+            await member.run(lambda record: asyncio.sleep(record.slot), parallel=4)
+    members = [await workers.start() for _ in range(3)]
+    await workers.reach(len(backlog) - 10)
+    assert set().union(*workers.owners.values()) == {members[0]}
+    await produce_batches(log, range(60, 90), 3, workers.rng)
+    await workers.reach(len(backlog) + 30)
+    assert all(member.slots for member in members)
+    await workers.stop()
+    assert workers.is_ordered(range(60, 90), 3)
 
 
 @pytest.mark.rule("legacy-needs-stored")
