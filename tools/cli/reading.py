@@ -28,6 +28,9 @@ Batches = AsyncGenerator[Sequence[AnyRecord], None]
 FLUSH_S = 0.05
 """Longest time for which a record stays in the output buffer."""
 
+_RECORDS_PER_WRITE = 256
+"""Records that are encoded together."""
+
 TAIL_TIMEOUT_S = 1.0
 """Longest wait for a confirmed tail before printing what the units have without one."""
 
@@ -241,12 +244,11 @@ class _RecordPrinter:
         await self._output.flush()
 
     def _encoded(self, batch: Sequence[AnyRecord]) -> Iterator[bytes]:
-        write, between = self._form.write, self._form.between
-        for record in islice(batch, self._left):
-            if self._before:
-                yield self._before
-            self._before = between
-            yield write(record, record.time)
+        records = islice(batch, self._left)
+        while some := list(islice(records, _RECORDS_PER_WRITE)):
+            yield self._before
+            self._before = self._form.between
+            yield self._form.write(some)
 
     async def _flush_regularly(self) -> None:
         while True:

@@ -2,18 +2,17 @@
 
 from __future__ import annotations
 
-import base64
-import json
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass
-from datetime import UTC, datetime
 from functools import partial
 from typing import cast
 
 from corfu.errors import UsageError
 from corfu.streams import StreamRecord
 from corfu.types import Record
+
+from .record_json import json_objects, time_text
 
 FRAME_BYTES = 4
 """Size of the big-endian length prefix of each record in the `frames` format."""
@@ -52,17 +51,16 @@ def _length(data: bytes | None) -> bytes:
 
 @dataclass(frozen=True, slots=True)
 class RecordFormat:
-    """An output format: `write` encodes a record; the other fields open, separate and close."""
+    """An output format.
 
-    write: RecordEncoder
+    `write` encodes one or more records, with `between` between them. `begin` and `end` enclose the
+    whole output.
+    """
+
+    write: Callable[[Iterable[AnyRecord]], bytes]
     begin: bytes = b""
     between: bytes = b""
     end: bytes = b""
-
-
-def time_text(seconds: float) -> str:
-    """Format a Unix time as ISO 8601 in UTC."""
-    return f"{datetime.fromtimestamp(seconds, UTC):%Y-%m-%dT%H:%M:%S.%f}Z"
 
 
 def unescape(text: str) -> bytes:
@@ -105,24 +103,8 @@ def template(text: str, *, of_streams: bool = False) -> RecordEncoder:
     return lambda record, time: b"".join([write(record, time) for write in parts])
 
 
-def as_json(record: AnyRecord, time: float) -> bytes:
-    """Encode a record as a JSON object. Data that is not UTF-8 is encoded in base64."""
-    fields: dict[str, object] = {"position": str(record.position), "time": time_text(time)}
-    if isinstance(record, StreamRecord):
-        headers = [{"name": name, **_json_field("value", value)} for name, value in record.headers]
-        key = _json_field("key", record.key, "key_base64")
-        fields |= {"stream": record.stream, **key, "slot": record.slot, "headers": headers}
-    fields |= _json_field("data", record.data)
-    return json.dumps(fields, ensure_ascii=False).encode()
-
-
-def _json_field(name: str, data: bytes | None, binary_name: str = "base64") -> dict[str, object]:
-    if data is None:
-        return {name: None}
-    try:
-        return {name: data.decode()}
-    except UnicodeDecodeError:
-        return {binary_name: base64.b64encode(data).decode()}
+def _each(encode: RecordEncoder) -> RecordFormat:
+    return RecordFormat(lambda records: b"".join([encode(each, each.time) for each in records]))
 
 
 def frame(record: AnyRecord, _time: float) -> bytes:
@@ -152,16 +134,20 @@ def record_format(
     if key_separator is not None:
         if text is not None or output != "text":
             raise UsageError("--key-sep applies only to text lines: omit it, or omit -o and -f")
-        return RecordFormat(partial(_keyed_line, key_separator, unescape(delimiter)))
+        return _each(partial(_keyed_line, key_separator, unescape(delimiter)))
     if text is not None:
-        return RecordFormat(template(text, of_streams=of_streams))
+        return _each(template(text, of_streams=of_streams))
     match output:
         case "json":
-            return RecordFormat(as_json, b"[", b",\n", b"]\n")
+            return RecordFormat(
+                lambda records: ",\n".join(json_objects(records)).encode(), b"[", b",\n", b"]\n"
+            )
         case "jsonl":
-            return RecordFormat(lambda record, time: as_json(record, time) + b"\n")
+            return RecordFormat(lambda records: "\n".join(json_objects(records)).encode() + b"\n")
         case "frames":
-            return RecordFormat(frame)
+            return _each(frame)
         case _:
             end = unescape(delimiter)
-            return RecordFormat(lambda record, _: (record.data or b"") + end)
+            return RecordFormat(
+                lambda records: end.join([each.data or b"" for each in records]) + end
+            )

@@ -29,7 +29,7 @@ from corfu.errors import AccessError, CorfuError, UnavailableError, UsageError
 from corfu.tools.cli.arguments import parse_place, parse_time
 from corfu.tools.cli.failure import CommandError
 from corfu.tools.cli.reading import last_place, place_before
-from corfu.tools.cli.record_formats import time_text
+from corfu.tools.cli.record_json import time_text
 
 from .access import AccessMiddleware
 from .actions import ActionRequest, ActionRunner

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import base64
 import json
+from datetime import UTC, datetime
 
 import pytest
 from hypothesis import given
@@ -17,7 +19,7 @@ from corfu.tools.cli.splitting import split_frames
 from corfu.types import Offset, Position, Record
 
 AT = 1_000_000_000.25
-RECORD = Record(Position(Offset(17), 3), "é\n".encode())
+RECORD = Record(Position(Offset(17), 3), "é\n".encode(), time=AT)
 
 
 @pytest.mark.parametrize(
@@ -41,15 +43,50 @@ def test_template_with_an_unknown_field_or_escape_is_refused(text: str) -> None:
 
 def test_delimiter_may_be_any_characters() -> None:
     assert unescape(r"\0") == b"\0"
-    assert record_format("text", None, r"--\n").write(RECORD, AT) == RECORD.data + b"--\n"
+    assert record_format("text", None, r"--\n").write([RECORD]) == RECORD.data + b"--\n"
 
 
 def test_json_has_position_time_and_data_as_text_or_in_base64() -> None:
-    result = json.loads(record_format("jsonl", None, "").write(RECORD, AT))
+    result = json.loads(record_format("jsonl", None, "").write([RECORD]))
     assert result == {"position": "17.3", "time": "2001-09-09T01:46:40.250000Z", "data": "é\n"}
-    result = json.loads(record_format("json", None, "").write(Record(RECORD.position, b"\xff"), AT))
+    binary = Record(RECORD.position, b"\xff", time=AT)
+    result = json.loads(record_format("json", None, "").write([binary]))
     assert result["base64"] == "/w=="
     assert "data" not in result
+
+
+def _field(name, data, binary_name="base64"):
+    try:
+        return {name: None if data is None else data.decode()}
+    except UnicodeDecodeError:
+        return {binary_name: base64.b64encode(data).decode()}
+
+
+def _dumped(record):
+    time = f"{datetime.fromtimestamp(record.time, UTC):%Y-%m-%dT%H:%M:%S.%f}Z"
+    fields = {"position": str(record.position), "time": time}
+    if isinstance(record, StreamRecord):
+        headers = [{"name": name, **_field("value", value)} for name, value in record.headers]
+        key = _field("key", record.key, "key_base64")
+        fields |= {"stream": record.stream, **key, "slot": record.slot, "headers": headers}
+    return json.dumps(fields | _field("data", record.data), ensure_ascii=False).encode()
+
+
+_TEXT = st.sampled_from(["", "a", 'é"\\/', "\n\t\0\x1f\x7f", "\u2028😀"])
+_BYTES = st.binary(max_size=4) | _TEXT.map(str.encode)
+_TIMES = st.just(AT) | st.floats(-6e10, 2e11)
+_HEADERS = st.lists(st.tuples(_TEXT, st.none() | _BYTES), max_size=2).map(tuple)
+_PLACE = st.just(RECORD.position)
+_RECORDS = st.builds(Record, _PLACE, _BYTES, time=_TIMES) | st.builds(
+    StreamRecord, st.just("a.b"), _PLACE, *[st.none() | _BYTES] * 2, _HEADERS, _TIMES
+)
+
+
+@given(st.lists(_RECORDS, min_size=1, max_size=4))
+def test_json_is_byte_for_byte_that_of_the_json_module(records):
+    expected = [_dumped(record) for record in records]
+    assert record_format("jsonl", None, "").write(records) == b"\n".join(expected) + b"\n"
+    assert record_format("json", None, "").write(records) == b",\n".join(expected)
 
 
 @given(st.lists(st.binary(max_size=50)), st.integers(1, 30))
@@ -76,7 +113,7 @@ def test_record_of_a_stream_is_printed_with_its_key_and_headers() -> None:
     record = StreamRecord("clicks", RECORD.position, None, b"\xff", headers, AT, 7)
     write = template("%n|%k|%K|%h|%s|%S", of_streams=True)
     assert write(record, AT) == b"clicks|\xff|1|a=1,a,b=\xff||-1"
-    assert json.loads(record_format("jsonl", None, "").write(record, AT)) == {
+    assert json.loads(record_format("jsonl", None, "").write([record])) == {
         "position": "17.3",
         "time": "2001-09-09T01:46:40.250000Z",
         "stream": "clicks",
