@@ -3,17 +3,21 @@
 from __future__ import annotations
 
 import asyncio
-import os
+import concurrent.futures
 import threading
+import time
 from collections.abc import (
     AsyncGenerator,
+    Callable,
     Coroutine,
     Generator,
 )
-from typing import Generic, TypeVar
+from contextlib import suppress
+from typing import Any, Generic, TypeVar
 
 from corfu.errors import UsageError
 from corfu.runtime.event_loop import shut_down_loop
+from corfu.runtime.program import process_id
 
 T = TypeVar("T")
 
@@ -22,19 +26,22 @@ class LogThread:
     """Runs a log's event loop, and executes calls in it for any thread."""
 
     def __init__(self) -> None:
-        self._pid = os.getpid()
+        self._pid = process_id()
         self.closed = False
         """Whether the log refuses new calls."""
         self.exiting_thread: threading.Thread | None = None
         """The thread that runs the exit handlers, once the program is exiting."""
-        self.loop = asyncio.new_event_loop()
+        self.before_call: Callable[[], None] = lambda: None
+        """Called in the event loop before each call starts."""
+        self._calls: set[_Call[Any]] = set()
+        self.loop = _new_loop()
         self._thread = threading.Thread(target=self._serve, name="corfu", daemon=True)
         self._thread.start()
 
     @property
     def is_forked(self) -> bool:
         """Whether this is a copy in a child process, in which the thread does not exist."""
-        return os.getpid() != self._pid
+        return process_id() != self._pid
 
     def check(self) -> None:
         """Raise UsageError if the log is closed or belongs to another process."""
@@ -63,14 +70,24 @@ class LogThread:
 
     def wait(self, work: Coroutine[object, object, T]) -> T:
         """Like `call`, even if the log is closed."""
-        future = asyncio.run_coroutine_threadsafe(work, self.loop)
+        call = _Call(work)
+        self._calls.add(call)
         try:
-            return future.result()
+            self.loop.call_soon_threadsafe(self._start, call)
+            return call.result()
         except BaseException:
-            # Usually Ctrl-C. Cancelling is harmless if the call itself failed.
-            future.cancel()
+            if not call.is_done:
+                # Usually Ctrl-C. A closed loop has nothing left to cancel.
+                with suppress(RuntimeError):
+                    self.loop.call_soon_threadsafe(call.cancel)
             self.block_if_exiting()
             raise
+        finally:
+            self._calls.discard(call)
+
+    def _start(self, call: _Call[T]) -> None:
+        self.before_call()
+        call.start(self.loop)
 
     def iterate(self, batches: AsyncGenerator[T, None]) -> Generator[T, None, None]:
         """Iterate over an async generator that runs in the event loop."""
@@ -91,11 +108,86 @@ class LogThread:
             self.loop.run_until_complete(self.loop.shutdown_default_executor())
         finally:
             self.loop.close()
+            for call in list(self._calls):
+                call.abandon()
 
     def stop(self, budget_s: float | None = None) -> None:
         """Stop the event loop, and wait up to `budget_s` for the thread to end."""
         self.loop.call_soon_threadsafe(self.loop.stop)
         self._thread.join(budget_s)
+
+
+class _Call(Generic[T]):
+    """A coroutine that runs in the event loop while another thread waits for its result.
+
+    It wakes that thread through a plain lock, in the coroutine's last step. The two futures of
+    `asyncio.run_coroutine_threadsafe` take several times as long.
+    """
+
+    __slots__ = ("_error", "_finished", "_result", "_task", "_work", "is_done")
+
+    _result: T
+
+    def __init__(self, work: Coroutine[object, object, T]) -> None:
+        self.is_done = False
+        self._work = work
+        self._task: asyncio.Task[None] | None = None
+        self._error: BaseException | None = None
+        self._finished = threading.Lock()
+        self._finished.acquire()
+
+    def result(self) -> T:
+        self._finished.acquire()
+        if self._error is None:
+            return self._result
+        try:
+            raise self._error
+        finally:
+            # The traceback refers to this object.
+            self._error = None
+
+    def start(self, loop: asyncio.AbstractEventLoop) -> None:
+        self._task = loop.create_task(self._run())
+
+    def cancel(self) -> None:
+        if self._task is not None:
+            self._task.cancel()
+            # A task that is cancelled before its first step never awaits the coroutine.
+            self._task.add_done_callback(lambda _: self._work.close())
+
+    def abandon(self) -> None:
+        """Fail a call that the event loop has ended without running."""
+        if not self.is_done:
+            self._work.close()
+            self._error = UsageError("the log is closed")
+            self._finish()
+
+    async def _run(self) -> None:
+        try:
+            self._result = await self._work
+        except asyncio.CancelledError:
+            self._error = concurrent.futures.CancelledError()
+        except BaseException as error:  # noqa: BLE001 - the waiting thread raises it
+            self._error = error
+        self._finish()
+
+    def _finish(self) -> None:
+        self.is_done = True
+        self._finished.release()
+
+
+def _new_loop() -> asyncio.AbstractEventLoop:
+    """Return a uvloop event loop if uvloop is installed, or else a standard one."""
+    try:
+        import uvloop
+    except ImportError:
+        return asyncio.new_event_loop()
+
+    class PreciseLoop(uvloop.Loop):
+        # uvloop's own clock counts milliseconds, which is too coarse for `log.stats`.
+        time = staticmethod(time.monotonic)
+
+    return PreciseLoop()
 
 
 class _Cursor(Generic[T]):
