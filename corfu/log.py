@@ -983,7 +983,7 @@ async def _with_records(
 ) -> AsyncGenerator[list[StreamRecord], None]:
     async with aclosing(batches):
         async for batch in batches:
-            if batch.records:
+            if batch.parts:
                 yield batch.records
 
 

@@ -14,7 +14,8 @@ from datetime import datetime
 from types import TracebackType
 from typing import TYPE_CHECKING, NamedTuple, Protocol, Self
 
-from corfu.client.assignment import Assignment, AssignmentChange, ReaderState, ReadPlan, WorkerState
+from corfu.client.assignment import Assignment, AssignmentChange, WorkerState
+from corfu.client.batch_iterator import BatchIterator
 from corfu.client.cluster import Cluster
 from corfu.client.dead_letters import MemberCrashedError, append_dead_letter
 from corfu.client.heartbeat import (
@@ -23,6 +24,7 @@ from corfu.client.heartbeat import (
     ThreadSafeEvent,
     error_of,
 )
+from corfu.client.reader_state import ReaderState, ReadPlan
 from corfu.errors import TrimmedError, UnavailableError, UsageError
 from corfu.labels import NewRecord
 from corfu.messages import (
@@ -38,6 +40,7 @@ from corfu.messages import (
 from corfu.places import EARLIEST, Edge, OnLost, Place, offset_of
 from corfu.runtime.event_loop import background_task, call_soon_if_open
 from corfu.runtime.loggers import LOG
+from corfu.runtime.program import call_after_fork
 from corfu.streams import StreamRecord
 from corfu.types import Position
 
@@ -89,6 +92,7 @@ class Member:
         self._assignment = Assignment(
             runner.now, runner.lock(), reports_changes=options.on_slots is not None
         )
+        call_after_fork(self._assignment.expire_batch)
         self._entered = False
         self._stopped = False
         self._failure: BaseException | None = None
@@ -139,6 +143,7 @@ class Member:
         This may be called from a record handler, another thread or a signal handler.
         """
         self._stopped = True
+        self._assignment.expire_batch()
         if self._heartbeat_task is not None:
             # Defer the call: a signal may have interrupted this thread while it held the
             # assignment's lock.
@@ -271,6 +276,7 @@ class Member:
         self._prepare_consumer()
         self._assignment.isolate_suspects(enabled=False)
         self._loop_worker = worker
+        worker.take_batches()
         return worker
 
     def _prepare_consumer(self) -> None:
@@ -394,14 +400,14 @@ class Member:
         options, (mapping, barrier) = self._options, reading.mapping
         batches = self._log._read_streams(
             options.streams,
-            feed.reached,
+            feed.received,
             follow=True,
             slots=reading.slots,
             mapping=mapping,
             on_lost=options.on_lost,
         )
         async with aclosing(batches):
-            while feed.reading is reading and (barrier is None or feed.reached < barrier):
+            while feed.reading is reading and (barrier is None or feed.received < barrier):
                 while feed.is_full:
                     await woken.wait_and_clear()
                 self._assignment.put(feed, reading, *await anext(batches))
@@ -413,7 +419,7 @@ class Member:
 
         The leader finds that out before it trims, so the reply to a new heartbeat has it.
         """
-        assignment, reached = self._assignment, feed.reached
+        assignment, reached = self._assignment, feed.received
         number = assignment.request_reply()
         while not assignment.is_answered(number):
             await woken.wait_and_clear()
@@ -449,6 +455,7 @@ class HandlerJob(NamedTuple):
         """Make each worker exit after its current record."""
         for worker in self.workers:
             worker.halted = True
+            worker.iterator.expire()
             worker.hand.wake()
 
 
@@ -456,12 +463,21 @@ class Worker:
     """Processes a member's records one at a time. `corfu.sync` has a blocking subclass."""
 
     def __init__(
-        self, member: Member, event: Waker, yield_interval_s: float = _YIELD_INTERVAL_S
+        self,
+        member: Member,
+        event: Waker,
+        yield_interval_s: float = _YIELD_INTERVAL_S,
+        wait: Callable[[], StreamRecord] | None = None,
     ) -> None:
+        """`wait` is the argument of the worker's `BatchIterator`."""
         self.hand = WorkerState(event.notify, self._skipped)
         self.halted = False
         self._member = member
         self._assignment = member._assignment
+        native = member._cluster.codec.native
+        kind = BatchIterator if native is None else native.BatchIterator
+        self.iterator = self._assignment.new_iterator(kind, wait)
+        """Delivers most records after `take_batches`, and otherwise none."""
         self._event = event
         self._yield_interval_s = yield_interval_s
         self._yield_at = 0.0
@@ -470,10 +486,16 @@ class Worker:
         """The task that runs `work`, while it awaits a handler."""
         self._interrupted = False
 
+    def take_batches(self) -> None:
+        """Take records in batches from now on. The member must have no other active worker."""
+        self.hand.iterator = self.iterator
+
     def __aiter__(self) -> Self:
         return self
 
     async def __anext__(self) -> StreamRecord:
+        if (record := self.iterator.poll()) is not None:
+            return record
         if self._in_next or (self.halted and not self._member._stopped):
             raise UsageError("only one loop may iterate over a member: use run(parallel=) for more")
         self._in_next = True
@@ -488,12 +510,18 @@ class Worker:
 
     async def work(self, job: HandlerJob) -> None:
         """Process records until the member stops or a worker of the job fails."""
+        if len(job.workers) == 1:
+            self.take_batches()
         try:
-            while (record := await self._next()) is not None:
-                if await self._handle(record, job):
-                    self._assignment.release(self.hand)
-                else:
+            record = await self._next()
+            while record is not None:
+                if not await self._handle(record, job):
                     self._assignment.give_back(self.hand)
+                elif (record := self.iterator.poll()) is not None:
+                    continue
+                else:
+                    self._assignment.release(self.hand)
+                record = await self._next()
         except Exception as error:  # noqa: BLE001 - `run` raises it
             job.failures.append(error)
         finally:
@@ -530,11 +558,16 @@ class Worker:
             if member._stopped:
                 await self.release_idle_slots()
                 return None
-            # `take` checks the lease, so nothing may wait between this call and the handler.
+            # `poll` and `take` check the lease, so nothing may wait between them and the handler.
+            if (record := self.iterator.poll()) is not None:
+                return record
             taken = assignment.take(self.hand)
             if isinstance(taken, StreamRecord):
                 return taken
-            await (self._event.wait_and_clear() if taken is None else self._notify_slots(taken))
+            if taken is None:
+                await self._event.wait_and_clear()
+            elif isinstance(taken, AssignmentChange):
+                await self._notify_slots(taken)
 
     async def _handle(self, record: StreamRecord, job: HandlerJob) -> bool:
         """Call the handler, with retries. Return True if the record is done."""
@@ -552,7 +585,7 @@ class Worker:
             except Exception as error:
                 tried += 1
                 what = f"record {record.position} of {record.stream}, try {tried} of {job.tries}"
-                if self.hand.slot is None:
+                if not self._assignment.has_record(self.hand):
                     LOG.warning("%s failed after it was skipped: %r", what, error)
                     return False
                 if isinstance(error, NotAwaitedError):
@@ -587,7 +620,7 @@ class Worker:
 
     def _interrupt(self) -> None:
         # The handler may have finished meanwhile, and the worker may have taken other work.
-        if self._handling is not None and self.hand.slot is None and self.hand.change is None:
+        if self._handling is not None and self.hand.is_idle:
             self._interrupted = self._handling.cancel()
 
     # Waiting primitives, which the blocking subclass overrides.

@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Container, Iterator
-from itertools import repeat
+from itertools import chain, repeat
 from operator import attrgetter
-from typing import NamedTuple
+from typing import TYPE_CHECKING, NamedTuple, TypeAlias
 
 from msgspec import Struct
-from msgspec.structs import replace
 
 from corfu.batches import Fields, expand_batch, fields_of
 from corfu.client.value import Value
@@ -33,6 +32,9 @@ from corfu.record_slots import key_slots, keyless_slot
 from corfu.stats import ThroughputCounter
 from corfu.types import OFFSET_MAX, Offset, Position, StreamId
 
+if TYPE_CHECKING:
+    from corfu.fastpath._native import StreamRecords
+
 TIME_RANGE_US = range(-62_135_596_800 * 10**6, 253_402_300_799 * 10**6)
 """Valid timestamps: the years 1 to 9999, so that every reader can convert them to a datetime."""
 
@@ -40,6 +42,9 @@ _ALL_SLOTS = b"\1" * SLOTS
 
 _EXPANDED_BYTES_PER_BATCH = 4 << 20
 """After expanding this many bytes of Kafka batches, deliver their records before expanding more."""
+
+_LAZY_RECORDS_MIN = 32
+"""Fewer records of an entry are created at once, and share a list with those of other entries."""
 
 
 class StreamRecord(Struct, frozen=True, gc=False):
@@ -69,11 +74,21 @@ class StreamRecord(Struct, frozen=True, gc=False):
     fence: int | None = None
 
 
+RecordSequence: TypeAlias = "list[StreamRecord] | tuple[StreamRecord, ...] | StreamRecords"
+"""Records in log order. The fast path's `StreamRecords` creates each record on access."""
+
+
 class StreamBatch(NamedTuple):
     """Zero or more records. All selected records below `reached` have now been delivered."""
 
-    records: list[StreamRecord]
+    parts: list[RecordSequence]
+    """The records, in sequences that are not empty."""
     reached: Position
+
+    @property
+    def records(self) -> list[StreamRecord]:
+        """A new list of all the records."""
+        return list(chain.from_iterable(self.parts))
 
 
 class RecordSelector:
@@ -101,8 +116,8 @@ class RecordSelector:
         self._start = start if isinstance(start, Position) else Position(Offset(0), 0)
         self._end = end if isinstance(end, Position) else Position(OFFSET_MAX, 0)
         self._codec = codec
-        self._found: list[StreamRecord] = []
-        self._entries = 0
+        self._found: list[RecordSequence] = []
+        self._entries = self._records = self._data_bytes = 0
         self._expanded_bytes = 0
         self._next = self._next_index = 0
 
@@ -122,13 +137,13 @@ class RecordSelector:
         """
         offset = value.offset
         if value.headers:
-            before = len(self._found)
+            before = self._records
             try:
                 if not self._select(value):
                     return False
             except WireError as error:
                 raise ConflictError(f"offset {offset} holds unreadable labels: {error}") from error
-            self._entries += len(self._found) > before
+            self._entries += self._records > before
         self._next, self._next_index = offset + 1, 0
         return True
 
@@ -136,9 +151,8 @@ class RecordSelector:
         """Return the records selected since the last call, and count them in `read`."""
         found, self._found = self._found, []
         if found:
-            size = sum(map(len, filter(None, map(attrgetter("data"), found))))
-            read.add(now, self._entries, len(found), size)
-        self._entries = self._expanded_bytes = 0
+            read.add(now, self._entries, self._records, self._data_bytes)
+        self._entries = self._records = self._data_bytes = self._expanded_bytes = 0
         return StreamBatch(found, min(Position(Offset(self._next), self._next_index), self._end))
 
     def _select(self, value: Value) -> bool:
@@ -150,22 +164,12 @@ class RecordSelector:
             raise MissingCodecError(value.offset, columns.library, columns.dictionary)
         if labels := batch_labels(value.headers):
             return self._select_from_batches(value, labels)
-        stored_slots = _ALL_SLOTS if self._rehashes else self._slots
-        args, native = (value, summary, columns, names, stored_slots), self._codec.native
+        args = value, summary, columns, names, self._slots, self._rehashes
+        native = self._codec.native
         found = None if native is None else native.stream_records(*args)
         # If the fast path rejects the entry, the Python fallback runs to produce the error.
-        found = stream_records(*args) if found is None else found
-        self._keep(value.offset, self._with_key_slots(found) if self._rehashes else found)
+        self._keep(value.offset, stream_records(*args) if found is None else found)
         return True
-
-    def _with_key_slots(self, found: list[StreamRecord]) -> list[StreamRecord]:
-        """Return the native records whose keys map to the wanted slots, with these slots."""
-        slots = key_slots(map(attrgetter("key"), found), map(attrgetter("slot"), found))
-        return [
-            each if each.slot == slot else replace(each, slot=slot)
-            for each, slot in zip(found, slots, strict=True)
-            if self._slots[slot]
-        ]
 
     def _select_from_batches(self, value: Value, labels: list[BatchLabel]) -> bool:
         offset = value.offset
@@ -186,16 +190,32 @@ class RecordSelector:
                 self._keep(offset, found)
         return True
 
-    def _keep(self, offset: Offset, found: list[StreamRecord]) -> None:
+    def _keep(self, offset: Offset, found: list[StreamRecord] | StreamRecords) -> None:
         if offset in (self._start.offset, self._end.offset):
             found = [each for each in found if self._start <= each.position < self._end]
-        self._found += found
+        self._records += len(found)
+        if not isinstance(found, list) and len(found) >= _LAZY_RECORDS_MIN:
+            self._data_bytes += found.data_bytes
+            self._found.append(found)
+        elif records := list(found):
+            self._data_bytes += sum(map(len, filter(None, map(attrgetter("data"), records))))
+            if self._found and isinstance(last := self._found[-1], list):
+                last += records
+            else:
+                self._found.append(records)
 
 
 def stream_records(
-    value: Value, summary: Summary, packed: bytes, names: dict[StreamId, str], slots: bytes
+    value: Value,
+    summary: Summary,
+    packed: bytes,
+    names: dict[StreamId, str],
+    slots: bytes,
+    by_key: bool,
 ) -> list[StreamRecord]:
     """Return an entry's records of these streams. `slots` has a 1 for each wanted slot.
+
+    With `by_key`, the slot of a record with a key is computed, and the stored slot is ignored.
 
     Raises:
         WireError: The columns in `packed` are malformed.
@@ -207,7 +227,8 @@ def stream_records(
     times = [value.timestamp_us / 1e6] * len(data)
     if columns.times is not None:
         times = [time / 1e6 for time in columns.times]
-    fields = (data, columns.keys, columns.headers, times, columns.slots)
+    record_slots = key_slots(columns.keys, columns.slots) if by_key else columns.slots
+    fields = (data, columns.keys, columns.headers, times, record_slots)
     found: list[StreamRecord] = []
     end = 0
     for stream, count in columns.runs:

@@ -3,6 +3,11 @@
 It has three kinds of callers, each possibly on its own thread: the heartbeat loop (`heartbeat`,
 `handle_reply`), two readers (`put`), and the workers that process records (`take`, `release`).
 There is no I/O: the clock and the lock are passed in, and callers are woken by callbacks.
+
+Concurrent workers take records from a queue per slot. A single worker needs no such queues, because
+log order is also the order of each slot. It takes a reader's batch through a `BatchIterator`, and
+does not call the assignment for each record. Any call that depends on the worker's progress first
+ends the batch, which turns its current record into an ordinary record in progress.
 """
 
 from __future__ import annotations
@@ -13,12 +18,14 @@ from collections import deque
 from collections.abc import Callable, Iterable
 from contextlib import AbstractContextManager
 from heapq import heapify, heappop, heappush
+from operator import attrgetter
 from typing import NamedTuple
 
 from msgspec import Struct, field
-from msgspec.structs import replace
 
+from corfu.client.batch_iterator import BatchIterator, with_fence
 from corfu.client.isolation import Isolation, SlotPosition
+from corfu.client.reader_state import ORIGIN, ReaderState, ReadPlan, no_op, record_bytes
 from corfu.messages import (
     GROUP_SLOTS,
     IN_PROGRESS_MAX,
@@ -28,11 +35,14 @@ from corfu.messages import (
     InProgressRecord,
     RangeCursor,
 )
-from corfu.stream_records import StreamRecord
-from corfu.types import Offset, Position, Range
+from corfu.stream_records import RecordSequence, StreamRecord
+from corfu.types import Position, Range
 
-QUEUED_BYTES_MAX = 8 << 20
-"""A reader pauses while this many bytes of its records are unprocessed."""
+BATCH_S = 0.001
+"""A worker takes records from one batch for at most this long before it calls `take` again.
+
+This bounds the error in the age of a record in progress, and makes the two readers take turns.
+"""
 
 STUCK_S = 1.0
 """A slot is stuck, and no longer holds back the others, after this long on one record."""
@@ -40,40 +50,8 @@ STUCK_S = 1.0
 _KEPT_BYTES = 32 << 10
 """Bytes of its queue that a stuck slot keeps when memory is short. The rest is reread."""
 
-_OBJECT_BYTES = 300
-"""Approximate memory overhead of a queued record, and of each of its headers."""
-
 _NEAR_OFFSETS = 64
 """Slots whose cursors are at most this far apart start on the same reader."""
-
-
-def _no_op() -> None:
-    """Placeholder for a callback that has not been set."""
-
-
-class ReadPlan(NamedTuple):
-    """The start position and the slots that a reader should follow, and their mapping."""
-
-    start: Position
-    slots: frozenset[int]
-    mapping: GroupMapping
-
-
-class ReaderState(Struct, eq=False):
-    """State of one of the two readers: the front reader or the catch-up reader."""
-
-    reading: ReadPlan | None = None
-    reached: Position = Position(Offset(0), 0)
-    queued_bytes: int = 0
-    error: Exception | None = None
-    """The error that stopped the reader. It is raised after the records before it."""
-    wake: Callable[[], None] = _no_op
-    """Called when the reader may resume."""
-
-    @property
-    def is_full(self) -> bool:
-        """Whether the reader must pause."""
-        return self.queued_bytes >= QUEUED_BYTES_MAX
 
 
 class _Slot(Struct, eq=False):
@@ -111,6 +89,18 @@ class _Slot(Struct, eq=False):
             reader.queued_bytes -= size
 
 
+class _SlotRange(NamedTuple):
+    """Adjacent slots of one reader, which a heartbeat reports under one cursor."""
+
+    slots: list[_Slot]
+    lowest: _Slot
+    """The slot with the lowest `read`."""
+
+    @property
+    def cursor(self) -> Position:
+        return min([self.lowest.reached, *[slot.cursor for slot in self.slots if slot.queue]])
+
+
 class AssignmentChange(NamedTuple):
     """Slots gained and lost that have not yet been reported to the program."""
 
@@ -125,12 +115,22 @@ class WorkerState(Struct, eq=False):
     """Called when work may be available after `take` returned None."""
     skipped: Callable[[], None]
     """Called when the worker's record is stuck and the group has moved past it."""
+    iterator: BatchIterator | None = None
+    """Set if no other worker takes records at the same time."""
+    batch_of: ReaderState | None = None
+    """The reader whose oldest pending batch the iterator is delivering."""
     slot: _Slot | None = None
-    position: Position = Position(Offset(0), 0)
+    position: Position = ORIGIN
     since: float = 0.0
     crashes: int = 0
     """How many members have crashed on the worker's record."""
     change: AssignmentChange | None = None
+
+    @property
+    def is_idle(self) -> bool:
+        """Whether the worker has no batch, record or change."""
+        # Another thread that ends the batch sets `slot` before it clears `batch_of`.
+        return self.batch_of is None and self.slot is None and self.change is None
 
 
 class HeartbeatPayload(NamedTuple):
@@ -163,14 +163,14 @@ class Assignment:
         """
         self.now = now
         self.front, self.catch_up = ReaderState(), ReaderState()
-        self.wake_heartbeat: Callable[[], None] = _no_op
-        self.wake_readers: Callable[[], None] = _no_op
+        self.wake_heartbeat: Callable[[], None] = no_op
+        self.wake_readers: Callable[[], None] = no_op
         self.slots: frozenset[int] = frozenset()
         """The slots whose records may be in progress."""
         self.mapping = GroupMapping()
         self._lock = lock
         self._isolation = Isolation()
-        self._lowest_cursor = Position(Offset(0), 0)
+        self._lowest_cursor = ORIGIN
         self._empty: Range | None = None
         self._heartbeats = self._answered = 0
         """The number of heartbeats sent, and which of them was answered last."""
@@ -189,16 +189,22 @@ class Assignment:
         self._change: AssignmentChange | None = None
         self._reporting_worker: WorkerState | None = None
         self._reported_free: set[int] = set()
+        self._closed: set[int] = set()
+        self._ranges: list[_SlotRange] | None = None
+        """The ranges of the latest heartbeat, unless they may have changed since."""
+        self._ownership: object = None
+        """The slots, fences and target of the latest reply."""
+        self._batch_worker: WorkerState | None = None
 
     # Methods for the heartbeat loop.
 
     def heartbeat(self) -> HeartbeatPayload:
         """Return the payload of the next heartbeat."""
         with self._lock:
+            self._end_batch()
             now = self.now()
             oldest = sorted(self._busy.items(), key=lambda each: each[1].since)[:IN_PROGRESS_MAX]
             stuck = {number for number, worker in oldest if now - worker.since >= STUCK_S}
-            slots = [self._slots[number] for number in sorted(self._slots)]
             free = self._reported_free = self._free()
             in_progress = [
                 InProgressRecord(n, worker.position, int((now - worker.since) * 1e3))
@@ -208,8 +214,8 @@ class Assignment:
                 in_progress.append(InProgressRecord(*isolated, 0))
             self._heartbeats += 1
             return HeartbeatPayload(
-                self._cursor_ranges([slot for slot in slots if slot.number not in free], stuck),
-                self._released_ranges(slot for slot in slots if slot.number in free),
+                self._cursor_ranges(free, stuck),
+                self._released_ranges(self._slots[number] for number in sorted(free)),
                 tuple(in_progress),
                 self._leaving,
                 isolated is not None,
@@ -218,9 +224,18 @@ class Assignment:
     def handle_reply(self, reply: GroupHeartbeatReply, sent: float) -> None:
         """Apply the reply to the latest heartbeat, which was first sent at time `sent`."""
         with self._lock:
+            self._end_batch()
             # The leader starts its timeout on receiving the heartbeat, which is after `sent`.
             self._lease_until = sent + reply.lease_ms / 1e3
             self._apply_extension(reply)
+            ownership = reply.target, [(run.first, run.end, run.fence) for run in reply.ranges]
+            if ownership == self._ownership and not self._has_stuck_record():
+                self.front.wake()
+                self.catch_up.wake()
+                self._wake_workers(len(self._idle))
+                return
+            self._ownership = ownership
+            self._update_done()
             before, self._slots = self._slots, {}
             wanted = range(0) if self._leaving else range(*reply.target)
             for run in reply.ranges:
@@ -253,6 +268,7 @@ class Assignment:
             if self._leaving and reports_changes:
                 return
             self._leaving = True
+            self._update_done()
             if not reports_changes:
                 self._reports_changes = False
                 self._reported.clear()
@@ -285,31 +301,25 @@ class Assignment:
         self,
         reader: ReaderState,
         reading: ReadPlan,
-        records: Iterable[StreamRecord],
+        batches: Iterable[RecordSequence],
         reached: Position,
     ) -> None:
-        """Queue records, which complete all records of `reading` below position `reached`."""
+        """Add batches, which complete all records of `reading` below position `reached`."""
         with self._lock:
             if reader.reading is not reading:
                 return
             if (barrier := reading.mapping.barrier) is not None:
-                records = [record for record in records if record.position < barrier]
+                batches = [[each for each in batch if each.position < barrier] for batch in batches]
                 reached = min(reached, barrier)
-            for record in records:
-                slot = self._slots[record.slot]
-                if record.position < slot.read:
-                    continue
-                size = _OBJECT_BYTES + len(record.data or b"") + len(record.key or b"")
-                for name, value in record.headers:
-                    size += _OBJECT_BYTES + len(name) + len(value or b"")
-                reader.queued_bytes += size
-                slot.queue.append((record, reader, size))
-                if len(slot.queue) == 1 and self._may_deliver(slot):
-                    heappush(self._ready[slot.lagging], (record.position, slot.number))
-            reader.reached = max(reader.reached, reached)
-            if self.catch_up.reading is not None and self.catch_up.reached >= self.front.reached:
+            if reader.received < reader.highest_start:
+                batches = [self._unread(batch, reader) for batch in batches]
+            reader.add(batches, reached)
+            if self.catch_up.reading is not None and self.catch_up.received >= self.front.received:
+                self._enqueue_pending()
                 self._recompute()
-            self._wake_workers(sum(map(len, self._ready)))
+            if any(worker.iterator is None for worker in self._idle):
+                self._enqueue_pending()
+            self._wake_workers(len(self._idle) if reader.pending else sum(map(len, self._ready)))
 
     def fail(self, reader: ReaderState, reading: ReadPlan, error: Exception) -> None:
         """Record that a reader has stopped with an error."""
@@ -320,12 +330,19 @@ class Assignment:
 
     # Methods for the workers.
 
-    def take(self, worker: WorkerState) -> StreamRecord | AssignmentChange | None:
-        """Give an idle worker its next record or change, or return None and wake it later.
+    def new_iterator(
+        self, kind: type[BatchIterator], wait: Callable[[], StreamRecord] | None = None
+    ) -> BatchIterator:
+        """Return an iterator for `WorkerState`, of the fast path's class or its fallback."""
+        return kind(self.now, self._fences, wait)
+
+    def take(self, worker: WorkerState) -> StreamRecord | BatchIterator | AssignmentChange | None:
+        """Give an idle worker its next record, batch or change, or return None and wake it later.
 
         Raises a reader's error once all records read before it are processed.
         """
         with self._lock:
+            self._end_batch()
             if self._change is not None and self._reporting_worker is None:
                 worker.change, self._reporting_worker = self._change, worker
                 return worker.change
@@ -337,27 +354,38 @@ class Assignment:
                     raise reader.error
             # Alternate, so that an inherited backlog does not starve the member's other keys.
             turn = self._lagging_turn = not self._lagging_turn
-            ready = self._ready[turn] or self._ready[not turn]
-            if self._isolation.is_enabled or self._isolation.blocks_others:
-                ready = self._ready_in_isolation(ready, now)
-            if not ready or now >= self._lease_until:
-                self._idle[worker] = None
-                return None
-            worker.position, number = heappop(ready)
-            slot = worker.slot = self._slots[number]
-            worker.since, worker.crashes = now, self._isolation.crashes(worker.position)
-            self._busy[number] = worker
-            return replace(slot.queue[0][0], fence=self._fences[number])
+            readers = (self.catch_up, self.front) if turn else (self.front, self.catch_up)
+            if worker.iterator is None or self._isolation.is_active:
+                self._enqueue_pending()
+            elif self._busy or self._change is not None or self._ready[0] or self._ready[1]:
+                # Add no more records than are taken, so that the slots' queues become empty.
+                self._enqueue_for_turn(readers[0], self._ready[turn])
+            elif now < self._lease_until and (readers[0].pending or readers[1].pending):
+                return self._start_batch(worker, readers[not readers[0].pending], now)
+            return self._take_record(worker, self._ready[turn] or self._ready[not turn], now)
+
+    def expire_batch(self) -> None:
+        """Make the worker of a batch call `take` before its next record. This takes no lock."""
+        if (worker := self._batch_worker) is not None and worker.iterator is not None:
+            worker.iterator.expire()
+
+    def has_record(self, worker: WorkerState) -> bool:
+        """Return True if the worker has a record that the group has not skipped."""
+        with self._lock:
+            self._end_batch()
+            return worker.slot is not None
 
     def isolate_suspects(self, *, enabled: bool) -> None:
         """Set whether records that may have crashed other members are delivered in isolation."""
         with self._lock:
+            self._end_batch()
             self._isolation.is_enabled = enabled
             self._isolate(None)
 
     def may_retry(self, worker: WorkerState) -> bool:
         """Return True if the worker's current record may be delivered again."""
         with self._lock:
+            self._end_batch()
             return (
                 worker.slot is not None
                 and not worker.slot.closed
@@ -367,6 +395,7 @@ class Assignment:
     def release(self, worker: WorkerState) -> None:
         """Mark the worker's current record or change, if any, as processed."""
         with self._lock:
+            self._end_batch(is_done=worker is self._batch_worker)
             if worker.change is not None and self._reports_changes:
                 for number in worker.change.lost:
                     self._reported.pop(number, None)
@@ -375,21 +404,21 @@ class Assignment:
             # If the slot was lost or reset meanwhile, its queue is empty and no cursor moves.
             if slot is not None and slot.queue:
                 _, reader, size = slot.queue.popleft()
-                slot.done = Position(worker.position.offset, worker.position.index + 1)
-                reader.queued_bytes -= size
-                if reader.queued_bytes < QUEUED_BYTES_MAX <= reader.queued_bytes + size:
-                    reader.wake()
+                slot.done = _after(worker.position)
+                reader.free(size)
             self._clear_worker(worker)
 
     def give_back(self, worker: WorkerState) -> None:
         """Return the worker's record or change unprocessed, to be delivered again."""
         with self._lock:
+            self._end_batch()
             self._clear_worker(worker)
             self._wake_workers(len(self._idle))
 
     def cursor(self, number: int) -> Position | None:
         """Return the position below which a slot is processed, or None if it is not owned."""
         with self._lock:
+            self._end_batch()
             slot = (
                 self._gaining().get(number) or self._reported.get(number) or self._slots.get(number)
             )
@@ -401,7 +430,7 @@ class Assignment:
         """Apply the parts of a reply that concern all slots."""
         self._answered = self._heartbeats
         cursors = (run.cursor for run in reply.ranges)
-        self._lowest_cursor = min(cursors, default=Position(Offset(0), 0))
+        self._lowest_cursor = min(cursors, default=ORIGIN)
         # The mapping changes only together with the fences of all slots.
         if isinstance(reply, ExtendedHeartbeatReply):
             self.mapping, self._empty = reply.mapping, reply.empty
@@ -409,6 +438,91 @@ class Assignment:
         else:
             self.mapping, self._empty = GroupMapping(), None
             self._isolation.on_reply(None)
+
+    def _unread(self, batch: RecordSequence, reader: ReaderState) -> RecordSequence:
+        """Return a batch without the records that their slots have read before."""
+        if not batch or batch[0].position >= reader.highest_start:
+            return batch
+        return [each for each in batch if each.position >= self._slots[each.slot].read]
+
+    def _start_batch(self, worker: WorkerState, reader: ReaderState, now: float) -> BatchIterator:
+        """Give a worker a reader's oldest batch. No slot may have a queued record."""
+        assert worker.iterator is not None
+        self._batch_worker, worker.batch_of = worker, reader
+        worker.since, worker.crashes = now, 0
+        batch = reader.pending[0]
+        worker.iterator.start(batch.records, batch.first, min(now + BATCH_S, self._lease_until))
+        return worker.iterator
+
+    def _end_batch(self, *, is_done: bool = False) -> None:
+        """Stop the batch in progress. Unless `is_done`, its last record remains in progress."""
+        worker, self._batch_worker = self._batch_worker, None
+        if worker is None:
+            return
+        reader = worker.batch_of
+        assert reader is not None
+        assert worker.iterator is not None
+        batch, end = reader.pending[0], worker.iterator.stop()
+        if end > batch.first:
+            record = batch.records[end - 1]
+            reader.done = _after(record.position) if is_done else record.position
+            if not is_done:
+                worker.slot, worker.position = self._slots[record.slot], record.position
+                self._busy[record.slot] = worker
+                self._enqueue(record, reader)
+            reader.advance(end)
+        worker.batch_of = None
+
+    def _enqueue(self, record: StreamRecord, reader: ReaderState) -> None:
+        slot, size = self._slots[record.slot], record_bytes(record)
+        reader.queued_bytes += size
+        slot.queue.append((record, reader, size))
+        if len(slot.queue) == 1 and self._may_deliver(slot):
+            heappush(self._ready[slot.lagging], (record.position, slot.number))
+
+    def _enqueue_for_turn(self, reader: ReaderState, ready: list[tuple[Position, int]]) -> None:
+        """Queue a reader's next record if it has none ready, or all records if no slot is ready."""
+        if not ready and reader.pending:
+            batch = reader.pending[0]
+            self._enqueue(batch.records[batch.first], reader)
+            reader.advance(batch.first + 1)
+        if not (self._ready[0] or self._ready[1]):
+            self._enqueue_pending()
+
+    def _enqueue_pending(self) -> None:
+        """Move all pending records to their slots' queues."""
+        self._end_batch()
+        for reader in (self.front, self.catch_up):
+            while reader.pending:
+                batch = reader.pending[0]
+                for record in itertools.islice(batch.records, batch.first, None):
+                    self._enqueue(record, reader)
+                reader.advance(len(batch.records))
+
+    def _update_done(self) -> None:
+        """Apply the progress of batches to the slots. Call this before a slot leaves its reader."""
+        self._end_batch()
+        for reader in (self.front, self.catch_up):
+            done, reader.done = reader.done, None
+            if done is not None:
+                # This is an upper bound for each slot, and is not above any of their cursors.
+                for slot in self._slots.values():
+                    if slot.reader is reader and slot.done < done:
+                        slot.done = done
+
+    def _take_record(
+        self, worker: WorkerState, ready: list[tuple[Position, int]], now: float
+    ) -> StreamRecord | None:
+        if self._isolation.is_enabled or self._isolation.blocks_others:
+            ready = self._ready_in_isolation(ready, now)
+        if not ready or now >= self._lease_until:
+            self._idle[worker] = None
+            return None
+        worker.position, number = heappop(ready)
+        slot = worker.slot = self._slots[number]
+        worker.since, worker.crashes = now, self._isolation.crashes(worker.position)
+        self._busy[number] = worker
+        return with_fence(slot.queue[0][0], self._fences)
 
     def _ready_in_isolation(
         self, ready: list[tuple[Position, int]], now: float
@@ -461,8 +575,7 @@ class Assignment:
 
     def _free(self) -> set[int]:
         """Return the slots that can be given to another member immediately."""
-        closed = {number for number, slot in self._slots.items() if slot.closed}
-        return closed.difference(self._busy, self._reported, self._gaining())
+        return self._closed.difference(self._busy, self._reported, self._gaining())
 
     def _gaining(self) -> dict[int, _Slot]:
         """Return the gained slots that are being reported to the program right now."""
@@ -472,6 +585,10 @@ class Assignment:
     def _wake_workers(self, count: int) -> None:
         for _ in range(min(count, len(self._idle))):
             self._idle.popitem()[0].wake()
+
+    def _has_stuck_record(self) -> bool:
+        now = self.now()
+        return any(now - worker.since >= STUCK_S for worker in self._busy.values())
 
     def _handle_stuck(self) -> None:
         """Abandon stuck records that the group skipped, and shrink the queues of stuck slots."""
@@ -494,7 +611,9 @@ class Assignment:
 
     def _recompute(self) -> None:
         """Recompute all state that depends on the set of slots, and wake the affected callers."""
+        self._update_done()
         owned = {number: slot for number, slot in self._slots.items() if not slot.closed}
+        self._closed, self._ranges = self._slots.keys() - owned.keys(), None
         self.slots = frozenset(owned).union(self._busy)
         self._assign_readers([slot for slot in owned.values() if not slot.paused])
         self._ready = ([], [])
@@ -541,8 +660,11 @@ class Assignment:
         if len(slots) == had and all(slot.reader is reader for slot in slots):
             return
         reader.reading = reader.error = None
+        # Reading these records again costs less than sorting them into the slots' queues.
+        reader.discard_pending()
         if slots:
-            reader.reached = min(slot.read for slot in slots)
+            reader.reached = reader.received = min(slot.read for slot in slots)
+            reader.highest_start = max(slot.read for slot in slots)
             numbers = frozenset(slot.number for slot in slots)
             reader.reading = ReadPlan(reader.reached, numbers, self.mapping)
         for slot in slots:
@@ -550,24 +672,27 @@ class Assignment:
             slot.lagging = reader is self.catch_up or (slot.lagging and bool(slot.queue))
         self.wake_readers()
 
-    def _cursor_ranges(self, slots: list[_Slot], stuck: set[int]) -> tuple[RangeCursor, ...]:
+    def _cursor_ranges(self, free: set[int], stuck: set[int]) -> tuple[RangeCursor, ...]:
         """Return cursor ranges, merging adjacent slots of one reader under their top fence."""
+        ranges = self._ranges
+        if ranges is None or free or stuck:
+            ranges = _slot_ranges(
+                [self._slots[n] for n in sorted(self._slots.keys() - free)], stuck
+            )
+            self._ranges = None if free or stuck else ranges
         runs: list[RangeCursor] = []
-        for _, neighbours in itertools.groupby(
-            enumerate(slots), lambda at: (at[1].number - at[0], at[1].reader, at[1].number in stuck)
-        ):
-            run = [slot for _, slot in neighbours]
-            first, end = run[0].number, run[-1].number + 1
+        for run in ranges:
+            first, end = run.slots[0].number, run.slots[-1].number + 1
             # All these fences came in one reply, so any later assignment has a higher one.
             fence = max(self._fences[first:end])
-            self._fences[first:end] = [fence] * len(run)
-            runs.append(RangeCursor(first, end, fence, min(slot.cursor for slot in run)))
+            self._fences[first:end] = [fence] * (end - first)
+            runs.append(RangeCursor(first, end, fence, run.cursor))
         return tuple(runs)
 
     def _released_ranges(self, slots: Iterable[_Slot]) -> tuple[RangeCursor, ...]:
         """Return exact ranges: all records below each cursor are processed, and none above."""
         runs: list[RangeCursor] = []
-        done = Position(Offset(0), 0)
+        done = ORIGIN
         for slot in slots:
             number, fence = slot.number, self._fences[slot.number]
             if runs and (runs[-1].end, runs[-1].fence) == (number, fence):
@@ -578,3 +703,16 @@ class Assignment:
             done = slot.done
             runs.append(RangeCursor(number, number + 1, fence, slot.cursor))
         return tuple(runs)
+
+
+def _slot_ranges(slots: list[_Slot], stuck: set[int]) -> list[_SlotRange]:
+    """Group sorted slots into ranges. Stuck slots are kept apart, to hold back no other cursor."""
+    groups = itertools.groupby(
+        enumerate(slots), lambda at: (at[1].number - at[0], at[1].reader, at[1].number in stuck)
+    )
+    runs = ([slot for _, slot in neighbours] for _, neighbours in groups)
+    return [_SlotRange(run, min(run, key=attrgetter("read"))) for run in runs]
+
+
+def _after(position: Position) -> Position:
+    return Position(position.offset, position.index + 1)

@@ -11,6 +11,7 @@ import threading
 import time
 from collections.abc import Sequence
 from contextlib import AbstractContextManager
+from functools import partial
 
 from msgspec.structs import replace
 
@@ -128,14 +129,14 @@ class ClusterLogOpener(LogOpener[LogClient]):
         return log
 
 
-def lease_now() -> float:
-    """Return the time in seconds on a clock that keeps running during system suspend."""
-    # `time.monotonic` stops during suspend, on both Linux and macOS.
-    return time.clock_gettime(_LEASE_CLOCK)
-
-
+# `time.monotonic` stops during suspend, on both Linux and macOS.
 _LEASE_CLOCK: int = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
 
+lease_now = partial(time.clock_gettime, _LEASE_CLOCK)
+"""Returns the time in seconds on a clock that keeps running during system suspend.
+
+A member calls it for each record, so it runs no Python code.
+"""
 
 _HEARTBEAT_LOOP = SharedLoop("corfu-heartbeats")
 

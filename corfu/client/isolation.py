@@ -51,6 +51,11 @@ class Isolation:
         """Whether the leader might attribute a crash to a record that is or was isolated."""
         return self._is_announced or self.wanted is not None
 
+    @property
+    def is_active(self) -> bool:
+        """Whether each record must be checked before it is delivered."""
+        return self.blocks_others or (self.is_enabled and self._suspects is not None)
+
     def is_suspect(self, slot: int, position: Position, now: float) -> bool:
         """Return True if a record must be processed in isolation."""
         suspects = self._suspects

@@ -10,6 +10,7 @@ from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
 from typing import Protocol, final
 
 from corfu.batches import Fields, Row
+from corfu.client.batch_iterator import BatchIterator as PythonBatchIterator
 from corfu.client.value import Value
 from corfu.codec import Encoded
 from corfu.entry import EntryBody
@@ -42,8 +43,27 @@ def survey_records(
 def record_fields(data: bytes, at: int, count: int, first_ms: int) -> Fields | None: ...
 def encode_records(records: Sequence[Row]) -> tuple[bytes, int]: ...
 def stream_records(
-    value: Value, summary: Summary, columns: bytes, names: dict[StreamId, str], slots: bytes
-) -> list[StreamRecord] | None: ...
+    value: Value,
+    summary: Summary,
+    columns: bytes,
+    names: dict[StreamId, str],
+    slots: bytes,
+    by_key: bool,
+) -> StreamRecords | None: ...
+
+@final
+class StreamRecords:
+    @property
+    def data_bytes(self) -> int: ...
+    @property
+    def header_count(self) -> int: ...
+    @property
+    def entry_bytes(self) -> int: ...
+    def __len__(self) -> int: ...
+    def __getitem__(self, index: int, /) -> StreamRecord: ...
+    def __iter__(self) -> Iterator[StreamRecord]: ...
+
+BatchIterator: type[PythonBatchIterator]
 
 @final
 class StreamWriter:

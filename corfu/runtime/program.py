@@ -22,9 +22,20 @@ def process_id() -> int:
     return _pid
 
 
+_after_fork: set[weakref.WeakMethod[Callable[[], None]]] = set()
+
+
+def call_after_fork(method: Callable[[], None]) -> None:
+    """Call a bound method in each child that Python forks, for as long as its object exists."""
+    _after_fork.add(weakref.WeakMethod(method, _after_fork.discard))
+
+
 def _forked() -> None:
     global _pid
     _pid = os.getpid()
+    for reference in list(_after_fork):
+        if (method := reference()) is not None:
+            method()
 
 
 os.register_at_fork(after_in_child=_forked)

@@ -46,7 +46,7 @@ class SyncMember:
     def __iter__(self) -> Iterator[StreamRecord]:
         worker = self._worker()
         self._member._loop_with(worker)
-        return worker
+        return worker.iterator
 
     def done(self) -> None:
         """See `Member.done`."""
@@ -128,13 +128,10 @@ class _BlockingWorker(Worker):
     """A `Worker` that blocks its thread instead of awaiting, so it needs no event loop."""
 
     def __init__(self, thread: LogThread, member: Member) -> None:
-        super().__init__(member, _BlockingEvent(), math.inf)
+        super().__init__(member, _BlockingEvent(), math.inf, self._wait_for_record)
         self._thread = thread
 
-    def __iter__(self) -> Self:
-        return self
-
-    def __next__(self) -> StreamRecord:
+    def _wait_for_record(self) -> StreamRecord:
         try:
             return _blocking(self.__anext__())
         except StopAsyncIteration:

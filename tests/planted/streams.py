@@ -132,9 +132,9 @@ BUGS = (
                 Assignment,
                 "_cursor_ranges",
                 (
-                    "min(slot.cursor for slot in run)",
-                    "min(Position(slot.cursor.offset, slot.cursor.index"
-                    " + planted.when(slot.number in self._busy)) for slot in run)",
+                    "fence, run.cursor)",
+                    "fence, min(Position(slot.cursor.offset, slot.cursor.index"
+                    " + planted.when(slot.number in self._busy)) for slot in run.slots))",
                 ),
             ),
         ),

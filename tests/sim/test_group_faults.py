@@ -7,7 +7,7 @@ from itertools import count
 
 import pytest
 
-from corfu.client import assignment
+from corfu.client import assignment, reader_state
 from corfu.sequencer.handlers import group_coordinator
 from corfu.sequencer.state.directory import Directory
 from corfu.tools.lab.sim.draw import draw
@@ -45,9 +45,10 @@ def test_simulate_group_with_one_kind_of_fault_breaks_no_rule(kind):
 @pytest.mark.more
 @pytest.mark.parametrize("seed", range(sized(1, 2, 40)))
 def test_simulate_group_whose_queues_and_commands_are_always_full_breaks_no_rule(seed, monkeypatch):
-    small = {"QUEUED_BYTES_MAX": 2000, "_KEPT_BYTES": 500, "STUCK_S": 0.05, "_NEAR_OFFSETS": 2}
+    small = {"_KEPT_BYTES": 500, "STUCK_S": 0.05, "_NEAR_OFFSETS": 2}
     for name, value in small.items():
         monkeypatch.setattr(assignment, name, value)
+    monkeypatch.setattr(reader_state, "QUEUED_BYTES_MAX", 2000)
     monkeypatch.setattr(group_coordinator, "COMMAND_BYTES_MAX", 120)
     slow = MemberOptions(slow_share=0.05, slow_s_max=0.5)
     passing_run(seed, group_options(*GROUP_KINDS, members=3, member=slow))

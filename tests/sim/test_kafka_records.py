@@ -97,8 +97,8 @@ async def test_highly_compressed_entry_is_yielded_in_parts_that_report_their_ext
     parts = [(own, slot, large) for slot in (0, 0, 1, 0, 0, 0)]
     offset = await log.append_entry(entry_of(*parts, codec=Codec.ZSTD))
     found = [
-        ([record.position.index for record in records], reached)
-        async for records, reached in log._read_streams(
+        ([record.position.index for record in batch.records], batch.reached)
+        async for batch in log._read_streams(
             ["s"], offset, follow=False, slots={0}, mapping=SlotMapping.STORED
         )
     ]

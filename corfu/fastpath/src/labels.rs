@@ -3,7 +3,8 @@
 
 use twox_hash::XxHash3_64;
 
-const SLOTS: u16 = 1024;
+/// The number of hash slots.
+pub const SLOTS: u16 = 1024;
 const GROUP_SLOTS: u16 = SLOTS / 64;
 const RUNS_MAX: usize = 64;
 const FORM: u8 = 1;
@@ -318,8 +319,10 @@ pub fn decode(
         all.iter_mut().zip(values(keys, count)?).for_each(|(each, key)| each.1.key = key);
     }
     if let Some(headers) = found(Column::Headers) {
+        let mut checked: &[u8] = &[];
         for (each, headers) in all.iter_mut().zip(values(headers, count)?) {
-            each.1.headers = headers.filter(|headers| header_pairs(headers).is_some())?;
+            checked = headers.filter(|own| *own == checked || header_pairs(own).is_some())?;
+            each.1.headers = checked;
         }
     }
     if let Some(times) = found(Column::Times) {

@@ -5,7 +5,8 @@ from contextlib import nullcontext
 
 import pytest
 
-from corfu.client.assignment import QUEUED_BYTES_MAX, Assignment, WorkerState
+from corfu.client.assignment import Assignment, WorkerState
+from corfu.client.reader_state import QUEUED_BYTES_MAX
 from corfu.messages.groups import GroupHeartbeatReply, RangeCursor, SlotRange
 from corfu.streams import StreamRecord
 from corfu.types import Position
@@ -34,10 +35,10 @@ class Bench:
     def read(self, count=1000, feed=None):
         for each in (feed,) if feed else (self.assignment.front, self.assignment.catch_up):
             if (reading := each.reading) and not each.is_full:
-                end = at(min(each.reached.offset + count, len(self.log)))
-                span = self.log[each.reached.offset : end.offset]
+                end = at(min(each.received.offset + count, len(self.log)))
+                span = self.log[each.received.offset : end.offset]
                 self.assignment.put(
-                    each, reading, [r for r in span if r.slot in reading.slots], end
+                    each, reading, [[r for r in span if r.slot in reading.slots]], end
                 )
 
     def take(self):

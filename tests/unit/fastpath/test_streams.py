@@ -93,14 +93,19 @@ async def test_both_read_the_same_records_and_reject_the_same_damage(fast_path):
         slots = bytes(rng.choices([1, seed % 2], k=SLOTS))
         columns = sound = CODEC.columns(value.headers)
         for _ in range(25):
-            given = (value, summary_of(value.headers), columns, names, slots)
+            given = (value, summary_of(value.headers), columns, names, slots, seed % 3 == 0)
             try:
                 wanted = stream_records(*given)
                 found += len(wanted)
             except WireError:
                 assert columns != sound, seed
                 wanted, refused = None, refused + 1
-            assert fast_path.stream_records(*given) == wanted, seed
+            lazy = fast_path.stream_records(*given)
+            assert (None if lazy is None else list(lazy)) == wanted, seed
+            if wanted:
+                assert lazy[len(wanted) - 1] == wanted[-1], seed
+                assert lazy.data_bytes == sum(len(each.data or b"") for each in wanted), seed
+                assert lazy.header_count == sum(len(each.headers) for each in wanted), seed
             at = rng.randrange(len(sound) + 1)
             other = rng.choice([b"", b"\0", b"\1", b"\3", b"\7", b"\xff", b"\xff" * 4])
             columns = sound[:at] + other + (sound[at + len(other) :] if other else b"")

@@ -1,14 +1,9 @@
-//! Conversions of record labels: from a writer's arguments, and to a reader's `StreamRecord`.
+//! Conversions of record labels: from a writer's arguments, and back.
 
-use pyo3::ffi;
 use pyo3::prelude::*;
-use pyo3::sync::PyOnceLock;
-use pyo3::types::{PyBytes, PyDict, PyFloat, PyInt, PyList, PyString, PyTuple, PyType};
+use pyo3::types::{PyBytes, PyDict, PyFloat, PyInt, PyList, PyString, PyTuple};
 
-use super::tuples::position;
-use crate::labels::{self, Label, header_pairs, push_header};
-
-static RECORD: PyOnceLock<Py<PyType>> = PyOnceLock::new();
+use crate::labels::{Label, header_pairs, push_header};
 
 /// Python validates timestamps at or above this, and those before 1970.
 const TIME_S_MAX: f64 = 2e11;
@@ -58,50 +53,4 @@ fn packed_headers(given: &Bound<'_, PyAny>) -> Option<Vec<u8>> {
 /// Returns a label's headers, which must be valid, as a tuple of pairs.
 pub fn pairs<'py>(py: Python<'py>, label: &Label<'_>) -> PyResult<Bound<'py, PyTuple>> {
     PyTuple::new(py, header_pairs(label.headers).expect("headers that were checked"))
-}
-
-/// Native version of `stream_records` in `corfu/stream_records.py`. Returns None where that raises.
-#[pyfunction]
-pub fn stream_records<'py>(
-    value: &Bound<'py, PyAny>,
-    summary: (Option<Vec<(u32, u32)>>, u64),
-    columns: &[u8],
-    names: &Bound<'py, PyDict>,
-    slots: &[u8],
-) -> PyResult<Option<Bound<'py, PyList>>> {
-    let py = value.py();
-    let (offset, records) = (value.getattr("offset")?, value.getattr("records")?);
-    let Some(labels) = labels::decode(summary.0, summary.1, columns, records.len()?) else {
-        return Ok(None);
-    };
-    let packed = PyFloat::new(py, value.getattr("timestamp_us")?.extract::<f64>()? / 1e6);
-    let class = RECORD.import(py, "corfu.stream_records", "StreamRecord")?;
-    let native = records.cast_exact::<super::records::Records>().ok();
-    let (found, mut named) = (PyList::empty(py), (0, None));
-    for (index, (slot, label)) in labels.iter().enumerate() {
-        if named.0 != label.stream {
-            named = (label.stream, names.get_item(label.stream)?);
-        }
-        let (Some(name), Some(1)) = (&named.1, slots.get(usize::from(*slot))) else { continue };
-        let data = match native {
-            _ if label.is_null => None,
-            Some(records) => Some(records.get().record(py, index).into_any()),
-            None => Some(records.get_item(index)?),
-        };
-        let place = position(&offset, index)?;
-        // SAFETY: the tuple is tracked by the garbage collector, but holds only two numbers.
-        unsafe { ffi::PyObject_GC_UnTrack(place.as_ptr().cast()) };
-        let time = label.time_us.map(|time| PyFloat::new(py, time as f64 / 1e6));
-        let time = time.as_ref().unwrap_or(&packed);
-        found.append(class.call1((
-            name,
-            place,
-            data,
-            label.key,
-            pairs(py, label)?,
-            time,
-            slot,
-        ))?)?;
-    }
-    Ok(Some(found))
 }

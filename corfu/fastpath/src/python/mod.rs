@@ -1,6 +1,7 @@
 //! The PyO3 bindings that make up the module `corfu.fastpath._native`.
 
 mod address;
+mod batch_iterator;
 mod batches;
 mod cipher;
 mod client;
@@ -18,6 +19,7 @@ mod ready;
 mod recent;
 mod records;
 mod selection;
+mod stream_records;
 mod submitted;
 mod tail;
 mod tentative;
@@ -81,7 +83,9 @@ fn _native(module: &Bound<'_, PyModule>) -> PyResult<()> {
     panics::capture_messages();
     module.add_class::<client::Client>()?;
     module.add_class::<client::StreamWriter>()?;
-    module.add_function(wrap_pyfunction!(labels::stream_records, module)?)?;
+    module.add_function(wrap_pyfunction!(stream_records::stream_records, module)?)?;
+    module.add_class::<stream_records::StreamRecords>()?;
+    module.add_class::<batch_iterator::BatchIterator>()?;
     module.add_function(wrap_pyfunction!(batches::survey_records, module)?)?;
     module.add_function(wrap_pyfunction!(batches::record_fields, module)?)?;
     module.add_function(wrap_pyfunction!(batches::encode_records, module)?)?;

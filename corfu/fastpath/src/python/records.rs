@@ -43,6 +43,11 @@ impl Records {
         PyBytes::new(py, &self.entry.bind(py).as_bytes()[start..end])
     }
 
+    /// Returns the length of the record at `index`, which must be in range.
+    pub fn length(&self, index: usize) -> usize {
+        (self.places[index + 1] - self.places[index]) as usize
+    }
+
     fn all<'py>(&self, py: Python<'py>) -> PyResult<Bound<'py, PyTuple>> {
         PyTuple::new(py, (0..self.__len__()).map(|index| self.record(py, index)))
     }
