@@ -10,6 +10,7 @@ from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import partial
+from itertools import repeat
 from typing import BinaryIO
 
 import click
@@ -46,7 +47,7 @@ class Totals:
         if not positions:
             return
         self.records += len(positions)
-        self.bytes += sum(len(line) for line in lines[: len(positions)])
+        self.bytes += sum(map(len, lines[: len(positions)]))
         self.first = self.first or positions[0]
         self.last = positions[-1]
 
@@ -87,12 +88,12 @@ async def append_records(
     async with corfu.connect(
         cluster, ordered=True, large=large, timeout=timeout_s, compression=compression
     ) as log:
-        make_record = (
-            None if stream is None else partial(keyed_record, log.stream(stream), key_separator)
+        make_records = (
+            None if stream is None else partial(keyed_records, log.stream(stream), key_separator)
         )
         with _terminal_hint() if source.isatty() else _progress(totals, started_at):
             try:
-                await append_batches(log, batches(source, splitter), totals, make_record)
+                await append_batches(log, batches(source, splitter), totals, make_records)
             except CorfuError as error:
                 raise CommandError(f"{error}; {appended_text(totals)}", status_of(error)) from error
             except CommandError as error:
@@ -104,12 +105,15 @@ async def append_records(
     return totals
 
 
-def keyed_record(stream: corfu.Stream, key_separator: bytes | None, line: bytes) -> corfu.NewRecord:
-    """Convert a line to a stream record. A line without `key_separator` has no key."""
-    if key_separator is None or key_separator not in line:
-        return stream.record(line)
-    key, _, data = line.partition(key_separator)
-    return stream.record(data, key=key)
+def keyed_records(
+    stream: corfu.Stream, key_separator: bytes | None, lines: Lines
+) -> list[corfu.NewRecord]:
+    """Convert lines to stream records. A line without `key_separator` has no key."""
+    record = stream.record
+    if key_separator is None:
+        return list(map(record, lines))
+    parts = map(bytes.partition, lines, repeat(key_separator))
+    return [record(rest, key=first) if found else record(first) for first, found, rest in parts]
 
 
 def appended_text(totals: Totals) -> str:
@@ -123,12 +127,12 @@ async def append_batches(
     log: corfu.Log,
     batches: AsyncIterator[Lines],
     totals: Totals,
-    make_record: Callable[[bytes], corfu.NewRecord] | None = None,
+    make_records: Callable[[Lines], list[corfu.NewRecord]] | None = None,
 ) -> None:
     """Append each batch with one call, several in flight, and count the results in `totals`.
 
-    `make` converts a line to a stream record. An error from `make` or `batches` is raised after the
-    earlier calls have finished.
+    `make_records` converts lines to stream records. An error from it or from `batches` is raised
+    after the earlier calls have finished.
 
     Raises:
         CorfuError: The error of the first failed call. Later calls were cancelled.
@@ -153,7 +157,7 @@ async def append_batches(
                     await capacity.acquire()
                     # Tasks start in creation order, so the calls reach the log in line order.
                     calls.create_task(
-                        append(lines, lines if make_record is None else [*map(make_record, lines)])
+                        append(lines, lines if make_records is None else make_records(lines))
                     )
                     seen += len(lines)
             except UsageError as error:

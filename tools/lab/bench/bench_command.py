@@ -37,6 +37,7 @@ COMMANDS: dict[str, str] = {
     "mixed": "corfu.tools.lab.bench.commands.mixed:mixed",
     "group": "corfu.tools.lab.bench.commands.group:group",
     "large": "corfu.tools.lab.bench.commands.large:large",
+    "cli": "corfu.tools.lab.bench.commands.cli:cli",
     "keys": "corfu.tools.lab.bench.commands.encryption:keys",
     "flood": "corfu.tools.lab.bench.commands.encryption:flood",
     "disk": "corfu.tools.lab.bench.commands.disk:disk",

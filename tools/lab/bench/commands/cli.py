@@ -1,0 +1,126 @@
+"""`corfu bench cli`: the throughput of the commands `corfu append` and `corfu read`."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import json
+import os
+import statistics
+import sys
+import tempfile
+import time
+from pathlib import Path
+from typing import Any, BinaryIO
+
+import click
+from rich.console import Console
+
+import corfu
+from corfu.tools.cli.failure import STATUS_HELP, CommandError, Status
+from corfu.tools.cli.options import output_option
+from corfu.tools.cli.processes import terminate_with_parent
+from corfu.tools.cli.runner import run
+from corfu.tools.cli.tables import plain_table, table_console
+from corfu.tools.lab.bench.bench_command import number_option, pop_cluster_spec, target_options
+from corfu.tools.lab.bench.stats.machine import machine
+from corfu.tools.lab.bench.target import target
+
+EPILOG = f"""\
+\b
+Examples:
+  corfu bench cli --sync os          a million lines, three times
+  corfu bench cli --lines 200000 --size 1000 -o json
+
+Each round appends a file of keyed lines with `corfu append --stream --key-sep`, and prints them to
+a file with `corfu read -o jsonl`, once as a stream and once as the whole log. The rates are
+medians, and include the start of each command. With --cluster, the records and the streams named
+bench-... are not removed.
+
+{STATUS_HELP}"""
+
+_KEYS = 4096
+
+
+def _write_lines(file: BinaryIO, count: int, size: int) -> None:
+    """Write `count` lines, each a key, a tab and `size` bytes of text."""
+    lines = [
+        b"user-%d\t%s\n" % (key, os.urandom(size).hex()[:size].encode()) for key in range(_KEYS)
+    ]
+    file.writelines(lines[number % _KEYS] for number in range(count))
+
+
+async def _time_command(cluster: str, output: Path, *arguments: str) -> float:
+    """Run a `corfu` command with its output in a file, and return how many seconds it took."""
+    began = time.perf_counter()
+    with await asyncio.to_thread(output.open, "wb") as file:
+        process = await asyncio.create_subprocess_exec(
+            *(sys.executable, "-m", "corfu.tools", *arguments, "--cluster", cluster),
+            stdout=file,
+            preexec_fn=terminate_with_parent(),
+        )
+    try:
+        status = await process.wait()
+    finally:
+        with contextlib.suppress(ProcessLookupError):
+            process.kill()
+        await process.wait()
+    if status:
+        raise CommandError(f"corfu {arguments[0]} exited with status {status}", Status.NO)
+    return time.perf_counter() - began
+
+
+def _check_printed(output: Path, count: int) -> None:
+    with output.open("rb") as file:
+        printed = sum(1 for _ in file)
+    if printed != count:
+        raise CommandError(f"corfu read printed {printed:,} lines: expected {count:,}", Status.NO)
+
+
+async def _run_round(cluster: str, source: Path, count: int) -> dict[str, float]:
+    """Append and read `count` lines, and return the lines per second of each command."""
+    stream, output = f"bench-{os.urandom(4).hex()}", source.with_name("output")
+    async with corfu.connect(cluster) as log:
+        start = str(await log.tail())
+    append = ("append", "--stream", stream, "--key-sep", r"\t", str(source))
+    seconds = {"append": await _time_command(cluster, output, *append)}
+    read = ("read", "-o", "jsonl", "--from", start, "-n", str(count))
+    for name, options in (("read_stream", ("--stream", stream)), ("read_log", ())):
+        seconds[name] = await _time_command(cluster, output, *read, *options)
+        _check_printed(output, count)
+    return {name: count / each for name, each in seconds.items()}
+
+
+@click.command(epilog=EPILOG)
+@number_option("--lines", 10**9, 1_000_000, "Append and read N lines.")
+@number_option("--size", 10_000, 100, "Give each line N bytes after its key.")
+@number_option("--rounds", 1000, 3, "Measure N times.")
+@target_options
+@output_option
+def cli(output: str, **options: Any) -> None:
+    """Measure the lines per second of `corfu append` and `corfu read`."""
+    cluster_spec = pop_cluster_spec(options)
+
+    async def measure(source: Path) -> list[dict[str, float]]:
+        with Console(stderr=True).status("", refresh_per_second=4) as status:
+            async with target(cluster_spec, status.update) as found:
+                status.update("appending and reading")
+                count, rounds = options["lines"], range(options["rounds"])
+                return [await _run_round(found.cluster, source, count) for _ in rounds]
+
+    with tempfile.TemporaryDirectory(prefix="corfu-bench-", dir=cluster_spec.parent) as folder:
+        source = Path(folder, "lines")
+        with source.open("wb") as file:
+            _write_lines(file, options["lines"], options["size"])
+        rounds = run(measure(source))
+    rates = {name: round(statistics.median(each[name] for each in rounds)) for name in rounds[0]}
+    if output == "json":
+        report = {"command": "cli", "settings": options, "machine": machine(), "lines_per_s": rates}
+        click.echo(json.dumps(report, indent=2))
+        return
+    console, table = table_console(), plain_table("command", "lines/s")
+    for section in (options, machine()):
+        console.print(", ".join(f"{name} {value}" for name, value in section.items()))
+    for name, rate in rates.items():
+        table.add_row(name.replace("_", " "), f"{rate:,}")
+    console.print(table)
