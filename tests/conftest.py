@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import signal
 from collections.abc import Iterator, Sequence
 from itertools import chain, zip_longest
@@ -29,6 +30,8 @@ def pytest_configure() -> None:
     """
     if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
         signal.signal(signal.SIGINT, signal.default_int_handler)
+    # With the default thresholds, rescanning the modules and test items takes 15 % of the time.
+    gc.set_threshold(20_000, 20, 20)
     # A busy machine must not fail a test, and every failure must be reproducible.
     settings.register_profile(
         "tests", deadline=None, derandomize=True, database=None, max_examples=some(100)

@@ -30,6 +30,7 @@ def test_transactions_are_atomic_along_random_schedules_with_all_faults(model):
         assert broken is None, str(broken)
 
 
+@pytest.mark.more
 @pytest.mark.parametrize("name", list(TRANSACTION_BUGS)[:: sized(2, 1, 1)])
 def test_schedule_shows_why_a_rule_of_transactions_is_needed(name):
     bug = PLANTED[name]

@@ -40,6 +40,7 @@ async def test_leader_killed_during_appends_loses_nothing(cluster: LocalCluster)
     assert await contents(cluster) == appending.acknowledged
 
 
+@pytest.mark.more
 async def test_permanently_killed_unit_is_replaced_by_a_spare(tmp_path: Path) -> None:
     async with local_cluster(tmp_path / "log", chains=1, replicas=3, spares=1) as cluster:
         async with ContinuousAppender(cluster) as appending:
@@ -60,6 +61,7 @@ async def test_permanently_killed_unit_is_replaced_by_a_spare(tmp_path: Path) ->
         assert await contents(cluster) == appending.acknowledged
 
 
+@pytest.mark.more
 async def test_cluster_continues_after_a_clean_shutdown(tmp_path: Path) -> None:
     folder = tmp_path / "log"
     async with local_cluster(folder, sequencers=1, chains=1, replicas=2) as cluster:

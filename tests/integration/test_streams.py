@@ -74,6 +74,7 @@ def test_incomplete_write_to_an_output_file_fails(
     assert _shell(text, cluster) == (5, "corfu: standard output: File too large\n")
 
 
+@pytest.mark.more
 @pytest.mark.parametrize("unbuffered", ["", "1"])
 def test_reader_that_pauses_beyond_the_timeout_gets_all_records(
     cluster: str, tmp_path: Path, unbuffered: str

@@ -15,6 +15,7 @@ SEEDS = sized(4, 12, 600)
 BATCH = sized(4, 12, 25)
 
 
+@pytest.mark.more
 @pytest.mark.rule("stored-by-all", "refusal-is-not-enough", "offered-gives-way", "offered-hidden")
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize("first", range(0, SEEDS, BATCH))

@@ -253,6 +253,7 @@ async def write_forever(log, rng):
         await asyncio.sleep(rng.uniform(0, 0.06))
 
 
+@pytest.mark.more
 @pytest.mark.parametrize("seed", range(sized(1, 10, 300)))
 def test_readers_with_and_without_filter_agree_under_faults(seed, monkeypatch):
     rng = random.Random(seed)

@@ -22,6 +22,7 @@ def test_draw_covers_every_initial_state_and_step_and_leaves_other_seeds_unchang
             assert (options == draw_without_keys(seed)) == (options.keys == "off")
 
 
+@pytest.mark.more
 @pytest.mark.rule("tag-first", "counts-once", "role-by-number", "nonce-once", "switch-in-any-order")
 @pytest.mark.parametrize("seed", range(sized(1, 1, 20)))
 @pytest.mark.parametrize("keys", ["half-way", "open"])

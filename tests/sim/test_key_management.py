@@ -386,6 +386,7 @@ async def test_unit_formatted_with_a_key_is_opened_by_a_cluster_that_uses_none_y
     assert {host.process.key_manager.rules for host in world.hosts} == {OPEN}
 
 
+@pytest.mark.more
 @pytest.mark.rule("all-have-the-key")
 @scenario_test(spares=1)
 async def test_cluster_key_is_rotated(world):
@@ -438,6 +439,7 @@ async def test_copy_of_a_cluster_starts_with_another_cluster_key_alone(world):
     assert [await world.let_in(key) for key in (None, old, new)] == [0, 0, 5]
 
 
+@pytest.mark.more
 @pytest.mark.sized
 @pytest.mark.parametrize("seed", range(sized(1, 8, 200)))
 def test_order_reaches_all_servers_whenever_its_leader_dies(seed):

@@ -81,6 +81,7 @@ async def test_record_at_which_a_loop_exits_is_redelivered_unless_done(log, worl
     assert await rest(log) == []
 
 
+@pytest.mark.more
 @simulated
 async def test_members_that_come_and_go_with_many_in_progress_process_nothing_twice(log, world):
     rng, seen, owners = random.Random(1), [], {}

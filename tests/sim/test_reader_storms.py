@@ -17,6 +17,7 @@ from tests.unit.sequencer.leader.test_term import client, core, epoch, leader
 pytestmark = pytest.mark.rule("bulk-work-yields")
 
 
+@pytest.mark.more
 @pytest.mark.sized
 @pytest.mark.parametrize("native_share", [0.0, 1.0])
 @pytest.mark.parametrize("seed", range(sized(1, 3, 30)))
@@ -39,6 +40,7 @@ def in_world(steps, **options):
         world.loop.close()
 
 
+@pytest.mark.more
 def test_readers_that_queue_for_longer_than_their_timeout_are_served_once(monkeypatch):
     selections, select = [], Selector.select
 

@@ -36,6 +36,7 @@ def _lossy(network: OwnNetwork) -> None:
     network.duplicate(DUPLICATES_PERCENT)
 
 
+@pytest.mark.more
 async def test_network_that_loses_and_duplicates_datagrams_does_no_harm(
     tmp_path: Path, network: OwnNetwork, figures: Figures
 ) -> None:

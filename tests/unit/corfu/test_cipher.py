@@ -233,6 +233,7 @@ def test_flood_without_cookies_is_rate_limited_and_blocks_no_cookie_holder(ends)
     assert server.decrypt(sealed(client), CLIENT, 0) == [QUESTION]
 
 
+@pytest.mark.more
 def test_full_session_table_makes_room_without_allowing_replays(ends):
     server, client = ends.pair()
     first = sealed(client)

@@ -175,6 +175,7 @@ def fault_of(mode: str, owner: Owner) -> Callable[[], None]:
             return lambda: owner.disk.power_cut(owner.rng) if owner.rng.random() < 0.5 else None
 
 
+@pytest.mark.more
 @pytest.mark.parametrize("mode", ["kill", "power", "mixed"])
 @pytest.mark.parametrize("seed", range(some(6)))
 def test_journal_crash_at_each_operation_keeps_what_was_committed(mode: str, seed: int) -> None:

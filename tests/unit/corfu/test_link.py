@@ -91,6 +91,7 @@ def test_requests_are_answered_despite_loss_duplication_and_corruption(seed: int
         assert received == requests[received.request]
 
 
+@pytest.mark.more
 def test_large_requests_under_loss_arrive_with_little_overhead() -> None:
     world = World(3, Faults(loss=0.2))
     settings = LinkSettings()

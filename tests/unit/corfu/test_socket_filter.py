@@ -118,6 +118,7 @@ def test_lasting_flood_limits_handshakes_until_it_ends(server):
     assert server.passed(HELLO) == server.passed(REQUEST) == 100
 
 
+@pytest.mark.more
 def test_flood_shuts_out_nobody_if_too_many_have_a_cookie(server):
     server.second()
     for port in range(1, FAVOURED_MAX + 2):

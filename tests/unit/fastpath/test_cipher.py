@@ -135,6 +135,7 @@ def run_calls(fast_path, seed):
     return sum((Counter(each.drops()) for each in ends), seen)
 
 
+@pytest.mark.more
 def test_random_calls_do_the_same_in_both(fast_path):
     seen = Counter()
     for seed in range(20):

@@ -98,6 +98,7 @@ def test_leader_is_idle_no_longer_than_a_follower_of_an_older_version_knows(
     assert elections(pump) == 0
 
 
+@pytest.mark.more
 @pytest.mark.rule("long-pause-agreed")
 def test_rounds_begun_for_the_tail_between_heartbeats_start_no_election() -> None:
     pump, number = settled()

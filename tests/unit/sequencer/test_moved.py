@@ -105,6 +105,7 @@ async def test_moved_leader_hands_over_again_when_it_leads_again() -> None:
     assert handed_over == [1, 2]
 
 
+@pytest.mark.more
 @pytest.mark.parametrize("moving", [1, 3])
 def test_replicas_that_listen_everywhere_are_found_where_they_have_moved(
     monkeypatch: pytest.MonkeyPatch, moving: int

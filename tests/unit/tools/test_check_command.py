@@ -201,6 +201,7 @@ def test_summary_counts_and_measures_by_kind() -> None:
     assert (kinds["tail"].answered, kinds["trim"].answered) == (0, 0)
 
 
+@pytest.mark.more
 @pytest.mark.parametrize("seed", range(4))
 def test_check_made_history_of_thousands_is_sound_and_one_change_is_found(seed: int) -> None:
     rng = random.Random(seed)

@@ -10,6 +10,7 @@ import corfu
 from corfu.tools.cli.reading import last_place
 
 
+@pytest.mark.more
 @pytest.mark.parametrize("trimmed", [0, 50, 80, 97])
 @pytest.mark.parametrize("count", [0, 10, 90])
 async def test_last_records_are_found_however_much_is_trimmed(

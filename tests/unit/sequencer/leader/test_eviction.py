@@ -62,6 +62,7 @@ async def drop_one_by_mistake(world):
     return middle
 
 
+@pytest.mark.more
 def test_after_a_mistaken_drop_the_same_stall_drops_no_other_unit(run):
     async def steps(world):
         unit = await drop_one_by_mistake(world)
@@ -85,6 +86,7 @@ def test_after_a_mistaken_drop_a_killed_unit_is_still_replaced_in_about_a_second
     run(steps, spares=2)
 
 
+@pytest.mark.more
 def test_longer_timeout_ends_a_minute_after_the_mistake(run):
     async def steps(world):
         unit = await drop_one_by_mistake(world)
@@ -95,6 +97,7 @@ def test_longer_timeout_ends_a_minute_after_the_mistake(run):
     run(steps, spares=2)
 
 
+@pytest.mark.more
 def test_stalls_never_take_the_last_writable_chain(run):
     async def steps(world):
         head, tail = await chain(world)
@@ -105,6 +108,7 @@ def test_stalls_never_take_the_last_writable_chain(run):
     run(steps, units_per_chain=2, spares=0)
 
 
+@pytest.mark.more
 @pytest.mark.parametrize(("fault", "least_s", "most_s"), [("kill", 0, 1.8), ("pause", 14, 16)])
 def test_unit_of_the_last_writable_chain_is_dropped_if_it_is_gone(run, fault, least_s, most_s):
     async def steps(world):

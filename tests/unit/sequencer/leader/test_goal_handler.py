@@ -317,6 +317,7 @@ def test_abandon_is_called_off_when_a_unit_answers_before_the_layout_is_active()
     in_world(steps, spares=0)
 
 
+@pytest.mark.more
 def test_rebuild_that_lacks_its_source_holds_up_no_other() -> None:
     async def steps(world: World) -> None:
         await admin_of(world)

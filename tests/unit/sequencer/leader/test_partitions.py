@@ -122,6 +122,7 @@ def test_lost_packets_alone_make_no_epoch_and_no_election(trip_s):
     between_hosts(steps, trip_s)
 
 
+@pytest.mark.more
 @pytest.mark.parametrize("trip_s", TRIPS_S)
 def test_idle_hosts_exchange_little_however_far_apart_they_are(trip_s):
     async def steps(world):

@@ -46,6 +46,7 @@ async def scrub(world: World, host: Host) -> ScrubIs:
     return reported
 
 
+@pytest.mark.more
 @pytest.mark.rule("head-copies-known")
 @pytest.mark.parametrize("place", [0, 1, 2])
 def test_rotten_record_at_each_place_of_the_chain_is_healed_in_the_same_epoch(place: int) -> None:
@@ -68,6 +69,7 @@ def test_rotten_record_at_each_place_of_the_chain_is_healed_in_the_same_epoch(pl
     in_world(steps, 3)
 
 
+@pytest.mark.more
 @pytest.mark.rule("leader-settles-doubt")
 @pytest.mark.parametrize("place", [0, 1, 2])
 def test_record_whose_header_is_rotten_is_healed_at_each_place(place: int) -> None:
@@ -107,6 +109,7 @@ def test_old_damage_of_a_head_is_settled_without_looking_at_all_that_is_old(
     in_world(steps, 2)
 
 
+@pytest.mark.more
 @pytest.mark.parametrize("place", [0, 1, 2])
 def test_deleted_journal_file_is_found_by_the_scrub_and_its_entries_come_back(place: int) -> None:
     async def steps(world: World) -> None:
@@ -121,6 +124,7 @@ def test_deleted_journal_file_is_found_by_the_scrub_and_its_entries_come_back(pl
     in_world(steps, 3)
 
 
+@pytest.mark.more
 @pytest.mark.parametrize("place", [0, 1, 2])
 def test_journal_file_deleted_while_the_unit_is_down_comes_back_without_a_reader(
     place: int,

@@ -281,6 +281,7 @@ def test_units_restarted_one_after_the_other_each_get_their_epoch_at_once() -> N
     in_world(steps, chains=2, units_per_chain=3)
 
 
+@pytest.mark.more
 def test_unit_in_a_crash_loop_does_not_make_an_epoch_each_time() -> None:
     async def steps(world: World) -> None:
         await leader(world)
@@ -385,6 +386,7 @@ def test_trim_closes_trims_every_unit_and_reports_its_mark() -> None:
     in_world(steps, chains=2)
 
 
+@pytest.mark.more
 def test_trim_that_counts_reports_what_the_units_have_freed() -> None:
     async def steps(world: World) -> None:
         await leader(world)
@@ -404,6 +406,7 @@ def test_trim_that_counts_reports_what_the_units_have_freed() -> None:
     in_world(steps)
 
 
+@pytest.mark.more
 @pytest.mark.rule("trim-answered-alike")
 def test_trim_whose_reply_was_lost_gets_the_same_reply_again() -> None:
     async def steps(world: World) -> None:
@@ -430,6 +433,7 @@ def test_trim_whose_reply_was_lost_gets_the_same_reply_again() -> None:
     in_world(steps)
 
 
+@pytest.mark.more
 @pytest.mark.rule("trim-at-every-unit")
 def test_trim_that_counts_waits_for_no_unit_that_is_dropped() -> None:
     async def steps(world: World) -> None:
@@ -461,6 +465,7 @@ def test_holes_are_swept_without_a_reader() -> None:
     in_world(steps)
 
 
+@pytest.mark.more
 @pytest.mark.parametrize("units_per_chain", [1, 2, 3])
 def test_power_cut_everywhere_leaves_no_doubt_and_loses_nothing(units_per_chain: int) -> None:
     async def steps(world: World) -> None:

@@ -420,6 +420,7 @@ def check_agreement(pump: ReplicaCluster) -> None:
             assert owners.setdefault(offset, owner) == owner, f"offset {offset} granted twice"
 
 
+@pytest.mark.more
 @pytest.mark.parametrize("seed", range(some(40)))
 def test_cluster_under_faults_agrees_and_grants_no_offset_twice(seed: int) -> None:
     """After loss, duplicates, delays, partitions, kills and power cuts, granting resumes."""
