@@ -66,6 +66,8 @@ class BrokerSettings:
         large_batch_bytes: A larger batch becomes a large append even if it fits in one entry.
         initial_level: The gateway level of the cluster, if this is its first gateway.
         deleted_streams_kept: How many of the most recently deleted topics keep their streams.
+        wide_fetch_partitions: After a Fetch of this many partitions, the responses of idle ones are
+            kept for the connection's next Fetch.
     """
 
     floor_step: int = 1 << 22
@@ -77,6 +79,7 @@ class BrokerSettings:
     large_batch_bytes: int = LARGE_BYTES_MAX
     initial_level: int = LATEST_LEVEL
     deleted_streams_kept: int = 1000
+    wide_fetch_partitions: int = 16
 
 
 class RecoveringReplayer(StateReplayer):

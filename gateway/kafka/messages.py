@@ -7,8 +7,8 @@ class lacks is skipped when reading, and written with the schema's default.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
-from typing import ClassVar
+from collections.abc import Callable, Collection, Iterable, Sequence
+from typing import ClassVar, TypeVar
 
 from msgspec import Struct
 
@@ -16,6 +16,8 @@ from corfu.gateway.core.scheduler import WorkBudget
 from corfu.gateway.state.errors import Code
 from corfu.gateway.state.listeners import Listener
 from corfu.keys import Role
+
+T = TypeVar("T")
 
 Buffer = bytes | bytearray | memoryview
 
@@ -45,6 +47,8 @@ class ClientSession(Struct, eq=False, weakref=True):
     """The listener that accepted the connection. None means every gateway's first listener."""
     mechanisms: tuple[str, ...] = ()
     """The SASL mechanisms that the listener offers."""
+    on_closed: list[Callable[[], None]] = []
+    """Callbacks that run when the connection is lost."""
 
 
 class RequestContext(Struct, frozen=True):
@@ -56,6 +60,15 @@ class RequestContext(Struct, frozen=True):
     session: ClientSession
     budget: WorkBudget
     """The connection's budget. A handler charges it for work that grows with a request or state."""
+
+
+class PartlyEncoded(list[T]):
+    """The topics or partitions of a Fetch response, followed by some that are already encoded."""
+
+    def __init__(self, items: Iterable[T], encoded: Collection[bytes]) -> None:
+        super().__init__(items)
+        self.encoded_count = len(encoded)
+        self.encoded = b"".join(encoded)
 
 
 class Request(Struct):
@@ -111,7 +124,7 @@ class ProduceResponse(Response):
 class FetchRequest(Request):
     api_key, versions = 1, (4, 12)
 
-    class Partition(Struct):
+    class Partition(Struct, frozen=True, gc=False):
         partition: int = 0
         current_leader_epoch: int = -1
         fetch_offset: int = 0

@@ -15,9 +15,10 @@ import dataclasses
 import datetime
 import functools
 import io
+import itertools
 import struct
 import typing
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any
 
 from kio.index import load_request_schema, load_response_schema
@@ -36,10 +37,12 @@ from .messages import (
     RESPONSES,
     ApiVersionsRequest,
     Buffer,
+    FetchRequest,
     FetchResponse,
     FindCoordinatorResponse,
     LeaveGroupResponse,
     OffsetFetchResponse,
+    PartlyEncoded,
     Request,
     Response,
 )
@@ -48,6 +51,8 @@ ITEMS_MAX = 200_000
 """Limit on all list items in one message. One byte on the wire can become a 100-byte object."""
 
 _ITEMS_PER_STEP, _STEP_US = 128, 128
+_ROWS_MIN = 4
+"""Shorter lists are not worth reading in bulk."""
 _ERROR_ITEM_US = 5
 """Estimated cost of one item in an error response."""
 
@@ -122,6 +127,11 @@ def write_response(
         start[-1:] = _feature_tags()
     _RESPONSE_START.pack_into(start, 0, sum(map(len, buffers)) - _SIZE.size, header.correlation_id)
     return buffers
+
+
+def write_fetched(item: FetchResponse.Topic | FetchResponse.Partition, version: int) -> bytes:
+    """Encode a small part of a Fetch response, for use in a `PartlyEncoded` list."""
+    return b"".join(finish(_fetched_writer(type(item), version)(item, bytearray())))
 
 
 @functools.cache
@@ -264,6 +274,11 @@ def _fields(schema: Any) -> Iterator[_Field]:
         )
 
 
+def _is_number(field: _Field) -> bool:
+    """Return True if a field has a fixed size."""
+    return field.form in _FORMATS and not field.many
+
+
 def _walk_annotation(annotation: Any) -> Iterator[Any]:
     yield annotation
     for argument in typing.get_args(annotation):
@@ -388,24 +403,68 @@ class _ReaderGenerator(_CodeGenerator):
         return value
 
     def part(self, schema: Any, kind: type[Struct]) -> str:
-        arguments = []
-        for field in _fields(schema):
-            inner = _nested_structs(kind).get(field.name, Struct)
-            value = self.many(field, inner) if field.many else self.one(field, inner)
-            if field.name in kind.__struct_fields__:
-                arguments.append(f"{field.name}={value}")
+        arguments: list[str] = []
+        for is_number, run in itertools.groupby(_fields(schema), _is_number):
+            if is_number:
+                packing, names, found = self.numbers(run, kind)
+                unpack = self.name(packing.unpack_from)
+                self.add(f"[{names}] = {unpack}(data, at)", f"at += {packing.size}")
+                arguments += found
+                continue
+            for field in run:
+                inner = _nested_structs(kind).get(field.name, Struct)
+                value = self.many(field, inner) if field.many else self.one(field, inner)
+                if field.name in kind.__struct_fields__:
+                    arguments.append(f"{field.name}={value}")
         if self.flexible:
             self.tags()
         return f"{self.name(kind)}({', '.join(arguments)})"
+
+    def numbers(
+        self, fields: Iterable[_Field], kind: type[Struct], padding: str = ""
+    ) -> tuple[struct.Struct, str, list[str]]:
+        """Return the layout of adjacent numbers, their variables, and the arguments for `kind`."""
+        layout, names, arguments = ">", [], []
+        for field in fields:
+            if field.name not in kind.__struct_fields__:
+                layout += "x" * struct.calcsize(">" + _FORMATS[field.form])
+                continue
+            layout += _FORMATS[field.form]
+            names.append(value := self.name())
+            value = f"{self.name(Code)}({value})" if field.form == "error_code" else value
+            arguments.append(f"{field.name}={value}")
+        return struct.Struct(layout + padding), ", ".join(names), arguments
 
     def many(self, field: _Field, kind: type[Struct]) -> str:
         count = self.length("i")
         with self.unless_null(count, field.name, field.nullable) as value:
             self.count(count)
             self.add(f"{value} = []")
+            if field.schema and all(map(_is_number, _fields(field.schema))):
+                self.rows(field.schema, kind, count, value)
             with self.loop(f"for _ in range({count}):"):
                 self.add(f"{value}.append({self.one(field, kind)})")
         return value
+
+    def rows(self, schema: Any, kind: type[Struct], count: str, value: str) -> None:
+        """Read a long list of structs of numbers in bulk, until one has tagged fields.
+
+        The variable `count` is reduced by the number of items that were added to `value`.
+        """
+        packing, names, arguments = self.numbers(_fields(schema), kind, "x" * self.flexible)
+        size, rows = packing.size, f"{self.name(packing.iter_unpack)}(rows)"
+        items = f"[{self.name(kind)}({', '.join(arguments)}) for [{names}] in {rows}]"
+        if arguments == list(map("{}={}".format, kind.__struct_fields__, names.split(", "))):
+            items = f"{self.name(itertools.starmap)}({self.name(kind)}, {rows})"
+        with self.block(f"while {count} >= {_ROWS_MIN}:"):
+            self.add(f"n = min({count}, {_ITEMS_PER_STEP})", f"rows = data[at : at + n * {size}]")
+            has_tags = f"any(rows[{size - 1}::{size}])" if self.flexible else "False"
+            self.add(
+                f"if len(rows) < n * {size} or {has_tags}: break",
+                f"{value} += {items}",
+                f"at += len(rows); {count} -= n",
+                "yield n // 2",
+            )
 
     def one(self, field: _Field, kind: type[Struct]) -> str:
         if field.form in _FORMATS:
@@ -463,6 +522,9 @@ def _skip_tag(data: memoryview, at: int) -> int:
 
 _Writer = Callable[[Struct, bytearray], Steps[list[Buffer]]]
 
+_FETCHED: tuple[type[Struct], ...] = FetchResponse.Topic, FetchResponse.Partition
+"""The items that may be in a `PartlyEncoded` list, outermost first."""
+
 
 @functools.cache
 def _writer(kind: type[Request], version: int, written: type[Struct]) -> _Writer:
@@ -472,6 +534,19 @@ def _writer(kind: type[Request], version: int, written: type[Struct]) -> _Writer
         if source.header_has_tags:
             source.add("out.append(0)")
         source.part(source.schema, written, "message")
+        source.add("return buffers")
+    return typing.cast("_Writer", source.function("write"))
+
+
+@functools.cache
+def _fetched_writer(written: type[Struct], version: int) -> _Writer:
+    source = _WriterGenerator(FetchRequest, version, response=True)
+    schema = source.schema
+    for _ in range(1 + _FETCHED.index(written)):
+        schema = next(field.schema for field in _fields(schema) if field.schema)
+    with source.generator("def write(message, out):"):
+        source.add("buffers = [out]")
+        source.part(schema, written, "message")
         source.add("return buffers")
     return typing.cast("_Writer", source.function("write"))
 
@@ -502,7 +577,7 @@ class _WriterGenerator(_CodeGenerator):
         for field in _fields(schema):
             known = field.name in kind.__struct_fields__
             value = f"{part}.{field.name}" if known else self.name(field.default)
-            if field.form in _FORMATS and not field.many:
+            if _is_number(field):
                 layout += _FORMATS[field.form]
                 numbers.append(value)
                 continue
@@ -515,13 +590,20 @@ class _WriterGenerator(_CodeGenerator):
             self.add("out.append(0)")
 
     def many(self, field: _Field, kind: type[Struct], value: str) -> None:
-        self.length("i", f"({-field.nullable} if {value} is None else len({value}))")
+        count = f"({-field.nullable} if {value} is None else len({value}))"
+        is_partly_encoded = f"type({value}) is {self.name(PartlyEncoded)}"
+        if kind in _FETCHED:
+            count += f" + ({value}.encoded_count if {is_partly_encoded} else 0)"
+        self.length("i", count)
         item = self.name()
         with self.loop(f"for {item} in {value} or ():"):
             if field.schema:
                 self.part(field.schema, kind, item)
             else:
                 self.one(field, kind, item)
+        if kind in _FETCHED:
+            add = self.name(_add_records)
+            self.add(f"if {is_partly_encoded}: out = {add}(buffers, out, [{value}.encoded])")
 
     def one(self, field: _Field, kind: type[Struct], value: str) -> None:
         if field.form in _FORMATS:

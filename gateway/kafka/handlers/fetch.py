@@ -1,6 +1,7 @@
 """The Fetch handler: returns batches, waits for new ones, and reads ahead for lagging consumers.
 
-Fetch sessions are not supported, so each request lists all its partitions.
+Fetch sessions are not supported, so each request lists all its partitions. Those that have not
+changed since the connection's previous request are left to `idle_partitions.py`.
 """
 
 from __future__ import annotations
@@ -27,6 +28,7 @@ from corfu.gateway.core.scheduler import ALLOWANCE_US, WorkBudget
 from corfu.gateway.kafka.messages import Buffer, FetchRequest, FetchResponse, RequestContext
 from corfu.gateway.state.commands import AppliedEntry
 from corfu.gateway.state.errors import Code, RefusedError
+from corfu.gateway.state.model import find_partition
 from corfu.gateway.state.partitions import (
     STORED_EXTENTS,
     Extent,
@@ -38,6 +40,7 @@ from corfu.gateway.state.partitions import (
 )
 from corfu.steps import Steps
 
+from .idle_partitions import IdlePartitions, IdleRegistry
 from .offsets import READ_COMMITTED
 
 _RESPONSE_BYTES_MAX = 16 << 20
@@ -55,12 +58,14 @@ _LINGER_S = 0.01
 _PARTITION_US, _EXTENT_US, _NATIVE_RECORD_US = 2, 3, 1
 """Estimated costs of visiting a partition, adding a batch, and encoding a native record."""
 
+_IDLE_US = 10
+"""Estimated cost of keeping the response of an idle partition."""
+
 
 class _PartitionFetch(Struct, eq=False):
     """The progress of one partition in a Fetch request.
 
     Attributes:
-        first: The requested offset.
         offset: The first offset that is not yet in `records`.
         bytes_left: The number of bytes that may still be added to `records`.
         is_full: Whether the next batch did not fit.
@@ -68,8 +73,8 @@ class _PartitionFetch(Struct, eq=False):
     """
 
     led: LedPartition
+    requested: FetchRequest.Partition
     response: FetchResponse.Partition
-    first: int
     offset: int
     bytes_left: int
     records: list[Buffer] = field(default_factory=list)
@@ -84,6 +89,7 @@ class _Fetch(Struct, eq=False):
     Attributes:
         bytes_left: The number of bytes that may still be added to the response.
         bytes_needed: The number of bytes still needed to respond before the wait time is over.
+        idle: The requested partitions that are not in `parts` or `topics`, if there can be any.
         notified: The partitions to check again.
         watched: The pending reads that will notify this request, with their callbacks.
     """
@@ -92,8 +98,9 @@ class _Fetch(Struct, eq=False):
     read_committed: bool
     bytes_left: int
     bytes_needed: int
+    idle: IdlePartitions | None
     parts: list[_PartitionFetch] = field(default_factory=list)
-    topics: list[FetchResponse.Topic] = field(default_factory=list)
+    topics: dict[str, list[FetchResponse.Partition]] = field(default_factory=dict)
     is_empty: bool = True
     has_error: bool = False
     notified: dict[_PartitionFetch, None] = field(default_factory=dict)
@@ -122,6 +129,7 @@ class FetchHandler:
         self._broker = broker
         self._cache = cache
         self._waiting: dict[PartitionKey, dict[_PartitionFetch, _Fetch]] = {}
+        self._idle = IdleRegistry()
         self._topics_revision = -1
         broker.on_applied.append(self._on_applied)
         broker.on_slots.append(lambda _gained, _lost: self._check_leadership())
@@ -133,25 +141,26 @@ class FetchHandler:
         """
         if request.session_epoch > 0:
             return FetchResponse(Code.FETCH_SESSION_ID_NOT_FOUND)
-        budget = context.budget
-        fetch = await budget.run(
-            self._resolve_request(request, budget, Code.NOT_LEADER_OR_FOLLOWER)
-        )
+        budget, topics = context.budget, request.topics
+        if (idle := self._idle.by_session.get(context.session)) is not None:
+            conditions = request.isolation_level, self._broker.trim_mark
+            topics = await budget.run(idle.begin(topics, context.version, conditions))
+        fetch = _new_fetch(request, budget, idle)
+        await budget.run(self._resolve(fetch, topics, Code.NOT_LEADER_OR_FOLLOWER))
         if fetch.has_error:
             # Another gateway may have shown the client a newer state than ours. Unless we can catch
             # up, do not return an error that makes the consumer reset its offset.
             with suppress(UnavailableError):
                 await self._broker.catch_up()
-                fetch = await budget.run(
-                    self._resolve_request(request, budget, Code.OFFSET_OUT_OF_RANGE)
-                )
+                fetch = _new_fetch(request, budget, idle)
+                await budget.run(self._resolve(fetch, topics, Code.OFFSET_OUT_OF_RANGE))
         try:
             applied = self._broker.state.at
             await budget.run(self._advance(fetch, fetch.parts))
             if self._broker.state.at != applied:
                 # Partitions may have grown between the steps, before `_wait` watches them.
                 fetch.notified = dict.fromkeys(fetch.parts)
-            if fetch.parts and (fetch.bytes_needed > 0 or _is_reading(fetch)):
+            if (fetch.parts or idle) and (fetch.bytes_needed > 0 or _is_reading(fetch)):
                 await self._wait(fetch, self._broker.now() + request.max_wait_ms / 1000)
         finally:
             # A slow read must not keep the responses of finished requests in memory.
@@ -160,8 +169,15 @@ class FetchHandler:
                 pending_read.remove_done_callback(notify)
         if fetch.is_empty and self._broker.should_redirect_clients:
             # Otherwise consumers would wait here forever while the new leader has records.
+            if idle:
+                idle.mark_all_changed()
+                await budget.run(self._resolve_changed(fetch, idle))
             for part in fetch.parts:
                 fetch.fail(part, Code.NOT_LEADER_OR_FOLLOWER)
+        return await self._respond(fetch, context)
+
+    async def _respond(self, fetch: _Fetch, context: RequestContext) -> FetchResponse:
+        budget, idle = fetch.budget, fetch.idle
         for part in fetch.parts:
             if not budget.try_spend(_PARTITION_US):
                 await budget.spend(_PARTITION_US)
@@ -169,50 +185,64 @@ class FetchHandler:
                 await self._list_aborted(part)
             if part.response.error_code is Code.NONE:
                 self._complete(part)
-        return FetchResponse(responses=fetch.topics)
+        if idle is None:
+            if len(fetch.parts) >= self._broker.settings.wide_fetch_partitions:
+                self._idle.open(context.session)
+            topics = [FetchResponse.Topic(*each) for each in fetch.topics.items()]
+            return FetchResponse(responses=topics)
+        response = FetchResponse(responses=await budget.run(idle.merge(fetch.topics)))
+        await budget.run(self._keep_idle(fetch, idle))
+        return response
 
-    def _resolve_request(
-        self, request: FetchRequest, budget: WorkBudget, beyond: Code
-    ) -> Steps[_Fetch]:
-        """Resolve each partition once. `beyond` is the error for an offset past the end."""
+    def _keep_idle(self, fetch: _Fetch, idle: IdlePartitions) -> Steps[None]:
+        """Keep the responses of the partitions that are still led here and have no new records."""
+        for part in fetch.parts:
+            if part.records or part.response.error_code:
+                continue
+            yield _IDLE_US
+            key, topic, partition, _ = part.led
+            is_led = (
+                self._broker.leads(key) and find_partition(self._broker.state, *key) is partition
+            )
+            if is_led and part.offset == partition.end:
+                # The partition may have changed between the steps.
+                self._complete(part)
+                idle.add(key, topic.name, part.requested, part.response)
+
+    def _resolve(
+        self, fetch: _Fetch, topics: Sequence[FetchRequest.Topic], beyond: Code
+    ) -> Steps[None]:
+        """Add each partition once. `beyond` is the error for an offset past the end."""
         state, seen = self._broker.state, set()
-        bytes_left = min(request.max_bytes, _RESPONSE_BYTES_MAX)
-        fetch = _Fetch(
-            budget,
-            request.isolation_level == READ_COMMITTED,
-            bytes_left,
-            min(request.min_bytes, bytes_left),
-        )
         aborted = () if fetch.read_committed else None
-        for topic in request.topics:
+        for topic in topics:
             yield _PARTITION_US
-            responses = []
+            responses = fetch.topics.setdefault(topic.topic, [])
             for requested in topic.partitions:
                 yield _PARTITION_US
-                if (name := (topic.topic, requested.partition)) in seen:
+                name = topic.topic, requested.partition
+                if name in seen or (fetch.idle and fetch.idle.has(*name)):
                     continue
                 seen.add(name)
                 response = FetchResponse.Partition(
                     requested.partition, aborted_transactions=aborted
                 )
                 responses.append(response)
-                led, offset = (
-                    find_led_partition(self._broker, topic.topic, requested.partition),
-                    requested.fetch_offset,
-                )
+                led, offset = find_led_partition(self._broker, *name), requested.fetch_offset
                 if isinstance(led, Code) or offset > led.partition.end:
                     response.error_code = led if isinstance(led, Code) else beyond
                     fetch.has_error = True
                 else:
-                    fetch.parts.append(
-                        _PartitionFetch(
-                            led, response, offset, offset, requested.partition_max_bytes
-                        )
-                    )
-            fetch.topics.append(FetchResponse.Topic(topic.topic, responses))
+                    bytes_max = requested.partition_max_bytes
+                    fetch.parts.append(_PartitionFetch(led, requested, response, offset, bytes_max))
         if self._broker.state is not state:
             raise RefusedError(Code.NOT_LEADER_OR_FOLLOWER, "the gateway state was rebuilt")
-        return fetch
+
+    def _resolve_changed(self, fetch: _Fetch, idle: IdlePartitions) -> Steps[list[_PartitionFetch]]:
+        """Add the idle partitions that have changed to the fetch, and return them."""
+        before, topics = len(fetch.parts), (yield from idle.take_changed())
+        yield from self._resolve(fetch, topics, Code.NOT_LEADER_OR_FOLLOWER)
+        return fetch.parts[before:]
 
     def _advance(self, fetch: _Fetch, parts: Iterable[_PartitionFetch]) -> Steps[None]:
         """Add cached batches, and start reading the rest for this request or the next one."""
@@ -319,9 +349,10 @@ class FetchHandler:
         return misses
 
     async def _wait(self, fetch: _Fetch, deadline: float) -> None:
-        loop = asyncio.get_running_loop()
-        for part in fetch.parts:
-            self._waiting.setdefault(part.led.key, {})[part] = fetch
+        loop, idle = asyncio.get_running_loop(), fetch.idle
+        watched = self._watch(fetch, fetch.parts)
+        if idle is not None:
+            idle.on_changed = fetch.wake
         try:
             while True:
                 now, is_reading = self._broker.now(), _is_reading(fetch)
@@ -331,7 +362,7 @@ class FetchHandler:
                 # time.
                 if now >= deadline and not (is_reading and fetch.is_empty):
                     return
-                if not fetch.notified:
+                if not (fetch.notified or (idle and idle.changed)):
                     fetch.woken = loop.create_future()
                     timer = loop.call_later(deadline - now, fetch.wake) if now < deadline else None
                     try:
@@ -340,16 +371,28 @@ class FetchHandler:
                         if timer is not None:
                             timer.cancel()
                     fetch.budget.refill()
+                if idle and idle.changed:
+                    changed = await fetch.budget.run(self._resolve_changed(fetch, idle))
+                    watched += self._watch(fetch, changed)
+                    fetch.notified |= dict.fromkeys(changed)
                 notified, fetch.notified = fetch.notified, {}
                 if not notified:
                     deadline = now
                 await fetch.budget.run(self._advance(fetch, notified))
         finally:
-            for part in fetch.parts:
+            if idle is not None:
+                idle.on_changed = None
+            for part in watched:
                 waiting = self._waiting[part.led.key]
                 del waiting[part]
                 if not waiting:
                     del self._waiting[part.led.key]
+
+    def _watch(self, fetch: _Fetch, parts: list[_PartitionFetch]) -> list[_PartitionFetch]:
+        """Notify the fetch when one of these partitions changes. Return a copy of the list."""
+        for part in parts:
+            self._waiting.setdefault(part.led.key, {})[part] = fetch
+        return parts.copy()
 
     def _complete(self, part: _PartitionFetch) -> None:
         response, partition = part.response, part.led.partition
@@ -374,9 +417,9 @@ class FetchHandler:
         """Return the markers of the aborted transactions that overlap the fetched records."""
         found = []
         for extent in extents:
-            if extent.end <= part.first or not isinstance(extent, MarkerExtent | IndexPage):
+            if not isinstance(extent, MarkerExtent | IndexPage):
                 continue
-            if extent.aborted_from >= part.offset:
+            if extent.end <= part.requested.fetch_offset or extent.aborted_from >= part.offset:
                 continue
             if isinstance(extent, MarkerExtent):
                 found.append(extent)
@@ -392,6 +435,7 @@ class FetchHandler:
 
     def _on_applied(self, applied: AppliedEntry) -> None:
         for key in applied.grown:
+            self._idle.mark_changed(key)
             if key in self._waiting:
                 for part, fetch in self._waiting[key].items():
                     fetch.notify(part)
@@ -400,11 +444,22 @@ class FetchHandler:
             self._check_leadership()
 
     def _check_leadership(self) -> None:
+        for key in self._idle.by_partition:
+            if not self._broker.leads(key):
+                self._idle.mark_changed(key)
         for key, waiting in self._waiting.items():
             if not self._broker.leads(key):
                 for part, fetch in waiting.items():
                     fetch.fail(part, Code.NOT_LEADER_OR_FOLLOWER)
                     fetch.wake()
+
+
+def _new_fetch(request: FetchRequest, budget: WorkBudget, idle: IdlePartitions | None) -> _Fetch:
+    bytes_max, read_committed = (
+        min(request.max_bytes, _RESPONSE_BYTES_MAX),
+        request.isolation_level == READ_COMMITTED,
+    )
+    return _Fetch(budget, read_committed, bytes_max, min(request.min_bytes, bytes_max), idle)
 
 
 def _is_reading(fetch: _Fetch) -> bool:

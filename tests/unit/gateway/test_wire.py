@@ -195,6 +195,29 @@ def test_request_with_unknown_tagged_fields_is_read():
     assert read(m.HeartbeatRequest, frame[:10] + tags + frame[11:-1] + tags) == request
 
 
+@pytest.mark.parametrize("version", versions(m.FetchRequest))
+def test_long_list_of_numbers_agrees_with_kio(version):
+    rng, schema = random.Random(version), load_request_schema(m.FetchRequest.api_key, version)
+    theirs = arbitrary(schema, rng)
+    first = theirs.topics[0].partitions[0]
+    parts = tuple(dataclasses.replace(first, partition=n, fetch_offset=-n) for n in range(131))
+    topic = dataclasses.replace(theirs.topics[0], partitions=parts)
+    theirs = dataclasses.replace(theirs, topics=(topic,))
+    frame = written_by_kio(theirs)
+    assert_same(read(m.FetchRequest, frame), theirs, {})
+    with pytest.raises(wire.MalformedError):
+        read(m.FetchRequest, frame[: len(frame) // 2])
+
+
+def test_long_list_of_numbers_with_a_tagged_field_is_read():
+    parts = [m.FetchRequest.Partition(n, partition_max_bytes=0x7070_0000 + n) for n in range(300)]
+    request = m.FetchRequest(topics=[m.FetchRequest.Topic("t", parts)])
+    frame = wire.write_request(request, 12, 7, "")[4:]
+    tagged = frame.replace(b"pp\x00\xc8\x00", b"pp\x00\xc8\x01\x09\x02ab")
+    assert len(tagged) == len(frame) + 4
+    assert read(m.FetchRequest, tagged) == request
+
+
 def test_request_with_too_many_items_is_malformed():
     request = m.DeleteGroupsRequest([""] * (wire.ITEMS_MAX + 1))
     with pytest.raises(wire.MalformedError, match="lists more than"):

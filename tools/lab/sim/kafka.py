@@ -91,6 +91,7 @@ class SimulatedGateways:
             initial_level=world.options.gateway_level,
             # At the lower sizes, some or all batches become large appends.
             large_batch_bytes=rng.choice((0, 120, LARGE_BYTES_MAX, LARGE_BYTES_MAX)),
+            wide_fetch_partitions=rng.choice((1, 1, 16)),
         )
         names = [f"gateway{n}" for n in range(1, world.options.gateways + 1)]
         self.hosts = [GatewayHost(world, name, settings) for name in names]
