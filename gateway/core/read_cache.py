@@ -54,6 +54,12 @@ from .tasks import LOG, run_until_first
 CACHE_BYTES = 128 << 20
 """Cache size. It far exceeds a request's read-ahead, which would otherwise evict its own data."""
 
+_SERVED_SHARE = 8
+"""Beyond one in this many bytes, entries that were read from the log and served are evicted first.
+
+A consumer with a long backlog would otherwise evict the newest entries before it reaches them.
+"""
+
 _LOAD_BYTES_MAX = 8 << 20
 """One call of `load` starts no further read once it has fetched this many bytes."""
 
@@ -110,6 +116,7 @@ class _CachedEntry(Struct):
 
     cost: int
     value: Value
+    was_read: bool = False
     columns: Columns | None = None
     slices: dict[int, dict[int, NativeSlice]] = field(default_factory=dict)
     packed: dict[PartitionKey, bytes] = field(default_factory=dict)
@@ -132,13 +139,16 @@ PendingRead = asyncio.Future[bool]
 
 
 class ReadCache:
-    """An LRU cache of the log entries and index pages of all partitions."""
+    """An LRU cache of the log entries and index pages of all partitions; see `_SERVED_SHARE`."""
 
     def __init__(self, broker: Broker) -> None:
         self._broker = broker
         self._codec = EntryCodec(broker.log.settings.compression)
         self._items: OrderedDict[_CacheKey, _CachedEntry | _CachedPage] = OrderedDict()
         self._bytes = 0
+        self._served: OrderedDict[_CacheKey, int] = OrderedDict()
+        """The costs of the entries that were read from the log and whose last batch was served."""
+        self._served_bytes = 0
         self._pending_reads: dict[_CacheKey, PendingRead] = {}
         self._jobs: asyncio.Queue[_LoadJob] = asyncio.Queue()
         self._warned = ""
@@ -190,6 +200,9 @@ class ReadCache:
             if not isinstance(records, list | tuple):
                 # A freshly read entry copies a record on each access. Copy once, and share it.
                 entry.value = replace(entry.value, records=tuple(records))
+            if entry.was_read and extent.index == len(records) - 1:
+                self._served_bytes += entry.cost - self._served.pop(extent.at, 0)
+                self._served[extent.at] = entry.cost
             if len(batch := entry.value.records[extent.index]) >= BATCH_HEAD_BYTES:
                 return batch
         self._report_loss(led, extent)
@@ -288,12 +301,8 @@ class ReadCache:
         return cached.extents
 
     def _on_applied(self, applied: AppliedEntry) -> None:
-        value, broker = applied.value, self._broker
-        if (
-            value.records
-            and not applied.commands
-            and any(broker.leads(key) for key in applied.grown)
-        ):
+        value = applied.value
+        if value.records and not applied.commands and any(map(self._broker.leads, applied.grown)):
             self._put(value.offset, _CachedEntry(memory_cost(value), value))
 
     def _put(self, name: _CacheKey, item: _CachedEntry | _CachedPage) -> None:
@@ -304,7 +313,10 @@ class ReadCache:
     def _charge(self, cost: int) -> None:
         self._bytes += cost
         while self._bytes > CACHE_BYTES and len(self._items) > 1:
-            self._bytes -= self._items.popitem(last=False)[1].cost
+            is_served_first = self._served_bytes > CACHE_BYTES // _SERVED_SHARE
+            name = next(iter(self._served if is_served_first else self._items))
+            self._served_bytes -= self._served.pop(name, 0)
+            self._bytes -= self._items.pop(name).cost
 
     def _pack(self, led: LedPartition, entry: _CachedEntry) -> bytes:
         value, (generation, number), cost = entry.value, led.key, 0
@@ -404,8 +416,8 @@ class ReadCache:
             return Value(offset, State.LOST)
 
     def _put_read(self, value: Value, job: _LoadJob) -> None:
-        job.bytes_left -= memory_cost(value)
-        self._put(value.offset, _CachedEntry(memory_cost(value), value))
+        job.bytes_left -= (cost := memory_cost(value))
+        self._put(value.offset, _CachedEntry(cost, value, was_read=True))
 
     async def _extents_of(self, led: LedPartition, page: IndexPage) -> Sequence[Extent]:
         if page.note is not None:
