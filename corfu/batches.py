@@ -195,7 +195,8 @@ def check_batch(batch: bytes | memoryview) -> BatchInfo:
 
 def check_batch_steps(batch: bytes | memoryview) -> Steps[BatchInfo]:
     """Like `check_batch`, but in steps: a batch of two kilobytes can expand to 64 MiB."""
-    yield len(batch) // _COPIED_BYTES_PER_US
+    if cost_us := len(batch) // _COPIED_BYTES_PER_US:
+        yield cost_us
     batch = bytes(batch)
     head = _head_of(batch)
     if len(batch) > LARGE_BYTES_MAX:
@@ -216,7 +217,8 @@ def check_batch_steps(batch: bytes | memoryview) -> Steps[BatchInfo]:
         survey = yield from _survey_steps(*expanded[:4])
     else:
         # Headers may fill a batch of few records, so a large batch is charged by its size.
-        yield head.count // 64 + len(expanded.data) // _COPIED_BYTES_PER_US
+        if cost_us := head.count // 64 + len(expanded.data) // _COPIED_BYTES_PER_US:
+            yield cost_us
         survey = _call_native(survey_records, *expanded[:4])
     return BatchInfo(
         head.count,

@@ -16,7 +16,7 @@ from typing import NamedTuple, TypeVar, cast
 from msgspec import Struct
 from msgspec.structs import replace
 
-from corfu.batches import fit_entry
+from corfu.batches import BATCH_BYTES_MAX, fit_entry
 from corfu.client.gateway_level import LARGE_LEVEL
 from corfu.client.log_client import LogClient
 from corfu.client.value import Value
@@ -53,6 +53,7 @@ from corfu.gateway.state.model import NO_NODE, GatewayNode, GatewayState
 from corfu.gateway.state.partitions import PartitionKey
 from corfu.labels import (
     BATCH_COPY,
+    BATCH_RECORDS_MAX,
     BATCH_TRANSACTIONAL,
     SLOTS,
     BatchLabel,
@@ -120,11 +121,13 @@ class _QueuedCommand(NamedTuple):
 class _InFlightEntry(Struct):
     """An entry that this gateway is appending. Its timestamp and headers identify it in the log.
 
-    `entry` is None for a large append, which the log client encodes.
+    `entry` is None for a large append, which the log client encodes. `batches` is empty for an
+    entry of commands.
     """
 
     value: Value
     entry: bytes | None
+    batches: Sequence[BatchLabel]
     results: list[object] | None = None
     done: asyncio.Future[None] | None = None
 
@@ -202,6 +205,7 @@ class Broker:
         self._queue: deque[_QueuedCommand] = deque()
         self._in_flight: dict[int, _InFlightEntry] = {}
         self._large_append = asyncio.Lock()
+        self._surely_fits_bytes = min(self.settings.large_batch_bytes, BATCH_BYTES_MAX)
         self._time_us = 0
         self._has_commands = asyncio.Event()
         self._changed = asyncio.Event()
@@ -243,8 +247,12 @@ class Broker:
 
     def leads(self, key: PartitionKey) -> bool:
         """Return True if the partition exists and this gateway leads it."""
-        topic = self.state.topics.get(key[0])
-        return topic is not None and self.fence(topic.slot(key[1])) is not None
+        topic = self._replayer.state.topics.get(key[0])
+        return topic is not None and topic.slot(key[1]) in self._leading
+
+    def supports(self, command: type[GatewayCommand[object]]) -> bool:
+        """Return True if a command exists at the cluster's gateway level."""
+        return COMMAND_LEVELS[command] <= self.state.level
 
     async def catch_up(self) -> None:
         """Wait until the state is current. See `StateReplayer.catch_up`."""
@@ -295,8 +303,8 @@ class Broker:
                 rebuild intervened; the gateway then lost all slots, and regains them only after
                 this error is raised.
         """
-        if (level := COMMAND_LEVELS[type(command)]) > self.state.level:
-            raise LevelTooLowError(f"the command {type(command).__name__}", level)
+        if not self.supports(kind := type(command)):
+            raise LevelTooLowError(f"the command {kind.__name__}", COMMAND_LEVELS[kind])
         fence = 0 if slot is None else self.fence(slot)
         if fence is None:
             raise FencedError
@@ -330,31 +338,40 @@ class Broker:
         partition's slot, or of `slot` if one is given. A batch for which `fits_entry` is false must
         be the only one, and becomes a large append. KAFKA_STORAGE_ERROR means a full disk.
         """
-        if len(batches) != 1 or self.fits_entry(1, len(batches[0][1])):
-            return await self._append(batches, slot, is_large=False)
+        if not self._is_large([batch for _, batch in batches]):
+            return await self._append(batches, slot)
         # The log client sends one large append at a time. Waiting there would use up the lease.
         async with self._large_append:
-            return await self._append(batches, slot, is_large=True)
+            return await self._append(batches, slot)
+
+    def _is_large(self, batches: Sequence[bytes]) -> bool:
+        size = len(batches[0]) if len(batches) == 1 else 0
+        return size > self._surely_fits_bytes and not self.fits_entry(1, size)
 
     async def _append(
-        self, batches: Sequence[tuple[BatchLabel, bytes]], slot: int | None, *, is_large: bool
+        self, batches: Sequence[tuple[BatchLabel, bytes]], slot: int | None
     ) -> list[int | Code]:
         deadline = self.now() + self.log.settings.timeout_s
-        while self.now() < deadline:
-            routed = [self._route(label, slot) for label, _ in batches]
-            labels = [each for each in routed if isinstance(each, BatchLabel)]
-            results: list[object] | None = []
-            if labels:
-                pairs = zip(routed, batches, strict=True)
-                records = [data for each, (_, data) in pairs if isinstance(each, BatchLabel)]
-                results = await self._append_in_lease(records, labels, is_large=is_large)
+        while True:
+            labels, records, errors = [], [], []
+            for index, (label, batch) in enumerate(batches):
+                if isinstance(routed := self._route(label, slot), Code):
+                    errors.append((index, routed))
+                else:
+                    labels.append(routed)
+                    records.append(batch)
+            results = await self._append_in_lease(records, labels) if labels else []
             if results is not None:
-                found = iter(cast("list[int | Code]", results))
-                unknown = Code.REQUEST_TIMED_OUT
-                return [e if isinstance(e, Code) else next(found, unknown) for e in routed]
-        return [Code.NOT_LEADER_OR_FOLLOWER] * len(batches)
+                results = results[:] or [Code.REQUEST_TIMED_OUT] * len(labels)
+                for index, error in errors:
+                    results.insert(index, error)
+                return cast("list[int | Code]", results)
+            if self.now() >= deadline:
+                return [Code.NOT_LEADER_OR_FOLLOWER] * len(batches)
 
     def _route(self, label: BatchLabel, slot: int | None) -> BatchLabel | Code:
+        # Other gateways would skip an entry with such a label, which this one does not decode.
+        assert 0 < label.count <= BATCH_RECORDS_MAX
         topic = self.state.topics.get(label.generation)
         if topic is None:
             return Code.UNKNOWN_TOPIC_OR_PARTITION
@@ -366,7 +383,7 @@ class Broker:
         return replace(label, stream=stream, slot=first)
 
     async def _append_in_lease(
-        self, records: Sequence[bytes], labels: Sequence[BatchLabel], *, is_large: bool
+        self, records: Sequence[bytes], labels: Sequence[BatchLabel]
     ) -> list[object] | None:
         """Attempt one append, and return None if the entry did not reach the log.
 
@@ -378,7 +395,7 @@ class Broker:
             if not await full_disk.may_try(self.now(), self.catch_up):
                 return refused
             left_s = min(left_s, TRIAL_S)
-        sent = self._track(records, encode_batch_headers(labels), is_large=is_large)
+        sent = self._track(records, encode_batch_headers(labels), labels)
         try:
             if left_s > 0:
                 try:
@@ -433,13 +450,14 @@ class Broker:
         return sent.results or [UnavailableError(unknown, "unknown") for _ in records]
 
     def _track(
-        self, records: Sequence[bytes], headers: bytes, *, is_large: bool = False
+        self, records: Sequence[bytes], headers: bytes, batches: Sequence[BatchLabel] = ()
     ) -> _InFlightEntry:
         time_us = self._time_us = max(self.wall_ms() * 1000, self._time_us + 1)
+        is_large = batches and self._is_large(records)
         entry = None if is_large else encode_entry(records, time_us, headers)
         size = sum(map(len, records)) if entry is None else len(entry)
         value = Value(Offset(0), State.DATA, records, size, time_us, None, headers)
-        sent = self._in_flight[time_us] = _InFlightEntry(value, entry)
+        sent = self._in_flight[time_us] = _InFlightEntry(value, entry, batches)
         return sent
 
     async def _send(
@@ -464,9 +482,9 @@ class Broker:
                 raise
             await retry_until_available(self.log, self.catch_up)
         else:
-            if sent.entry is not None:
-                self._replayer.apply_if_next(replace(value, offset=offset))
-            await self._replayer.wait_until(offset + 1)
+            value = replace(value, offset=offset)
+            if sent.entry is None or not self._replayer.apply_if_next(value, sent.batches):
+                await self._replayer.wait_until(offset + 1)
         if sent.results is None and self.state is not state:
             sent.results = []
 
@@ -550,9 +568,10 @@ class Broker:
                 )
 
     async def _register(self, command: RegisterNode) -> bool:
-        if self.state.level < 2:
+        if not self.supports(RegisterListeners):
             if len(self.listeners) > 1:
-                raise UsageError(f"several listeners need gateway level 2: {UPGRADE_ADVICE}")
+                level = COMMAND_LEVELS[RegisterListeners]
+                raise UsageError(f"several listeners need gateway level {level}: {UPGRADE_ADVICE}")
             return await self.write(command)
         # Both commands go into one entry, so no gateway sees the node without its listeners.
         listeners = RegisterListeners(command.node, self.member, self.listeners)
@@ -595,7 +614,7 @@ class Broker:
                 drained = state
             elif node is None or node.member != self.member:
                 await self._join()
-            elif state.level >= 2 and not node.listeners:
+            elif self.supports(RegisterListeners) and not node.listeners:
                 await self.write(RegisterListeners(self.node, self.member, self.listeners))
             elif ranges := self._unclaimed():
                 await self.write(ClaimSlots(self.node, self.member, ranges))

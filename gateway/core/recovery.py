@@ -13,7 +13,7 @@ partition has skipped to the floor, an offset that no client has seen.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import aclosing
 from dataclasses import dataclass
 from functools import partial
@@ -30,7 +30,7 @@ from corfu.gateway.state.levels import LATEST_LEVEL
 from corfu.gateway.state.model import GatewayState, InternalStreams, ParsedEntry
 from corfu.gateway.state.partitions import ApplyContext
 from corfu.gateway.state.topics import TopicSpec, stream_of
-from corfu.labels import Label, encode_headers
+from corfu.labels import BatchLabel, Label, encode_headers
 from corfu.large import LARGE_BYTES_MAX
 from corfu.messages import INTERNAL_STREAMS, Retention
 from corfu.types import Position, State
@@ -111,10 +111,17 @@ class RecoveringReplayer(StateReplayer):
         """Replay the log and keep the floor ahead of all partitions, until cancelled."""
         await run_until_first(super().run(), self._keep_floor_ahead())
 
-    def apply_if_next(self, value: Value) -> None:
-        """Apply an entry that this gateway just appended, if it is next in log order."""
-        if self.is_replaying and value.offset == self.state.at:
-            self._apply(self.state.parse_entry(value, self._codec))
+    def apply_if_next(self, value: Value, batches: Sequence[BatchLabel]) -> bool:
+        """Apply an entry that this gateway just appended, if it is next in log order.
+
+        `batches` are its valid labels, if it has batches. Returns True if the entry was applied.
+        """
+        if not self.is_replaying or value.offset != self.state.at:
+            return False
+        self._current_at = self.log.endpoint.now()
+        if batches:
+            return self._apply(ParsedEntry(value, sum([each.count for each in batches]), batches))
+        return self._apply(self.state.parse_entry(value, self._codec))
 
     # The offset floor.
 

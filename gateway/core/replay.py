@@ -32,6 +32,12 @@ _RECORDS_PER_ENTRY = 16
 _THROTTLE_S = 0.01
 """The pause between reads that nobody waits for. A read costs far more than an entry in it."""
 
+_THROTTLE_S_MAX = 1.0
+"""Limit on a pause that the gateway's own entries prolong. Reads also report the trim mark."""
+
+_REREAD_MAX = 16
+"""A read that is further behind the state than this many offsets is restarted."""
+
 _EAGER_S = 0.05
 """Throttling is suspended for this long after a wait, because another wait usually follows."""
 
@@ -56,6 +62,8 @@ class StateReplayer:
         self.may_throttle: Callable[[], bool] = lambda: False
         self._throttled: asyncio.Future[None] | None = None
         self._eager_until = 0.0
+        self._current_at = 0.0
+        """When an own entry was last applied without being read: the state was current then."""
         self.checkpoints = CheckpointStore(log)
         self._codec = EntryCodec(log.settings.compression)
         self._waiting: list[tuple[int, int, asyncio.Future[None]]] = []
@@ -151,18 +159,22 @@ class StateReplayer:
                         break
                     if end is None and not self._waiting and self.may_throttle():
                         await self._throttle()
+                        if values and state.at - values[-1].offset > _REREAD_MAX:
+                            break
 
     async def _throttle(self) -> None:
-        if self.log.endpoint.now() >= self._eager_until:
-            loop = asyncio.get_running_loop()
-            self._throttled, timer = (
-                loop.create_future(),
-                loop.call_later(_THROTTLE_S, self._end_throttle),
-            )
+        """Pause until `_THROTTLE_S` after the state was last current, or until somebody waits."""
+        loop, began = asyncio.get_running_loop(), self.log.endpoint.now()
+        now, until = began, began + _THROTTLE_S
+        while self._eager_until <= now < until and self.is_replaying and not self._waiting:
+            self._throttled = loop.create_future()
+            timer = loop.call_later(max(until - now, _THROTTLE_S / 10), self._end_throttle)
             try:
                 await self._throttled
             finally:
                 timer.cancel()
+            now = self.log.endpoint.now()
+            until = min(self._current_at + _THROTTLE_S, began + _THROTTLE_S_MAX)
 
     def _end_throttle(self) -> None:
         if self._throttled is not None and not self._throttled.done():
@@ -193,13 +205,14 @@ class StateReplayer:
     def _apply(self, parsed: ParsedEntry) -> bool:
         """Apply the next entry, or return False if `_prepare_apply` must run first."""
         applied = apply_entry(self.state, parsed)
-        self._log_problem(applied)
+        if applied.problem:
+            self._log_problem(applied)
         if applied.value.headers:
             for callback in self.on_applied:
                 callback(applied)
         if self.state.is_closed:
             self._set_replaying(False)
-        else:
+        elif self._waiting:
             self._wake()
         return True
 

@@ -69,6 +69,7 @@ _OVERHEAD_BYTES = 4096
 """Estimated memory use of a request in addition to its bytes."""
 _REQUEST_US = 20
 """Estimated cost of starting a request, in addition to that of its items."""
+_PRODUCE_KEY = ProduceRequest.api_key.to_bytes(2)
 _TLS_HELLO = b"\x16\x03"
 _WARNING_INTERVAL_S = 1.0
 _BARE_SASL = wire.RequestHeader(SaslAuthenticateRequest.api_key, 0, 0, "", 0)
@@ -252,10 +253,13 @@ class ClientConnection(asyncio.BufferedProtocol):
 
     def advance(self, _done: object = None) -> None:
         """Send the responses that are ready, in order, and start the requests that may start."""
-        self._send_responses()
+        if self._in_flight:
+            self._send_responses()
         try:
-            while self._start_decoded() and not self._closing and self._start_next():
-                pass
+            while self._decoding is None or self._start_decoded(self._decoding):
+                has_input = self._unread or self._large is not None
+                if self._closing or not (has_input and self._start_next()):
+                    break
         except Exception as error:  # noqa: BLE001 - logged; it must not harm other clients
             self._close_with_error(error)
         if self._transport is None:
@@ -307,7 +311,7 @@ class ClientConnection(asyncio.BufferedProtocol):
         if len(unread) < _SIZE_BYTES or self._unsent_bytes:
             return None
         if self._in_flight and not (
-            unread[_SIZE_BYTES : _SIZE_BYTES + 2] == ProduceRequest.api_key.to_bytes(2)
+            unread[_SIZE_BYTES : _SIZE_BYTES + 2] == _PRODUCE_KEY
             and isinstance(self._in_flight[0].request, ProduceRequest)
             and self._reserved_bytes < PIPELINED_BYTES_MAX
         ):
@@ -343,10 +347,8 @@ class ClientConnection(asyncio.BufferedProtocol):
             self._release(reserved)
             raise
 
-    def _start_decoded(self) -> bool:
-        """Start the request that was being decoded, if any. Return False if it has to wait."""
-        if (decoding := self._decoding) is None:
-            return True
+    def _start_decoded(self, decoding: _DecodingRequest) -> bool:
+        """Start the request that was being decoded. Return False if it has to wait."""
         if not decoding.request.done():
             return False
         self._decoding = None

@@ -49,12 +49,11 @@ BUGS = (
                 "_send",
                 (
                     "await self._replayer.wait_until(offset + 1)",
-                    "from corfu.labels import batch_labels\n"
-                    "        own = batch_labels(sent.value.headers)\n"
-                    "        if planted.when(sent.results is None and len(own) == 1):\n"
-                    "            partitions = state.topics[own[0].generation].partitions\n"
-                    "            sent.results = [partitions[own[0].partition].end]\n"
-                    "        await self._replayer.wait_until(offset + 1)",
+                    "own = sent.batches\n"
+                    "            if planted.when(sent.results is None and len(own) == 1):\n"
+                    "                partitions = state.topics[own[0].generation].partitions\n"
+                    "                sent.results = [partitions[own[0].partition].end]\n"
+                    "            await self._replayer.wait_until(offset + 1)",
                 ),
             ),
         ),

@@ -29,6 +29,7 @@ from corfu.batches import (
     visit_records,
 )
 from corfu.client.gateway_level import LARGE_LEVEL
+from corfu.config import ENTRY_BYTES_MAX
 from corfu.errors import UnavailableError
 from corfu.gateway.core.broker import Broker
 from corfu.gateway.core.full_disk import FULL_DISK_TEXT
@@ -45,7 +46,7 @@ from corfu.gateway.state.errors import Code, LevelTooLowError, RefusedError
 from corfu.gateway.state.model import find_partition
 from corfu.gateway.state.partitions import NO_TIME, PartitionKey, sequence_after
 from corfu.labels import BATCH_JOINS, BATCH_TRANSACTIONAL, BatchLabel, first_slot
-from corfu.steps import Steps, finish
+from corfu.steps import Steps
 
 from .config_defs import TOPIC_CONFIGS
 from .refused_batches import RefusedBatches
@@ -124,12 +125,16 @@ class _PendingRequest(Struct):
             recording.add_done_callback(recorded)
 
 
+_Found = list[LedPartition | Code]
+"""The partitions that a request lists, or their errors, in the order of the request."""
+
+
 class _QueuedBatch(Struct):
     """A batch awaiting its result. `is_caught_up`: the state has caught up since it arrived."""
 
     label: BatchLabel
     batch: bytes | memoryview
-    """A view of the request, so that a queued batch needs no memory beyond what is reserved."""
+    """The only copy or a view of the request, so that it needs only the memory that is reserved."""
     response: ProduceResponse.Partition
     pending: _PendingRequest
     is_caught_up: bool = False
@@ -150,6 +155,7 @@ class ProduceHandler:
     def __init__(self, broker: Broker, cache: ReadCache) -> None:
         self._broker = broker
         self._cache = cache
+        self._loop = asyncio.get_running_loop()
         self._refused = RefusedBatches(broker)
         self._queues: dict[PartitionKey, deque[_QueuedBatch]] = {}
         """The queues of the partitions that are ready or have an entry in flight."""
@@ -173,18 +179,20 @@ class ProduceHandler:
         self, request: ProduceRequest, context: RequestContext
     ) -> asyncio.Future[ProduceResponse]:
         """Handle Produce. Respond once every batch is durable or rejected, whatever `acks` is."""
-        loop, before = asyncio.get_running_loop(), self._delayed.get(context.session)
+        loop, before, budget = self._loop, self._delayed.get(context.session), context.budget
         pending = _PendingRequest(loop.create_future(), ProduceResponse([]))
         queueing = None
         lookups = sum([1 + len(topic.partition_data) for topic in request.topic_data])
-        if (
-            before is None
-            and context.budget.try_spend(_LOOKUP_US * lookups)
-            and finish(self._is_led(request))
-        ):
-            queueing = context.budget.start_all(self._enqueue_request(request, context, pending))
-            if queueing is None:
-                return pending.done
+        if before is None and budget.try_spend(_LOOKUP_US * lookups):
+            found = [
+                self._find(request, topic.name, each.index)
+                for topic in request.topic_data
+                for each in topic.partition_data
+            ]
+            if Code not in map(type, found):
+                queueing = budget.start_all(self._enqueue_request(request, context, pending, found))
+                if queueing is None:
+                    return pending.done
         own = self._delayed[context.session] = asyncio.Event()
 
         async def delayed() -> ProduceResponse:
@@ -203,15 +211,14 @@ class ProduceHandler:
             return Code.INVALID_REQUIRED_ACKS
         return find_led_partition(self._broker, topic, number)
 
-    def _is_led(self, request: ProduceRequest) -> Steps[bool]:
-        """Return True if this gateway leads all partitions of a request."""
+    def _find_all(self, request: ProduceRequest) -> Steps[_Found]:
+        found: _Found = []
         for topic in request.topic_data:
             yield _LOOKUP_US
             for each in topic.partition_data:
                 yield _LOOKUP_US
-                if isinstance(self._find(request, topic.name, each.index), Code):
-                    return False
-        return True
+                found.append(self._find(request, topic.name, each.index))
+        return found
 
     async def _catch_up_and_enqueue(
         self,
@@ -221,28 +228,36 @@ class ProduceHandler:
         before: asyncio.Event | None,
     ) -> None:
         """Catch up if the client may have newer metadata, and wait for the previous request."""
-        if not await context.budget.run(self._is_led(request)):
+        if Code in map(type, await context.budget.run(self._find_all(request))):
             # If the log is unavailable, use the current state; the client will retry.
             with suppress(UnavailableError):
                 await self._broker.catch_up()
         if before is not None:
             await before.wait()
-        for steps in self._enqueue_request(request, context, pending):
+        found = await context.budget.run(self._find_all(request))
+        for steps in self._enqueue_request(request, context, pending, found):
             await context.budget.run_limited(steps)
 
     def _enqueue_request(
-        self, request: ProduceRequest, context: RequestContext, pending: _PendingRequest
+        self,
+        request: ProduceRequest,
+        context: RequestContext,
+        pending: _PendingRequest,
+        found: _Found,
     ) -> Iterator[Steps[None]]:
         """Yield the computations that queue a request's batches. Run each before the next."""
         topics: list[ProduceResponse.Topic] = []
-        pending.response.responses = topics
+        pending.response.responses, leds = topics, iter(found)
         for topic in request.topic_data:
             responses: list[ProduceResponse.Partition] = []
             topics.append(ProduceResponse.Topic(topic.name, responses))
             for each in topic.partition_data:
                 responses.append(response := ProduceResponse.Partition(each.index))
-                led = self._find(request, topic.name, each.index)
-                yield self._enqueue_batch(led, each.records or b"", response, context, pending)
+                batch: bytes | memoryview = each.records or b""
+                if len(found) == 1 and len(batch) <= ENTRY_BYTES_MAX:
+                    # Validation and the read cache share this copy, and the request is freed.
+                    batch, each.records = bytes(batch), None
+                yield self._enqueue_batch(next(leds), batch, response, context, pending)
         pending.count_down()
 
     def _enqueue_batch(
@@ -255,7 +270,7 @@ class ProduceHandler:
     ) -> Steps[None]:
         """Validate and queue a batch, whose result completes `response` later.
 
-        `led` may become stale between steps. The batch then carries an old fence, and is rejected.
+        `led` may have become stale. The batch then carries an old fence, and is rejected.
         """
         yield _BATCH_US
         if isinstance(led, Code):
@@ -289,7 +304,7 @@ class ProduceHandler:
     async def _append_loop(self) -> None:
         while True:
             while not self._ready:
-                self._idle.append(asyncio.get_running_loop().create_future())
+                self._idle.append(self._loop.create_future())
                 await self._idle[-1]
                 self._is_waking = False
             keys, entry = self._build_entry()

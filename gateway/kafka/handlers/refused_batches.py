@@ -15,7 +15,7 @@ from corfu.errors import UnavailableError
 from corfu.gateway.core.broker import Broker
 from corfu.gateway.core.checkpoints import REQUEST_TIMEOUT_S
 from corfu.gateway.core.read_cache import LedPartition
-from corfu.gateway.state.commands import COMMAND_LEVELS, SkipRefusedBatch
+from corfu.gateway.state.commands import SkipRefusedBatch
 from corfu.gateway.state.errors import Code
 
 
@@ -34,7 +34,7 @@ class RefusedBatches:
         fields = None if code is Code.CORRUPT_MESSAGE else sequence_fields(batch)
         if (
             fields is None
-            or self._broker.state.level < COMMAND_LEVELS[SkipRefusedBatch]
+            or not self._broker.supports(SkipRefusedBatch)
             or not led.partition.awaits_first_batch(*fields[:2])
         ):
             return None
