@@ -9,11 +9,15 @@ immediately, so it must reveal nothing that a crash could undo.
 
 from __future__ import annotations
 
+from typing import TYPE_CHECKING
+
 from msgspec import Struct
 
-from corfu.codec import Encoded
 from corfu.messages import Message
 from corfu.types import Address
+
+if TYPE_CHECKING:
+    from corfu.fastpath._native import EncodedReply
 
 
 class Send(Struct, frozen=True):
@@ -27,10 +31,10 @@ class Send(Struct, frozen=True):
 
 
 class SendEncoded(Struct, frozen=True):
-    """A `Send` of a reply that the fast path has already encoded."""
+    """A `Send` of all parts of a reply that the fast path has prepared."""
 
     to: Address
-    wire: Encoded
+    reply: EncodedReply
     ordered: bool
     burst: bool
 

@@ -4,13 +4,15 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
 from itertools import chain, repeat
-from typing import NamedTuple, overload
+from typing import overload
+
+from msgspec import Struct
 
 from corfu.entry import RECORD_LENGTH_BYTES, packed_bytes
 from corfu.types import Offset, Position, Record, set_record_dict
 
 
-class EntrySlice(NamedTuple):
+class EntrySlice(Struct, frozen=True, gc=False):
     """Consecutive records of the entry at `offset`, starting at index `first`.
 
     `packed` is the number of bytes that they occupy in the entry.
@@ -25,9 +27,8 @@ class EntrySlice(NamedTuple):
     def only(self, start: int, end: int | None = None) -> EntrySlice:
         """Return the records `[start, end)` of this slice."""
         data = self.data[start:end]
-        return self._replace(
-            first=self.first + start, data=data, packed=sum(map(packed_bytes, data))
-        )
+        packed = sum(map(packed_bytes, data))
+        return EntrySlice(self.offset, self.first + start, data, self.timestamp_us, packed)
 
 
 class Batch(Sequence[Record]):
@@ -63,11 +64,11 @@ class Batch(Sequence[Record]):
         if not -self._length <= index < self._length:
             raise IndexError(f"a batch of {self._length} records has no index {index}")
         left = index % self._length
-        for offset, first, data, timestamp_us, _ in self._parts:
-            if left < len(data):
-                time = timestamp_us / 1e6
-                return Record(Position(offset, first + left), data[left], time=time)
-            left -= len(data)
+        for part in self._parts:
+            if left < len(part.data):
+                position = Position(part.offset, part.first + left)
+                return Record(position, part.data[left], time=part.timestamp_us / 1e6)
+            left -= len(part.data)
         raise AssertionError("the length is the sum of all parts")
 
     def __eq__(self, other: object) -> bool:
@@ -116,9 +117,9 @@ _MakeRecords = Callable[[Offset, int, dict[str, float]], Iterator[Record]]
 
 
 def _records(part: EntrySlice) -> Iterator[Record]:
-    offset, first, data, timestamp_us, _ = part
+    offset, first, data = part.offset, part.first, part.data
     # All records of the entry share this dictionary.
-    details = {"time": timestamp_us / 1e6}
+    details = {"time": part.timestamp_us / 1e6}
     placed: _MakeRecords | None = getattr(data, "placed", None)
     if placed is not None:
         # The data comes from the fast path, which creates the records most cheaply.

@@ -8,12 +8,11 @@ from typing import TYPE_CHECKING
 import xxhash
 from msgspec import Struct
 
-from corfu.codec import Encoded
-from corfu.config import BURST_BYTES_MAX, ENTRY_BYTES_MAX, HELD_MAX, PART_BYTES_MAX
+from corfu.config import ENTRY_BYTES_MAX, HELD_MAX, PART_BYTES_MAX
 from corfu.effects import Effect, Send, SendEncoded
 from corfu.filters import Filter, streams_in
 from corfu.journal.format import journal_name
-from corfu.messages import KIND_OF, READ_BURST, Copy, Entries, Entry, Read, ReadFiltered
+from corfu.messages import READ_BURST, Copy, Entries, Entry, Read, ReadFiltered
 from corfu.scheduler import Job
 from corfu.types import JUNK_ID, OFFSET_MAX, Address, Digest, Offset, State
 
@@ -131,19 +130,7 @@ class FastSelector:
             parts = selection.encode(message, unit_state.trim_mark, files) if unchanged else None
             if parts is None:
                 return fallback(later)
-            head, burst = (
-                (KIND_OF[Entries], message.request, message.epoch),
-                _asks_for_burst(message),
-            )
-            return [
-                SendEncoded(
-                    sender,
-                    Encoded(*head, start, (body,), len(body)),
-                    ordered,
-                    burst=burst or len(body) <= BURST_BYTES_MAX,
-                )
-                for start, body in parts
-            ]
+            return [SendEncoded(sender, parts, ordered, _asks_for_burst(message))]
 
         if not extents:
             return reply((), now)

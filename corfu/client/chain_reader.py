@@ -132,13 +132,14 @@ class _MultipartReply:
             self._end = start
             if reply.entries:
                 self._add_part(reply)
-        elif self.reached <= start < self._end and start not in self.beyond:
+        elif max(self.reached, self.beyond.get(start, start)) < end and start < self._end:
             added_until = self.beyond[start] = self._add_part(reply)
             if added_until < end:
                 # The rest would exceed the decompression limit, and is requested again.
                 self._end = min(self._end, added_until)
-            while self.reached in self.beyond:
-                self.reached = self.beyond.pop(self.reached)
+            # The fast path joins consecutive parts, so those of a repeated reply may overlap.
+            while self.beyond and (first := min(self.beyond)) <= self.reached:
+                self.reached = max(self.reached, self.beyond.pop(first))
 
 
 class ChainReader:
@@ -149,6 +150,7 @@ class ChainReader:
         self._endpoint = cluster.endpoint
         self._settings = cluster.settings
         self._value_of = partial(head_value if heads else data_value, codec=cluster.codec)
+        self._native = cluster.codec.native
         self._spawn = spawn
         self._head_semaphores = defaultdict[UnitId, asyncio.Semaphore](
             lambda: asyncio.Semaphore(_CONCURRENT_RANGES_MAX)
@@ -314,12 +316,17 @@ class ChainReader:
         return end
 
     def _add_entries(self, reply: Entries, found: ReadResult) -> Offset:
-        end = reply.end
-        for entry in reply.entries:
-            if reply.offset <= entry.offset < end:
-                _add_entry(found, entry, self._value_of)
-                if found.size > _UNCOMPRESSED_BYTES_MAX:
-                    end = Offset(entry.offset + 1)
+        end, native = reply.end, self._native
+        decoded = native and native.decode_values(reply.entries, reply.offset, end)
+        if decoded and found.size + decoded[1] <= _UNCOMPRESSED_BYTES_MAX:
+            found.values.update(decoded[0])
+            found.size += decoded[1]
+        else:
+            for entry in reply.entries:
+                if reply.offset <= entry.offset < end:
+                    _add_entry(found, entry, self._value_of)
+                    if found.size > _UNCOMPRESSED_BYTES_MAX:
+                        end = Offset(entry.offset + 1)
         if reply.entries:
             # Any offset that is not EMPTY has been granted. Entries are listed in order.
             last = reply.entries[-1].offset

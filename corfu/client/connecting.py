@@ -9,7 +9,7 @@ import random
 import socket
 import threading
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager
 from functools import partial
 
@@ -76,9 +76,11 @@ class ClusterLogOpener(LogOpener[LogClient]):
             raise UnavailableError(f"cannot open a local socket: {error}") from error
         driver, datagrams = endpoint
         module = native()
-        # Read-ahead data waits in the receive buffer while the program works. Linux reports twice
-        # the usable size, and charges a datagram up to twice its length.
-        room = max(1, datagrams.recv_buffer_bytes // 4)
+        # Read-ahead data waits in the receive buffer while the program works. Linux charges a small
+        # datagram up to twice its length, and a large one hardly more than its length. The rest of
+        # the buffer is for the window that exceeds the budget, and for other replies.
+        eighths = 3 if self._link.datagram_bytes_max >= LOOPBACK_DATAGRAM_BYTES_MAX else 2
+        room = max(1, datagrams.recv_buffer_bytes * eighths // 8)
         settings = replace(self._settings, ahead_bytes=min(self._settings.ahead_bytes, room))
 
         def learn(cluster: ClusterId) -> None:
@@ -132,11 +134,18 @@ class ClusterLogOpener(LogOpener[LogClient]):
 # `time.monotonic` stops during suspend, on both Linux and macOS.
 _LEASE_CLOCK: int = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
 
-lease_now = partial(time.clock_gettime, _LEASE_CLOCK)
-"""Returns the time in seconds on a clock that keeps running during system suspend.
 
-A member calls it for each record, so it runs no Python code.
-"""
+def lease_clock() -> Callable[[], float]:
+    """Return a clock in seconds that keeps running during system suspend.
+
+    A member reads it for each record, so it runs no Python code.
+    """
+    module = native()
+    clock: Callable[[], float] = (
+        partial(time.clock_gettime, _LEASE_CLOCK) if module is None else module.Clock(_LEASE_CLOCK)
+    )
+    return clock
+
 
 _HEARTBEAT_LOOP = SharedLoop("corfu-heartbeats")
 
@@ -148,7 +157,7 @@ class ThreadHeartbeatRunner(HeartbeatRunner):
     """
 
     def __init__(self, link: LinkSettings, key: AccessKey | None = None) -> None:
-        super().__init__(lease_now, f"{socket.gethostname()}:{os.getpid()}")
+        super().__init__(lease_clock(), f"{socket.gethostname()}:{os.getpid()}")
         self._link = link
         self._key = key
 

@@ -18,7 +18,7 @@ from corfu.client.cache import ValueCache
 from corfu.client.chain_reader import ChainReader, HoleTimeout, ReadResult, Retry
 from corfu.client.cluster import Backoff, Cluster, Spawn
 from corfu.client.read_ahead import ReadAhead
-from corfu.client.value import Value
+from corfu.client.value import Value, total_size
 from corfu.config import PART_BYTES_MAX
 from corfu.errors import UnavailableError, UnwrittenError
 from corfu.layout import Layout, Segment
@@ -197,7 +197,7 @@ class Reader:
                 pending.appendleft(self._start_window(reached, window.end, wait))
                 read_ahead.on_remainder_requested()
             collected += values
-            size += sum(value.size for value in values)
+            size += total_size(values)
             if not pending or size >= self._settings.window_bytes:
                 return collected
             following = pending[0].task

@@ -6,7 +6,7 @@ import math
 from collections.abc import Sequence
 
 from corfu.client.settings import ClientSettings
-from corfu.client.value import Value
+from corfu.client.value import Value, total_size
 from corfu.config import HELD_MAX
 
 _OFFSET_OVERHEAD_BYTES = 64
@@ -90,7 +90,7 @@ class ReadAhead:
         self._offsets -= offsets
         self._windows -= 1
         if values:
-            size = sum(value.size for value in values) / len(values)
+            size = total_size(values) / len(values)
             weight = _SMOOTHING_WEIGHT if self._has_sample else 1.0
             self._mean_entry_bytes += (size - self._mean_entry_bytes) * weight
             self._has_sample = True

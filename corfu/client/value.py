@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
+from operator import attrgetter
 
 from msgspec import Struct
 
@@ -51,6 +52,11 @@ class Value(Struct, frozen=True, gc=False):
     def entry_bytes(self) -> int:
         """Uncompressed length of the entry, even if its records are omitted from this value."""
         return self.size if self.omitted is None else self.omitted[1]
+
+
+def total_size(values: Iterable[Value]) -> int:
+    """Return the sum of the values' sizes."""
+    return sum(map(attrgetter("size"), values))
 
 
 def data_value(offset: Offset, entry: bytes, codec: EntryCodec) -> Value:

@@ -19,7 +19,7 @@ from corfu.journal.tail import JournalTail as PythonJournalTail
 from corfu.labels import Headers, NewRecord, Summary
 from corfu.layout import Layout
 from corfu.link.cipher import DatagramCipher as PythonDatagramCipher
-from corfu.messages import Entries, GetToken, Read, Shape
+from corfu.messages import Entries, Entry, GetToken, Read, Shape
 from corfu.stats import IntervalFields
 from corfu.streams import StreamRecord
 from corfu.types import Address, ClusterId, Offset, Position, Range, RequestId, StreamId
@@ -64,6 +64,15 @@ class StreamRecords:
     def __iter__(self) -> Iterator[StreamRecord]: ...
 
 BatchIterator: type[PythonBatchIterator]
+
+def decode_values(
+    entries: tuple[Entry, ...], start: int, end: int
+) -> tuple[dict[Offset, Value], int] | None: ...
+
+@final
+class Clock:
+    def __init__(self, clock_id: int, /) -> None: ...
+    def __call__(self) -> float: ...
 
 @final
 class StreamWriter:
@@ -166,6 +175,9 @@ class Endpoint:
     ) -> None: ...
     def receive(self, datagram: bytes, sender: Address) -> None: ...
     def send_reply(self, to: Address, wire: Encoded, now: float) -> bool: ...
+    def send_parts(
+        self, to: Address, reply: EncodedReply, now: float, flush: Callable[[], None]
+    ) -> bool: ...
     def proven(self, address: Address, until: float, now: float) -> None: ...
     def process(
         self, now: float, fallback: Fallback, socket: Socket | None = None
@@ -369,8 +381,16 @@ class Selection:
         """Serial, position and length of each range."""
     def encode(
         self, read: Read, trim_mark: int, files: Sequence[tuple[bytes, int]]
-    ) -> list[tuple[Offset, bytes]] | None:
-        """Return the first offset and body of each part, given each extent's bytes and seed."""
+    ) -> EncodedReply | None:
+        """Return the reply, given each extent's bytes and seed."""
+
+@final
+class EncodedReply:
+    """The parts of a reply to a Read."""
+
+    @property
+    def sizes(self) -> list[int]: ...
+    def messages(self) -> list[Encoded]: ...
 
 @final
 class Unit:

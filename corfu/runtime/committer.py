@@ -315,7 +315,7 @@ class Committer:
 def _read_reply_bytes(send: Send | SendEncoded) -> int:
     """Return what a send counts towards `DEFERRED_READ_BYTES_MAX`: 0 unless it answers a read."""
     if isinstance(send, SendEncoded):
-        return _READ_REPLY_BYTES + send.wire.size
+        return sum(_READ_REPLY_BYTES + size for size in send.reply.sizes)
     if isinstance(send.message, Entries):
         return _READ_REPLY_BYTES + sum(len(each.entry) for each in send.message.entries)
     return 0

@@ -17,7 +17,8 @@ from typing import TYPE_CHECKING, Any, assert_never
 
 from msgspec import structs
 
-from corfu.codec import encode
+from corfu.codec import Encoded, encode
+from corfu.config import BURST_BYTES_MAX
 from corfu.effects import Effect, Fetch, Notify, Persist, Send, SendEncoded
 from corfu.link import Link, LinkCounters
 from corfu.link.access import ROLE_BY_FIELDS, Denial, KeyPolicy
@@ -548,11 +549,23 @@ class Driver:
             # Drop it like a lost datagram: the request will be retransmitted.
             return
         now = self._loop.time()
-        if isinstance(send, Send) and not send.burst:
+        if isinstance(send, SendEncoded):
+            self._transmit_parts(at, send, now)
+        elif send.burst:
+            self._transmit_reply(at, encode(send.message), now, burst=True)
+        else:
             self.link.send(at, send.message, now)
-            return
-        wire = encode(send.message) if isinstance(send, Send) else send.wire
-        if send.burst and self._fast_path is not None and self._fast_path.send_reply(at, wire, now):
+
+    def _transmit_parts(self, at: Address, send: SendEncoded, now: float) -> None:
+        fast_path, reply = self._fast_path, send.reply
+        are_bursts = send.burst or max(reply.sizes) <= BURST_BYTES_MAX
+        flush = self._flush_fast_path
+        if not (are_bursts and fast_path and fast_path.send_parts(at, reply, now, flush)):
+            for wire in reply.messages():
+                self._transmit_reply(at, wire, now, burst=wire.size <= BURST_BYTES_MAX)
+
+    def _transmit_reply(self, at: Address, wire: Encoded, now: float, *, burst: bool) -> None:
+        if burst and self._fast_path is not None and self._fast_path.send_reply(at, wire, now):
             self._flush_fast_path()
         else:
             self.link.send_reply(at, wire, now)

@@ -36,6 +36,11 @@ pub fn records(entry: &[u8]) -> Option<(u64, Vec<u32>)> {
     (at == entry.len()).then_some((timestamp_us, places))
 }
 
+/// Returns the headers of a valid entry.
+pub fn headers(entry: &[u8]) -> &[u8] {
+    &entry[HEAD_BYTES..][..Fields(&entry[4..]).u16().into()]
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

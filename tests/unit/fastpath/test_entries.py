@@ -5,10 +5,15 @@ from __future__ import annotations
 import random
 from types import ModuleType
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from xxhash import xxh3_64_intdigest
 
 from corfu import codec
+from corfu.client.value import data_value
+from corfu.compression import Compression, EntryCodec
+from corfu.entry import encode_entry
 from corfu.errors import WireError
 from corfu.messages import Entries, Entry, Message
 from corfu.types import (
@@ -95,3 +100,43 @@ def test_what_the_codec_refuses_is_left_to_it(
     except WireError:
         expected = datagram
     assert taken(fast_path, datagram) == expected
+
+
+def test_consecutive_parts_of_one_reply_are_joined(fast_path):
+    def part(start, end, sequence=7, size=1):
+        entries = [Entry(n, State.DATA, bytes(16), n, bytes(size)) for n in range(start, end)]
+        return Entries(RequestId(b"client-incarnati", sequence), 1, start, end, 0, tuple(entries))
+
+    endpoint = fast_path.Endpoint(
+        CLUSTER, datagram_bytes_max=1200, reassembly_bytes_max=1 << 20, reassembly_s_max=1.0
+    )
+    large = [part(n, n + 1, 8, 60_000) for n in (6, 7)]
+    sent = [part(0, 2), part(2, 3), part(4, 5), part(5, 6), *large, part(8, 8, 8), part(8, 9, 8)]
+    for each in sent:
+        endpoint.receive(codec.encode_whole(codec.encode(each), CLUSTER), UNIT)
+    found = []
+    endpoint.process(0.0, lambda message, *_: found.append(message) or True)
+    assert found == [part(0, 3), part(4, 6), part(6, 8, 8, 60_000), *sent[-2:]]
+
+
+def test_values_are_decoded_like_the_fallback_or_left_to_it(fast_path):
+    def listed(offset, data):
+        return Entry(offset, State.DATA, bytes(16), xxh3_64_intdigest(data), data)
+
+    data = [encode_entry([b"a", b"", b"bc"], 5, b"headers"), encode_entry([bytes(900)], 6)]
+    good = listed(3, data[0]), listed(5, data[1])
+    values = {
+        each.offset: data_value(each.offset, each.entry, EntryCodec(Compression())) for each in good
+    }
+    assert fast_path.decode_values(good, 3, 6) == (values, sum(map(len, data)))
+    assert fast_path.decode_values(good, 4, 6) is fast_path.decode_values(good, 3, 5) is None
+    junk = Entry(4, State.JUNK, bytes(16), 0, b"")
+    for other in (junk, good[1]._replace(digest=1), listed(4, data[0][:-1])):
+        assert fast_path.decode_values((good[0], other), 3, 6) is None
+
+
+def test_record_view_has_the_bytes_of_the_record(fast_path):
+    records = fast_path.decode_entry(encode_entry([b"a", b"", b"bc"], 5)).records
+    assert [records.view(index) for index in range(3)] == [b"a", b"", b"bc"]
+    with pytest.raises(IndexError):
+        records.view(3)

@@ -112,7 +112,7 @@ class Process:
     def _run(self, effects: Iterable[Effect]) -> list[Send]:
         left: list[Send] = []
         journal = self.bench.unit.journal
-        for effect in map(decoded, effects):
+        for effect in decoded(effects):
             if isinstance(effect, Fetch):
                 data = self.bench.disk.read(effect.name, effect.position, effect.length)
                 left += self._run(self.bench.unit.fetched(effect.ticket, data, self.now))

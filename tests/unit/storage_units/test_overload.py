@@ -84,7 +84,7 @@ class Turns:
         fetches = [effect for effect in effects if isinstance(effect, Fetch)]
         self.fetches += len(fetches)
         self._pending += fetches
-        return [decoded(each).message for each in effects if not isinstance(each, Fetch | Persist)]
+        return [each.message for each in decoded(effects) if not isinstance(each, Fetch | Persist)]
 
 
 def id_of(client, sequence=1):

@@ -114,13 +114,19 @@ def read(start: int, end: int | None = None, epoch: int = 1, wait_ms: int = 0) -
     return Read(request(), Epoch(epoch), Offset(start), Offset(stop), 1 << 20, wait_ms)
 
 
-def decoded(send):
-    """Return a `Send` for a reply that the fast path has encoded; any other effect as it is."""
+def decoded(effects):
+    return [each for effect in effects for each in _decoded(effect)]
+
+
+def _decoded(send):
+    """Return a `Send` for each part of a reply of the fast path; any other effect as it is."""
     if not isinstance(send, SendEncoded):
-        return send
-    message = codec.decode_body(*send.wire[:4], memoryview(send.wire.body))
-    assert codec.encode(message).body == send.wire.body
-    return Send(send.to, message, send.ordered)
+        return [send]
+    wires = send.reply.messages()
+    messages = [codec.decode_body(*wire[:4], memoryview(wire.body)) for wire in wires]
+    assert [codec.encode(each).body for each in messages] == [wire.body for wire in wires]
+    assert send.reply.sizes == [len(wire.body) for wire in wires]
+    return [Send(send.to, message, send.ordered) for message in messages]
 
 
 @dataclass(slots=True)
@@ -193,7 +199,7 @@ class Bench:
 
     def effects(self, message: Message, sender: Address = CLIENT) -> list[Effect]:
         """Pass a message to the Python handlers, and return the effects without executing them."""
-        return list(map(decoded, self.unit.handle(message, sender, self.now)))
+        return decoded(self.unit.handle(message, sender, self.now))
 
     def give(self, message: Message, sender: Address = CLIENT) -> list[Send]:
         """Deliver a message, execute fetches and commits, and return everything that is sent."""
@@ -214,7 +220,7 @@ class Bench:
             effect = queue.pop(0)
             match effect:
                 case Send() | SendEncoded():
-                    sends.append(decoded(effect))
+                    sends += decoded([effect])
                 case Fetch():
                     data = self._read(effect)
                     queue += self.unit.fetched(effect.ticket, data, self.now)

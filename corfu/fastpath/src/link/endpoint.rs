@@ -54,6 +54,11 @@ impl Unhandled {
         self.head.map(|head| (head, &self.data[start(head)..]))
     }
 
+    /// Returns the storage, for `Endpoint::recycle`.
+    pub fn into_buffer(self) -> Vec<u8> {
+        self.data
+    }
+
     /// Returns the frames. A reassembled body is encoded as a single frame.
     pub fn frames(&self) -> Cow<'_, [u8]> {
         match self.head.filter(|head| head.fragments > 1) {
@@ -133,9 +138,10 @@ impl Endpoint {
         self.inbox.push_back(Received { data, length, position: 0, is_new: true, sender });
     }
 
-    /// Returns a buffer to the pool.
-    pub fn recycle(&mut self, data: Vec<u8>) {
-        if self.spare.len() < SPARE_MAX {
+    /// Returns a buffer to the pool, if it has the size of a receive buffer.
+    pub fn recycle(&mut self, mut data: Vec<u8>) {
+        if self.spare.len() < SPARE_MAX && data.capacity() == BUFFER_BYTES {
+            data.resize(BUFFER_BYTES, 0);
             self.spare.push(data);
         }
     }
@@ -227,7 +233,14 @@ impl Endpoint {
             let message = Message { head: &frame.head, body: frame.payload, sender };
             if !dispatch(&mut handler, self.cipher.as_ref(), &message, now, &mut self.outbox) {
                 let head = Some(frame.head);
-                return Some(Unhandled { data: frame.bytes.to_vec(), head, sender });
+                let length = frame.bytes.len();
+                if length < received.length || length < BUFFER_BYTES / 2 || self.cipher.is_some() {
+                    return Some(Unhandled { data: frame.bytes.to_vec(), head, sender });
+                }
+                // The frame is the whole datagram, so the buffer is passed on instead of a copy.
+                let mut data = self.inbox.pop_front()?.data;
+                data.truncate(length);
+                return Some(Unhandled { data, head, sender });
             }
             self.counters.frames += 1;
             self.counters.messages += 1;

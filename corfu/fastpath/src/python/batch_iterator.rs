@@ -1,6 +1,6 @@
 //! The fast path of `BatchIterator` in `corfu/client/batch_iterator.py`, which documents it.
 
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::{Mutex, MutexGuard};
 
 use pyo3::exceptions::PyStopIteration;
 use pyo3::prelude::*;
@@ -8,16 +8,19 @@ use pyo3::sync::PyOnceLock;
 use pyo3::types::PyList;
 use pyo3::{PyTraverseError, PyVisit};
 
+use super::clock::time_of;
 use super::stream_records::StreamRecords;
 
 static WITH_FENCE: PyOnceLock<Py<PyAny>> = PyOnceLock::new();
 
 #[derive(Default)]
 struct State {
-    records: Option<Arc<Py<PyAny>>>,
+    records: Option<Py<PyAny>>,
     next: usize,
     end: usize,
     deadline: f64,
+    /// The positions of the last two records. A loop has usually released the older one.
+    positions: [Option<Py<PyAny>>; 2],
 }
 
 /// Delivers the records of one batch to one worker, until a deadline or until it is stopped.
@@ -45,9 +48,9 @@ impl BatchIterator {
     }
 
     fn start(&self, records: Bound<'_, PyAny>, first: usize, deadline: f64) -> PyResult<()> {
-        let (end, records) = (records.len()?, Some(Arc::new(records.unbind())));
-        let previous =
-            std::mem::replace(&mut *self.state(), State { records, next: first, end, deadline });
+        let (end, records) = (records.len()?, Some(records.unbind()));
+        let state = State { records, next: first, end, deadline, positions: [None, None] };
+        let previous = std::mem::replace(&mut *self.state(), state);
         drop(previous);
         Ok(())
     }
@@ -62,21 +65,23 @@ impl BatchIterator {
     }
 
     fn poll<'py>(&self, py: Python<'py>) -> PyResult<Option<Bound<'py, PyAny>>> {
-        let now: f64 = self.now.bind(py).call0()?.extract()?;
+        let now = time_of(self.now.bind(py))?;
         let mut state = self.state();
         let is_ready = state.next < state.end && now < state.deadline;
-        let Some(records) = state.records.clone().filter(|_| is_ready) else { return Ok(None) };
-        let index = state.next;
+        let Some(records) = state.records.as_ref().filter(|_| is_ready) else { return Ok(None) };
+        let (records, index) = (records.bind(py).clone(), state.next);
+        let mut position = state.positions[index % 2].take().map(|each| each.into_bound(py));
         state.next += 1;
         drop(state);
-        let (records, fences) = (records.bind(py), self.fences.bind(py));
-        match records.cast_exact::<StreamRecords>() {
-            Ok(records) => records.get().record(py, index, Some(fences)),
-            Err(_) => WITH_FENCE
-                .import(py, "corfu.client.batch_iterator", "with_fence")?
-                .call1((records.get_item(index)?, fences)),
-        }
-        .map(Some)
+        let fences = self.fences.bind(py);
+        let Ok(lazy) = records.cast_exact::<StreamRecords>() else {
+            let with_fence = WITH_FENCE.import(py, "corfu.client.batch_iterator", "with_fence")?;
+            return with_fence.call1((records.get_item(index)?, fences)).map(Some);
+        };
+        let record = lazy.get().record(py, index, Some(fences), &mut position)?;
+        // Only this thread starts batches, and `start` discards the positions of the previous one.
+        self.state().positions[index % 2] = position.map(Bound::unbind);
+        Ok(Some(record))
     }
 
     fn __iter__(slf: Bound<'_, Self>) -> Bound<'_, Self> {

@@ -9,6 +9,7 @@ use pyo3::{PyTraverseError, PyVisit};
 
 use super::cipher::DatagramCipher;
 use super::panics::caught;
+use super::selection::EncodedReply;
 use super::{address, entries};
 use crate::link::data_messages::{BURST_BYTES_MAX, ENTRIES};
 use crate::link::endpoint::{self, Unhandled};
@@ -121,10 +122,27 @@ impl Endpoint {
         fallback: &Bound<'_, PyAny>,
         socket: Option<&Bound<'_, Socket>>,
     ) -> PyResult<Option<bool>> {
-        let mut touched = false;
+        let py = slf.py();
+        let (mut touched, mut reply) = (false, None::<entries::Entries<'_>>);
+        let deliver = |item: Bound<'_, PyAny>, sender| {
+            fallback.call1((item, address::to_python(py, sender)?, now))?.is_truthy()
+        };
+        let deliver_reply = |reply: Option<entries::Entries<'_>>| match reply {
+            Some(reply) => {
+                let sender = reply.sender;
+                deliver(reply.into_message(py)?, sender)
+            }
+            None => Ok(true),
+        };
         loop {
             let handler = Self::handler(slf)?;
             let Some(unhandled) = Self::next_unhandled(slf, handler.as_ref(), now)? else {
+                if reply.is_some() {
+                    if deliver_reply(reply.take())? {
+                        continue;
+                    }
+                    return Ok(None);
+                }
                 let is_large = slf.borrow().endpoint.outbox.size() > BURST_BYTES_MAX;
                 if let Some(socket) = socket.filter(|_| is_large) {
                     Socket::send(socket, slf, &PyList::empty(slf.py()))?;
@@ -136,13 +154,23 @@ impl Endpoint {
                 ));
             };
             touched = true;
-            let message = Self::decoded(slf, &unhandled)?;
-            let item =
-                message.unwrap_or_else(|| PyBytes::new(slf.py(), &unhandled.frames()).into_any());
-            let sender = address::to_python(slf.py(), unhandled.sender)?;
-            if !fallback.call1((item, sender, now))?.is_truthy()? {
+            let continues = match (Self::decoded(slf, &unhandled)?, &mut reply) {
+                (Some(next), Some(first)) => {
+                    deliver_reply(first.extend(next).map(|next| std::mem::replace(first, next)))?
+                }
+                (Some(first), None) => {
+                    reply = Some(first);
+                    true
+                }
+                (None, _) => {
+                    let frames = PyBytes::new(py, &unhandled.frames()).into_any();
+                    deliver_reply(reply.take())? && deliver(frames, unhandled.sender)?
+                }
+            };
+            if !continues {
                 return Ok(None);
             }
+            slf.borrow_mut().endpoint.recycle(unhandled.into_buffer());
         }
     }
 
@@ -177,6 +205,31 @@ impl Endpoint {
         };
         let parts: Vec<_> = parts.iter().map(|part| part.as_bytes()).collect();
         outbox.send(to, &Head { kind, request, epoch, offset, ..Head::default() }, &parts);
+        Ok(true)
+    }
+
+    /// Sends each part of a reply as one burst. `flush` is called after each part, so that it is
+    /// sent while it is in the CPU cache. Returns false, without sending, if the address is not
+    /// proven.
+    fn send_parts(
+        slf: &Bound<'_, Self>,
+        to: &Bound<'_, PyAny>,
+        reply: &EncodedReply,
+        now: f64,
+        flush: &Bound<'_, PyAny>,
+    ) -> PyResult<bool> {
+        let is_proven = |to: &_| slf.borrow().endpoint.outbox.proven.has(*to, now);
+        let Some(to) = address::from_python(to)?.filter(is_proven) else { return Ok(false) };
+        for part in &reply.parts {
+            let (read, trim_mark) = (&reply.read, reply.trim_mark);
+            part.send(
+                to,
+                (read.request, read.epoch),
+                trim_mark,
+                &mut slf.borrow_mut().endpoint.outbox,
+            );
+            flush.call0()?;
+        }
         Ok(true)
     }
 
@@ -280,12 +333,12 @@ impl Endpoint {
     fn decoded<'py>(
         slf: &Bound<'py, Self>,
         unhandled: &Unhandled,
-    ) -> PyResult<Option<Bound<'py, PyAny>>> {
+    ) -> PyResult<Option<entries::Entries<'py>>> {
         let Some((head, body)) = unhandled.message().filter(|(head, _)| head.kind == ENTRIES)
         else {
             return Ok(None);
         };
-        let message = entries::decode(slf.py(), &head, body)?;
+        let message = entries::decode(slf.py(), head, body, unhandled.sender)?;
         if message.is_some() {
             let counters = &mut slf.borrow_mut().endpoint.counters;
             counters.frames += 1;

@@ -1,5 +1,7 @@
 //! Decodes `Entries` messages, the replies to reads, into the same objects as `corfu/codec.py`.
 
+use std::net::SocketAddr;
+
 use pyo3::prelude::*;
 use pyo3::sync::PyOnceLock;
 use pyo3::types::{PyBytes, PyTuple, PyType};
@@ -14,12 +16,47 @@ static ENTRIES: PyOnceLock<Py<PyType>> = PyOnceLock::new();
 static ENTRY: PyOnceLock<Py<PyType>> = PyOnceLock::new();
 static STATES: PyOnceLock<Vec<Py<PyAny>>> = PyOnceLock::new();
 
+/// One part of a reply, or several consecutive parts.
+pub struct Entries<'py> {
+    /// The sender's address.
+    pub sender: SocketAddr,
+    head: Head,
+    end: u64,
+    trim_mark: u64,
+    entries: Vec<Bound<'py, PyAny>>,
+}
+
+impl<'py> Entries<'py> {
+    /// Appends `next` if it continues this range of the same reply, and otherwise returns it.
+    ///
+    /// Python then handles all parts that arrived together in one step. A part with an empty range
+    /// marks the end of a reply, and stays separate.
+    pub fn extend(&mut self, next: Self) -> Option<Self> {
+        let reply = |of: &Self| (of.sender, of.head.request, of.head.epoch, of.trim_mark);
+        let continues = self.head.offset < self.end && self.end == next.head.offset;
+        if !(continues && self.end < next.end && reply(self) == reply(&next)) {
+            return Some(next);
+        }
+        self.end = next.end;
+        self.entries.extend(next.entries);
+        None
+    }
+
+    /// Returns the Python message.
+    pub fn into_message(self, py: Python<'py>) -> PyResult<Bound<'py, PyAny>> {
+        let (head, entries) = (self.head, PyTuple::new(py, self.entries)?);
+        let fields = (head.request, head.epoch, head.offset, self.end, self.trim_mark, entries);
+        ENTRIES.import(py, "corfu.messages", "Entries")?.call1(fields)
+    }
+}
+
 /// Returns the decoded message, or None if it is malformed.
 pub fn decode<'py>(
     py: Python<'py>,
-    head: &Head,
+    head: Head,
     body: &[u8],
-) -> PyResult<Option<Bound<'py, PyAny>>> {
+    sender: SocketAddr,
+) -> PyResult<Option<Entries<'py>>> {
     let Some((front, rest)) = body.split_at_checked(HEAD_BYTES) else { return Ok(None) };
     let mut front = Fields(front);
     let (end, trim_mark, count) = (front.u64(), front.u64(), front.u32() as usize);
@@ -51,8 +88,5 @@ pub fn decode<'py>(
     if !data.is_empty() {
         return Ok(None);
     }
-    let class = ENTRIES.import(py, "corfu.messages", "Entries")?;
-    let entries = PyTuple::new(py, entries)?;
-    let fields = (head.request, head.epoch, head.offset, end, trim_mark, entries);
-    class.call1(fields).map(Some)
+    Ok(Some(Entries { sender, head, end, trim_mark, entries }))
 }

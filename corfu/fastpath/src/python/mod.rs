@@ -5,6 +5,7 @@ mod batch_iterator;
 mod batches;
 mod cipher;
 mod client;
+mod clock;
 mod confirmations;
 mod disk_thread;
 mod early_notices;
@@ -13,6 +14,7 @@ mod entries;
 mod grants;
 mod index;
 mod labels;
+mod objects;
 mod panics;
 mod parked;
 mod ready;
@@ -26,6 +28,7 @@ mod tentative;
 mod token_requester;
 mod tuples;
 mod unit;
+mod values;
 
 use pyo3::prelude::*;
 
@@ -107,6 +110,9 @@ fn _native(module: &Bound<'_, PyModule>) -> PyResult<()> {
     module.add_class::<early_notices::EarlyNotices>()?;
     module.add_class::<unit::Unit>()?;
     module.add_class::<selection::Selection>()?;
+    module.add_class::<selection::EncodedReply>()?;
+    module.add_class::<clock::Clock>()?;
+    module.add_function(wrap_pyfunction!(values::decode_values, module)?)?;
     module.add_class::<grants::RelayState>()?;
     module.add_class::<grants::Grants>()?;
     module.add_class::<grants::GrantTimes>()?;

@@ -7,9 +7,9 @@ use pyo3::basic::CompareOp;
 use pyo3::exceptions::PyIndexError;
 use pyo3::prelude::*;
 use pyo3::sync::PyOnceLock;
-use pyo3::types::{PyBytes, PyDict, PySlice, PyTuple, PyType};
+use pyo3::types::{PyBytes, PyDict, PyMemoryView, PySlice, PyTuple, PyType};
 
-use super::tuples;
+use super::objects::Objects;
 use crate::entry;
 
 static BODY: PyOnceLock<Py<PyType>> = PyOnceLock::new();
@@ -20,7 +20,7 @@ pub fn decode_entry<'py>(data: &Bound<'py, PyBytes>) -> PyResult<Bound<'py, PyAn
     let py = data.py();
     match entry::records(data.as_bytes()) {
         Some((timestamp_us, places)) => {
-            let records = Records { entry: data.clone().unbind(), places };
+            let records = Records::new(data.clone().unbind(), places);
             BODY.import(py, "corfu.entry", "EntryBody")?.call1((timestamp_us, records))
         }
         // The Python version raises the specific error.
@@ -37,6 +37,11 @@ pub struct Records {
 }
 
 impl Records {
+    /// Wraps a valid entry, given the result of `entry::records`.
+    pub fn new(entry: Py<PyBytes>, places: Vec<u32>) -> Self {
+        Self { entry, places }
+    }
+
     /// Returns the record at `index`, which must be in range.
     pub fn record<'py>(&self, py: Python<'py>, index: usize) -> Bound<'py, PyBytes> {
         let (start, end) = (self.places[index] as usize, self.places[index + 1] as usize);
@@ -72,6 +77,15 @@ impl Records {
         }
     }
 
+    /// Returns a `memoryview` of the record at `index`, without copying it.
+    fn view<'py>(&self, py: Python<'py>, index: usize) -> PyResult<Bound<'py, PyAny>> {
+        let Some(&[start, end]) = self.places.get(index..).and_then(<[u32]>::first_chunk) else {
+            return Err(PyIndexError::new_err("record index out of range"));
+        };
+        let range = PySlice::new(py, start as isize, end as isize, 1);
+        PyMemoryView::from(self.entry.bind(py))?.get_item(range)
+    }
+
     fn __iter__(slf: Bound<'_, Self>) -> RecordIter {
         RecordIter { records: slf.unbind(), next: 0 }
     }
@@ -83,15 +97,16 @@ impl Records {
         offset: Bound<'_, PyAny>,
         first: usize,
         details: Bound<'_, PyDict>,
-    ) -> PositionedIter {
-        PositionedIter {
+    ) -> PyResult<PositionedIter> {
+        Ok(PositionedIter {
+            objects: Objects::get(slf.py())?,
             records: slf.unbind(),
             offset: offset.unbind(),
             details: details.unbind(),
             first,
             next: 0,
             recycled: [None, None],
-        }
+        })
     }
 
     fn __richcmp__<'py>(
@@ -137,6 +152,7 @@ impl RecordIter {
 /// the record from the storage unit.
 #[pyclass]
 struct PositionedIter {
+    objects: &'static Objects,
     records: Py<Records>,
     offset: Py<PyAny>,
     details: Py<PyDict>,
@@ -161,7 +177,7 @@ impl PositionedIter {
         let [before, last] = &mut self.recycled;
         let recycled = replace(before, last.take()).map(|record| record.into_bound(py));
         let (offset, details) = (self.offset.bind(py), self.details.bind(py));
-        let record = tuples::record(recycled, offset, index, data, details)?;
+        let record = self.objects.record(recycled, (offset, index), data, details)?;
         *last = Some(record.clone().unbind());
         Ok(Some(record))
     }

@@ -1,16 +1,46 @@
-//! Python binding of `Selection`.
+//! Python bindings of `Selection` and of the reply that it yields.
+
+use std::sync::Arc;
 
 use pyo3::prelude::*;
-use pyo3::types::PyBytes;
+use pyo3::pybacked::PyBackedBytes;
+use pyo3::sync::PyOnceLock;
+use pyo3::types::{PyBytes, PyType};
 
 use super::panics::caught;
-use crate::link::data_messages::Read;
+use super::tuples::named;
+use crate::link::data_messages::{ENTRIES, Read};
 use crate::shared::Shared;
 use crate::unit::handler::Unit;
+use crate::unit::reads::{FileBytes, Part};
 use crate::unit::selection;
 
-/// The first offset of a part of a reply, and its encoded body.
-type EncodedPart<'py> = (u64, Bound<'py, PyBytes>);
+static ENCODED: PyOnceLock<Py<PyType>> = PyOnceLock::new();
+
+/// The parts of a reply. They refer to the entries, which are copied only when they are sent.
+#[pyclass(frozen, module = "corfu.fastpath._native")]
+pub struct EncodedReply {
+    pub(super) read: Read,
+    pub(super) trim_mark: u64,
+    pub(super) parts: Vec<Part>,
+}
+
+#[pymethods]
+impl EncodedReply {
+    #[getter]
+    fn sizes(&self) -> Vec<usize> {
+        self.parts.iter().map(Part::size).collect()
+    }
+
+    fn messages<'py>(&self, py: Python<'py>) -> PyResult<Vec<Bound<'py, PyAny>>> {
+        let (class, read) = (ENCODED.import(py, "corfu.codec", "Encoded")?, &self.read);
+        let message = |part: &Part| {
+            let body = part.with_body(self.trim_mark, |body| PyBytes::new(py, &body.concat()));
+            named(class, (ENTRIES, read.request, read.epoch, part.start, (body,), part.size()))
+        };
+        self.parts.iter().map(message).collect()
+    }
+}
 
 /// The offsets of one reply, and the file ranges that must be read for it.
 #[pyclass(frozen, module = "corfu.fastpath._native")]
@@ -41,20 +71,17 @@ impl Selection {
         self.selection.extents.iter().map(|at| (at.serial, at.position, at.length)).collect()
     }
 
-    fn encode<'py>(
+    fn encode(
         &self,
-        py: Python<'py>,
         read: Read,
         trim_mark: u64,
-        files: Vec<(Bound<'py, PyBytes>, u64)>,
-    ) -> PyResult<Option<Vec<EncodedPart<'py>>>> {
-        let files: Vec<_> = files.iter().map(|(data, seed)| (data.as_bytes(), *seed)).collect();
+        files: Vec<(PyBackedBytes, u64)>,
+    ) -> PyResult<Option<EncodedReply>> {
+        let shared = |(data, seed)| (Arc::new(data) as FileBytes, seed);
+        let files: Vec<_> = files.into_iter().map(shared).collect();
         caught(|| {
             let parts = self.unit.with(|unit| self.selection.parts(&unit.store, &read, &files))?;
-            let encoded = parts.iter().map(|part| {
-                (part.start, part.with_body(trim_mark, |body| PyBytes::new(py, &body.concat())))
-            });
-            Some(encoded.collect())
+            Some(EncodedReply { read, trim_mark, parts })
         })
     }
 }

@@ -4,17 +4,15 @@
 use std::ops::Range;
 
 use pyo3::exceptions::PyIndexError;
-use pyo3::ffi;
 use pyo3::prelude::*;
 use pyo3::sync::PyOnceLock;
 use pyo3::types::{PyBytes, PyDict, PyFloat, PyList, PyString, PyTuple, PyType};
 
+use super::objects::{Objects, call};
 use super::records::Records;
-use super::tuples::position;
 use crate::labels::{self, header_pairs, slot_of};
 
 static RECORD: PyOnceLock<Py<PyType>> = PyOnceLock::new();
-static SLOT_NUMBERS: PyOnceLock<Vec<Py<PyAny>>> = PyOnceLock::new();
 
 /// One selected record. The ranges are in the entry's columns.
 struct Row {
@@ -32,6 +30,8 @@ struct Row {
 /// The selected records of an entry, as a sequence of `StreamRecord`.
 #[pyclass(frozen, sequence)]
 pub struct StreamRecords {
+    objects: &'static Objects,
+    class: Py<PyType>,
     offset: Py<PyAny>,
     records: Py<PyAny>,
     columns: Py<PyBytes>,
@@ -96,6 +96,8 @@ pub fn stream_records<'py>(
     }
     let first_headers = pairs(first_headers.unwrap_or_default().0);
     Ok(Some(StreamRecords {
+        objects: Objects::get(py)?,
+        class: RECORD.import(py, "corfu.stream_records", "StreamRecord")?.clone().unbind(),
         offset: value.getattr("offset")?.unbind(),
         time: PyFloat::new(py, value.getattr("timestamp_us")?.extract::<f64>()? / 1e6).unbind(),
         names: selected_names,
@@ -121,39 +123,43 @@ fn range_in(whole: &[u8], part: &[u8]) -> Range<u32> {
 
 impl StreamRecords {
     /// Creates the record at `index`, which must be in range. `fences` has the fence of each slot.
+    ///
+    /// `position` receives the record's position. If it holds that of an earlier record of this
+    /// entry, which is no longer in use, the object is reused.
     pub fn record<'py>(
         &self,
         py: Python<'py>,
         index: usize,
         fences: Option<&Bound<'py, PyList>>,
+        position: &mut Option<Bound<'py, PyAny>>,
     ) -> PyResult<Bound<'py, PyAny>> {
         let (row, columns) = (&self.rows[index], self.columns.as_bytes(py));
         let column = |range: &Range<u32>| &columns[range.start as usize..range.end as usize];
         let (records, index) = (self.records.bind(py), row.index as usize);
+        let none = py.None().into_bound(py);
         let data = match records.cast_exact::<Records>() {
             _ if row.is_null => None,
             Ok(records) => Some(records.get().record(py, index).into_any()),
             Err(_) => Some(records.get_item(index)?),
         };
-        let position = position(self.offset.bind(py), index)?;
-        // SAFETY: the tuple is tracked by the garbage collector, but holds only two numbers.
-        unsafe { ffi::PyObject_GC_UnTrack(position.as_ptr().cast()) };
+        let previous = position.take();
+        let position =
+            position.insert(self.objects.position(previous, self.offset.bind(py), index)?);
+        let key = row.key.as_ref().map(|key| PyBytes::new(py, column(key)).into_any());
         let headers = row.headers.as_ref().map(|own| self.headers(py, column(own))).transpose()?;
         let time = row.time_us.map(|time_us| PyFloat::new(py, time_us as f64 / 1e6));
-        let slots = SLOT_NUMBERS.get_or_try_init(py, || {
-            let number = |slot: u16| Ok(slot.into_pyobject(py)?.into_any().unbind());
-            (0..labels::SLOTS).map(number).collect::<PyResult<_>>()
-        })?;
-        RECORD.import(py, "corfu.stream_records", "StreamRecord")?.call1((
+        let fence = fences.map(|fences| fences.get_item(row.slot.into())).transpose()?;
+        let fields = [
             self.names[row.name as usize].bind(py),
             position,
-            data,
-            row.key.as_ref().map(|key| PyBytes::new(py, column(key))),
+            data.as_ref().unwrap_or(&none),
+            key.as_ref().unwrap_or(&none),
             headers.as_ref().unwrap_or(self.first_headers.bind(py)),
             time.as_ref().unwrap_or(self.time.bind(py)),
-            slots[usize::from(row.slot)].bind(py),
-            fences.map(|fences| fences.get_item(row.slot.into())).transpose()?,
-        ))
+            &self.objects.number(py, row.slot.into()),
+            fence.as_ref().unwrap_or(&none),
+        ];
+        call(self.class.bind(py), fields)
     }
 
     fn headers<'py>(&self, py: Python<'py>, encoded: &[u8]) -> PyResult<Bound<'py, PyTuple>> {
@@ -180,11 +186,11 @@ impl StreamRecords {
         if index >= self.rows.len() {
             return Err(PyIndexError::new_err("record index out of range"));
         }
-        self.record(py, index, None)
+        self.record(py, index, None, &mut None)
     }
 
     fn __iter__<'py>(&self, py: Python<'py>) -> PyResult<Bound<'py, PyAny>> {
-        let records = (0..self.rows.len()).map(|index| self.record(py, index, None));
+        let records = (0..self.rows.len()).map(|index| self.record(py, index, None, &mut None));
         Ok(PyList::new(py, records.collect::<PyResult<Vec<_>>>()?)?.try_iter()?.into_any())
     }
 }

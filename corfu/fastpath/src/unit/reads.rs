@@ -4,6 +4,8 @@
 //! that does not fit in one burst.
 
 use std::net::SocketAddr;
+use std::ops::{Deref, Range};
+use std::sync::Arc;
 
 use crate::entry::ENTRY_BYTES_MAX;
 use crate::link::data_messages::{BURST_BYTES_MAX, ENTRIES, OFFSET_MAX, Read};
@@ -12,7 +14,7 @@ use crate::link::outbox::Outbox;
 use crate::planted::planted;
 use crate::unit::chain_position::ChainPosition;
 use crate::unit::index::{DATA, JUNK, OffsetIndex, STATE_MASK, TENTATIVE};
-use crate::unit::recent::{EntryCache, StoredEntry};
+use crate::unit::recent::{EntryCache, EntryName, StoredEntry};
 use crate::unit::recent_streams::Filter;
 use crate::unit::store::{self, Store};
 
@@ -37,13 +39,57 @@ pub const HEAD_BYTES: usize = 20;
 /// Size of one row of an `Entries` message: offset, state, id, digest and length.
 pub const ROW_BYTES: usize = 37;
 
+/// Bytes that were read from a journal file.
+pub type FileBytes = Arc<dyn AsRef<[u8]> + Send + Sync>;
+
+/// The bytes of an entry in a reply. They are first copied when the reply is sent.
+#[derive(Clone)]
+pub enum EntryBytes {
+    /// An entry of the cache, or the head of an entry.
+    Shared(Arc<[u8]>),
+    /// A range of bytes that were read from a file.
+    File(FileBytes, Range<usize>),
+}
+
+impl Deref for EntryBytes {
+    type Target = [u8];
+
+    fn deref(&self) -> &[u8] {
+        match self {
+            Self::Shared(entry) => entry,
+            Self::File(file, range) => &(**file).as_ref()[range.clone()],
+        }
+    }
+}
+
+impl std::fmt::Debug for EntryBytes {
+    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        (**self).fmt(formatter)
+    }
+}
+
+/// An entry in a reply.
+#[derive(Clone, Debug)]
+pub struct ListedEntry {
+    /// Its id, digest and length.
+    pub name: EntryName,
+    /// Its bytes.
+    pub entry: EntryBytes,
+}
+
+impl From<StoredEntry> for ListedEntry {
+    fn from(stored: StoredEntry) -> Self {
+        Self { name: stored.name, entry: EntryBytes::Shared(stored.entry) }
+    }
+}
+
 /// One offset in a reply. It is junk if it has no entry.
 #[derive(Clone, Debug)]
 pub struct Listed {
     /// The offset.
     pub offset: u64,
     /// Its entry.
-    pub stored: Option<StoredEntry>,
+    pub stored: Option<ListedEntry>,
 }
 
 impl Listed {
@@ -53,9 +99,11 @@ impl Listed {
 }
 
 /// Returns an entry, or only its head if the filter needs no more.
-pub fn as_needed(stored: &StoredEntry, only: Option<&Filter>) -> StoredEntry {
-    let head = only.and_then(|only| only.head_of(&stored.entry));
-    head.map_or_else(|| stored.clone(), |head| store::stored(stored.name.entry_id, &head))
+pub fn as_needed(whole: ListedEntry, only: Option<&Filter>) -> ListedEntry {
+    match only.and_then(|only| only.head_of(&whole.entry)) {
+        Some(head) => store::stored(whole.name.entry_id, &head).into(),
+        None => whole,
+    }
 }
 
 /// Returns true if a read is answered incrementally, as values arrive.
@@ -171,7 +219,7 @@ impl Found {
             let stored = match index.get(offset) & STATE_MASK {
                 // Rule `tentative-hidden`.
                 0 | TENTATIVE if offset >= chain_position.closed_until => continue,
-                DATA => Some(as_needed(memory.entry(offset)?, only)),
+                DATA => Some(as_needed(memory.entry(offset)?.clone().into(), only)),
                 JUNK => None,
                 _ => return None,
             };
@@ -269,7 +317,8 @@ pub struct Part {
 }
 
 impl Part {
-    fn size(&self) -> usize {
+    /// Returns the size of the encoded body.
+    pub fn size(&self) -> usize {
         let entry = |listed: &Listed| listed.stored.as_ref().map_or(0, |stored| stored.entry.len());
         HEAD_BYTES + self.listed.iter().map(|listed| ROW_BYTES + entry(listed)).sum::<usize>()
     }
@@ -294,6 +343,13 @@ impl Part {
         body.extend(entries.map(|stored| &stored.entry[..]));
         take(&body)
     }
+
+    /// Queues this part of the reply to a request of an epoch.
+    pub fn send(&self, to: SocketAddr, of: (Request, u64), trim_mark: u64, out: &mut Outbox) {
+        let (request, epoch) = of;
+        let head = Head { kind: ENTRIES, request, epoch, offset: self.start, ..Head::default() };
+        self.with_body(trim_mark, |body| out.send(to, &head, body));
+    }
 }
 
 impl Replies {
@@ -306,11 +362,8 @@ impl Replies {
 
     /// Sends all parts.
     pub fn send(&self, out: &mut Outbox) {
-        let (request, epoch) = (self.request, self.epoch);
         for part in &self.parts {
-            let head =
-                Head { kind: ENTRIES, request, epoch, offset: part.start, ..Head::default() };
-            part.with_body(self.trim_mark, |body| out.send(self.client, &head, body));
+            part.send(self.client, (self.request, self.epoch), self.trim_mark, out);
         }
     }
 }

@@ -5,11 +5,14 @@
 //! Anything unusual, such as a damaged record, yields None, and Python serves the Read instead.
 
 use super::index::{DATA, JUNK, Place, STATE_MASK, TENTATIVE, cell_place};
-use super::reads::{ENTRY_OVERHEAD_BYTES, Found, LISTED_MAX, Listed, Part, as_needed};
+use super::reads::{
+    ENTRY_OVERHEAD_BYTES, EntryBytes, FileBytes, Found, LISTED_MAX, Listed, ListedEntry, Part,
+    as_needed,
+};
 use super::recent::{EntryName, StoredEntry};
 use super::recent_streams::Filter;
 use super::store::Store;
-use super::tail::Record;
+use super::tail::{RECORD_HEADER_BYTES, Record};
 use crate::link::data_messages::Read;
 
 /// A gap of up to this size between two records is read too: that is cheaper than two reads.
@@ -148,7 +151,12 @@ impl Selection {
     /// Returns the parts of the reply, given the bytes of each extent and the seed of its file.
     ///
     /// Returns None if a record fails a digest, or an offset has changed since it was selected.
-    pub fn parts(&self, store: &Store, read: &Read, files: &[(&[u8], u64)]) -> Option<Vec<Part>> {
+    pub fn parts(
+        &self,
+        store: &Store,
+        read: &Read,
+        files: &[(FileBytes, u64)],
+    ) -> Option<Vec<Part>> {
         let unchanged = store
             .index
             .with(|index| self.selected.iter().all(|each| index.get(each.offset) == each.cell));
@@ -161,12 +169,14 @@ impl Selection {
         for Selected { offset, cell, source } in &self.selected {
             let stored = match source {
                 Source::Junk => None,
-                Source::Cache(stored) if passes(&stored.entry) => Some(as_needed(stored, only)),
+                Source::Cache(stored) if passes(&stored.entry) => {
+                    Some(as_needed(stored.clone().into(), only))
+                }
                 Source::Cache(_) => continue,
                 Source::File(extent) => {
-                    let (position, (data, seed)) = (cell_place(*cell).position, files[*extent]);
-                    let data = data.get((position - self.extents[*extent].position) as usize..)?;
-                    let record = Record::parse(data, seed, position)?;
+                    let (position, (file, seed)) = (cell_place(*cell).position, &files[*extent]);
+                    let at = (position - self.extents[*extent].position) as usize;
+                    let record = Record::parse((**file).as_ref().get(at..)?, *seed, position)?;
                     if record.offset != *offset {
                         return None;
                     }
@@ -175,7 +185,9 @@ impl Selection {
                     }
                     let Record { entry_id, body_digest: digest, body, .. } = record;
                     let name = EntryName { entry_id, digest, length: body.len() as u64 };
-                    Some(as_needed(&StoredEntry { name, entry: body.into() }, only))
+                    let at = at + RECORD_HEADER_BYTES;
+                    let entry = EntryBytes::File(file.clone(), at..at + body.len());
+                    Some(as_needed(ListedEntry { name, entry }, only))
                 }
             };
             listed.push(Listed { offset: *offset, stored });

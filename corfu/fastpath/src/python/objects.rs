@@ -1,0 +1,153 @@
+//! Cheap construction of the objects that readers create for each record.
+
+use pyo3::ffi;
+use pyo3::prelude::*;
+use pyo3::sync::PyOnceLock;
+use pyo3::types::{PyBytes, PyDict, PyType};
+
+/// Numbers below this are cached. That covers all hash slots and most record indexes.
+const CACHED_NUMBERS: usize = 2048;
+
+static OBJECTS: PyOnceLock<Objects> = PyOnceLock::new();
+
+unsafe extern "C" {
+    /// Python 3.11 exports this function, and it is in the stable ABI from 3.12 on.
+    fn PyObject_Vectorcall(
+        callable: *mut ffi::PyObject,
+        args: *const *mut ffi::PyObject,
+        count: usize,
+        keywords: *mut ffi::PyObject,
+    ) -> *mut ffi::PyObject;
+}
+
+/// Calls a Python object without building a tuple of its arguments.
+pub fn call<'py, const N: usize>(
+    callable: &Bound<'py, PyAny>,
+    args: [&Bound<'py, PyAny>; N],
+) -> PyResult<Bound<'py, PyAny>> {
+    let args = args.map(Bound::as_ptr);
+    // SAFETY: the `N` arguments are alive during the call, which returns a new reference or null.
+    unsafe {
+        let result = PyObject_Vectorcall(callable.as_ptr(), args.as_ptr(), N, std::ptr::null_mut());
+        Bound::from_owned_ptr_or_err(callable.py(), result)
+    }
+}
+
+/// The classes and cached numbers from which positions and records are built.
+pub struct Objects {
+    position: Py<PyType>,
+    record: Py<PyType>,
+    numbers: Vec<Py<PyAny>>,
+}
+
+impl Objects {
+    /// Returns the process's instance.
+    pub fn get(py: Python<'_>) -> PyResult<&'static Self> {
+        OBJECTS.get_or_try_init(py, || {
+            let types = py.import("corfu.types")?;
+            let class = |name| PyResult::Ok(types.getattr(name)?.cast_into::<PyType>()?.unbind());
+            let numbers = (0..CACHED_NUMBERS).map(|number| new_number(py, number).unbind());
+            let (position, record) = (class("Position")?, class("Record")?);
+            Ok(Self { position, record, numbers: numbers.collect() })
+        })
+    }
+
+    /// Returns a number as a Python object.
+    pub fn number<'py>(&self, py: Python<'py>, number: usize) -> Bound<'py, PyAny> {
+        self.numbers.get(number).map_or_else(|| new_number(py, number), |it| it.bind(py).clone())
+    }
+
+    /// Returns a `Position`. It reuses `previous`, a position at the same offset, if nothing else
+    /// refers to that.
+    pub fn position<'py>(
+        &self,
+        previous: Option<Bound<'py, PyAny>>,
+        offset: &Bound<'py, PyAny>,
+        index: usize,
+    ) -> PyResult<Bound<'py, PyAny>> {
+        let py = offset.py();
+        let index = self.number(py, index);
+        // SAFETY: the object is alive.
+        match previous.filter(|position| unsafe { ffi::Py_REFCNT(position.as_ptr()) } == 1) {
+            // SAFETY: there is no other reference to the tuple, which has two items.
+            Some(position) => unsafe { set_item(position.as_ptr(), 1, index).map(|()| position) },
+            None => pair(self.position.bind(py), [offset.clone(), index]),
+        }
+    }
+
+    /// Returns a `Record`, reusing `previous` if nothing else refers to it. `previous` must have
+    /// the same offset and the same `details`, which is the record's `__dict__`.
+    pub fn record<'py>(
+        &self,
+        previous: Option<Bound<'py, PyAny>>,
+        (offset, index): (&Bound<'py, PyAny>, usize),
+        data: Bound<'py, PyBytes>,
+        details: &Bound<'py, PyDict>,
+    ) -> PyResult<Bound<'py, PyAny>> {
+        let py = offset.py();
+        if let Some(record) = previous {
+            // SAFETY: a record has two items, and the first is a position, which also has two. Both
+            // live as long as `record` does, and are changed only if there is no other reference.
+            unsafe {
+                if ffi::Py_REFCNT(record.as_ptr()) == 1
+                    && let position = ffi::PyTuple_GetItem(record.as_ptr(), 0)
+                    && ffi::Py_REFCNT(position) == 1
+                {
+                    set_item(position, 1, self.number(py, index))?;
+                    set_item(record.as_ptr(), 1, data.into_any())?;
+                    return Ok(record);
+                }
+            }
+        }
+        let position = self.position(None, offset, index)?;
+        let record = pair(self.record.bind(py), [position, data.into_any()])?;
+        // SAFETY: both objects are alive, and a record has a `__dict__`. Any other object would be
+        // refused.
+        let set = unsafe {
+            ffi::PyObject_GenericSetDict(record.as_ptr(), details.as_ptr(), std::ptr::null_mut())
+        };
+        if set == 0 { Ok(record) } else { Err(PyErr::fetch(py)) }
+    }
+}
+
+fn new_number(py: Python<'_>, number: usize) -> Bound<'_, PyAny> {
+    let Ok(number) = number.into_pyobject(py);
+    number.into_any()
+}
+
+/// Creates an instance of a tuple subclass that adds only names for its two items and a `__dict__`,
+/// which stays unset. The cycle collector does not track it, so the items must not lead to a cycle.
+fn pair<'py>(
+    class: &Bound<'py, PyType>,
+    [first, second]: [Bound<'py, PyAny>; 2],
+) -> PyResult<Bound<'py, PyAny>> {
+    // SAFETY: this is what `tuple.__new__` does for such a class, and the tuple is not exposed
+    // before its items are set. A newly allocated tuple is tracked.
+    unsafe {
+        let made = ffi::PyType_GenericAlloc(class.as_type_ptr(), 2);
+        let made = Bound::from_owned_ptr_or_err(class.py(), made)?;
+        ffi::PyObject_GC_UnTrack(made.as_ptr().cast());
+        set_item(made.as_ptr(), 0, first)?;
+        set_item(made.as_ptr(), 1, second)?;
+        Ok(made)
+    }
+}
+
+/// Sets an item of a tuple.
+///
+/// # Safety
+///
+/// `tuple` must be a tuple with no other references, and `place` must be in range.
+unsafe fn set_item(
+    tuple: *mut ffi::PyObject,
+    place: isize,
+    item: Bound<'_, PyAny>,
+) -> PyResult<()> {
+    let py = item.py();
+    // SAFETY: as above.
+    if unsafe { ffi::PyTuple_SetItem(tuple, place, item.into_ptr()) } == 0 {
+        Ok(())
+    } else {
+        Err(PyErr::fetch(py))
+    }
+}
