@@ -323,7 +323,7 @@ def _with_crc(offset: int, after_crc: bytes, data: bytes) -> bytes:
     return b"".join((through_crc, after_crc, data))
 
 
-def at_offset(batch: bytes, offset: int) -> tuple[bytes, memoryview]:
+def at_offset(batch: bytes | memoryview, offset: int) -> tuple[bytes, memoryview]:
     """Return a valid batch in two parts for a consumer, without copying it.
 
     The first part is a new prefix, with the given offset and no leader epoch.
@@ -333,7 +333,7 @@ def at_offset(batch: bytes, offset: int) -> tuple[bytes, memoryview]:
     ]
 
 
-def is_transactional(batch: bytes) -> bool:
+def is_transactional(batch: bytes | memoryview) -> bool:
     """Return True if a valid batch belongs to a transaction."""
     return bool(batch[_THROUGH_CRC.size + 1] & _TRANSACTIONAL)
 

@@ -338,15 +338,14 @@ class Broker:
         partition's slot, or of `slot` if one is given. A batch for which `fits_entry` is false must
         be the only one, and becomes a large append. KAFKA_STORAGE_ERROR means a full disk.
         """
-        if not self._is_large([batch for _, batch in batches]):
+        if len(batches) != 1 or not self._is_large(batches[0][1]):
             return await self._append(batches, slot)
         # The log client sends one large append at a time. Waiting there would use up the lease.
         async with self._large_append:
             return await self._append(batches, slot)
 
-    def _is_large(self, batches: Sequence[bytes]) -> bool:
-        size = len(batches[0]) if len(batches) == 1 else 0
-        return size > self._surely_fits_bytes and not self.fits_entry(1, size)
+    def _is_large(self, batch: bytes) -> bool:
+        return len(batch) > self._surely_fits_bytes and not self.fits_entry(1, len(batch))
 
     async def _append(
         self, batches: Sequence[tuple[BatchLabel, bytes]], slot: int | None
@@ -372,13 +371,13 @@ class Broker:
     def _route(self, label: BatchLabel, slot: int | None) -> BatchLabel | Code:
         # Other gateways would skip an entry with such a label, which this one does not decode.
         assert 0 < label.count <= BATCH_RECORDS_MAX
-        topic = self.state.topics.get(label.generation)
-        if topic is None:
+        state = self._replayer.state
+        if (topic := state.topics.get(label.generation)) is None:
             return Code.UNKNOWN_TOPIC_OR_PARTITION
-        if self.fence(topic.slot(label.partition) if slot is None else slot) != label.fence:
+        if self._leading.get(topic.slot(label.partition) if slot is None else slot) != label.fence:
             return Code.NOT_LEADER_OR_FOLLOWER
         is_pending = label.flags & (BATCH_TRANSACTIONAL | BATCH_COPY) == BATCH_TRANSACTIONAL
-        stream = self.state.streams.pending if is_pending else topic.stream
+        stream = state.streams.pending if is_pending else topic.stream
         first = first_slot(label.partition, len(topic.partitions))
         return replace(label, stream=stream, slot=first)
 
@@ -390,10 +389,9 @@ class Broker:
         Native readers do not check fences, so no batch may get an offset after the lease expires.
         """
         full_disk, left_s = self._full_disk, self._membership.lease_until - self.now()
-        refused: list[object] = [Code.KAFKA_STORAGE_ERROR] * len(labels)
         if full_disk.is_full:
             if not await full_disk.may_try(self.now(), self.catch_up):
-                return refused
+                return [Code.KAFKA_STORAGE_ERROR] * len(labels)
             left_s = min(left_s, TRIAL_S)
         sent = self._track(records, encode_batch_headers(labels), labels)
         try:
@@ -402,7 +400,7 @@ class Broker:
                     await self._send(sent, left_s, stops_if_full=True)
                 except AppendError as error:
                     if full_disk.record_failure(error, self.now()):
-                        return sent.results or refused
+                        return sent.results or [Code.KAFKA_STORAGE_ERROR] * len(labels)
                 else:
                     full_disk.clear()
             if sent.results is None:
@@ -453,7 +451,7 @@ class Broker:
         self, records: Sequence[bytes], headers: bytes, batches: Sequence[BatchLabel] = ()
     ) -> _InFlightEntry:
         time_us = self._time_us = max(self.wall_ms() * 1000, self._time_us + 1)
-        is_large = batches and self._is_large(records)
+        is_large = len(batches) == 1 and self._is_large(records[0])
         entry = None if is_large else encode_entry(records, time_us, headers)
         size = sum(map(len, records)) if entry is None else len(entry)
         value = Value(Offset(0), State.DATA, records, size, time_us, None, headers)
@@ -504,7 +502,8 @@ class Broker:
         value = applied.value
         sent = self._in_flight.get(value.timestamp_us)
         if sent is not None and sent.value.headers == value.headers:
-            applied.value = replace(sent.value, offset=value.offset)
+            if value.records is not sent.value.records:
+                applied.value = replace(sent.value, offset=value.offset)
             sent.results = sent.results or applied.results
         elif any(map(self.leads, applied.grown)):
             self._unthrottled_until = self.now() + _NO_THROTTLE_S

@@ -13,7 +13,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import aclosing, suppress
 from itertools import islice
 from operator import attrgetter
-from typing import NamedTuple
+from typing import NamedTuple, cast
 
 from msgspec import Struct, field
 from msgspec.structs import replace
@@ -121,6 +121,17 @@ class _CachedEntry(Struct):
     slices: dict[int, dict[int, NativeSlice]] = field(default_factory=dict)
     packed: dict[PartitionKey, bytes] = field(default_factory=dict)
 
+    def record(self, index: int) -> bytes | memoryview:
+        """Return a record in memory that all responses share."""
+        records = self.value.records
+        if not isinstance(records, list | tuple):
+            # The fast path's records are copied on each access. A view keeps the whole entry in
+            # memory, so it suits only a record that fills the entry.
+            if len(records) == 1 and (view := getattr(records, "view", None)):
+                return cast("memoryview", view(index))
+            self.value = replace(self.value, records=tuple(records))
+        return self.value.records[index]
+
 
 class _CachedPage(Struct):
     cost: int
@@ -170,7 +181,7 @@ class ReadCache:
             return extent.at in self._items
         return not isinstance(extent, IndexPage)
 
-    def batch(self, led: LedPartition, extent: LeafExtent) -> bytes | None:
+    def batch(self, led: LedPartition, extent: LeafExtent) -> bytes | memoryview | None:
         """Return the batch of an extent for which `has` is true, or None if it is lost.
 
         The batch's base offset is arbitrary; the caller must set it.
@@ -197,13 +208,10 @@ class ReadCache:
                 with suppress(WireError):
                     return entry.packed.get(led.key) or self._pack(led, entry)
         elif records:
-            if not isinstance(records, list | tuple):
-                # A freshly read entry copies a record on each access. Copy once, and share it.
-                entry.value = replace(entry.value, records=tuple(records))
             if entry.was_read and extent.index == len(records) - 1:
                 self._served_bytes += entry.cost - self._served.pop(extent.at, 0)
                 self._served[extent.at] = entry.cost
-            if len(batch := entry.value.records[extent.index]) >= BATCH_HEAD_BYTES:
+            if len(batch := entry.record(extent.index)) >= BATCH_HEAD_BYTES:
                 return batch
         self._report_loss(led, extent)
         return None
@@ -212,7 +220,8 @@ class ReadCache:
         """Like `batch`, but read from the log if necessary. May raise RefusedError."""
         while not self.has(extent):
             await self._load_one(led, extent)
-        return self.batch(led, extent)
+        batch = self.batch(led, extent)
+        return None if batch is None else bytes(batch)
 
     async def read_page(self, led: LedPartition, page: IndexPage) -> Sequence[Extent]:
         """Return a page's extents, with gaps for lost ones. May raise RefusedError."""
@@ -278,6 +287,8 @@ class ReadCache:
     def _find_start(self, led: LedPartition) -> tuple[int, IndexPage | None]:
         """Return a lower bound on the start offset, and the uncached page that refines it."""
         mark, partition = self._broker.trim_mark, led.partition
+        if not mark:
+            return partition.start, None
         for level in reversed(partition.levels):
             if level and level[-1].at >= mark:
                 break

@@ -391,11 +391,14 @@ class ClientConnection(asyncio.BufferedProtocol):
             header.version, header.client_id, self._host, self.session, self._budget
         )
         try:
-            return asyncio.ensure_future(self._manager.handle(request, context), loop=self._loop)
+            response = self._manager.handle(request, context)
         except RefusedError as error:
             failed = self._loop.create_future()
             failed.set_exception(error)
             return failed
+        if isinstance(response, asyncio.Future):
+            return response
+        return asyncio.ensure_future(response, loop=self._loop)
 
     # Responses
 

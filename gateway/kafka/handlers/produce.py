@@ -45,7 +45,7 @@ from corfu.gateway.state.commands import AppliedEntry, CreateIndexPage, next_ind
 from corfu.gateway.state.errors import Code, LevelTooLowError, RefusedError
 from corfu.gateway.state.model import find_partition
 from corfu.gateway.state.partitions import NO_TIME, PartitionKey, sequence_after
-from corfu.labels import BATCH_JOINS, BATCH_TRANSACTIONAL, BatchLabel, first_slot
+from corfu.labels import BATCH_JOINS, BATCH_TRANSACTIONAL, BatchLabel
 from corfu.steps import Steps
 
 from .config_defs import TOPIC_CONFIGS
@@ -291,13 +291,13 @@ class ProduceHandler:
         if led.key not in self._queues:
             self._queues[led.key] = deque()
             self._ready.append(led.key)
+            self._wake()
         label = _label_of(led, checked, len(batch), context.version)
         self._queues[led.key].append(_QueuedBatch(label, batch, response, pending))
         pending.left += 1
-        self._wake()
 
     def _wake(self) -> None:
-        if self._ready and self._idle and not self._is_waking and not self._idle[-1].cancelled():
+        if self._idle and not self._is_waking and not self._idle[-1].cancelled():
             self._is_waking = True
             self._idle.pop().set_result(None)
 
@@ -308,7 +308,8 @@ class ProduceHandler:
                 await self._idle[-1]
                 self._is_waking = False
             keys, entry = self._build_entry()
-            self._wake()
+            if self._ready:
+                self._wake()
             if entry:
                 batches = [(each.label, bytes(each.batch)) for each in entry]
                 results = await self._broker.append(batches)
@@ -511,11 +512,12 @@ def _find_records(
 
 
 def _label_of(led: LedPartition, checked: BatchInfo, size: int, version: int) -> BatchLabel:
+    """Return a batch's label, whose stream and slot `Broker.append` sets."""
     (generation, number), stream = led.key, led.topic.stream
     flags = BATCH_TRANSACTIONAL | BATCH_JOINS * (version >= _JOINS_SINCE)
     return BatchLabel(
         stream=stream,
-        slot=first_slot(number, len(led.topic.partitions)),
+        slot=0,
         topic=stream,
         generation=generation,
         partition=number,
