@@ -24,6 +24,7 @@ import enum
 import struct
 import zlib
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from functools import lru_cache
 from itertools import accumulate, chain, groupby, pairwise, repeat
 from operator import attrgetter
 from typing import NamedTuple, final
@@ -293,6 +294,22 @@ def encode_headers(labels: Sequence[Label], pack: Pack | None = None) -> bytes:
 
 def encode_batch_headers(labels: Sequence[BatchLabel]) -> bytes:
     """Encode the headers of an entry of Kafka batches. They are never compressed."""
+    if len(labels) == 1:
+        # A producer that waits for each record has one batch per entry, and waits for this too.
+        label = labels[0]
+        front = _single_batch_front(label.stream, label.slot)
+        return front + _BATCH.pack(*astuple(label))
+    return _encode_batch_headers(labels)
+
+
+@lru_cache(maxsize=1024)
+def _single_batch_front(stream: StreamId, slot: int) -> bytes:
+    """Return the headers of an entry with one batch, without the batch's label at their end."""
+    label = BatchLabel(stream, slot, NO_STREAM, 0, 0, 0, 0, 0, 0)
+    return _encode_batch_headers([label])[: -_BATCH.size]
+
+
+def _encode_batch_headers(labels: Sequence[BatchLabel]) -> bytes:
     rows = b"".join([_BATCH.pack(*astuple(label)) for label in labels])
     return _encode(labels, [(_Column.BATCHES, bytes((_BATCH.size,)) + rows)], None)
 
