@@ -7,27 +7,18 @@ import signal
 import subprocess
 import time
 from collections.abc import Iterator
+from contextlib import AsyncExitStack
 from pathlib import Path
-from typing import Literal
 
 import pytest
 
-from corfu.tools.lab.bench.peers.base import (
-    READ_RECORDS,
-    ClientReport,
-    PeerError,
-    PeerJob,
-    Setup,
-    Workload,
-)
+from corfu.tools.lab.bench import trials
+from corfu.tools.lab.bench.peers.base import PeerError, PeerJob, Setup
 from corfu.tools.lab.bench.peers.registry import CONTENDERS
 from corfu.tools.lab.bench.peers.runner import run_client
 from corfu.types import SyncMode
 
 from .running import DEADLINE_S, command, complaint, corfu, environment, wait_until_gone
-
-REDIS_DEPTH = 250
-"""Records per Redis pipeline. A fill ends only after a whole pipeline."""
 
 MODES = (SyncMode.ALWAYS, pytest.param(SyncMode.OS, marks=pytest.mark.long))
 """Only one mode runs by default, since the other differs by a single setting."""
@@ -40,18 +31,6 @@ def require(peer: str) -> None:
     reason = CONTENDERS[peer].unavailable_reason()
     if reason is not None:
         pytest.skip(reason)
-
-
-def job(peer: str, target: dict[str, object], work: Workload | Literal["fill"]) -> PeerJob:
-    return PeerJob(
-        peer=peer,
-        target=target,
-        work=work,
-        size=100,
-        seconds=0.5,
-        warm_s=0.1,
-        inflight=None,
-    )
 
 
 @pytest.fixture
@@ -67,36 +46,50 @@ def kafka() -> Iterator[str]:
     holder.flush(0)
 
 
-def in_flight(measured: ClientReport) -> float:
+def in_flight(trial):
     """Estimate the number of records in flight."""
-    return measured.rate * measured.latency.percentile(50) / 1e9
+    return trial.records_per_s * trial.value("p50") / 1e6
 
 
-async def measure_all_workloads(peer: str, setup: Setup) -> str:
-    """Run every workload briefly against a peer, and return its durability description."""
-    async with CONTENDERS[peer].make(setup) as servers:
-        filled = await run_client(job(peer, servers.target(), "fill"))
-        read = await run_client(job(peer, servers.target(), "read"))
-        produced = await run_client(job(peer, servers.target(), "producer"))
-        serial = await run_client(job(peer, servers.target(), "serial"))
-        durability, pids = servers.durability, servers.pids()
+async def measure(peer, setup, folder, works, seconds=0.5):
+    """Run workloads briefly, and return the trials and the description of the servers."""
+    job = PeerJob(peer=peer, warm_s=0.1, rate=200)
+    async with AsyncExitStack() as stack:
+        testbed = await trials.Testbed.start(peer, setup, None, folder, stack)
+        pids = [pid for group in testbed.servers.pids().values() for pid in group]
+        cases = [trials.Case(work, 100, seconds) for work in works]
+        found = [await trials.run_trial(testbed, job, case) for case in cases]
     wait_until_gone(pids)
-    assert READ_RECORDS - REDIS_DEPTH <= filled.total <= READ_RECORDS + REDIS_DEPTH
-    assert read.total >= read.records > 0
+    return found, testbed.servers.durability
+
+
+async def measure_all_workloads(peer, setup, folder):
+    """Run the basic workloads against a peer, and return its durability description."""
+    found, durability = await measure(peer, setup, folder, ("read", "producer", "serial"))
+    read, produced, serial = found
+    assert read.records > 0
     # By Little's law this holds under any machine load: many records in flight, or one.
     assert in_flight(produced) > 20
     assert 0 < in_flight(serial) < 3
-    assert produced.total >= produced.records
-    assert produced.cpu_s > 0
+    assert produced.cpu_us["client"] > 0
     return durability
 
 
 async def test_corfu_many_appends_whole_entries(tmp_path: Path) -> None:
-    setup = Setup(folder=tmp_path, sync=SyncMode.OS)
-    async with CONTENDERS["corfu-many"].make(setup) as servers:
-        measured = await run_client(job("corfu-many", servers.target(), "producer"))
+    (trial,), _ = await measure("corfu-many", Setup(), tmp_path, ["producer"])
     # Each call, timed once, appends 560 records of 100 bytes.
-    assert measured.records == 560 * measured.latency.count > 0
+    assert trial.records == 560 * trial.latency_us["count"] > 0
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("peer", ["corfu", "gateway", "nats"])
+async def test_suite_workloads_run_one_after_another_on_the_same_servers(tmp_path, peer):
+    require(peer)
+    works = [w for w in ("everyday", "backlog", "group", "latency") if w in CONTENDERS[peer].works]
+    found, _ = await measure(peer, Setup(), tmp_path, works)
+    assert all(trial.records > 0 for trial in found)
+    # Every scheduled record is measured, and none of the warm-up.
+    assert found[-1].latency_us["count"] == 100
 
 
 @pytest.mark.long
@@ -105,7 +98,7 @@ async def test_nats_peer_is_measured_in_the_mode_that_it_names(
     tmp_path: Path, sync: SyncMode
 ) -> None:
     require("nats")
-    durability = await measure_all_workloads("nats", Setup(folder=tmp_path, sync=sync))
+    durability = await measure_all_workloads("nats", Setup(sync=sync), tmp_path)
     written = json.loads((tmp_path / "nats-1.json").read_text())["jetstream"]
     assert written.get("sync_interval") == ("always" if sync is SyncMode.ALWAYS else None)
     assert ('sync_interval "always"' in durability) == (sync is SyncMode.ALWAYS)
@@ -118,7 +111,7 @@ async def test_redis_peer_is_measured_in_the_mode_that_it_names(
     tmp_path: Path, sync: SyncMode
 ) -> None:
     require("redis")
-    durability = await measure_all_workloads("redis", Setup(folder=tmp_path, sync=sync))
+    durability = await measure_all_workloads("redis", Setup(sync=sync), tmp_path)
     assert durability.endswith("always" if sync is SyncMode.ALWAYS else "everysec")
     assert sum(path.stat().st_size for path in _found(tmp_path, "appendonlydir/*")) > 10_000
 
@@ -128,8 +121,8 @@ def _found(folder: Path, pattern: str) -> list[Path]:
 
 
 async def test_kafka_peer_is_measured_on_a_topic_that_is_named(tmp_path: Path, kafka: str) -> None:
-    setup = Setup(folder=tmp_path, sync=SyncMode.OS, kafka=kafka, kafka_topic="logs")
-    durability = await measure_all_workloads("kafka", setup)
+    setup = Setup(kafka=kafka, kafka_topic="logs")
+    durability = await measure_all_workloads("kafka", setup, tmp_path)
     # There is no order across the topic's four partitions, so one gets all the records.
     from confluent_kafka import Consumer, TopicPartition
 
@@ -142,7 +135,7 @@ async def test_kafka_peer_is_measured_on_a_topic_that_is_named(tmp_path: Path, k
 
 async def test_failed_client_reports_the_reason_in_one_line() -> None:
     with pytest.raises(PeerError, match=r"^its client exited with status 1: UsageError: [^\n]+$"):
-        await run_client(job("corfu", {"cluster": "nowhere"}, "serial"))
+        await run_client(PeerJob(peer="corfu", target={"cluster": "nowhere"}))
 
 
 def test_compare_with_nats_prints_ratios_and_leaves_nothing(tmp_path: Path) -> None:
@@ -191,11 +184,9 @@ def test_compare_that_is_interrupted_reports_the_rounds_so_far(tmp_path: Path) -
         process.kill()
         process.wait()
     assert process.returncode == 130
-    lines = [line.split() for line in output.decode().splitlines() if line]
-    assert [line[0] for line in lines[2:5]] == ["corfu", "corfu-many", "nats"]
-    ratios = {tuple(line[:3]): line[-1] for line in lines if line[1:2] == ["/"]}
-    assert ratios == {("corfu", "/", "nats"): "1", ("corfu-many", "/", "nats"): "1"}
-    assert lines[-1][0] == "load"
+    lines = output.decode().splitlines()
+    assert [line.count(" (") for line in lines[1:4]] == [1, 1, 0], "ratios of corfu and corfu-many"
+    assert lines[-1].startswith("load")
     wait_until_gone(children)
     assert list(tmp_path.iterdir()) == []
 
@@ -226,11 +217,12 @@ def test_peer_that_is_named_and_missing_is_an_error(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("arguments", "output"),
     [
-        (("--with", "kafka"), "--with kafka needs --kafka HOST:PORT"),
+        (("--with", "kafka"), "--with kafka needs --kafka HOST:PORT or --libs DIR"),
         (("--with", "pulsar"), "unknown --with value 'pulsar': expected one of nats, redis, kafka"),
         (
             ("--with", "nats", "--work", "mixed"),
-            "unknown --work value 'mixed': expected one of producer, serial, read",
+            "unknown --work value 'mixed': expected one of producer, serial, read, backlog, "
+            "everyday, group, latency",
         ),
         (
             ("--with", "nats", "--size", "1k"),

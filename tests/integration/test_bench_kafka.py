@@ -6,7 +6,8 @@ import sys
 
 import pytest
 
-from corfu.tools.lab.bench.commands.kafka import UNITS, Trial, rows
+from corfu.tools.lab.bench.commands.kafka import WORKLOADS, trial_json
+from corfu.tools.lab.bench.trials import Trial
 
 pytest.importorskip("confluent_kafka")
 
@@ -27,8 +28,8 @@ def test_every_workload_gives_a_value_and_cleans_up(tmp_path):
     done = bench(tmp_path, f"{short} --gateways 2 --partitions 3 -o json")
     assert done.returncode == 0, done.stderr
     found = {trial["work"]: trial for trial in json.loads(done.stdout)["trials"]}
-    assert list(found) == list(UNITS)
-    assert all(found[work]["value"] > 0 for work in UNITS if work != "idle")
+    assert list(found) == list(WORKLOADS)
+    assert all(found[work]["value"] > 0 for work in WORKLOADS if work != "idle")
     assert list(found["produce"]["cpu_us"]) == ["client", "brokers", "log"]
     # The kill hit the leader, so its partition had to wait for the lease to expire.
     assert found["kill"]["value"] > 1
@@ -46,11 +47,11 @@ def test_invalid_options_are_refused_in_one_line(tmp_path, words, output):
     assert output in line
 
 
-def test_ratios_are_of_the_rounds_that_both_sides_have_done():
-    sides = ["gateway", "kafka"] * 3
-    values = [400, 100, 600, 300, 900]
-    trials = [Trial(side, "consume", 9, value) for side, value in zip(sides, values, strict=False)]
-    assert list(rows(trials)) == [
-        ("consume, 9 B", "gateway", "600", "MB/s", "3.00 (2.00 to 4.00)", ""),
-        ("consume, 9 B", "kafka", "200", "MB/s", "", ""),
-    ]
+def test_json_values_are_in_the_units_of_each_workload():
+    def value(work):
+        latency_us = {"p50": 500, "max": 2e6}
+        return trial_json(Trial(work=work, size=100, records_per_s=3e4, latency_us=latency_us))
+
+    found = {each["work"]: each["value"] for each in map(value, WORKLOADS.values())}
+    expected = {"produce": 3e4, "serial": 0.5, "deliver": 0.5, "consume": 3, "idle": 0, "kill": 2}
+    assert found == pytest.approx(expected)

@@ -1,4 +1,4 @@
-"""`corfu bench network` with emulated hosts on this machine."""
+"""`corfu bench network` and `scale` with emulated hosts on this machine."""
 
 from __future__ import annotations
 
@@ -49,3 +49,22 @@ def test_network_names_an_invalid_round_trip():
     result = corfu("bench", "network", "--round-trip", "far")
     assert result.returncode == 2
     assert "invalid --round-trip 'far': expected numbers" in complaint(result)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("more", [(), ("--emulate",)])
+def test_scale_limits_each_unit_and_leaves_no_host(tmp_path, more):
+    options = ("--chains", "1,2", "--link", "1", "--seconds", "2", "--data", str(tmp_path))
+    result = subprocess.run(
+        command("bench", "scale", *options, *more, "-o", "json"),
+        capture_output=True, env=environment(None), timeout=110, check=True,
+    )  # fmt: skip
+    points = json.loads(result.stdout)["points"]
+    assert [(each["work"], each["chains"]) for each in points] == [
+        (work, chains) for work in ("producer", "backlog") for chains in (1, 2)
+    ]
+    # Without a limit the share would be about 50. A busy machine can only lower it.
+    assert all(0 < each["link_share"] < 2 for each in points)
+    listed = subprocess.run(["ip", "netns", "list"], capture_output=True, text=True, check=True)
+    assert "corfu-bench-" not in listed.stdout
+    assert list(tmp_path.iterdir()) == []

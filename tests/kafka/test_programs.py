@@ -16,7 +16,7 @@ import subprocess
 import sys
 import time
 from collections import Counter
-from contextlib import ExitStack, closing
+from contextlib import AsyncExitStack, ExitStack, closing
 from pathlib import Path
 from urllib.request import Request, urlopen
 
@@ -33,8 +33,8 @@ from confluent_kafka.admin import (
 import corfu
 from corfu.tools.cli.local_cluster import free_base_port
 from corfu.tools.cli.processes import terminate_with_parent
-from corfu.tools.lab.bench.peers import brokers
-from corfu.types import SyncMode
+from corfu.tools.lab.bench.peers.base import Setup
+from corfu.tools.lab.bench.peers.kafka import KafkaServers
 from tests.integration.redundancy import leader_process, whole
 from tests.integration.running import command, environment, local_cluster, remove_journals
 from tests.kafka import downloads
@@ -298,8 +298,10 @@ async def test_connect(trial):
 async def kafka(tmp_path):
 
     java = [*downloads.JAVA, "-Xmx384m", "-cp", downloads.kafka_jars()]
-    async with brokers.kafka(tmp_path, SyncMode.OS, java) as servers:
-        yield servers.bootstrap
+    async with AsyncExitStack() as stack:
+        servers = KafkaServers(Setup(java=tuple(java)), tmp_path)
+        await servers.start(stack)
+        yield servers.target["brokers"]
 
 
 @pytest.mark.parametrize("way", ["from_kafka", "to_kafka"])

@@ -1,350 +1,334 @@
-"""Rounds, ratios and meters of `corfu bench compare`, and failed or unavailable peers."""
+"""The comparison loop: rounds, warm-up, failures, ratios, reports and meters."""
 
 from __future__ import annotations
 
-import io
+import itertools
 import json
-from pathlib import Path
-from types import TracebackType
-from typing import ClassVar, Self
+import time
+from xml.etree import ElementTree
 
+import msgspec
 import pytest
-from rich.console import Console
-from rich.table import Table
 
-from corfu.histogram import Histogram
+from corfu.tools.cli.main import main
+from corfu.tools.lab.bench import comparison
+from corfu.tools.lab.bench.commands.compare import SUITE, as_json
+from corfu.tools.lab.bench.commands.scale import points
 from corfu.tools.lab.bench.comparison import (
+    Comparison,
     ComparisonPlan,
     ComparisonResults,
-    Trial,
-    compare,
-    left_out,
-    workloads_of,
+    Side,
+    Warmup,
+    cases_for,
+    is_stable,
 )
-from corfu.tools.lab.bench.comparison_report import (
-    Spread,
-    as_json,
-    durability_table,
-    heading,
-    load_text,
-    problem_lines,
-    ratios,
-    spread,
-    work_table,
-)
-from corfu.tools.lab.bench.peers.base import (
-    ClientReport,
+from corfu.tools.lab.bench.comparison_command import unavailable
+from corfu.tools.lab.bench.comparison_report import Spread, note_lines, summarize
+from corfu.tools.lab.bench.peers.base import PeerClient, PeerError, PeerJob, PeerServers, Setup
+from corfu.tools.lab.bench.peers.meters import (
+    EVENT_BYTES,
+    DeliveryMeter,
     FillMeter,
-    PeerError,
     PeerMeter,
     RecordPool,
-    Setup,
-    Workload,
+    ScanMeter,
+    stamped,
 )
-from corfu.tools.lab.bench.peers.registry import CONTENDERS, Contender
-from corfu.types import SyncMode
+from corfu.tools.lab.bench.peers.pacing import send_paced
+from corfu.tools.lab.bench.trials import Case, Trial
 
-MS = 1_000_000
+SETTINGS = {"sync": "os", "chains": 1, "rounds": 1, "seconds": 1.0, "inflight": None, "rate": 9}
 
 
-def make_plan(
-    *contenders: str,
-    works: tuple[Workload, ...] = ("producer",),
-    rounds: int = 3,
-    folder: Path | None = None,
-) -> ComparisonPlan:
-    return ComparisonPlan(
-        contenders=contenders,
-        works=works,
-        sizes=(100,),
-        sync=SyncMode.OS,
-        chains=1,
-        rounds=rounds,
-        seconds=2.0,
-        warm_s=0.5,
-        inflight=None,
-        kafka=None,
-        kafka_topic=None,
-        folder=folder,
+def trial(number, contender, value, work="producer"):
+    """Return a trial whose rate and p50 are `value`."""
+    return Trial(
+        round=number,
+        contender=contender,
+        work=work,
+        size=100,
+        records_per_s=value,
+        latency_us={"p50": value, "p99": 1000, "p99.9": 2000, "max": 3000},
+        cpu_us={"client": 1.5, "brokers": 2.0, "log": 3.0},
     )
 
 
-def measured(records: int, *latencies: int, cpu_s: float = 0.5) -> ClientReport:
-    latency = Histogram()
-    latency.record_all(latencies)
-    return ClientReport(
-        records=records, seconds=2.0, latency=latency, total=2 * records, cpu_s=cpu_s
-    )
-
-
-def trial(
-    number: int, contender: str, records: int, *, work: Workload = "producer", p50: int = MS
-) -> Trial:
-    return Trial(number, contender, work, 100, measured(records, p50), 1.0)
-
-
-def shown(table: Table | None) -> list[list[str]]:
-    """Return the words of each line as printed."""
-    assert table is not None
-    out = io.StringIO()
-    Console(file=out, width=160).print(table)
-    return [line.split() for line in out.getvalue().splitlines()]
-
-
-def test_ratio_is_of_one_round_and_spread_over_all() -> None:
+def test_ratio_is_of_one_round_and_spread_over_all():
     trials = [
-        *(trial(n, "corfu", records) for n, records in ((1, 900), (2, 100), (3, 400))),
-        *(trial(n, "nats", records) for n, records in ((1, 300), (2, 100), (3, 200))),
+        *(trial(n, "corfu", rate) for n, rate in ((1, 900), (2, 100), (3, 400))),
+        *(trial(n, "nats", rate) for n, rate in ((1, 300), (2, 100), (3, 200))),
     ]
-    (ratio,) = ratios(make_plan("corfu", "nats"), trials)
-    assert (ratio.ours, ratio.peer, ratio.what, ratio.rounds) == ("corfu", "nats", "records/s", 3)
-    assert ratio.spread == Spread(1.0, 2.0, 3.0)
-
-
-def test_ratio_of_serial_work_is_that_of_the_median_latencies() -> None:
-    trials = [
-        trial(1, "corfu", 10, work="serial", p50=100),
-        trial(1, "nats", 40, work="serial", p50=400),
-    ]
-    (ratio,) = ratios(make_plan("corfu", "nats", works=("producer", "serial")), trials)
-    assert (ratio.work, ratio.what, ratio.spread.median) == ("serial", "p50", 0.25)
-
-
-def test_round_completed_by_one_contender_gives_no_ratio() -> None:
-    trials = [trial(1, "corfu", 300), trial(1, "nats", 100), trial(2, "corfu", 900)]
-    (ratio,) = ratios(make_plan("corfu", "nats"), trials)
-    assert (ratio.rounds, ratio.spread) == (1, Spread(3.0, 3.0, 3.0))
-    assert ratios(make_plan("corfu", "redis"), trials) == []
-
-
-def test_ratios_pair_each_corfu_contender_with_each_peer() -> None:
-    names = ("corfu", "corfu-many", "nats", "redis")
-    trials = [trial(1, name, 100) for name in names]
-    pairs = [(ratio.ours, ratio.peer) for ratio in ratios(make_plan(*names), trials)]
-    assert pairs == [
-        ("corfu", "nats"),
-        ("corfu", "redis"),
-        ("corfu-many", "nats"),
-        ("corfu-many", "redis"),
+    (row,) = summarize(trials)
+    assert (row.what, row.values["corfu"]) == ("records/s", Spread(100, 400, 900))
+    assert [(r.ours, r.peer, r.rounds, r.spread) for r in row.ratios] == [
+        ("corfu", "nats", 3, Spread(1.0, 2.0, 3.0))
     ]
 
 
-def test_spread_of_an_even_number_takes_the_middle_of_the_two() -> None:
-    assert spread([4.0, 1.0, 2.0, 9.0]) == Spread(1.0, 3.0, 9.0)
+def test_latency_workload_has_a_row_for_each_percentile():
+    rows = summarize([trial(1, "corfu", 100, "latency"), trial(1, "nats", 400, "latency")])
+    found = [(row.what, row.ratios[0].spread.median) for row in rows]
+    assert found == [("p50", 0.25), ("p99", 1), ("p99.9", 1)]
 
 
-def test_work_table_shows_median_rates_latency_and_cpu_of_a_record() -> None:
-    trials = [
-        Trial(1, "nats", "producer", 100, measured(1_000, 2 * MS), 1.0),
-        Trial(2, "nats", "producer", 100, measured(3_000, 2 * MS), None),
-    ]
-    lines = shown(work_table(make_plan("corfu", "nats"), trials, "producer", 100))
-    # 1,000 and 3,000 records in 2 s. The client used 0.5 s of CPU for 2,000 and 6,000 records.
-    assert lines[-1][:5] == ["nats", "1,000", "500", "1,500", "0.1"]
-    assert lines[-1][5:7] == ["2.00", "ms"]
-    assert lines[-1][9:] == ["166.7", "us", "500.0", "us"]
-    assert work_table(make_plan("nats"), trials, "serial", 100) is None
-    assert work_table(make_plan("nats"), trials, "producer", 1024) is None
+def test_round_completed_by_one_contender_gives_no_ratio():
+    (row,) = summarize([trial(1, "corfu", 300), trial(1, "nats", 100), trial(2, "corfu", 900)])
+    assert [(ratio.rounds, ratio.spread) for ratio in row.ratios] == [(1, Spread(3.0, 3.0, 3.0))]
 
 
-def test_work_table_of_reading_shows_no_latency() -> None:
-    trials = [Trial(1, "nats", "read", 100, measured(1_000), None)]
-    (line,) = shown(work_table(make_plan("nats"), trials, "read", 100))[1:]
-    assert line[5:] == ["-", "-", "250.0", "us", "-"]
-    assert heading(make_plan("nats"), "read", 1024) == (
-        "1,024 B records, one reader, repeated full scans, --sync os"
-    )
+def test_ratios_pair_each_of_our_contenders_with_each_peer():
+    (row,) = summarize([trial(1, name, 100) for name in ("corfu", "gateway", "kafka", "nats")])
+    pairs = [(ratio.ours, ratio.peer) for ratio in row.ratios]
+    assert pairs == list(itertools.product(("corfu", "gateway"), ("kafka", "nats")))
 
 
-def test_ratio_of_reading_is_that_of_the_rates() -> None:
-    trials = [trial(1, "corfu", 300, work="read"), trial(1, "nats", 100, work="read")]
-    (ratio,) = ratios(make_plan("corfu", "nats", works=("read",)), trials)
-    assert (ratio.what, ratio.spread.median) == ("records/s", 3.0)
+def test_contender_runs_only_the_cases_that_it_can():
+    assert cases_for("corfu", SUITE) == cases_for("gateway", SUITE) == SUITE
+    assert {case.work for case in cases_for("nats", SUITE)}.isdisjoint({"everyday", "group"})
 
 
-def test_contender_reads_first_and_does_only_what_it_can() -> None:
-    plan = make_plan("corfu", works=("producer", "serial", "read"))
-    assert workloads_of(plan, CONTENDERS["nats"]) == ["read", "producer", "serial"]
-    assert workloads_of(plan, CONTENDERS["corfu-many"]) == ["producer"]
-
-
-def test_durability_table_omits_contenders_that_never_ran() -> None:
-    results = ComparisonResults(durability={"nats": "3 servers, R3 stream"})
-    lines = shown(durability_table(make_plan("nats", "redis"), results))
-    assert [line[0] for line in lines[1:]] == ["nats"]
-    assert " ".join(lines[1]) == "nats 3 servers, R3 stream publish_async"
-
-
-def test_problem_lines_name_skipped_and_failed_contenders() -> None:
+def test_notes_name_the_warm_up_the_problems_and_the_load():
     results = ComparisonResults(
-        left_out={"redis": "no redis-server in PATH"}, failed={"nats": "it died"}
+        warmups={"kafka": Warmup([[], []], 41.2)},
+        left_out={"redis": "no redis-server in PATH"},
+        failed={"nats": "it died"},
+        load=(1.04, 12.0),
+        machine={"processors": 2},
     )
-    assert problem_lines(results) == [
+    assert note_lines(results)[1:] == [
+        "kafka: warmed up for 2 rounds in 41 s; its figures may still improve",
         "redis: skipped: no redis-server in PATH",
         "nats: failed: it died",
+        "load average 1.0 at the start and 12.0 at the end, on 2 CPUs",
     ]
 
 
-def test_load_text_includes_the_cpu_count() -> None:
-    assert load_text(1.04, 12.0, 2) == (
-        "load average 1.0 at the start and 12.0 at the end, on 2 CPUs"
-    )
+def run_command(capsys, *arguments):
+    with pytest.raises(SystemExit) as ended:
+        main(["bench", "compare", *map(str, arguments)])
+    return ended.value.code, capsys.readouterr()
 
 
-def test_json_holds_every_trial_and_ratio() -> None:
-    results = ComparisonResults(
-        trials=[trial(1, "corfu", 300), trial(1, "nats", 100)],
-        durability={"nats": "3 servers"},
-        left_out={"redis": "missing"},
-    )
-    found = json.loads(json.dumps(as_json(make_plan("corfu", "nats"), results, (1.0, 2.0))))
-    assert found["contenders"] == [
-        {"name": "nats", "durability": "3 servers", "call": "publish_async"}
+def test_saved_result_gives_the_same_json_a_table_and_a_plot(tmp_path, capsys):
+    trials = [
+        trial(1, name, value, work)
+        for work in ("producer", "serial")
+        for name, value in (("corfu", 300), ("kafka", 100))
     ]
-    assert [each["records_per_s"] for each in found["trials"]] == [150.0, 50.0]
-    assert found["trials"][0]["latency_us"]["p50"] == 1000.0
+    results = ComparisonResults(trials=trials, durability={"kafka": "3 servers"})
+    saved, plot = tmp_path / "run.json", tmp_path / "run.svg"
+    saved.write_bytes(msgspec.json.encode(as_json(SETTINGS, results)))
+    status, output = run_command(capsys, "--load", saved, "-o", "json")
+    found = json.loads(output.out)
+    assert (status, found) == (0, json.loads(saved.read_text()))
+    assert found["contenders"] == [{"name": "kafka", "durability": "3 servers", "call": "produce"}]
+    assert found["trials"][0]["servers_cpu_us_per_record"] == 5.0
+    assert [ratio["what"] for ratio in found["ratios"]] == ["records/s", "p50"]
     assert found["ratios"][0]["spread"] == {"least": 3.0, "median": 3.0, "most": 3.0}
-    assert (found["left_out"], found["failed"]) == ({"redis": "missing"}, {})
+
+    status, output = run_command(capsys, "--load", saved, "--plot", plot)
+    assert " ".join(output.out.splitlines()[1].split()) == (
+        "producer, 100 B records/s corfu 300 300 to 300 0.0 1.5 + 2.0 + 3.0 3.00 (3.00 to 3.00)"
+    )
+    bars = ElementTree.parse(plot).findall("{*}rect")[1:]
+    assert [float(bar.get("width")) for bar in bars] == [240, 80, 240, 80, 240, 240]
 
 
-class FakeServers:
-    """Fake servers that write a log file, and then start or fail."""
-
-    started: ClassVar[list[str]] = []
-    error_text: str | None = None
-
-    def __init__(self, setup: Setup) -> None:
-        self._folder = setup.folder
-
-    @property
-    def durability(self) -> str:
-        return "none"
-
-    def target(self) -> dict[str, object]:
-        return {}
-
-    def pids(self) -> list[int]:
-        return []
-
-    async def __aenter__(self) -> Self:
-        self.started.append(self._folder.name)
-        (self._folder / "data").mkdir()
-        (self._folder / "server.log").write_text("no room\n")
-        if self.error_text is not None:
-            raise PeerError(self.error_text)
-        return self
-
-    async def __aexit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        traceback: TracebackType | None,
-    ) -> None:
-        return None
+@pytest.mark.parametrize("text", ["", "[]", "{}", json.dumps({**SETTINGS, "trials": [1]})])
+def test_loading_another_file_is_an_error_of_one_line(tmp_path, capsys, text):
+    (tmp_path / "run.json").write_text(text)
+    status, output = run_command(capsys, "--load", tmp_path / "run.json")
+    (line,) = output.err.splitlines()
+    assert (status, "is not a result of corfu bench compare" in line) == (5, True)
 
 
-class FailingServers(FakeServers):
-    error_text = "fake-1 exited with status 1: no room"
+def test_scale_points_are_relative_to_the_links_and_to_the_first_number_of_chains():
+    found = points([trial(1, "2 chains", 40_000), trial(1, "8 chains", 120_000)], 4.0)
+    assert [(each.chains, each.mb_per_s, each.link_share, each.linear) for each in found] == [
+        (2, 4.0, 0.5, 1.0),
+        (8, 12.0, 0.375, 0.75),
+    ]
+
+
+@pytest.mark.parametrize(
+    ("rates", "latencies", "expected"),
+    [
+        ([100] * 5, [9] * 5, False),
+        ([100] * 6, [9] * 6, True),
+        ([10, 100, 100, 100, 500, 100, 100], [9] * 7, True),
+        ([100, 100, 100, 110, 110, 110], [9] * 6, False),
+        ([100, 100, 100, 80, 80, 80], [12, 12, 12, 10, 10, 10], False),
+    ],
+)
+def test_figures_are_stable_when_none_still_improves(rates, latencies, expected):
+    rounds = [
+        [trial(0, "kafka", rate), trial(0, "kafka", p50, "serial")]
+        for rate, p50 in zip(rates, latencies, strict=True)
+    ]
+    assert is_stable(rounds) is expected
 
 
 @pytest.fixture
-def _fakes(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Register two contenders without workloads, and one that fails to start."""
-    monkeypatch.setattr(FakeServers, "started", [])
-    for name, servers in (
-        ("idle", "FakeServers"),
-        ("other", "FakeServers"),
-        ("broken", "FailingServers"),
-    ):
-        monkeypatch.setitem(CONTENDERS, name, Contender(name, __name__, servers, "", "call", ()))
+def events(monkeypatch):
+    """Replace servers and trials by fakes, and return what happens to them."""
+    happened = []
+    rates = itertools.chain([10, 20, 40], itertools.repeat(80))
+
+    async def start(name, setup, _network, folder, stack):
+        happened.append(f"start {name}")
+        stack.callback(happened.append, f"stop {name}")
+        (folder / "data").mkdir()
+        (folder / "server.log").write_text("no room\n")
+        if name == "redis":
+            raise PeerError("no room")
+        return comparison.Testbed(PeerServers(setup, folder))
+
+    async def run_trial(_testbed, job, case):
+        happened.append(f"{case.work} {job.peer}")
+        if case.work == "read":
+            raise PeerError("timed out")
+        return trial(0, "", next(rates), case.work)
+
+    monkeypatch.setattr(comparison.Testbed, "start", start)
+    monkeypatch.setattr(comparison, "run_trial", run_trial)
+    monkeypatch.setattr("os.sync", lambda: None)
+    return happened
 
 
-@pytest.mark.usefixtures("_fakes")
-async def test_rounds_go_through_all_contenders_in_turn_and_leave_nothing(tmp_path: Path) -> None:
-    output: list[str] = []
-    plan = make_plan("idle", "other", rounds=2, folder=tmp_path)
-    await compare(plan, ComparisonResults(), output.append)
-    names = plan.contenders
-    assert output == [f"round {number} of 2: 100 B, {name}" for number in (1, 2) for name in names]
-    assert len(FakeServers.started) == 4
-    assert _listed(tmp_path) == []
-
-
-@pytest.mark.usefixtures("_fakes")
-async def test_failed_contender_is_reported_and_skipped_in_later_rounds(tmp_path: Path) -> None:
+async def compare(folder, names, works=("producer",), **options):
+    cases = tuple(Case(work, 100, 1.0) for work in works)
+    sides = tuple(Side(name, name, Setup(java=("java",)), cases) for name in names)
     results = ComparisonResults()
-    output: list[str] = []
-    await compare(make_plan("idle", "broken", rounds=2, folder=tmp_path), results, output.append)
-    assert output[-2].startswith("broken failed: fake-1 exited with status 1")
-    assert [name.split("-")[2] for name in FakeServers.started] == ["idle", "broken", "idle"]
-    (kept,) = _listed(tmp_path)
-    assert results.failed == {"broken": f"fake-1 exited with status 1: no room (logs: {kept})"}
-    assert [path.name for path in _listed(kept)] == ["server.log"]
+    plan = ComparisonPlan(sides=sides, rounds=2, folder=folder, **options)
+    await Comparison(plan, results, lambda _: None).run()
+    return results
 
 
-def _listed(folder: Path) -> list[Path]:
+def listed(folder):
     return sorted(folder.iterdir())
 
 
-def test_left_out_reports_why_a_peer_is_unavailable(
-    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
-) -> None:
+async def test_kafka_is_warmed_up_until_stable_and_stays_up_while_others_restart(tmp_path, events):
+    results = await compare(tmp_path, ["corfu", "kafka"])
+    turn = ["start corfu", "producer corfu", "stop corfu", "producer kafka"]
+    assert events == ["start kafka", *["producer kafka"] * 8, *turn, *turn, "stop kafka"]
+    assert results.warmups["kafka"].is_stable
+    assert [(each.round, each.contender) for each in results.trials] == list(
+        itertools.product((1, 2), ("corfu", "kafka"))
+    )
+    assert listed(tmp_path) == []
+
+
+@pytest.mark.usefixtures("events")
+@pytest.mark.parametrize(
+    ("options", "rounds"), [({"warmup_rounds": 2}, 2), ({"warmup_s_max": 0}, 0)]
+)
+async def test_warm_up_that_is_cut_short_is_not_called_stable(tmp_path, options, rounds):
+    warmup = (await compare(tmp_path, ["kafka"], **options)).warmups["kafka"]
+    assert (len(warmup.rounds), warmup.is_stable) == (rounds, False)
+
+
+async def test_kills_follow_all_other_rounds(tmp_path, events):
+    await compare(tmp_path, ["kafka"], ("kill", "serial"), warmup_rounds=1)
+    assert events[1:-1] == ["serial kafka"] * 3 + ["kill kafka"] * 2
+
+
+@pytest.mark.parametrize(
+    ("name", "work", "error"),
+    [
+        ("redis", "producer", "no room"),
+        ("nats", "read", "read: timed out"),
+        ("kafka", "read", "read: timed out"),
+    ],
+)
+async def test_failed_side_is_skipped_later_and_keeps_its_logs(tmp_path, events, name, work, error):
+    results = await compare(tmp_path, [name], (work,))
+    assert (events.count(f"start {name}"), events[-1]) == (1, f"stop {name}")
+    (kept,) = listed(tmp_path)
+    assert results.failed == {name: f"{error} (logs: {kept})"}
+    assert [path.name for path in listed(kept)] == ["server.log"]
+
+
+def test_unavailable_peer_is_reported_with_the_reason(monkeypatch, tmp_path):
     monkeypatch.setenv("PATH", str(tmp_path))
     monkeypatch.setattr("sys.executable", str(tmp_path / "python"))
-    assert left_out(["redis", "kafka"])["redis"] == "no redis-server in PATH"
+    assert unavailable(["redis", "corfu"], is_required=False) == {
+        "redis": "no redis-server in PATH"
+    }
 
 
-def test_meter_counts_only_what_ends_after_the_warm_up_and_before_the_end() -> None:
-    times = iter([0, 999, 1_000, 1_400, 2_999, 2_999, 3_000, 3_000])
-    meter = PeerMeter(1e-6, 2e-6, lambda: next(times))
-    meter.count_acknowledged(5, 900)  # at 999: too early
-    meter.count_acknowledged(1, 990)  # at 1,000
-    meter.count_acknowledged(2, 1_200)  # at 1,400
+def clock(*times):
+    return iter(times).__next__
+
+
+def test_meter_counts_only_what_ends_after_the_warm_up_and_before_the_end():
+    meter = PeerMeter(1e-6, 2e-6, clock(0, 999, 1_000, 1_400, 2_999, 2_999, 3_000, 3_000))
+    meter.count(5, 900)  # at 999: too early
+    meter.count(1, 990)  # at 1,000
+    meter.count(2, 1_200)  # at 1,400
     assert not meter.is_done()
-    meter.count_acknowledged(1, 2_989)
+    meter.count(1, 2_989)
     assert meter.is_done()
-    meter.count_acknowledged(7, 2_000)  # at 3,000: too late
+    meter.count(7, 2_000)  # at 3,000: too late
     assert (meter.records, meter.total) == (4, 16)
     latency = meter.latency()
     assert (latency.count, latency.lowest, latency.highest) == (3, 10, 200)
 
 
-def test_records_differ_and_come_again_in_the_same_order() -> None:
-    random_bytes = bytes(range(256)) * (RecordPool.COUNT // 128)
-    records = RecordPool(random_bytes, 2)
-    first = records.many(RecordPool.COUNT)
-    assert b"".join(first) == random_bytes[: 2 * RecordPool.COUNT]
-    assert records.one() == first[0]
-
-
-def test_meter_counts_reads_within_its_window() -> None:
-    times = iter([0, 999, 1_000, 2_999, 3_000])
-    meter = PeerMeter(1e-6, 2e-6, lambda: next(times))
-    for count in (8, 4, 2, 1):
-        meter.read(count)
-    assert (meter.records, meter.total, meter.latency().count) == (6, 15, 0)
-
-
-def test_meter_that_is_started_again_counts_from_then_on() -> None:
-    times = iter([0, 5_000, 5_999, 6_000, 7_999, 8_000])
-    meter = PeerMeter(1e-6, 2e-6, lambda: next(times))
-    meter.start()
-    meter.read(4)  # at 5,999: in the second warm-up
-    meter.read(2)
+def test_meter_extends_its_window_to_the_end_of_a_stall():
+    meter = PeerMeter(0, 1e-6, clock(0, 4_000, 4_001))
     assert not meter.is_done()
-    assert meter.is_done()
-    assert meter.records == 2
+    meter.count(8)
+    assert (meter.is_done(), meter.records, meter.seconds) == (True, 8, 4e-6)
 
 
-def test_fill_meter_is_done_after_its_record_count() -> None:
-    records = RecordPool(bytes(RecordPool.COUNT), 1)
-    meter = FillMeter(records, 3)
-    records.many(2)
+def test_scan_meter_excludes_the_first_batch_and_the_wait_for_it():
+    meter = ScanMeter(8, now=clock(0, 5_000, 6_000, 7_000))
+    assert list(meter.batches(5)) == [1, 5, 2]
+    assert (meter.records, meter.total, meter.seconds) == (7, 8, 2e-6)
+
+
+def test_scan_meter_counts_an_only_batch_from_the_start():
+    meter = ScanMeter(8, now=clock(0, 5_000))
+    meter.read(8)
+    assert (meter.records, meter.seconds, meter.is_done()) == (8, 5e-6, True)
+
+
+def test_delivery_meter_waits_for_every_scheduled_record():
+    meter = DeliveryMeter(2, 1e-6, clock(0, 150, 9_000))
+    meter.deliver(stamped(b"x" * 20, 0))
+    meter.deliver(stamped(b"x" * 20, 100))
     assert not meter.is_done()
-    records.one()
-    assert meter.is_done()
+    meter.deliver(stamped(b"x" * 20, 200))
+    assert (meter.is_done(), meter.latency().lowest, meter.latency().highest) == (True, 50, 8_800)
 
 
-def test_client_report_survives_encoding() -> None:
-    sent = measured(10, MS, 3 * MS)
-    assert ClientReport.from_json(json.loads(json.dumps(sent.as_json()))) == sent
+async def test_records_delayed_by_a_stall_keep_their_scheduled_times(monkeypatch):
+    # The clock jumps by a minute as soon as the schedule is fixed.
+    monkeypatch.setattr(time, "monotonic_ns", clock(10**9, *[61 * 10**9] * 5))
+    sent = []
+
+    class Client(PeerClient):
+        async def send(self, record):
+            sent.append(int.from_bytes(record[:8]))
+
+        async def flush(self):
+            sent.append("flushed")
+
+    await send_paced(Client(PeerJob(rate=10, warm_s=0.2, count=3)), RecordPool.random(8))
+    assert sent == [0, 0, 1_300_000_000, 1_400_000_000, 1_500_000_000, "flushed"]
+
+
+def test_events_are_distinct_json_of_the_reported_size():
+    events = RecordPool.events().many(10_000)
+    assert (len(set(events)), set(map(len, events))) == (10_000, {EVENT_BYTES})
+    assert json.loads(events[0])["action"]
+
+
+def test_fill_meter_is_done_after_its_record_count():
+    records = RecordPool([b"a", b"b"])
+    meter = FillMeter(records, 3, 1e6)
+    assert records.many(2) == [b"a", b"b"]
+    assert not meter.is_done()
+    assert (records.one(), meter.is_done()) == (b"a", True)

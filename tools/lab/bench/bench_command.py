@@ -47,6 +47,7 @@ COMMANDS: dict[str, str] = {
     "compare": "corfu.tools.lab.bench.commands.compare:compare_command",
     "kafka": "corfu.tools.lab.bench.commands.kafka:kafka",
     "network": "corfu.tools.lab.bench.commands.network:network",
+    "scale": "corfu.tools.lab.bench.commands.scale:scale",
 }
 """Maps each command name to `module:attribute`, which is imported on first use."""
 

@@ -1,164 +1,221 @@
-"""Runs the rounds of `corfu bench compare`: the same workloads on each contender in turn.
+"""The comparison loop of `corfu bench compare`, `kafka`, `network` and `scale`.
 
-Servers are started afresh for every turn, so that no contender runs alongside another's idle
-servers or with another's data in the page cache.
+In each round, every side takes a turn in which it runs its cases. A side's servers are started
+afresh for each turn, so that no side runs beside another's idle servers. The exception is a side
+that needs a warm-up, such as Kafka's JVM: it stays up from the warm-up to the last round.
 """
 
 from __future__ import annotations
 
+import asyncio
 import itertools
+import os
 import shutil
+import statistics
 import tempfile
-from collections.abc import Callable, Sequence
+import time
+from collections.abc import AsyncIterator, Callable, Iterator, Sequence
+from contextlib import AsyncExitStack, asynccontextmanager, contextmanager
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 
-from corfu.types import SyncMode
+from msgspec import Struct, structs
 
-from .peers.base import (
-    ClientReport,
-    PeerError,
-    PeerJob,
-    PeerServers,
-    PeerUnavailableError,
-    Setup,
-    Workload,
-)
+from .emulated_hosts import Network
+from .peers.base import PeerError, PeerJob, Setup
 from .peers.processes import keep_logs
-from .peers.registry import CONTENDERS, Contender
-from .peers.runner import run_client
-from .stats.usage import cpu_s
+from .peers.registry import CONTENDERS
+from .stats.machine import machine
+from .trials import Case, Testbed, Trial, run_trial
+
+STABLE_ROUNDS = 3
+"""Number of warm-up rounds that are compared with as many rounds before them."""
+
+STABLE_GAIN_MEAN, STABLE_GAIN_MAX = 1.03, 1.15
+"""Figures are stable if they improve less than this on average, and each less than the second."""
+
+_WARMUP_SERIAL_S = 5.0
+"""Duration of a warm-up's serial trials, since a JIT compiles code after many requests."""
+
+
+@dataclass(frozen=True, slots=True)
+class Side:
+    """A contender in one configuration, and the cases that it runs in each turn."""
+
+    name: str
+    contender: str
+    setup: Setup
+    cases: tuple[Case, ...]
+    network: Network | None = None
+    """The emulated network that the servers run in, or None for the loopback interface."""
+
+    @property
+    def needs_warmup(self) -> bool:
+        """Whether the servers run on a JVM that is started here."""
+        return self.contender == "kafka" and bool(self.setup.java)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ComparisonPlan:
-    """Systems, workloads and settings of one comparison."""
+    """Sides and settings of one comparison.
 
-    contenders: tuple[str, ...]
-    works: tuple[Workload, ...]
-    sizes: tuple[int, ...]
-    sync: SyncMode
-    chains: int
-    rounds: int
-    seconds: float
-    warm_s: float
-    inflight: int | None
-    kafka: str | None
-    kafka_topic: str | None
-    folder: Path | None
-    """Parent of the servers' data folders, or None for the system's temporary folder."""
+    Attributes:
+        job: The settings that all clients share.
+        warmup_rounds: Number of warm-up rounds, or None to continue until the figures are stable.
+        warmup_s_max: Time after which no further warm-up round begins, if the number is None.
+        folder: Parent of the servers' data folders, or None for the system's temporary folder.
+    """
+
+    sides: tuple[Side, ...]
+    job: PeerJob = field(default_factory=PeerJob)
+    rounds: int = 1
+    warmup_rounds: int | None = None
+    warmup_s_max: float = 240.0
+    folder: Path | None = None
 
 
-@dataclass(frozen=True, slots=True)
-class Trial:
-    """One measurement of one contender, workload and record size in one round."""
+class Warmup(Struct):
+    """The unmeasured rounds of one side, and whether its figures had stopped improving."""
 
-    round: int
-    contender: str
-    work: Workload
-    size: int
-    measured: ClientReport
-    servers_cpu_s: float | None
-    """CPU time of the servers during the trial, or None if this command did not start them."""
+    rounds: list[list[Trial]] = []
+    seconds: float = 0.0
+    is_stable: bool = False
+
+
+class ComparisonResults(Struct, kw_only=True):
+    """Results of a comparison so far. The field names are JSON keys.
+
+    Attributes:
+        left_out: Peers that cannot run on this machine, with the reason.
+        failed: Sides that failed, with the error. They are skipped in later rounds.
+        load: The load average at the start and at the end.
+    """
+
+    trials: list[Trial] = []
+    durability: dict[str, str] = {}
+    warmups: dict[str, Warmup] = {}
+    left_out: dict[str, str] = {}
+    failed: dict[str, str] = {}
+    load: tuple[float, float] = (0.0, 0.0)
+    machine: dict[str, object] = {}
+
+
+def cases_for(contender: str, cases: Sequence[Case]) -> tuple[Case, ...]:
+    """Return those of `cases` that a contender can run."""
+    return tuple(case for case in cases if case.work in CONTENDERS[contender].works)
+
+
+def is_stable(rounds: Sequence[Sequence[Trial]]) -> bool:
+    """Return True if the medians of the last rounds are hardly better than those before them."""
+    if len(rounds) < 2 * STABLE_ROUNDS:
+        return False
+    gains = []
+    for trials in zip(*rounds[-2 * STABLE_ROUNDS :], strict=True):
+        speeds = [trial.speed for trial in trials]
+        before, after = speeds[:STABLE_ROUNDS], speeds[STABLE_ROUNDS:]
+        gains.append(statistics.median(after) / statistics.median(before))
+    return statistics.geometric_mean(gains) < STABLE_GAIN_MEAN and max(gains) < STABLE_GAIN_MAX
 
 
 @dataclass(slots=True)
-class ComparisonResults:
-    """Results of a comparison so far. They are always consistent, so a run can end early."""
+class Comparison:
+    """One run of a plan. `results` is always consistent, so the run can end early."""
 
-    trials: list[Trial] = field(default_factory=list)
-    durability: dict[str, str] = field(default_factory=dict)
-    left_out: dict[str, str] = field(default_factory=dict)
-    """Peers that cannot run on this machine, with the reason."""
+    plan: ComparisonPlan
+    results: ComparisonResults
+    show_status: Callable[[str], None]
+    _warm: dict[str, Testbed] = field(default_factory=dict)
 
-    failed: dict[str, str] = field(default_factory=dict)
-    """Contenders that failed, with the error. They are skipped in later rounds."""
+    async def run(self) -> None:
+        """Warm up the sides that need it, and run all rounds."""
+        plan, results = self.plan, self.results
+        results.machine, load = machine(), os.getloadavg()[0]
+        try:
+            async with AsyncExitStack() as stack:
+                for side in (side for side in plan.sides if side.needs_warmup):
+                    with self._recording_failure(side):
+                        self._warm[side.name] = await stack.enter_async_context(self._serve(side))
+                        await self._warm_up(side)
+                # All rounds of `kill` come last, because a restarted JVM is slow again.
+                rounds = range(1, plan.rounds + 1)
+                for is_kill, number, side in itertools.product((False, True), rounds, plan.sides):
+                    cases = [case for case in side.cases if (case.work == "kill") == is_kill]
+                    if cases and side.name not in results.failed:
+                        with self._recording_failure(side):
+                            await self._take_turn(side, cases, number)
+        finally:
+            results.load = (load, os.getloadavg()[0])
 
+    async def _warm_up(self, side: Side) -> None:
+        plan, started = self.plan, time.monotonic()
+        warmup = self.results.warmups[side.name] = Warmup()
+        cases = [
+            replace(case, seconds=max(case.seconds, min(_WARMUP_SERIAL_S, 5 * case.seconds)))
+            if case.work == "serial"
+            else case
+            for case in side.cases
+            if case.work not in ("idle", "kill")
+        ]
+        while cases and (
+            not warmup.is_stable and warmup.seconds < plan.warmup_s_max
+            if plan.warmup_rounds is None
+            else len(warmup.rounds) < plan.warmup_rounds
+        ):
+            self.show_status(f"warm-up round {len(warmup.rounds) + 1}: {side.name}")
+            testbed = self._warm[side.name]
+            warmup.rounds.append([await self._measure(side, testbed, case, 0) for case in cases])
+            warmup.seconds = time.monotonic() - started
+            warmup.is_stable = is_stable(warmup.rounds)
 
-async def compare(
-    plan: ComparisonPlan, results: ComparisonResults, show_status: Callable[[str], None]
-) -> None:
-    """Run all rounds, adding to `results` and reporting progress to `show_status`."""
-    for number in range(1, plan.rounds + 1):
-        for size, name in itertools.product(plan.sizes, plan.contenders):
-            if name not in results.failed:
-                show_status(f"round {number} of {plan.rounds}: {size:,} B, {name}")
-                await _turn(plan, number, size, CONTENDERS[name], results)
-                if name in results.failed:
-                    show_status(f"{name} failed: {results.failed[name]}")
+    async def _take_turn(self, side: Side, cases: Sequence[Case], number: int) -> None:
+        self.show_status(f"round {number} of {self.plan.rounds}: {side.name}")
+        async with AsyncExitStack() as stack:
+            testbed = self._warm.get(side.name) or await stack.enter_async_context(
+                self._serve(side)
+            )
+            for case in cases:
+                self.results.trials.append(await self._measure(side, testbed, case, number))
 
+    async def _measure(self, side: Side, testbed: Testbed, case: Case, number: int) -> Trial:
+        if self._warm:
+            # Servers that stay up leave dirty pages, whose writeback would slow this trial.
+            await asyncio.to_thread(os.sync)
+        try:
+            trial = await run_trial(
+                testbed, structs.replace(self.plan.job, peer=side.contender), case
+            )
+        except PeerError as error:
+            raise PeerError(f"{case.work}: {error}") from error
+        self.show_status(f"  {trial}")
+        return structs.replace(trial, round=number, contender=side.name)
 
-async def _turn(
-    plan: ComparisonPlan, number: int, size: int, contender: Contender, results: ComparisonResults
-) -> None:
-    """Start a contender's servers, measure and stop them. Record a failure in `results`."""
-    folder = Path(tempfile.mkdtemp(prefix=f"corfu-bench-{contender.name}-", dir=plan.folder))
-    setup = Setup(
-        folder=folder,
-        sync=plan.sync,
-        chains=plan.chains,
-        kafka=plan.kafka,
-        kafka_topic=plan.kafka_topic,
-    )
-    try:
-        async with contender.make(setup) as servers:
-            results.durability[contender.name] = servers.durability
-            for work in workloads_of(plan, contender):
-                trial = await _measure(plan, servers, contender, work, size, number)
-                results.trials.append(trial)
-    except (PeerError, PeerUnavailableError) as error:
-        kept = keep_logs(folder)
-        results.failed[contender.name] = f"{error} (logs: {folder})" if kept else str(error)
-    finally:
-        if contender.name not in results.failed:
-            shutil.rmtree(folder)
+    @asynccontextmanager
+    async def _serve(self, side: Side) -> AsyncIterator[Testbed]:
+        """Run a side's servers in a new folder. If the side fails, keep their logs."""
+        prefix = f"corfu-bench-{side.contender}-"
+        folder = Path(tempfile.mkdtemp(prefix=prefix, dir=self.plan.folder))
+        failed = self.results.failed
+        try:
+            with self._recording_failure(side, reraise=True):
+                async with AsyncExitStack() as stack:
+                    testbed = await Testbed.start(
+                        side.contender, side.setup, side.network, folder, stack
+                    )
+                    self.results.durability[side.name] = testbed.servers.durability
+                    yield testbed
+        finally:
+            if side.name not in failed:
+                shutil.rmtree(folder)
+            elif keep_logs(folder):
+                failed[side.name] += f" (logs: {folder})"
 
-
-def workloads_of(plan: ComparisonPlan, contender: Contender) -> list[Workload]:
-    """Return the contender's workloads, with `read` first, while its stream is still empty."""
-    works = [work for work in plan.works if work in contender.works]
-    return sorted(works, key=lambda work: work != "read")
-
-
-async def _measure(
-    plan: ComparisonPlan,
-    servers: PeerServers,
-    contender: Contender,
-    work: Workload,
-    size: int,
-    number: int,
-) -> Trial:
-    job = PeerJob(
-        peer=contender.name,
-        target=servers.target(),
-        work=work,
-        size=size,
-        seconds=plan.seconds,
-        warm_s=plan.warm_s,
-        inflight=plan.inflight,
-    )
-    if work == "read":
-        await run_client(replace(job, work="fill"))
-    pids = servers.pids()
-    before = total_cpu_s(pids)
-    measured = await run_client(job)
-    spent = total_cpu_s(pids) - before if pids else None
-    return Trial(number, contender.name, work, size, measured, spent)
-
-
-def total_cpu_s(pids: Sequence[int]) -> float:
-    """Return the total CPU time that the server processes have used so far.
-
-    Raises:
-        PeerError: One of the processes has exited.
-    """
-    used = [cpu_s(pid) for pid in pids]
-    if None in used:
-        raise PeerError("a server process exited during the measurement")
-    return sum(value for value in used if value is not None)
-
-
-def left_out(peers: Sequence[str]) -> dict[str, str]:
-    """Return the peers that cannot run on this machine, with the reason for each."""
-    reasons = {name: CONTENDERS[name].unavailable_reason() for name in peers}
-    return {name: reason for name, reason in reasons.items() if reason is not None}
+    @contextmanager
+    def _recording_failure(self, side: Side, *, reraise: bool = False) -> Iterator[None]:
+        try:
+            yield
+        except PeerError as error:
+            if side.name not in self.results.failed:
+                self.results.failed[side.name] = str(error)
+                self.show_status(f"{side.name} failed: {error}")
+            if reraise:
+                raise

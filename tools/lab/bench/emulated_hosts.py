@@ -1,20 +1,20 @@
-"""Emulated hosts on this machine: network namespaces connected by the network emulator."""
+"""Emulated hosts on this machine: network namespaces connected by a bridge or the emulator."""
 
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import json
 import os
 import shutil
 import sys
-from collections.abc import AsyncIterator
+from collections.abc import Sequence
+from contextlib import AsyncExitStack
 from dataclasses import asdict, dataclass
 
 from corfu.tools.cli.failure import CommandError, Status
 from corfu.tools.cli.processes import terminate_with_parent
 
-from .network_emulator import TUN, LinkProperties
+from .network_emulator import QUEUE_S_MAX, TUN, LinkProperties
 from .peers.base import Host
 
 _NETWORK = f"198.18.{os.getpid() % 256}."
@@ -25,12 +25,14 @@ It is derived from the process id, so that concurrent runs use different subnets
 
 _PREFIX = "corfu-bench-"
 _MTU = 1500
+_BURST_BYTES = 70_000
+"""Size of a token bucket. It holds one offloaded buffer, which would otherwise be segmented."""
 
 
 def unavailable_reason() -> str | None:
     """Return why hosts cannot be emulated on this machine, or None if they can."""
     if sys.platform != "linux" or os.geteuid() != 0:
-        return "emulated hosts require Linux and root: run sudo corfu bench network"
+        return "emulated hosts require Linux and root: run this command with sudo"
     if shutil.which("ip") is None:
         return "no ip in PATH: install iproute2"
     try:
@@ -42,10 +44,11 @@ def unavailable_reason() -> str | None:
 
 @dataclass(frozen=True, slots=True)
 class EmulatedHosts:
-    """The emulated hosts, and the emulator process that forwards packets between them."""
+    """The emulated hosts, this process's own host, and the emulator if it connects them."""
 
     hosts: tuple[Host, ...]
-    emulator: asyncio.subprocess.Process
+    own: Host
+    emulator: asyncio.subprocess.Process | None
 
     async def packets(self) -> int:
         """Return the number of packets that the hosts have sent so far."""
@@ -56,6 +59,7 @@ class EmulatedHosts:
         await self._command(host.address)
 
     async def _command(self, text: str) -> int:
+        assert self.emulator is not None
         assert self.emulator.stdin is not None
         assert self.emulator.stdout is not None
         self.emulator.stdin.write(f"{text}\n".encode())
@@ -63,46 +67,94 @@ class EmulatedHosts:
         return int(counted["packets"])
 
 
-@contextlib.asynccontextmanager
-async def emulated_hosts(count: int, link: LinkProperties) -> AsyncIterator[EmulatedHosts]:
-    """Create `count` hosts with the same link properties to each other and to this process.
+@dataclass(frozen=True, slots=True)
+class Network:
+    """`count` hosts, with the same link properties to each other and to this process.
 
-    Raises:
-        CommandError: The system refused to create a namespace or a device.
+    With `uses_tc`, the kernel connects the hosts, and only `link.host_bytes_s` applies.
     """
-    await _remove_stale_namespaces()
-    names = [f"{_PREFIX}{os.getpid()}-{number}" for number in range(1, count + 1)]
-    addresses = [f"{_NETWORK}{number}" for number in range(1, count + 2)]
-    devices = {address: f"cb{os.getpid()}n{at}" for at, address in enumerate(addresses)}
-    emulator = await _start_emulator(devices, link)
-    try:
-        for name in names:
-            await _ip("netns", "add", name)
+
+    count: int
+    link: LinkProperties
+    uses_tc: bool = False
+
+    @property
+    def is_for_units(self) -> bool:
+        """Whether the hosts have limited links, and run only the storage units."""
+        return bool(self.link.host_bytes_s)
+
+    async def create(self, stack: AsyncExitStack) -> EmulatedHosts:
+        """Create the hosts until `stack` is closed.
+
+        Raises:
+            CommandError: The system refused to create a namespace or a device.
+        """
+        await _remove_stale_namespaces()
+        addresses = [f"{_NETWORK}{number}" for number in range(1, self.count + 2)]
+        devices = {address: f"cb{os.getpid()}n{at}" for at, address in enumerate(addresses)}
+        names = [await _add_namespace(str(number), stack) for number in range(1, self.count + 1)]
+        emulator = None
+        if self.uses_tc:
+            await _connect_to_bridge([*devices.values()], self.link.host_bytes_s, stack)
+        else:
+            emulator = await _start_emulator(devices, self.link, stack)
         # The last device stays in this process's namespace.
         for name, (address, device) in zip([*names, ""], devices.items(), strict=True):
+            inside = f"-n {name}" if name else ""
             if name:
-                await _ip("link", "set", device, "netns", name)
-            inside = ("-n", name) if name else ()
-            await _ip(*inside, "addr", "add", f"{address}/24", "dev", device)
-            await _ip(*inside, "link", "set", device, "mtu", str(_MTU), "up")
-            await _ip(*inside, "link", "set", "lo", "up")
+                await _run(f"ip link set {device} netns {name}")
+                await _run(f"ip {inside} link set lo up")
+            await _run(f"ip {inside} addr add {address}/24 dev {device}")
+            await _run(f"ip {inside} link set {device} mtu {_MTU} up")
+            if name and self.uses_tc:
+                await _limit_sending(name, device, self.link.host_bytes_s)
         hosts = (
             Host(address, ("ip", "netns", "exec", name))
             for name, address in zip(names, addresses, strict=False)
         )
-        yield EmulatedHosts(tuple(hosts), emulator)
-    finally:
-        assert emulator.stdin is not None
-        # The emulator exits when its stdin closes, which removes its devices.
-        emulator.stdin.close()
-        await emulator.wait()
-        for name in names:
-            with contextlib.suppress(CommandError):  # it was never created
-                await _ip("netns", "del", name)
+        return EmulatedHosts(tuple(hosts), Host(addresses[-1]), emulator)
+
+
+async def can_shape_traffic() -> bool:
+    """Return True if `tc` is installed, and the kernel has bridges, veth and token buckets."""
+    if shutil.which("tc") is None:
+        return False
+    try:
+        async with AsyncExitStack() as stack:
+            link = LinkProperties(round_trip_s=0.0, host_bytes_s=1e6)
+            await Network(1, link, uses_tc=True).create(stack)
+    except CommandError:
+        return False
+    return True
+
+
+async def _add_namespace(suffix: str, stack: AsyncExitStack) -> str:
+    name = f"{_PREFIX}{os.getpid()}-{suffix}"
+    await _run(f"ip netns add {name}")
+    stack.push_async_callback(_run, f"ip netns del {name}")
+    return name
+
+
+async def _connect_to_bridge(devices: Sequence[str], bytes_s: float, stack: AsyncExitStack) -> None:
+    """Create veth devices on a bridge, and limit what the bridge sends to all but the last."""
+    switch = await _add_namespace("switch", stack)
+    await _run(f"ip -n {switch} link add name switch up type bridge")
+    for at, device in enumerate(devices):
+        await _run(f"ip link add name {device} type veth peer name port{at} netns {switch}")
+        # The kernel deletes a namespace's devices only later, when their names may be needed.
+        stack.push_async_callback(_run, f"ip -n {switch} link del port{at}")
+        await _run(f"ip -n {switch} link set port{at} master switch up")
+        if device != devices[-1]:
+            await _limit_sending(switch, f"port{at}", bytes_s)
+
+
+async def _limit_sending(namespace: str, device: str, bytes_s: float) -> None:
+    bucket = f"tbf rate {bytes_s:.0f}bps burst {_BURST_BYTES} latency {QUEUE_S_MAX}s"
+    await _run(f"tc -n {namespace} qdisc add dev {device} root {bucket}")
 
 
 async def _start_emulator(
-    devices: dict[str, str], link: LinkProperties
+    devices: dict[str, str], link: LinkProperties, stack: AsyncExitStack
 ) -> asyncio.subprocess.Process:
     config = json.dumps({"devices": devices, "link": asdict(link)})
     emulator = await asyncio.create_subprocess_exec(
@@ -112,7 +164,11 @@ async def _start_emulator(
         start_new_session=True,
         preexec_fn=terminate_with_parent(),
     )
+    assert emulator.stdin is not None
     assert emulator.stdout is not None
+    stack.push_async_callback(emulator.wait)
+    # The emulator exits when its stdin closes, which removes its devices.
+    stack.callback(emulator.stdin.close)
     if not await emulator.stdout.readline():
         raise CommandError("could not create a TUN device: see the error above", Status.LOCAL)
     return emulator
@@ -120,25 +176,25 @@ async def _start_emulator(
 
 async def _remove_stale_namespaces() -> None:
     """Remove the network namespaces left behind by runs that were killed."""
-    listed = json.loads(await _ip("-j", "netns", "list") or "[]")
+    listed = json.loads(await _run("ip -j netns list") or "[]")
     running = set(os.listdir("/proc"))
     for name in (each["name"] for each in listed):
         owner = name.removeprefix(_PREFIX).partition("-")[0]
         if name.startswith(_PREFIX) and owner not in running:
-            await _ip("netns", "del", name)
+            await _run(f"ip netns del {name}")
 
 
-async def _ip(*arguments: str) -> str:
-    """Run `ip` and return its output.
+async def _run(command: str) -> str:
+    """Run a command whose arguments contain no spaces, and return its output.
 
     Raises:
         CommandError: The command failed. The message includes its stderr.
     """
     process = await asyncio.create_subprocess_exec(
-        "ip", *arguments, stdout=asyncio.subprocess.PIPE, stderr=asyncio.subprocess.PIPE
+        *command.split(), stdout=asyncio.subprocess.PIPE, stderr=asyncio.subprocess.PIPE
     )
     output, stderr = await process.communicate()
     if process.returncode:
         message = stderr.decode(errors="replace").strip()
-        raise CommandError(f"ip {' '.join(arguments)}: {message}", Status.LOCAL)
+        raise CommandError(f"{command}: {message}", Status.LOCAL)
     return output.decode()

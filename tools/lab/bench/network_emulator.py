@@ -11,6 +11,8 @@ from __future__ import annotations
 
 import contextlib
 import fcntl
+import heapq
+import itertools
 import json
 import os
 import random
@@ -19,7 +21,6 @@ import socket
 import struct
 import sys
 import time
-from collections import deque
 from collections.abc import Mapping
 from dataclasses import dataclass
 
@@ -33,6 +34,9 @@ _VNET = struct.Struct("=BBHHHH")
 """The virtio-net header before each packet: flags, GSO type, header and segment sizes, ..."""
 
 _BUFFER_BYTES_MAX = 65_600 + _VNET.size
+QUEUE_S_MAX = 0.1
+"""Longest time that a packet waits at a link with `host_bytes_s`. Later packets are dropped."""
+
 _READS_PER_HOST_MAX = 64
 """Maximum number of packets read from one host before serving the others."""
 
@@ -45,12 +49,15 @@ class LinkProperties:
         round_trip_s: Round-trip time in seconds.
         loss: Fraction of packets that are dropped.
         bytes_s: Receive bandwidth of each host in bytes per second. 0 means unlimited.
+        host_bytes_s: Bandwidth of each host except the last, in each direction, with a bounded
+            queue. It replaces `bytes_s`. 0 means unlimited.
         seed: Random seed that determines which packets are dropped.
     """
 
     round_trip_s: float
     loss: float = 0.0
     bytes_s: float = 0.0
+    host_bytes_s: float = 0.0
     seed: int = 1
 
 
@@ -61,10 +68,12 @@ class NetworkEmulator:
         self._devices = devices
         self._link = link
         self._rng = random.Random(link.seed)  # noqa: S311 - only picks packets to drop
-        self._in_flight: dict[int, deque[tuple[float, bytes]]] = {
-            device: deque() for device in devices.values()
-        }
-        self._free_at = dict.fromkeys(devices.values(), 0.0)
+        self._unlimited = [*devices.values()][-1]
+        self._order = itertools.count()
+        self._in_flight: list[tuple[float, int, bool, int, bytes]] = []
+        """Heap of (due time, order, has passed the receiver's link, destination, packet)."""
+
+        self._free_at: dict[tuple[int, str], float] = {}
         self._disconnected: set[int] = set()
         self.packets = 0
         self.lost = 0
@@ -74,16 +83,14 @@ class NetworkEmulator:
 
         A packet that the host cannot accept right now is dropped, as it would be by a full queue.
         """
-        first: float | None = None
-        for device, packets in self._in_flight.items():
-            while packets and packets[0][0] <= now:
-                _, buffer = packets.popleft()
-                if device not in self._disconnected:
-                    with contextlib.suppress(OSError):
-                        os.write(device, buffer)
-            if packets and (first is None or packets[0][0] < first):
-                first = packets[0][0]
-        return first
+        while self._in_flight and self._in_flight[0][0] <= now:
+            due, _, has_arrived, to, buffer = heapq.heappop(self._in_flight)
+            if not has_arrived:
+                self._arrive(to, buffer, due)
+            elif to not in self._disconnected:
+                with contextlib.suppress(OSError):
+                    os.write(to, buffer)
+        return self._in_flight[0][0] if self._in_flight else None
 
     def disconnect(self, address: bytes) -> None:
         """Drop all further packets to and from a host, including those in flight to it."""
@@ -97,9 +104,9 @@ class NetworkEmulator:
             except BlockingIOError:
                 return
             if device not in self._disconnected:
-                self._send(buffer, now)
+                self._send(device, buffer, now)
 
-    def _send(self, buffer: bytes, now: float) -> None:
+    def _send(self, device: int, buffer: bytes, now: float) -> None:
         packet = _VNET.size
         to = self._devices.get(buffer[packet + 16 : packet + 20])
         if to is None or buffer[packet] >> 4 != 4:
@@ -111,11 +118,27 @@ class NetworkEmulator:
         if self._link.loss and self._rng.random() < self._link.loss:
             self.lost += 1
             return
-        due = max(now, self._free_at[to])
-        if self._link.bytes_s:
-            due += len(buffer) / self._link.bytes_s
-        self._free_at[to] = due
-        self._in_flight[to].append((due + self._link.round_trip_s / 2, buffer))
+        if (due := self._transmit(device, "send", len(buffer), now)) == now:
+            self._arrive(to, buffer, now)
+        elif due is not None:
+            heapq.heappush(self._in_flight, (due, next(self._order), False, to, buffer))
+
+    def _arrive(self, to: int, buffer: bytes, now: float) -> None:
+        if (due := self._transmit(to, "receive", len(buffer), now)) is not None:
+            due += self._link.round_trip_s / 2
+            heapq.heappush(self._in_flight, (due, next(self._order), True, to, buffer))
+
+    def _transmit(self, device: int, direction: str, size: int, now: float) -> float | None:
+        """Queue bytes on a host's link, and return when they have passed, or None if dropped."""
+        start = max(now, self._free_at.get((device, direction), 0.0))
+        bytes_s = self._link.bytes_s if direction == "receive" else 0.0
+        if self._link.host_bytes_s:
+            bytes_s = 0.0 if device == self._unlimited else self._link.host_bytes_s
+            if start - now > QUEUE_S_MAX:
+                self.lost += 1
+                return None
+        end = self._free_at[device, direction] = start + (size / bytes_s if bytes_s else 0.0)
+        return end
 
 
 def open_device(name: str, *, use_offload: bool) -> int:

@@ -1,41 +1,56 @@
-"""`corfu bench compare`: the same workloads on this log, NATS, Redis and Kafka."""
+"""`corfu bench compare`: the same workloads on this log, its gateway, Kafka, NATS and Redis."""
 
 from __future__ import annotations
 
-import json
-import os
+from collections.abc import Sequence
 from pathlib import Path
-from typing import cast, get_args
+from typing import Any
 
 import click
+import msgspec
+from msgspec import structs
 
-from corfu.tools.cli.failure import STATUS_HELP, CommandError, SilentExit, Status
+from corfu.tools.cli.failure import STATUS_HELP, CommandError, Status
 from corfu.tools.cli.options import output_option
-from corfu.tools.cli.runner import run
-from corfu.tools.cli.tables import table_console
 from corfu.tools.lab.bench.bench_command import (
     compared_sync_option,
     parse_names,
     parse_record_sizes,
 )
-from corfu.tools.lab.bench.comparison import ComparisonPlan, ComparisonResults, compare, left_out
-from corfu.tools.lab.bench.comparison_report import (
-    as_json,
-    durability_table,
-    heading,
-    load_text,
-    problem_lines,
-    ratio_table,
-    ratios,
-    work_table,
+from corfu.tools.lab.bench.comparison import ComparisonPlan, ComparisonResults, Side, cases_for
+from corfu.tools.lab.bench.comparison_command import (
+    POSITIVE,
+    data_option,
+    libs_option,
+    option,
+    print_json,
+    print_summary,
+    run_comparison,
+    unavailable,
+    warmup_rounds_option,
 )
-from corfu.tools.lab.bench.peers.base import (
-    Workload,
-)
-from corfu.tools.lab.bench.peers.registry import CONTENDERS, CORFU_CONTENDERS, PEERS
+from corfu.tools.lab.bench.comparison_plot import comparison_svg
+from corfu.tools.lab.bench.comparison_report import summarize
+from corfu.tools.lab.bench.peers.base import PeerJob, Setup, Workload
+from corfu.tools.lab.bench.peers.kafka import java_for
+from corfu.tools.lab.bench.peers.registry import CONTENDERS, PEERS
+from corfu.tools.lab.bench.trials import METRICS, RATE, Case, Trial
 from corfu.types import SyncMode
 
-WORKLOADS: tuple[Workload, ...] = get_args(Workload)
+WORKLOADS: tuple[Workload, ...] = (
+    "producer", "serial", "read", "backlog", "everyday", "group", "latency",
+)  # fmt: skip
+
+SUITE = (
+    Case("serial", 1024, 1.5),
+    Case("latency", 1024, 4.0),
+    Case("producer", 1024, 1.0),
+    Case("producer", 100, 1.0),
+    Case("everyday", 0, 1.0),
+    Case("backlog", 1024, 2.0),
+    Case("group", 0, 1.0),
+)
+"""The cases of `--suite`. Their durations are multiples of `--seconds`."""
 
 EPILOG = f"""\
 \b
@@ -43,12 +58,16 @@ Workloads:
   producer   one process appends with many records in flight: records/s
   serial     one append at a time: p50, p99
   read       one reader scans 20,000 records repeatedly: records/s
+  backlog    one reader reads 100 MB per second of --seconds once: records/s
+  everyday   blocking calls, JSON events with a key and a header, zstd, in order: records/s
+  group      a group member takes those events one at a time: records/s
+  latency    from producer to consumer at --rate records/s: p50, p99, p99.9
 
 \b
 Peers:
   nats       3 NATS servers, file-backed JetStream stream with 3 replicas, publish_async
   redis      1 Redis server with an append-only file, pipelined XADD; needs redis-server
-  kafka      existing brokers, given by --kafka; acks=all
+  kafka      3 servers started from --libs and warmed up, or the brokers at --kafka; acks=all
 
 \b
 Durability:
@@ -60,15 +79,18 @@ Examples:
   corfu bench compare                               every peer available on this machine
   corfu bench compare --with nats --size 1024,100 --rounds 5
   corfu bench compare --with nats,redis --sync always --work producer -o json
-  corfu bench compare --with nats --work read
   corfu bench compare --with kafka --kafka 127.0.0.1:9092
+  corfu bench compare --suite --with kafka,nats --libs kafka_2.13-4.1.0/libs --save run.json
+  corfu bench compare --load run.json --plot run.svg
 
-All servers except Kafka run on this machine, over loopback, in temporary folders, and are stopped
-afterwards. `corfu` appends one record per call, and `corfu-many` appends a whole entry per call.
-Each round measures every contender once. Ratios are computed within each round, and reported as the
-median, minimum and maximum over all rounds. Requires `pip install 'corfu-log[bench]'`.
+The servers run on this machine, over loopback, in temporary folders, and are stopped afterwards.
+`corfu` appends one record per call, and `corfu-many` appends a whole entry per call. Each round
+measures every contender once. Ratios are computed within each round, and reported as the median,
+minimum and maximum over all rounds. Requires `pip install 'corfu-log[bench]'`.
 
 {STATUS_HELP}"""
+
+_FILE = click.Path(path_type=Path, dir_okay=False)
 
 
 @click.command("compare", epilog=EPILOG)
@@ -79,164 +101,170 @@ median, minimum and maximum over all rounds. Requires `pip install 'corfu-log[be
     help=f"Compare with these peers ({', '.join(PEERS)}), and fail if one is unavailable.  "
     "[default: all available]",
 )
-@click.option(
-    "--work",
-    "works",
-    default="producer,serial",
-    show_default=True,
-    metavar="WORK,...",
-    help="Run these workloads.",
+@option(
+    "--work", type=str, default="producer,serial", metavar="WORK,...", help="Run these workloads."
 )
+@option("--size", type=str, default="1024", metavar="BYTES,...", help="Use these record sizes.")
 @click.option(
-    "--size",
-    "sizes",
-    default="1024",
-    show_default=True,
-    metavar="BYTES,...",
-    help="Use random records of these sizes.",
+    "--suite",
+    is_flag=True,
+    help="Run the published workloads instead of --work and --size, with --gateway.",
 )
-@click.option(
-    "--rounds",
-    type=click.IntRange(1),
-    default=3,
-    show_default=True,
-    metavar="N",
-    help="Run N rounds.",
+@click.option("--gateway", is_flag=True, help="Also measure Kafka's client on a gateway.")
+@option("--rounds", default=3, help="Run N rounds.")
+@option(
+    "--seconds", type=POSITIVE, help="Measure each trial for N seconds.  [default: 3; --suite: 1]"
 )
-@click.option(
-    "--seconds",
-    type=click.FloatRange(min=0, min_open=True),
-    default=3.0,
-    show_default=True,
-    metavar="S",
-    help="Measure each trial for S seconds, after --warmup.",
-)
-@click.option(
+@option(
     "--warmup",
-    "warm_s",
-    type=click.FloatRange(min=0),
-    default=1.0,
-    show_default=True,
-    metavar="S",
-    help="Warm up for S seconds before each trial.",
+    type=click.FloatRange(0),
+    help="Warm up for N seconds before each trial.  [default: 1; --suite: 0.4]",
 )
-@click.option(
-    "--inflight",
-    type=click.IntRange(1),
-    metavar="N",
-    help="Keep N records in flight per producer.  [default: each system's best value]",
+@warmup_rounds_option
+@option("--inflight", help="Keep N records in flight.  [default: each system's best value]")
+@option(
+    "--rate",
+    type=click.IntRange(1, 1_000_000),
+    default=1000,
+    help="Send N records per second in the latency workload.",
 )
 @compared_sync_option
-@click.option(
-    "--chains",
-    type=click.IntRange(1, 8),
-    default=1,
-    show_default=True,
-    metavar="N",
-    help="Start N chains of 3 units.",
-)
+@option("--chains", type=click.IntRange(1, 8), default=1, help="Start N chains of 3 units.")
+@libs_option
 @click.option("--kafka", metavar="HOST:PORT", help="Use this Kafka broker.")
 @click.option(
     "--kafka-topic",
     metavar="NAME",
-    help="Write to this existing topic, and keep it.  [default: a temporary topic]",
+    help="Write to this existing topic, and keep it.  [default: temporary topics]",
 )
-@click.option(
-    "--data",
-    "folder",
-    type=click.Path(path_type=Path, exists=True, file_okay=False, writable=True),
-    metavar="DIR",
-    help="Create the servers' folders under DIR.  [default: the temporary folder]",
-)
+@data_option
+@option("--save", type=_FILE, metavar="FILE.json", help="Also write the JSON result to a file.")
+@option("--load", type=_FILE, metavar="FILE.json", help="Report a saved result without running.")
+@option("--plot", type=_FILE, metavar="FILE.svg", help="Draw the medians as bar charts.")
 @output_option
 def compare_command(
-    peers: str | None,
-    works: str,
-    sizes: str,
-    rounds: int,
-    seconds: float,
-    warm_s: float,
-    inflight: int | None,
-    sync: str,
-    chains: int,
-    kafka: str | None,
-    kafka_topic: str | None,
-    folder: Path | None,
-    output: str,
+    output: str, save: Path | None, load: Path | None, plot: Path | None, **options: Any
 ) -> None:
     """Run the same workloads on this log and on other systems, and print ratios."""
-    names, results = _select_contenders(peers, kafka), ComparisonResults()
-    results.left_out.update(left_out(names))
-    _require_peers(names, results.left_out, named=peers is not None)
-    workloads = cast("tuple[Workload, ...]", tuple(parse_names("--work", works, WORKLOADS)))
-    contenders = [*CORFU_CONTENDERS, *(name for name in names if name not in results.left_out)]
-    plan = ComparisonPlan(
-        contenders=tuple(
-            name for name in contenders if set(CONTENDERS[name].works) & set(workloads)
-        ),
-        works=workloads,
-        sizes=parse_record_sizes(sizes),
-        sync=SyncMode(sync),
-        chains=chains,
-        rounds=rounds,
-        seconds=seconds,
-        warm_s=warm_s,
-        inflight=inflight,
-        kafka=kafka,
-        kafka_topic=kafka_topic,
-        folder=folder,
-    )
-    _run(plan, results, output)
-    if results.failed:
-        raise SilentExit(Status.NO)
 
-
-def _run(plan: ComparisonPlan, results: ComparisonResults, output: str) -> None:
-    """Run all rounds, and print the results even if the run fails or is interrupted."""
-    before = os.getloadavg()[0]
-    try:
-        run(compare(plan, results, lambda text: click.echo(text, err=True)))
-    finally:
-        load = (before, os.getloadavg()[0])
+    def report() -> None:
+        found = as_json(settings, results)
+        if save is not None:
+            save.write_bytes(msgspec.json.encode(found) + b"\n")
         if output == "json":
-            click.echo(json.dumps(as_json(plan, results, load)))
+            print_json(found)
         else:
-            _print(plan, results, load)
+            print_summary(results)
+        if plot is not None:
+            plot.write_text(comparison_svg(summarize(results.trials)), encoding="utf-8")
+
+    if load is not None:
+        settings, results = _load(load)
+        report()
+        return
+    for name, usual, in_suite in (("seconds", 3.0, 1.0), ("warmup", 1.0, 0.4)):
+        if options[name] is None:
+            options[name] = in_suite if options["suite"] else usual
+    settings, results = {name: options[name] for name in _SETTINGS}, ComparisonResults()
+    plan = _plan(options, results)
+    for path in filter(None, (save, plot)):
+        # Fail on an unwritable path now, not after a long run.
+        path.open("a").close()
+    run_comparison(plan, results, report)
 
 
-def _print(plan: ComparisonPlan, results: ComparisonResults, load: tuple[float, float]) -> None:
-    console = table_console()
-    for size in plan.sizes:
-        for work in plan.works:
-            table = work_table(plan, results.trials, work, size)
-            if table is not None:
-                click.echo(heading(plan, work, size))
-                console.print(table)
-                console.print()
-    if results.durability:
-        console.print(durability_table(plan, results))
-        console.print()
-    found = ratios(plan, results.trials)
-    if found:
-        console.print(ratio_table(found))
-        console.print()
-    for line in problem_lines(results):
-        click.echo(line)
-    click.echo(load_text(*load, os.cpu_count() or 1))
+_SETTINGS = ("sync", "chains", "rounds", "seconds", "inflight", "rate")
 
 
-def _select_contenders(peers: str | None, kafka: str | None) -> list[str]:
-    """Return the peers named by `--with`. The default is all, but Kafka needs `--kafka`."""
-    if peers is not None:
-        names = parse_names("--with", peers, PEERS)
-        if "kafka" in names and kafka is None:
-            raise CommandError("--with kafka needs --kafka HOST:PORT", Status.USAGE)
-        return names
-    return [name for name in PEERS if name != "kafka" or kafka is not None]
+def _plan(options: dict[str, Any], results: ComparisonResults) -> ComparisonPlan:
+    """Return the plan for the options, and note the unavailable peers in `results`."""
+    if options["libs"] and (options["kafka"] or options["kafka_topic"]):
+        raise CommandError("--libs cannot be used with --kafka or --kafka-topic", Status.USAGE)
+    peers = _select_peers(options["peers"], has_kafka=bool(options["libs"] or options["kafka"]))
+    results.left_out = unavailable(peers, is_required=options["peers"] is not None)
+    ours = ["corfu"] if options["suite"] else ["corfu", "corfu-many"]
+    if options["suite"] or options["gateway"]:
+        unavailable(["gateway"], is_required=True)
+        ours.append("gateway")
+    cases, setup = _cases(options), Setup(sync=SyncMode(options["sync"]), chains=options["chains"])
+    kafka = Setup(
+        sync=setup.sync,
+        java=java_for(options["libs"]) if options["libs"] else (),
+        kafka=options["kafka"],
+        kafka_topic=options["kafka_topic"],
+    )
+    return ComparisonPlan(
+        sides=tuple(
+            Side(name, name, kafka if name == "kafka" else setup, cases_for(name, cases))
+            for name in (*ours, *peers)
+            if name not in results.left_out
+        ),
+        job=PeerJob(warm_s=options["warmup"], inflight=options["inflight"], rate=options["rate"]),
+        rounds=options["rounds"],
+        warmup_rounds=options["warmup_rounds"],
+        folder=options["data"],
+    )
 
 
-def _require_peers(names: list[str], unavailable: dict[str, str], *, named: bool) -> None:
-    """Raise CommandError if a peer named by `--with` is unavailable, or if all peers are."""
-    if unavailable and (named or len(unavailable) == len(names)):
-        text = "; ".join(f"{name}: {reason}" for name, reason in unavailable.items())
-        raise CommandError(f"cannot compare with {text}", Status.LOCAL)
+def _cases(options: dict[str, Any]) -> list[Case]:
+    seconds = options["seconds"]
+    if options["suite"]:
+        return [Case(case.work, case.size, case.seconds * seconds) for case in SUITE]
+    works = parse_names("--work", options["work"], WORKLOADS)
+    sizes = parse_record_sizes(options["size"])
+    return [
+        Case(work, size, seconds)
+        for work in sorted((work for work in WORKLOADS if work in works), key=works.index)
+        for size in (sizes[:1] if work in ("everyday", "group") else sizes)
+    ]
+
+
+def _select_peers(text: str | None, *, has_kafka: bool) -> Sequence[str]:
+    """Return the peers named by `--with`. The default is all, but Kafka needs brokers."""
+    if text is None:
+        return [name for name in PEERS if name != "kafka" or has_kafka]
+    names = parse_names("--with", text, PEERS)
+    if "kafka" in names and not has_kafka:
+        raise CommandError("--with kafka needs --kafka HOST:PORT or --libs DIR", Status.USAGE)
+    return names
+
+
+def as_json(settings: dict[str, Any], results: ComparisonResults) -> dict[str, Any]:
+    """Return the object that `-o json` prints. `ratios` has only each workload's main metric."""
+    rows = summarize(results.trials)
+    return {
+        **settings,
+        **structs.asdict(results),
+        "contenders": [
+            {"name": name, "durability": text, "call": CONTENDERS[name].call}
+            for name, text in results.durability.items()
+        ],
+        "trials": [_trial_json(trial) for trial in results.trials],
+        "rows": rows,
+        "ratios": [
+            {"work": row.work, "size": row.size, "what": row.what, **structs.asdict(ratio)}
+            for row in rows
+            for ratio in row.ratios
+            if row.what == METRICS.get(row.work, (RATE,))[0]
+        ],
+    }
+
+
+def _trial_json(trial: Trial) -> dict[str, Any]:
+    servers = [value for role, value in trial.cpu_us.items() if role != "client"]
+    return {
+        **structs.asdict(trial),
+        "client_cpu_us_per_record": trial.cpu_us["client"],
+        "servers_cpu_us_per_record": sum(servers) if servers else None,
+    }
+
+
+def _load(path: Path) -> tuple[dict[str, Any], ComparisonResults]:
+    try:
+        stored = msgspec.json.decode(path.read_bytes(), type=dict[str, Any])
+        settings = {name: stored[name] for name in _SETTINGS}
+        return settings, msgspec.convert(stored, ComparisonResults)
+    except (msgspec.DecodeError, KeyError) as error:
+        raise CommandError(
+            f"{path} is not a result of corfu bench compare --save: {error}", Status.LOCAL
+        ) from error

@@ -1,239 +1,219 @@
-"""Apache Kafka as a peer: existing brokers, and a temporary single-partition topic per run."""
+"""Servers that speak the Kafka protocol: Apache Kafka, and gateways on a temporary cluster."""
 
 from __future__ import annotations
 
 import asyncio
-import importlib.util
 import secrets
-import time
-from collections.abc import AsyncIterator, Callable, Mapping
-from contextlib import asynccontextmanager
-from functools import partial
-from types import TracebackType
-from typing import TYPE_CHECKING, Self
+import sys
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import AsyncExitStack
+from pathlib import Path
+from typing import TYPE_CHECKING, TypeVar
 
+from corfu.tools.cli.failure import CommandError, Status
 from corfu.tools.cli.tables import counted
 from corfu.types import SyncMode
 
-from .base import (
-    INSTALL_HINT,
-    TIMEOUT_S,
-    PeerClient,
-    PeerError,
-    PeerMeter,
-    PeerUnavailableError,
-    RecordPool,
-    Setup,
-)
+from .base import PeerError, PeerJob, PeerServers, Setup
+from .corfu import CorfuServers
+from .processes import HOST, PeerProcess, find_program, free_ports, wait_until
 
 if TYPE_CHECKING:
-    from confluent_kafka import Consumer, KafkaError, Message, Producer
     from confluent_kafka.admin import AdminClient
 
-REPLICAS_MAX = 3
-READ_COUNT = 1000
-"""Number of records taken from librdkafka's queue at a time."""
+Result = TypeVar("Result")
 
-ADMIN_S = 10.0
-"""Timeout for creating or deleting a topic."""
+_SERVERS = 3
+_CLUSTER_ID = "Y29yZnUtYmVuY2gtMDAwMQ"
+_JVM_OPTIONS = (
+    "-Xms1g -Xmx1g -XX:+UseG1GC -XX:MaxGCPauseMillis=20 -XX:InitiatingHeapOccupancyPercent=35 "
+    "-XX:+ExplicitGCInvokesConcurrent -XX:MaxInlineLevel=15 -XX:+AlwaysPreTouch"
+)
+"""The options of Kafka's own start script, and a heap that causes no page faults in a trial."""
 
-PARTITION = 0
-"""Partition for all records. An existing topic may have several, with no order across them."""
-
-INFLIGHT_DEFAULT = 100_000
-"""Default number of records in flight: librdkafka's default `queue.buffering.max.messages`."""
-
-
-def unavailable_reason() -> str | None:
-    """Return why the Kafka client cannot run on this machine, or None if it can."""
-    if importlib.util.find_spec("confluent_kafka") is None:
-        return f"the package confluent-kafka is missing: {INSTALL_HINT}"
-    return None
+_ADMIN_S = 30.0
+_DELETION_S = 0.3
+"""Pause after deleting a topic, so that the removal of its files does not slow the next trial."""
 
 
-class KafkaServers:
-    """A topic on externally managed brokers. A topic created here is deleted on exit."""
+def java_for(libs: Path) -> tuple[str, ...]:
+    """Return the java command with Kafka's class path. Raises CommandError."""
+    if not any(libs.glob("kafka_*.jar")):
+        raise CommandError(
+            f"{libs} has no kafka_*.jar: expected the libs folder of a Kafka 4 release",
+            Status.LOCAL,
+        )
+    if (java := find_program("java")) is None:
+        raise CommandError(
+            "Kafka needs Java 17 or later, and there is no java in PATH", Status.LOCAL
+        )
+    return (java, *_JVM_OPTIONS.split(), "-cp", f"{libs.resolve()}/*")
 
-    def __init__(self, setup: Setup) -> None:
-        self._setup = setup
-        self._topic = setup.kafka_topic or f"corfu-bench-{secrets.token_hex(4)}"
-        self._replicas = 0
 
-    @property
-    def durability(self) -> str:
-        """Description of the topic's settings. The brokers' own settings are unknown."""
-        if self._setup.kafka_topic is not None:
-            topic = f"topic {self._topic} as it is"
-        elif self._setup.sync is SyncMode.ALWAYS:
-            topic = f"{counted(self._replicas, 'replica')}, flush.messages=1"
+class KafkaServers(PeerServers):
+    """Three Kafka servers, each both broker and controller, or brokers that are already running.
+
+    Each trial has its own topic, unless the setup names an existing one.
+    """
+
+    def __init__(self, setup: Setup, folder: Path) -> None:
+        super().__init__(setup, folder)
+        self._topic = ""
+        self._commands: dict[int, Sequence[str]] = {}
+        self._brokers: dict[int, PeerProcess] = {}
+
+    async def start(self, stack: AsyncExitStack) -> None:
+        """Format and start the servers, if the setup has a java command."""
+        setup = self.setup
+        self._stack = stack
+        flushed = "flush.messages=1" if setup.sync is SyncMode.ALWAYS else "no fsync"
+        if setup.java:
+            await self._start_brokers(await self._format())
+            self.durability = f"3 servers, 3 replicas, min.insync.replicas=2, {flushed}"
+            return
+        self.target = {"brokers": setup.kafka, "topic": setup.kafka_topic}
+        stack.push_async_callback(self._delete_topic)
+        if setup.kafka_topic is not None:
+            topic = f"topic {setup.kafka_topic} as it is"
         else:
-            topic = f"{counted(self._replicas, 'replica')}, flushed as the brokers are set"
-        return f"brokers at {self._setup.kafka}, {topic}, acks=all"
+            flushed = flushed.replace("no fsync", "flushed as the brokers are set")
+            topic = f"{counted(await self._replicas(), 'replica')}, {flushed}"
+        self.durability = f"brokers at {setup.kafka}, {topic}, acks=all"
 
-    def target(self) -> dict[str, object]:
-        """Return the broker and the topic."""
-        return {"brokers": self._setup.kafka, "topic": self._topic}
+    async def _format(self) -> dict[int, Sequence[str]]:
+        """Format the servers' folders, and return each one's command by its port and node id."""
+        ports, java = free_ports(2 * _SERVERS), self.setup.java
+        controllers = dict(zip(ports[::2], ports[1::2], strict=True))
+        commands: dict[int, Sequence[str]] = {}
+        for port in controllers:
+            file = self.folder / f"kafka-{port}.properties"
+            settings = self._settings(port, controllers)
+            file.write_text("".join(f"{name}={value}\n" for name, value in settings.items()))
+            argv = [*java, "kafka.tools.StorageTool", "format", "-t", _CLUSTER_ID, "-c", str(file)]
+            await PeerProcess("format", argv, self.folder, self._stack).require_success()
+            commands[port] = [*java, "kafka.Kafka", str(file)]
+        return commands
 
-    def pids(self) -> list[int]:
-        """Return an empty list, since the brokers were not started here."""
-        return []
+    def _settings(self, port: int, controllers: Mapping[int, int]) -> dict[str, object]:
+        return {
+            "process.roles": "broker,controller",
+            "node.id": port,
+            "controller.quorum.voters": ",".join(f"{n}@{HOST}:{p}" for n, p in controllers.items()),
+            "controller.listener.names": "CONTROLLER",
+            "listeners": f"PLAINTEXT://{HOST}:{port},CONTROLLER://{HOST}:{controllers[port]}",
+            "log.dirs": self.folder / f"kafka-{port}",
+            "log.segment.delete.delay.ms": 0,
+            "log.initial.task.delay.ms": 0,
+            "default.replication.factor": _SERVERS,
+            "min.insync.replicas": 2,
+            "offsets.topic.num.partitions": 4,
+            "group.initial.rebalance.delay.ms": 0,
+            # Let the kernel size the socket buffers. The defaults hold a tenth of a batch.
+            "socket.send.buffer.bytes": -1,
+            "socket.receive.buffer.bytes": -1,
+            "replica.socket.receive.buffer.bytes": -1,
+            # A follower that asks a new topic's leader too early would otherwise wait a second.
+            "replica.fetch.backoff.ms": 50,
+        }
 
-    async def __aenter__(self) -> Self:
-        if (reason := unavailable_reason()) is not None:
-            raise PeerUnavailableError(reason)
-        if self._setup.kafka_topic is None:
-            await self._administer(self._make_topic)
-        return self
+    async def _start_brokers(self, commands: Mapping[int, Sequence[str]]) -> None:
+        """Start a broker on each port, and wait until all accept connections."""
+        self._commands.update(commands)
+        for port, argv in commands.items():
+            self._brokers[port] = PeerProcess(f"broker-{port}", argv, self.folder, self._stack)
+        self.target["brokers"] = ",".join(f"{HOST}:{port}" for port in self._brokers)
+        self.target["pids"] = {str(port): each.pid for port, each in self._brokers.items()}
 
-    async def __aexit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        traceback: TracebackType | None,
-    ) -> None:
-        if self._setup.kafka_topic is None:
-            await self._administer(self._remove_topic)
+        async def listen() -> bool:
+            try:
+                for port in commands:
+                    (await asyncio.open_connection(HOST, port))[1].close()
+            except OSError:
+                return False
+            return True
 
-    async def _administer(self, change: Callable[[AdminClient], None]) -> None:
-        """Run an admin operation in a thread, because it blocks on the brokers."""
+        await wait_until(listen, list(self._brokers.values()), "a broker is not listening")
+
+    def pids(self) -> Mapping[str, list[int]]:
+        """Return the brokers' process ids, if they were started here."""
+        return {"brokers": [each.pid for each in self._brokers.values()]} if self._brokers else {}
+
+    async def _replicas(self) -> int:
+        """Return the replication factor of a new topic. -1 selects the brokers' default."""
+        if self._brokers:
+            return -1
+        count = await self._administer(lambda admin: len(admin.list_topics(None, _ADMIN_S).brokers))
+        return min(_SERVERS, count)
+
+    def _topic_config(self) -> dict[str, str]:
+        return {"flush.messages": "1"} if self.setup.sync is SyncMode.ALWAYS else {}
+
+    async def prepare(self, job: PeerJob) -> None:
+        """Create the trial's topic."""
+        from confluent_kafka.cimpl import NewTopic
+
+        if self.setup.kafka_topic is not None:
+            self.target["is_shared"] = True
+            return
+        name, replicas = f"corfu-bench-{secrets.token_hex(4)}", await self._replicas()
+        topic = NewTopic(name, job.partitions, replicas, config=self._topic_config())
+        await self._administer(
+            lambda admin: admin.create_topics([topic], request_timeout=_ADMIN_S)[name].result()
+        )
+        self.target["topic"] = self._topic = name
+
+    async def clean_up(self, job: PeerJob) -> None:
+        """Restart the broker that the trial killed, or else delete the trial's topic."""
+        if job.work == "kill":
+            # Keep this small topic: the restarted broker may not serve requests yet.
+            dead = [port for port, each in self._brokers.items() if each.has_exited()]
+            await self._start_brokers({port: self._commands[port] for port in dead})
+        else:
+            await self._delete_topic()
+
+    async def _delete_topic(self) -> None:
+        name, self._topic = self._topic, ""
+        if name:
+            await self._administer(
+                lambda admin: admin.delete_topics([name], request_timeout=_ADMIN_S)[name].result()
+            )
+            await asyncio.sleep(_DELETION_S)
+
+    async def _administer(self, call: Callable[[AdminClient], Result]) -> Result:
+        """Run an admin call in a thread, because it blocks on the brokers."""
         from confluent_kafka import KafkaException
         from confluent_kafka.admin import AdminClient
 
-        settings = {"bootstrap.servers": str(self._setup.kafka), **QUIET}
+        brokers = self.target["brokers"]
         try:
-            await asyncio.to_thread(change, AdminClient(settings))
+            admin = AdminClient({"bootstrap.servers": brokers, "log_level": 0})
+            return await asyncio.to_thread(call, admin)
         except KafkaException as error:
-            message = error.args[0].str()
-            raise PeerError(f"{self._setup.kafka}, topic {self._topic}: {message}") from error
-
-    def _make_topic(self, admin: AdminClient) -> None:
-        from confluent_kafka.cimpl import NewTopic
-
-        brokers = admin.list_topics(timeout=ADMIN_S).brokers
-        self._replicas = min(REPLICAS_MAX, len(brokers))
-        topic = NewTopic(
-            self._topic,
-            num_partitions=1,
-            replication_factor=self._replicas,
-            config={"flush.messages": "1"} if self._setup.sync is SyncMode.ALWAYS else {},
-        )
-        made = admin.create_topics([topic], request_timeout=ADMIN_S, operation_timeout=ADMIN_S)
-        made[self._topic].result()
-
-    def _remove_topic(self, admin: AdminClient) -> None:
-        admin.delete_topics([self._topic], request_timeout=ADMIN_S)[self._topic].result()
+            raise PeerError(f"{brokers}: {error.args[0].str()}") from error
 
 
-QUIET: dict[str, str | int | float | bool] = {"log_level": 0}
-"""Turns off librdkafka's logging, which would duplicate the errors that its calls return."""
+class GatewayServers(KafkaServers):
+    """Gateways on a temporary cluster."""
 
+    async def start(self, stack: AsyncExitStack) -> None:
+        """Start the cluster, and then the gateways."""
+        self._stack = stack
+        self._cluster = CorfuServers(self.setup, self.folder)
+        await self._cluster.start(stack)
+        argv = [sys.executable, "-m", "corfu.tools", "gateway", "kafka"]
+        argv += ["--cluster", self._cluster.target["cluster"], "--listen"]
+        ports = free_ports(self.setup.gateways)
+        await self._start_brokers({port: [*argv, f"{HOST}:{port}"] for port in ports})
+        self.durability = f"{counted(len(ports), 'gateway')}, {self._cluster.durability}"
 
-class KafkaClient:
-    """A producer with acks=all. Its calls block the event loop."""
+    def pids(self) -> Mapping[str, list[int]]:
+        """Return the process ids of the gateways and of the cluster."""
+        return {**super().pids(), **self._cluster.pids()}
 
-    def __init__(self, producer: Producer, topic: str, brokers: str) -> None:
-        self._producer = producer
-        self._brokers = brokers
-        self._topic = topic
-        self._error: KafkaError | None = None
+    def _topic_config(self) -> dict[str, str]:
+        return {}
 
-    async def append(self, record: bytes) -> None:
-        """Produce one record and wait for its delivery."""
-        delivered = False
-
-        def report(error: KafkaError | None, _message: Message) -> None:
-            nonlocal delivered
-            delivered, self._error = True, error
-
-        self._producer.produce(self._topic, record, partition=PARTITION, on_delivery=report)
-        while not delivered:
-            self._producer.poll(0.1)
-        self._raise_if_failed()
-
-    async def produce(self, records: RecordPool, meter: PeerMeter) -> None:
-        """Produce as fast as librdkafka's queue accepts records."""
-        produce, poll, now = self._producer.produce, self._producer.poll, meter.now
-
-        def report(called: int, error: KafkaError | None, _message: Message) -> None:
-            if error is None:
-                meter.count_acknowledged(1, called)
-            else:
-                self._error = error
-
-        while not meter.is_done() and self._error is None:
-            record, delivered = records.one(), partial(report, now())
-            while True:
-                try:
-                    produce(self._topic, record, partition=PARTITION, on_delivery=delivered)
-                except BufferError:
-                    # The queue is full. Polling for deliveries makes room.
-                    poll(0.01)
-                else:
-                    break
-            poll(0)
-        left = self._producer.flush(TIMEOUT_S)
-        self._raise_if_failed()
-        if left:
-            raise PeerError(f"{counted(left, 'record')} still undelivered after {TIMEOUT_S:.0f} s")
-
-    async def read(self, meter: PeerMeter) -> None:
-        """Repeatedly consume the partition from its beginning to its initial end offset."""
-        from confluent_kafka import OFFSET_BEGINNING, Consumer, TopicPartition
-
-        consumer = Consumer(
-            {
-                "bootstrap.servers": self._brokers,
-                # A group id is required, although no offsets are committed.
-                "group.id": self._topic,
-                "enable.auto.commit": False,
-                **QUIET,
-            }
-        )
-        start = TopicPartition(self._topic, PARTITION, OFFSET_BEGINNING)
-        _, end = consumer.get_watermark_offsets(start, timeout=TIMEOUT_S)
-        consumer.assign([start])
-        try:
-            # A consumer takes a second or more to receive its first records.
-            _await_records(consumer)
-            meter.start()
-            while not meter.is_done():
-                # `consume` waits for the full count, so use a short timeout.
-                messages = consumer.consume(READ_COUNT, timeout=0.05)
-                for error in (message.error() for message in messages):
-                    if error is not None:
-                        raise PeerError(error.str())
-                meter.read(len(messages))
-                last = messages[-1].offset() if messages else None
-                if last is not None and last >= end - 1:
-                    consumer.assign([start])
-        finally:
-            consumer.close()
-
-    def _raise_if_failed(self) -> None:
-        if self._error is not None:
-            raise PeerError(self._error.str())
-
-
-def _await_records(consumer: Consumer) -> None:
-    """Wait until the consumer receives its first record."""
-    deadline = time.monotonic() + TIMEOUT_S
-    while not consumer.consume(1, timeout=0.1):
-        if time.monotonic() > deadline:
-            raise PeerError(f"the consumer received no record within {TIMEOUT_S:.0f} s")
-
-
-@asynccontextmanager
-async def client(target: Mapping[str, object], inflight: int | None) -> AsyncIterator[PeerClient]:
-    """Create a producer."""
-    from confluent_kafka import Producer
-
-    settings: dict[str, str | int | float | bool] = {
-        "bootstrap.servers": str(target["brokers"]),
-        "acks": "all",
-        "queue.buffering.max.messages": inflight or INFLIGHT_DEFAULT,
-        **QUIET,
-    }
-    if inflight == 1:
-        # By default the producer waits 5 ms for a second record, which cannot arrive.
-        settings["linger.ms"] = 0
-    yield KafkaClient(Producer(settings), str(target["topic"]), str(target["brokers"]))
+    async def clean_up(self, job: PeerJob) -> None:
+        """Also trim the log, since deleting a topic frees no disk space."""
+        await super().clean_up(job)
+        await self._cluster.clean_up(job)

@@ -1,273 +1,236 @@
-"""The blocking librdkafka clients of `corfu bench kafka`, identical for both sides."""
+"""The librdkafka client, identical for Kafka and for gateways. Its calls block the event loop."""
 
 from __future__ import annotations
 
+import asyncio
 import os
-import secrets
-import statistics
-import threading
-import time
-from collections import Counter
-from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, closing, contextmanager
-from dataclasses import dataclass
-from typing import NamedTuple
+import signal
+from collections import Counter, deque
+from collections.abc import Callable
+from contextlib import AsyncExitStack, closing
+from typing import Any
 
 from confluent_kafka import Consumer, KafkaError, Message, Producer, TopicPartition
-from confluent_kafka.admin import AdminClient
-from confluent_kafka.cimpl import NewTopic
 
-from .base import PeerError, RecordPool
-from .kafka import QUIET
+from .base import TIMEOUT_S, PeerClient, PeerError
+from .meters import EVENT_HEADERS, DeliveryMeter, PeerMeter, RecordPool, ScanMeter, stamped
 
-_TIMEOUT_S = 60.0
+INFLIGHT_DEFAULT = 100_000
+"""Default number of records in flight: librdkafka's default `queue.buffering.max.messages`."""
 
 _GROUP = 500
-"""Records per clock read and per delivery report, so that Python is not the bottleneck."""
-
-_BACKLOG_BYTES_PER_S = 100e6
-"""Size of the `consume` workload's backlog, per second of `--seconds`."""
+"""Records per clock read and per `consume` call, so that Python is not the bottleneck."""
 
 _KILL_LOAD = 20, 0.002
 """Load of the `kill` workload: records per burst, and seconds between bursts."""
 
-
-class Measurement(NamedTuple):
-    """The measured value, and the number of records it is based on."""
-
-    value: float
-    records: int
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class TrialSpec:
-    """Parameters and callbacks of one measurement."""
-
-    bootstrap: str
-    partitions: int
-    size: int
-    seconds: float
-    settings: dict[str, str]
-    """Producer settings that override the defaults."""
-    timed: Callable[[], AbstractContextManager[None]]
-    """Returns a context manager that wraps the section whose CPU time is measured."""
-    kill: Callable[[int], None]
-    """Kills the broker that listens on the given port."""
-    stopped: threading.Event
+_BULK = {"linger.ms": 5, "delivery.report.only.error": True}
+_PRODUCER_SETTINGS: dict[str, dict[str, Any]] = {
+    "producer": _BULK,
+    "everyday": {**_BULK, "compression.type": "zstd", "enable.idempotence": True},
+    "kill": {"linger.ms": 5, "enable.idempotence": True},
+}
+"""Settings by workload. The others send each record at once, with `linger.ms=0`."""
 
 
-class WorkloadRunner:
-    """Runs one workload on a temporary topic. Methods raise PeerError or KafkaException."""
+class KafkaClient(PeerClient):
+    """A producer with acks=all, and a consumer.
 
-    def __init__(self, spec: TrialSpec) -> None:
-        self._spec = spec
-        self._topic = f"corfu-bench-{secrets.token_hex(4)}"
-        self._settings = {"bootstrap.servers": spec.bootstrap, **QUIET}
-        self._admin = AdminClient(self._settings)
-        self._record = os.urandom(spec.size)
+    An existing topic is used only in partition 0, because there is no order across partitions.
+    """
+
+    async def connect(self, stack: AsyncExitStack) -> None:
+        """Create both, and connect the consumer to each partition's leader."""
+        job = self.job
+        self._topic = job.target["topic"]
+        self._is_shared = job.target.get("is_shared", False)
+        self._partitions = 1 if self._is_shared else job.partitions
         self._error: KafkaError | None = None
+        self._appended = self._acknowledged = 0
+        # The log would duplicate the errors that the calls return.
+        common = {"bootstrap.servers": job.target["brokers"], "log_level": 0}
+        common["socket.nagle.disable"] = True
+        self._producer = Producer(
+            {
+                **common,
+                "acks": "all",
+                "on_delivery": self._report,
+                "queue.buffering.max.messages": job.inflight or INFLIGHT_DEFAULT,
+                **_PRODUCER_SETTINGS.get(job.work, {"linger.ms": 0}),
+                **job.settings,
+            }
+        )
+        settings = {
+            **common,
+            "group.id": f"{self._topic}-{os.getpid()}",
+            "enable.auto.commit": job.work == "group",
+            "auto.offset.reset": "earliest",
+            # By default the consumer backs off for a second whenever its queue was full.
+            "fetch.queue.backoff.ms": 1,
+        }
+        self._consumer = stack.enter_context(closing(Consumer(settings)))
+        self._producer.list_topics(self._topic, TIMEOUT_S)
+        self._ends = self._end_offsets()
+        if job.work in ("deliver", "latency", "kill"):
+            self._assign(self._ends)
 
-    def measure(self, work: str) -> Measurement:
-        """Create the topic, run the method named `work`, and delete the topic."""
-        made = self._admin.create_topics([NewTopic(self._topic, self._spec.partitions)])
-        self._wait(made[self._topic].done, "the topic was not created")
-        made[self._topic].result()
-        measurement: Measurement = getattr(self, work)()
-        if work == "kill":
-            # Keep this small topic: librdkafka may still treat the dead broker as controller.
-            return measurement
-        deleted = self._admin.delete_topics([self._topic])
-        self._wait(deleted[self._topic].done, "the topic was not deleted")
-        deleted[self._topic].result()
-        return measurement
+    async def append(self, record: bytes) -> None:
+        """Produce a record and wait for its acknowledgement, or in `deliver` for the consumer."""
+        await self.send(record)
+        if self.job.work == "producer":
+            await self.flush()
+        elif self.job.work == "deliver":
+            self._poll()
+        else:
+            while self._acknowledged < self._appended:
+                self._producer.poll(TIMEOUT_S)
+        self._raise_if_failed()
 
-    def produce(self) -> Measurement:
-        """Measure records per second, from the first call to the last acknowledgement."""
-        producer = self._producer()
-        with self._spec.timed():
-            started = time.perf_counter()
-            count = self._produce_at_full_speed(
-                producer, lambda _: self._is_before(started + self._spec.seconds)
-            )
-            took = time.perf_counter() - started
-        with self._consumer() as consumer:
-            ends = [consumer.get_watermark_offsets(each, _TIMEOUT_S)[1] for each in self._starts()]
-        if (stored := sum(ends) - len(ends)) != count:
-            raise PeerError(f"{count} records were produced, but the topic has {stored}")
-        return Measurement(count / took, count)
+    async def send(self, record: bytes) -> None:
+        """Produce one record."""
+        self._producer.poll(0)
+        self._produce(record, None, self._appended % self._partitions)
+        self._appended += 1
 
-    def serial(self) -> Measurement:
-        """Measure the median milliseconds from a produce call to its acknowledgement."""
-        producer = self._producer(linger_ms=0)
-        return self._measure_serially(producer, lambda: producer.poll(0.1) > 0)
+    async def flush(self) -> None:
+        """Wait for all deliveries."""
+        self._flush()
 
-    def deliver(self) -> Measurement:
-        """Measure the median milliseconds from a produce call to delivery to a consumer."""
-        producer = self._producer(linger_ms=0)
-        with self._consumer() as consumer:
-            consumer.assign(self._starts())
-            return self._measure_serially(producer, lambda: bool(_consumed(consumer, 1, 0.1)))
+    async def produce(self, records: RecordPool, meter: PeerMeter) -> None:
+        """Produce as fast as librdkafka's queue accepts records."""
+        produce, topic = self._producer.produce, self._topic
 
-    def consume(self) -> Measurement:
-        """Measure the megabytes per second at which a backlog is consumed once."""
-        spec = self._spec
-        wanted = _BACKLOG_BYTES_PER_S * spec.seconds / max(spec.size, 256)
-        count = self._produce_at_full_speed(self._producer(), lambda count: count < wanted)
-        with self._consumer() as consumer:
-            for each in self._starts():
-                # Connect in advance, so that connecting is not measured.
-                consumer.get_watermark_offsets(each, _TIMEOUT_S)
-            with spec.timed():
-                started, left = time.perf_counter(), count
-                consumer.assign(self._starts())
-                while left and self._is_before(started + spec.seconds + _TIMEOUT_S):
-                    left -= len(_consumed(consumer, min(left, _GROUP), 0.1))
-                took = time.perf_counter() - started
-        if left:
-            raise PeerError(f"{left} of {count} records did not reach the consumer")
-        return Measurement(count * spec.size / took / 1e6, count)
-
-    def kill(self) -> Measurement:
-        """Kill the partition leader, and measure the longest end-to-end delay in seconds."""
-        spec, producer = self._spec, self._producer(is_idempotent=True)
-        known = producer.list_topics(self._topic, _TIMEOUT_S)
-        port = known.brokers[known.topics[self._topic].partitions[0].leader].port
-        sent: list[float] = []
-        waits: list[float] = []
-        seen = Counter[int]()
-
-        def poll_consumer(consumer: Consumer) -> bool:
-            producer.poll(0)
-            for message in _consumed(consumer, 10 * _GROUP, _KILL_LOAD[1]):
-                number = int(message.key() or b"")
-                sequence, partition = divmod(number, spec.partitions)
-                if sequence != seen[partition]:
-                    raise PeerError(
-                        f"consumed record {sequence}, expected record {seen[partition]}"
-                    )
-                seen[partition] += 1
-                waits.append(time.perf_counter() - sent[number])
-            return len(waits) == len(sent)
-
-        def load(consumer: Consumer) -> None:
-            end = time.perf_counter() + spec.seconds / 2
-            while self._is_before(end):
-                for number in range(len(sent), len(sent) + _KILL_LOAD[0]):
-                    sent.append(time.perf_counter())
-                    self._produce_one(producer, number % spec.partitions, b"%d" % number)
-                poll_consumer(consumer)
-
-        with self._consumer() as consumer:
-            consumer.assign(self._starts())
-            load(consumer)
-            spec.kill(port)
-            load(consumer)
-            self._wait(lambda: poll_consumer(consumer), "not all records were consumed")
-        self._flush(producer)
-        return Measurement(max(waits), len(sent))
-
-    def _measure_serially(self, producer: Producer, has_arrived: Callable[[], bool]) -> Measurement:
-        def one(number: int) -> float:
-            started = time.perf_counter()
-            self._produce_one(producer, number % self._spec.partitions)
-            self._wait(has_arrived, "a record did not arrive", 0.0)
-            took = time.perf_counter() - started
-            self._flush(producer)
-            return took
-
-        one(0)
-        with self._spec.timed():
-            end, times = time.perf_counter() + self._spec.seconds, [one(0)]
-            while self._is_before(end):
-                times.append(one(len(times)))
-        return Measurement(statistics.median(times) * 1e3, len(times))
-
-    def _produce_at_full_speed(
-        self, producer: Producer, should_continue: Callable[[int], bool]
-    ) -> int:
-        """Produce at full speed, and return the record count once all are acknowledged."""
-        produce, topic, count = producer.produce, self._topic, 0
-        records = RecordPool.random(self._spec.size).many(_GROUP - 1)
-        while should_continue(count):
-            partition = count // _GROUP % self._spec.partitions
-            for record in records:
+        def produce_group() -> None:
+            partition = records.taken // _GROUP % self._partitions
+            for record in records.many(_GROUP):
                 try:
                     produce(topic, record, None, partition)
                 except BufferError:
-                    self._produce_one(producer, partition)
-            self._produce_one(producer, partition)
-            producer.poll(0)
-            count += _GROUP
-        self._flush(producer)
-        return count
+                    self._produce(record, None, partition)
 
-    def _produce_one(self, producer: Producer, partition: int, key: bytes | None = None) -> None:
-        """Produce one record with a delivery report, waiting for room in the queue."""
+        self._produce_groups(produce_group, meter)
+
+    def produce_events(self, events: RecordPool, meter: PeerMeter) -> None:
+        """Produce with the idempotent producer, which keeps the order within each partition."""
+        produce, topic = self._producer.produce, self._topic
+        headers: list[tuple[str, str | bytes | None]] = [*EVENT_HEADERS.items()]
+        partition = 0 if self._is_shared else -1
+
+        def produce_group() -> None:
+            for event, key in events.keyed(_GROUP):
+                try:
+                    produce(topic, event, key, partition, headers=headers)
+                except BufferError:
+                    self._produce(event, key, partition, headers=headers)
+
+        self._produce_groups(produce_group, meter)
+
+    def _produce_groups(self, produce_group: Callable[[], None], meter: PeerMeter) -> None:
+        """Count acknowledgements by the queue's length, which is faster than delivery reports."""
+        calls: deque[int] = deque()
+        while not (is_done := meter.is_done()) or calls:
+            if not is_done:
+                calls.append(meter.now())
+                produce_group()
+            self._producer.poll(0.002 if is_done else 0)
+            self._raise_if_failed()
+            while calls and len(self._producer) <= (len(calls) - 1) * _GROUP:
+                meter.count(_GROUP, calls.popleft())
+        produced, stored = self._appended + meter.total, sum(self._end_offsets()) - sum(self._ends)
+        if stored != produced and not self._is_shared:
+            raise PeerError(f"{produced} records were produced, but the topic has {stored}")
+
+    async def scan(self, meter: ScanMeter) -> None:
+        """Consume in batches. In an existing topic, the records to read are the last ones."""
+        self._assign([self._ends[0] - meter.left] if self._is_shared else [0] * self._partitions)
+        for count in meter.batches(_GROUP):
+            if len(self._consume(count, TIMEOUT_S)) < count:
+                raise PeerError(f"{meter.left:,} records did not reach the consumer")
+
+    def consume_in_group(self, meter: ScanMeter) -> None:
+        """Subscribe to the topic, and poll for one record at a time."""
+        self._consumer.subscribe([self._topic])
+        poll = self._consumer.poll
+        for count in meter.batches(1000):
+            for _ in range(count):
+                message = poll(TIMEOUT_S)
+                if message is None or message.key() is None or message.value() is None:
+                    self._check(message)
+
+    async def follow(self, meter: DeliveryMeter) -> None:
+        """Poll for one record at a time, in a thread."""
+
+        def consume() -> None:
+            while not meter.is_done():
+                meter.deliver(self._poll().value() or b"")
+
+        await asyncio.to_thread(consume)
+
+    def survive_kill(self, record: bytes, meter: DeliveryMeter) -> None:
+        """Kill the leader of partition 0 halfway through a steady load."""
+        known = self._producer.list_topics(self._topic, TIMEOUT_S)
+        port = known.brokers[known.topics[self._topic].partitions[0].leader].port
+        sent, seen = 0, Counter[int]()
+        half_ns = self.job.seconds / 2 * 1e9
+        pid, until_ns = self.job.target["pids"][str(port)], meter.now() + half_ns
+        while (is_loading := meter.now() < until_ns) or pid or meter.total < sent:
+            if pid and not is_loading:
+                os.kill(pid, signal.SIGKILL)
+                pid, until_ns = None, meter.now() + half_ns
+            for _ in range(_KILL_LOAD[0] if is_loading else 0):
+                self._produce(stamped(record, meter.now()), b"%d" % sent, sent % self._partitions)
+                sent += 1
+            self._producer.poll(0)
+            self._raise_if_failed()
+            for message in self._consume(10 * _GROUP, _KILL_LOAD[1]):
+                number, partition = divmod(int(message.key() or b""), self._partitions)
+                if number != seen[partition]:
+                    raise PeerError(f"consumed record {number}, expected record {seen[partition]}")
+                seen[partition] += 1
+                meter.deliver(message.value() or b"")
+        self._flush()
+
+    def _produce(self, value: bytes, key: bytes | None, partition: int, **more: Any) -> None:
+        """Produce one record, waiting for room in the queue."""
         while True:
             try:
-                producer.produce(self._topic, self._record, key, partition, self._report)
+                return self._producer.produce(self._topic, value, key, partition, **more)
             except BufferError:
+                self._producer.poll(0.001)
                 self._raise_if_failed()
-                producer.poll(0.01)
-            else:
-                return
 
-    def _producer(self, linger_ms: int = 5, *, is_idempotent: bool = False) -> Producer:
-        """Return a connected producer that has already written offset 0 of each partition."""
-        defaults = {"acks": "all", "enable.idempotence": is_idempotent, "linger.ms": linger_ms}
-        producer = Producer({**self._settings, **defaults, **self._spec.settings})
-        for partition in range(self._spec.partitions):
-            self._produce_one(producer, partition)
-        self._flush(producer)
-        return producer
-
-    @contextmanager
-    def _consumer(self) -> Iterator[Consumer]:
-        # By default the consumer backs off for a second whenever its queue was full.
-        defaults = {
-            "group.id": self._topic,
-            "enable.auto.commit": False,
-            "fetch.queue.backoff.ms": 5,
-        }
-        with closing(Consumer({**self._settings, **defaults})) as consumer:
-            yield consumer
-
-    def _starts(self) -> list[TopicPartition]:
-        return [TopicPartition(self._topic, each, 1) for each in range(self._spec.partitions)]
-
-    def _flush(self, producer: Producer) -> None:
-        def is_empty() -> bool:
-            if len(producer):
-                producer.poll(0.1)
-            return not len(producer)
-
-        self._wait(is_empty, "not all records were acknowledged", 0.0)
+    def _flush(self) -> None:
+        if left := self._producer.flush(TIMEOUT_S):
+            raise PeerError(f"{left:,} records were not acknowledged within {TIMEOUT_S:.0f} s")
         self._raise_if_failed()
-
-    def _wait(self, done: Callable[[], bool], what: str, pause_s: float = 0.002) -> None:
-        end = time.perf_counter() + _TIMEOUT_S
-        while not done():
-            if not self._is_before(end):
-                raise PeerError(f"{what} within {_TIMEOUT_S:.0f} s")
-            if pause_s:
-                time.sleep(pause_s)
-
-    def _is_before(self, end: float) -> bool:
-        self._raise_if_failed()
-        return time.perf_counter() < end
 
     def _report(self, error: KafkaError | None, _message: Message) -> None:
+        self._acknowledged += 1
         self._error = self._error or error
 
     def _raise_if_failed(self) -> None:
-        if self._spec.stopped.is_set():
-            raise PeerError("stopped")
         if self._error is not None:
             raise PeerError(self._error.str())
 
+    def _end_offsets(self) -> list[int]:
+        partitions = [TopicPartition(self._topic, each) for each in range(self._partitions)]
+        return [self._consumer.get_watermark_offsets(each, TIMEOUT_S)[1] for each in partitions]
 
-def _consumed(consumer: Consumer, count: int, wait_s: float) -> list[Message]:
-    messages = consumer.consume(count, wait_s)
-    for error in filter(None, map(Message.error, messages)):
-        raise PeerError(error.str())
-    return messages
+    def _assign(self, offsets: list[int]) -> None:
+        self._consumer.assign([TopicPartition(self._topic, *each) for each in enumerate(offsets)])
+
+    def _poll(self) -> Message:
+        return self._check(self._consumer.poll(TIMEOUT_S))
+
+    def _consume(self, count: int, wait_s: float) -> list[Message]:
+        messages = self._consumer.consume(count, wait_s)
+        for error in filter(None, map(Message.error, messages)):
+            raise PeerError(error.str())
+        return messages
+
+    def _check(self, message: Message | None) -> Message:
+        if message is None:
+            raise PeerError(f"the consumer received no record within {TIMEOUT_S:.0f} s")
+        if (error := message.error()) is not None:
+            raise PeerError(error.str())
+        return message

@@ -3,34 +3,31 @@
 from __future__ import annotations
 
 import asyncio
+import importlib.util
 import os
 import shutil
-import signal
 import socket
 import subprocess
 import sys
 from collections.abc import Awaitable, Callable, Sequence
-from contextlib import ExitStack
+from contextlib import AsyncExitStack, ExitStack
 from pathlib import Path
 
 from corfu.tools.cli.processes import exit_text, last_line, terminate_with_parent
 
-from .base import (
-    PeerError,
-)
+from .base import INSTALL_HINT, PeerError
 
 HOST = "127.0.0.1"
-START_S_MAX = 30.0
-STOP_S_MAX = 10.0
+START_S_MAX = 120.0
 POLL_S = 0.02
 
 
 class PeerProcess:
-    """One server process of a peer. Its output goes to a log file next to its data."""
+    """One server process of a peer. It logs to a file in `folder`, and `stack` kills it."""
 
-    def __init__(self, name: str, argv: Sequence[str], log: Path) -> None:
+    def __init__(self, name: str, argv: Sequence[str], folder: Path, stack: AsyncExitStack) -> None:
         self.name = name
-        self.log = log
+        self.log = log = folder / f"{name}.log"
         with log.open("wb") as output:
             self._popen = subprocess.Popen(  # noqa: S603 - our own command line
                 argv,
@@ -42,6 +39,7 @@ class PeerProcess:
                 start_new_session=True,
                 preexec_fn=terminate_with_parent(),
             )
+        stack.callback(self.kill)
 
     @property
     def pid(self) -> int:
@@ -55,63 +53,39 @@ class PeerProcess:
             message = last_line(self.log.read_text(errors="replace"))
             raise PeerError(f"{self.name} {exit_text(status)}: {message}")
 
-    def terminate(self) -> None:
-        """Send SIGTERM if the process is still running."""
-        if self._popen.poll() is None:
-            self._popen.terminate()
+    def has_exited(self) -> bool:
+        """Return True if the process has exited."""
+        return self._popen.poll() is not None
 
     def kill(self) -> None:
-        """Send SIGKILL."""
+        """Kill the process and wait for it. Its data is not needed, so it need not shut down."""
         self._popen.kill()
+        self._popen.wait()
 
     async def require_success(self) -> None:
         """Wait for a one-off command to exit, and raise PeerError if it failed."""
-        await self.wait_for_exit(START_S_MAX)
+        while not self.has_exited():  # noqa: ASYNC110 - Popen has no awaitable exit
+            await asyncio.sleep(POLL_S)
         if self._popen.returncode:
             self.require_running()
 
-    async def wait_for_exit(self, budget_s: float) -> None:
-        """Wait for the process to exit, and kill it if it still runs after `budget_s`."""
-        loop = asyncio.get_running_loop()
-        deadline = loop.time() + budget_s
-        while self._popen.poll() is None:
-            if loop.time() > deadline:
-                self._popen.send_signal(signal.SIGKILL)
-            await asyncio.sleep(POLL_S)
-
-
-async def stop(processes: Sequence[PeerProcess]) -> None:
-    """Stop all processes. If this call is cancelled while waiting, it kills them."""
-    for process in processes:
-        process.terminate()
-    try:
-        for process in processes:
-            await process.wait_for_exit(STOP_S_MAX)
-    except asyncio.CancelledError:
-        for process in processes:
-            await process.wait_for_exit(0)
-        raise
-
 
 async def wait_until(
-    ready: Callable[[], Awaitable[bool]],
-    processes: Sequence[PeerProcess],
-    what: str,
-    budget_s: float = START_S_MAX,
+    ready: Callable[[], Awaitable[bool]], processes: Sequence[PeerProcess], what: str
 ) -> None:
     """Poll until `ready` returns True.
 
     Raises:
-        PeerError: One of `processes` exited, or `budget_s` elapsed. The timeout's message starts
-            with `what`.
+        PeerError: One of `processes` exited, or `START_S_MAX` elapsed. The timeout's message
+            starts with `what`.
     """
     loop = asyncio.get_running_loop()
-    deadline = loop.time() + budget_s
+    deadline = loop.time() + START_S_MAX
     while not await ready():
         for process in processes:
             process.require_running()
         if loop.time() > deadline:
-            raise PeerError(f"{what} after {budget_s:.0f} s")
+            raise PeerError(f"{what} after {START_S_MAX:.0f} s")
         await asyncio.sleep(POLL_S)
 
 
@@ -130,6 +104,12 @@ def find_program(name: str) -> str | None:
     """Return a program's path, searching next to this Python interpreter and then PATH."""
     beside = Path(sys.executable).parent
     return shutil.which(name, path=os.pathsep.join([str(beside), os.environ.get("PATH", "")]))
+
+
+def missing_package(module: str, package: str) -> str | None:
+    """Return an error message if a Python package is not installed, or else None."""
+    found = importlib.util.find_spec(module)
+    return None if found else f"the package {package} is missing: {INSTALL_HINT}"
 
 
 def keep_logs(folder: Path) -> bool:

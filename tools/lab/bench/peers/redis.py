@@ -3,16 +3,15 @@
 from __future__ import annotations
 
 import asyncio
-import importlib.util
 from collections.abc import AsyncIterator, Mapping
-from contextlib import asynccontextmanager
-from types import TracebackType
-from typing import TYPE_CHECKING, Self
+from contextlib import AsyncExitStack, asynccontextmanager
+from typing import TYPE_CHECKING
 
 from corfu.types import SyncMode
 
-from .base import INSTALL_HINT, PeerClient, PeerMeter, PeerUnavailableError, RecordPool, Setup
-from .processes import PeerProcess, find_program, stop, wait_until
+from .base import PeerClient, PeerError, PeerJob, PeerServers
+from .meters import PeerMeter, RecordPool, ScanMeter
+from .processes import PeerProcess, find_program, wait_until
 
 if TYPE_CHECKING:
     from redis.asyncio import Redis
@@ -30,79 +29,46 @@ INFLIGHT_DEFAULT = 1000
 """Default number of records in flight, over all pipelines."""
 
 
-def unavailable_reason() -> str | None:
-    """Return why Redis cannot run on this machine, or None if it can."""
-    if find_program("redis-server") is None:
-        return "no redis-server in PATH"
-    if importlib.util.find_spec("redis") is None:
-        return f"the package redis is missing: {INSTALL_HINT}"
-    return None
-
-
-class RedisServers:
+class RedisServers(PeerServers):
     """One Redis server that listens on a Unix socket in its data folder."""
 
-    def __init__(self, setup: Setup) -> None:
-        self._setup = setup
-        # The server is given only the file name, since a socket path has at most 107 bytes.
-        self._socket = setup.folder / "redis.sock"
-        self._processes: list[PeerProcess] = []
-
-    @property
-    def _fsync(self) -> str:
-        return "always" if self._setup.sync is SyncMode.ALWAYS else "everysec"
-
-    @property
-    def durability(self) -> str:
-        """Description of the server, and of when it syncs its append-only file."""
-        return f"1 server, no replica, appendonly yes, appendfsync {self._fsync}"
-
-    def target(self) -> dict[str, object]:
-        """Return the server's socket."""
-        return {"socket": str(self._socket)}
-
-    def pids(self) -> list[int]:
-        """Return the ids of the server processes."""
-        return [process.pid for process in self._processes]
-
-    async def __aenter__(self) -> Self:
-        if (reason := unavailable_reason()) is not None:
-            raise PeerUnavailableError(reason)
+    async def start(self, stack: AsyncExitStack) -> None:
+        """Start the server."""
+        fsync = "always" if self.setup.sync is SyncMode.ALWAYS else "everysec"
+        self.durability = f"1 server, no replica, appendonly yes, appendfsync {fsync}"
+        self.target["socket"] = str(self.folder / "redis.sock")
         binary = find_program("redis-server")
         assert binary is not None
         settings = {
             "port": "0",
-            "unixsocket": self._socket.name,
-            "dir": str(self._setup.folder),
+            # Give only the file name, since a socket path has at most 107 bytes.
+            "unixsocket": "redis.sock",
+            "dir": str(self.folder),
             "appendonly": "yes",
-            "appendfsync": self._fsync,
+            "appendfsync": fsync,
             # Disable snapshots and rewrites of the append-only file, which would only slow Redis
             # down during a round.
             "save": "",
             "auto-aof-rewrite-percentage": "0",
         }
         options = [part for name, value in settings.items() for part in (f"--{name}", value)]
-        log = self._setup.folder / "redis.log"
-        self._processes = [PeerProcess("redis-server", [binary, *options], log)]
-        try:
-            await wait_until(self._answers, self._processes, "Redis is not responding")
-        except BaseException:
-            await stop(self._processes)
-            raise
-        return self
+        self._process = PeerProcess("redis-server", [binary, *options], self.folder, stack)
+        await wait_until(self._answers, [self._process], "Redis is not responding")
 
-    async def __aexit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        traceback: TracebackType | None,
-    ) -> None:
-        await stop(self._processes)
+    def pids(self) -> Mapping[str, list[int]]:
+        """Return the id of the server process."""
+        return {"servers": [self._process.pid]}
+
+    async def clean_up(self, job: PeerJob) -> None:
+        """Delete the stream."""
+        self._process.require_running()
+        async with _connected(self.target["socket"]) as connection:
+            await connection.delete(STREAM)
 
     async def _answers(self) -> bool:
         import redis.exceptions
 
-        async with _connected(str(self._socket)) as connection:
+        async with _connected(self.target["socket"]) as connection:
             try:
                 return bool(await connection.ping())
             except (redis.exceptions.RedisError, OSError):
@@ -120,11 +86,13 @@ async def _connected(path: str) -> AsyncIterator[Redis]:
         await connection.aclose()
 
 
-class RedisClient:
+class RedisClient(PeerClient):
     """Client with several connections to the server, each with its own pipeline."""
 
-    def __init__(self, connection: Redis, outstanding: int) -> None:
-        self._connection = connection
+    async def connect(self, stack: AsyncExitStack) -> None:
+        """Connect to the server."""
+        self._connection = await stack.enter_async_context(_connected(self.job.target["socket"]))
+        outstanding = self.job.inflight or INFLIGHT_DEFAULT
         self._pipelines = min(PIPELINES, outstanding)
         self._depth = max(1, outstanding // self._pipelines)
 
@@ -142,25 +110,18 @@ class RedisClient:
                 for _ in range(self._depth):
                     pipeline.xadd(STREAM, {FIELD: records.one()})
                 await pipeline.execute()
-                meter.count_acknowledged(self._depth, called)
+                meter.count(self._depth, called)
 
         async with asyncio.TaskGroup() as group:
             for _ in range(self._pipelines):
                 group.create_task(loop())
 
-    async def read(self, meter: PeerMeter) -> None:
+    async def scan(self, meter: ScanMeter) -> None:
         """Read consecutive ranges with XRANGE."""
         start = b"-"
         while not meter.is_done():
-            found = await self._connection.xrange(STREAM, min=start, count=READ_COUNT) or []
+            found = await self._connection.xrange(STREAM, min=start, count=READ_COUNT)
+            if not found or not isinstance(last := found[-1][0], bytes):
+                raise PeerError(f"the stream ended {meter.left:,} records too early")
             meter.read(len(found))
-            last = found[-1][0] if found else None
-            # Continue after the last record, or start over at the end of the stream.
-            start = b"(" + last if isinstance(last, bytes) else b"-"
-
-
-@asynccontextmanager
-async def client(target: Mapping[str, object], inflight: int | None) -> AsyncIterator[PeerClient]:
-    """Connect to the server."""
-    async with _connected(str(target["socket"])) as connection:
-        yield RedisClient(connection, inflight or INFLIGHT_DEFAULT)
+            start = b"(" + last

@@ -1,84 +1,108 @@
-"""Runs a peer's client in a separate process, for `corfu bench compare` and `network`.
+"""Runs one workload of a contender's client in a separate process.
 
     python -m corfu.tools.lab.bench.peers.runner JOB
 
-JOB and the report on stdout are JSON; see `PeerJob` and `ClientReport`. If the peer fails, the
+JOB and the report on stdout are JSON; see `PeerJob` and `ClientReport`. If the client fails, the
 process writes one line to stderr and exits with status 1.
 """
 
 from __future__ import annotations
 
 import asyncio
-import json
 import sys
 import time
-from dataclasses import asdict
-from importlib import import_module
+from contextlib import AsyncExitStack
+from pkgutil import resolve_name
+
+from msgspec import json, structs
 
 from corfu.runtime.serving import new_loop
 from corfu.tools.cli.processes import exit_text, last_line, terminate_with_parent
 
-from .base import (
-    READ_RECORDS,
-    TIMEOUT_S,
-    ClientReport,
-    FillMeter,
-    PeerClient,
-    PeerError,
-    PeerJob,
-    PeerMeter,
-    RecordPool,
-)
+from .base import TIMEOUT_S, ClientReport, PeerClient, PeerError, PeerJob
+from .meters import DeliveryMeter, FillMeter, PeerMeter, RecordPool, ScanMeter, stamped
+from .pacing import send_paced
 from .registry import CONTENDERS
 
 
 async def work(job: PeerJob) -> ClientReport:
-    """Connect to the peer, run the job and return the measurements."""
-    contender = CONTENDERS[job.peer]
-    connect = getattr(import_module(contender.module, __package__), contender.client)
-    records = RecordPool.random(job.size)
-    outstanding = 1 if job.work == "serial" else job.inflight
-    async with connect(job.target, outstanding) as client:
-        if job.work != "read":
-            # Append once first, so that lazy connection setup is not measured.
-            await client.append(records.one())
-        return await _measure(client, records, job)
-
-
-async def _measure(client: PeerClient, records: RecordPool, job: PeerJob) -> ClientReport:
-    cpu_s = time.process_time()
-    meter = PeerMeter(job.warm_s, job.seconds)
-    match job.work:
-        case "producer":
-            await client.produce(records, meter)
-        case "serial":
-            while not meter.is_done():
-                called = meter.now()
-                await client.append(records.one())
-                meter.count_acknowledged(1, called)
-        case "read":
-            await client.read(meter)
-        case "fill":
-            meter = FillMeter(records, READ_RECORDS)
-            await client.produce(records, meter)
-    cpu_s = time.process_time() - cpu_s
+    """Connect to the contender, run the job and return the measurements."""
+    client: PeerClient = resolve_name(f"{__package__}.{CONTENDERS[job.peer].client}")(job)
+    records = RecordPool.events() if job.work == "everyday" else RecordPool.random(job.size)
+    async with AsyncExitStack() as stack:
+        await client.connect(stack)
+        cpu_s = time.process_time()
+        if job.work == "latency":
+            meter, producer_cpu_s = await _measure_delivery(client)
+        else:
+            meter, producer_cpu_s = await _measure(client, records), 0.0
+        cpu_s = time.process_time() - cpu_s + producer_cpu_s
     return ClientReport(
         records=meter.records,
-        seconds=job.seconds,
+        seconds=meter.seconds,
         latency=meter.latency(),
         total=meter.total,
         cpu_s=cpu_s,
     )
 
 
+async def _measure(client: PeerClient, records: RecordPool) -> PeerMeter:
+    job = client.job
+    if job.work in ("producer", "serial", "deliver", "paced"):
+        # Append once first, so that lazy connection setup is not measured.
+        await client.append(stamped(records.one(), 0))
+    meter = PeerMeter(job.warm_s, job.seconds)
+    if job.count and job.work in ("producer", "everyday"):
+        meter = FillMeter(records, job.count, job.seconds)
+    match job.work:
+        case "producer":
+            await client.produce(records, meter)
+        case "everyday":
+            await asyncio.to_thread(client.produce_events, records, meter)
+        case "serial" | "deliver":
+            await _append_serially(client, records, meter)
+        case "read":
+            while not meter.is_done():
+                await client.scan(ScanMeter(job.count, meter))
+        case "backlog":
+            await client.scan(meter := ScanMeter(job.count))
+        case "group":
+            await asyncio.to_thread(client.consume_in_group, meter := ScanMeter(job.count))
+        case "kill":
+            client.survive_kill(records.one(), meter := DeliveryMeter(0, job.seconds))
+        case "paced":
+            await send_paced(client, records)
+        case _:
+            raise AssertionError(f"the workload {job.work} has no client")
+    return meter
+
+
+async def _append_serially(client: PeerClient, records: RecordPool, meter: PeerMeter) -> None:
+    while not meter.is_done():
+        called = meter.now()
+        await client.append(records.one())
+        meter.count(1, called)
+
+
+async def _measure_delivery(client: PeerClient) -> tuple[PeerMeter, float]:
+    """Consume what a paced producer sends from another process, and return its CPU time too."""
+    job = client.job
+    count = max(1, round(job.rate * job.seconds))
+    meter = DeliveryMeter(count, job.seconds)
+    async with asyncio.TaskGroup() as group:
+        group.create_task(client.follow(meter))
+        producer = await run_client(structs.replace(job, work="paced", count=count))
+    return meter, producer.cpu_s
+
+
 async def run_client(job: PeerJob) -> ClientReport:
     """Run a job in a new client process and return its report.
 
     Raises:
-        PeerError: The client failed or timed out, or no record was acknowledged.
+        PeerError: The client failed or timed out.
     """
     process = await asyncio.create_subprocess_exec(
-        *(sys.executable, "-m", "corfu.tools.lab.bench.peers.runner", json.dumps(asdict(job))),
+        *(sys.executable, "-m", "corfu.tools.lab.bench.peers.runner", json.encode(job)),
         stdin=asyncio.subprocess.DEVNULL,
         stdout=asyncio.subprocess.PIPE,
         stderr=asyncio.subprocess.PIPE,
@@ -100,15 +124,12 @@ async def run_client(job: PeerJob) -> ClientReport:
     if status != 0:
         message = last_line(stderr.decode(errors="replace"))
         raise PeerError(f"its client {exit_text(status)}: {message}")
-    measured = ClientReport.from_json(json.loads(output))
-    if not measured.records and job.work != "fill":
-        raise PeerError(f"{job.work}: no record completed in {job.seconds:g} s")
-    return measured
+    return json.decode(output, type=ClientReport)
 
 
 def main() -> None:
     """Run the job given on the command line."""
-    job = PeerJob(**json.loads(sys.argv[1]))
+    job = json.decode(sys.argv[1], type=PeerJob)
     try:
         # Every peer's client uses the fastest available event loop.
         with asyncio.Runner(loop_factory=new_loop) as runner:
@@ -121,7 +142,7 @@ def main() -> None:
             error = error.exceptions[0]
         text = str(error) if isinstance(error, PeerError) else f"{type(error).__name__}: {error}"
         sys.exit(" ".join(text.split()))
-    json.dump(measured.as_json(), sys.stdout)
+    sys.stdout.buffer.write(json.encode(measured))
 
 
 if __name__ == "__main__":

@@ -38,22 +38,22 @@ def svg(title: str, subtitle: str, rows: Sequence[WorkloadStats]) -> str:
         panels.append(_latencies(rows, top))
         top += PANEL + GAP
     names = [(row.what, COLOURS[i % len(COLOURS)]) for i, row in enumerate(rows)]
-    return "\n".join(
-        (
-            f'<svg xmlns="http://www.w3.org/2000/svg" width="{WIDTH}" height="{top}" '
-            f'viewBox="0 0 {WIDTH} {top}" font-family="sans-serif" font-size="12">',
-            f'<rect width="{WIDTH}" height="{top}" fill="white"/>',
-            _text(LEFT, 22, title, size=16),
-            _text(LEFT, 40, subtitle),
-            *(
-                _text(LEFT + 130 * i, 58, name, colour=colour, size=13)
-                for i, (name, colour) in enumerate(names)
-            ),
-            *panels,
-            "</svg>",
-            "",
-        )
+    legend = [
+        svg_text(LEFT + 130 * i, 58, name, colour=colour, size=13)
+        for i, (name, colour) in enumerate(names)
+    ]
+    heading = [svg_text(LEFT, 22, title, size=16), svg_text(LEFT, 40, subtitle)]
+    return svg_document(WIDTH, top, [*heading, *legend, *panels])
+
+
+def svg_document(width: int, height: int, parts: Sequence[str]) -> str:
+    """Return an SVG image with these elements on a white background."""
+    start = (
+        f'<svg xmlns="http://www.w3.org/2000/svg" width="{width}" height="{height}" '
+        f'viewBox="0 0 {width} {height}" font-family="sans-serif" font-size="12">'
     )
+    background = f'<rect width="{width}" height="{height}" fill="white"/>'
+    return "\n".join((start, background, *parts, "</svg>", ""))
 
 
 def _rates(rows: Sequence[WorkloadStats], top: int) -> str:
@@ -145,21 +145,21 @@ def _frame(top: int, y_value: str, x_value: str) -> str:
         (
             f'<rect x="{LEFT}" y="{top}" width="{WIDTH - LEFT - RIGHT}" height="{PANEL}" '
             'fill="none" stroke="#888"/>',
-            _text(LEFT, top - 10, y_value),
-            _text(WIDTH - RIGHT, top + PANEL + 34, x_value, anchor="end"),
+            svg_text(LEFT, top - 10, y_value),
+            svg_text(WIDTH - RIGHT, top + PANEL + 34, x_value, anchor="end"),
         )
     )
 
 
 def _grid_line(top: int, y_value: float, label: str) -> str:
     y = _y(top, y_value)
-    return f'<line x1="{LEFT}" y1="{y}" x2="{WIDTH - RIGHT}" y2="{y}" stroke="#ddd"/>' + _text(
+    return f'<line x1="{LEFT}" y1="{y}" x2="{WIDTH - RIGHT}" y2="{y}" stroke="#ddd"/>' + svg_text(
         LEFT - 6, y + 4, label, anchor="end"
     )
 
 
 def _tick_label(top: int, x_value: float, label: str) -> str:
-    return _text(_x(x_value), top + PANEL + 18, label, anchor="middle")
+    return svg_text(_x(x_value), top + PANEL + 18, label, anchor="middle")
 
 
 def _line(points: Sequence[Point], top: int, number: int) -> str:
@@ -168,9 +168,10 @@ def _line(points: Sequence[Point], top: int, number: int) -> str:
     return f'<polyline points="{coordinates}" fill="none" stroke="{colour}" stroke-width="2"/>'
 
 
-def _text(
+def svg_text(
     x: float, y: float, text: str, *, anchor: str = "start", colour: str = "black", size: int = 12
 ) -> str:
+    """Return a text element."""
     return (
         f'<text x="{x}" y="{y}" text-anchor="{anchor}" fill="{colour}" font-size="{size}">'
         f"{escape(text)}</text>"
