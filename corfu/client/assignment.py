@@ -26,6 +26,7 @@ from msgspec import Struct, field
 from corfu.client.batch_iterator import BatchIterator, with_fence
 from corfu.client.isolation import Isolation, SlotPosition
 from corfu.client.reader_state import ORIGIN, ReaderState, ReadPlan, no_op, record_bytes
+from corfu.labels import slot_of
 from corfu.messages import (
     GROUP_SLOTS,
     IN_PROGRESS_MAX,
@@ -195,6 +196,8 @@ class Assignment:
         self._ownership: object = None
         """The slots, fences and target of the latest reply."""
         self._batch_worker: WorkerState | None = None
+        self._is_serial = False
+        """Whether a key may be in several slots, so that records are delivered one at a time."""
 
     # Methods for the heartbeat loop.
 
@@ -311,6 +314,9 @@ class Assignment:
             if (barrier := reading.mapping.barrier) is not None:
                 batches = [[each for each in batch if each.position < barrier] for batch in batches]
                 reached = min(reached, barrier)
+            if reading.mapping.is_leaving_stored and not self._is_serial:
+                batches = list(batches)
+                self._is_serial = any(map(_has_foreign_slot, itertools.chain(*batches)))
             if reader.received < reader.highest_start:
                 batches = [self._unread(batch, reader) for batch in batches]
             reader.add(batches, reached)
@@ -438,6 +444,7 @@ class Assignment:
         else:
             self.mapping, self._empty = GroupMapping(), None
             self._isolation.on_reply(None)
+        self._is_serial &= self.mapping.is_leaving_stored
 
     def _unread(self, batch: RecordSequence, reader: ReaderState) -> RecordSequence:
         """Return a batch without the records that their slots have read before."""
@@ -515,7 +522,7 @@ class Assignment:
     ) -> StreamRecord | None:
         if self._isolation.is_enabled or self._isolation.blocks_others:
             ready = self._ready_in_isolation(ready, now)
-        if not ready or now >= self._lease_until:
+        if not ready or now >= self._lease_until or (self._is_serial and self._busy):
             self._idle[worker] = None
             return None
         worker.position, number = heappop(ready)
@@ -594,6 +601,7 @@ class Assignment:
         """Abandon stuck records that the group skipped, and shrink the queues of stuck slots."""
         now = self.now()
         full = [reader for reader in (self.front, self.catch_up) if reader.is_full]
+        may_pause = bool(self._idle) and not self.mapping.is_leaving_stored
         for number, worker in list(self._busy.items()):
             slot = self._slots.get(number)
             if slot is None or now - worker.since < STUCK_S:
@@ -602,7 +610,7 @@ class Assignment:
                 del self._busy[number]
                 worker.slot = None
                 worker.skipped()
-            elif self._idle and any(reader in full for _, reader, _ in slot.queue):
+            elif may_pause and any(reader in full for _, reader, _ in slot.queue):
                 sums = itertools.accumulate(size for _, _, size in slot.queue)
                 keep = 1 + sum(total <= _KEPT_BYTES for total in sums)
                 if keep < len(slot.queue):
@@ -641,7 +649,10 @@ class Assignment:
             slot.read = slot.reached
         positions = sorted({slot.read for slot in slots})
         boundary = self.front.reached
-        if positions and not (
+        if positions and self.mapping.is_leaving_stored:
+            # Rule `one-owner-below-barrier`: one reader keeps all slots in log order.
+            boundary = positions[0]
+        elif positions and not (
             positions[0] < boundary and any(s.reader is self.front for s in slots)
         ):
             boundary = positions[0]
@@ -712,6 +723,11 @@ def _slot_ranges(slots: list[_Slot], stuck: set[int]) -> list[_SlotRange]:
     )
     runs = ([slot for _, slot in neighbours] for _, neighbours in groups)
     return [_SlotRange(run, min(run, key=attrgetter("read"))) for run in runs]
+
+
+def _has_foreign_slot(record: StreamRecord) -> bool:
+    """Return True if a record's stored slot is not the native hash of its key."""
+    return record.key is not None and record.slot != slot_of(record.key)
 
 
 def _after(position: Position) -> Position:

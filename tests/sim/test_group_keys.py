@@ -176,7 +176,7 @@ async def test_backlog_under_stored_slots_has_one_owner_and_keeps_key_order(log,
     await workers.reach(len(backlog) + 30)
     assert all(member.slots for member in members)
     await workers.stop()
-    assert workers.is_ordered(range(60, 90), 3)
+    assert workers.is_ordered([*backlog, *range(60, 90)], 3)
 
 
 @pytest.mark.rule("legacy-needs-stored")
