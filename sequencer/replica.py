@@ -344,6 +344,10 @@ class ReplicaCore:
         """The first offset not yet granted; None unless this replica grants tokens."""
         return None if self._token_handler is None else self._token_handler.next
 
+    def write_p99_s(self, now: float) -> float:
+        """Return the highest p99 write latency that clients have recently reported."""
+        return self._reports.p99_us(now) / 1e6
+
     @property
     def outage(self) -> Outage:
         """The chains whose offsets are currently skipped when tokens are granted."""

@@ -102,8 +102,8 @@ class SequencerSettings(Struct, frozen=True, kw_only=True):
     hole_sweep_s: float = 1.0
     """The interval at which the leader fills holes, and their minimum age.
 
-    Each sweep sends a request to every unit and needs a Paxos round, which delays concurrent
-    appends.
+    The age is higher while clients report slow writes. Each sweep sends a request to every unit and
+    needs a Paxos round, which delays concurrent appends.
     """
 
     sample_s: float = 60.0

@@ -248,7 +248,7 @@ def connect(
             failures. If an append fails, those queued behind it are not appended.
         large: Allow a record of a stream, or one call with records of several streams, to have up
             to 16 MiB. Followers of all streams wait while such an append is sent, which must take
-            at most about a second. Readers need no option, but must have this version or later.
+            at most a few seconds. Readers need no option, but must have this version or later.
         timeout: Default timeout of each call in seconds, including opening. Defaults to 30.
         compression: "zstd" or "lz4" to compress each appended entry, or a `Compression` for more
             options. It helps when the network is the bottleneck. Any client with the `compression`

@@ -93,7 +93,7 @@ class LargeWriter:
                     return granted.token.offset
         raise NotAppendedError(
             f"a large append of {entry.contents.size:,} bytes lost its offset {_TRIES} "
-            f"times ({entry.last_error}). It must be sent in about a second: append less at a "
+            f"times ({entry.last_error}). It must be sent within seconds: append less at a "
             "time, or from nearer the cluster"
         )
 

@@ -27,6 +27,9 @@ from .trim_limit import current_holds, limit_rejection, wait_for_limit
 _STEP_OFFSETS = 1 << 18
 """Maximum offsets closed per command, so that closed_until advances during long ranges too."""
 
+_HOLE_AGE_S_MAX = 8.0
+"""Limit on the extra time that slow writers get, so that no report can stop the closing."""
+
 
 class OffsetCloser:
     """Advances closed_until in one epoch: first up to T, then over offsets granted a while ago."""
@@ -35,6 +38,7 @@ class OffsetCloser:
         self._context = context
         self._layout = layout
         self._tails: deque[tuple[float, Offset]] = deque()
+        """Samples of the tail, each with the time from which the offsets below it are closed."""
         self._old_tail = layout.first_offset
         self._wanted = layout.first_offset
         self._wake = asyncio.Event()
@@ -74,8 +78,11 @@ class OffsetCloser:
             return self._layout.first_offset
         now = context.now()
         if not self._tails or self._tails[-1][1] < tail:
-            self._tails.append((now, tail))
-        while self._tails and now - self._tails[0][0] >= context.settings.hole_sweep_s:
+            # A large append holds its token while it writes its parts. If that takes longer than
+            # the usual wait, every attempt would otherwise lose its offset to this fill.
+            slowest_s = min(2 * context.core.write_p99_s(now), _HOLE_AGE_S_MAX)
+            self._tails.append((now + max(context.settings.hole_sweep_s, slowest_s), tail))
+        while self._tails and now >= self._tails[0][0]:
             self._old_tail = max(self._old_tail, self._tails.popleft()[1])
         # Never above the tail: a fill there would put junk at an offset not yet granted.
         return min(tail, max(self._old_tail, self._wanted))

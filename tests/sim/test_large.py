@@ -212,6 +212,18 @@ def test_follower_of_a_busy_log_learns_to_wait_for_a_slow_writer(streams):
     run_large(steps)
 
 
+@pytest.mark.rule("one-large-at-a-time")
+def test_leader_learns_not_to_fill_the_offset_of_a_slow_writer():
+    async def steps(_world, writer, reader):
+        around_parts(writer, after=lambda: asyncio.sleep(3))
+        for _ in range(2):
+            await writer.stream("s").append(b"large", key=KEY)
+        assert writer.stats.retries == 1
+        assert await data_of(reader.stream("s").scan()) == [b"large"] * 2
+
+    run_large(steps)
+
+
 @pytest.mark.rule("part-lost-all-lost")
 def test_lost_part_makes_the_main_entry_lost():
     async def steps(_world, writer, reader):

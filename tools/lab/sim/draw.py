@@ -81,7 +81,7 @@ STREAM_SHARE, GROUP_SHARE = 0.5, 0.25
 """Fractions of the seeds with streams, and with both streams and consumer groups."""
 
 LARGE_SHARE = 0.3
-"""Fraction of the seeds with streams and without keys in which clients make large appends."""
+"""Fraction of the seeds with streams in which clients make large appends."""
 
 KEYS_SHARES = (0.55, 0.1, 0.1, 0.25)
 """Fraction of the seeds for each value of `KEYS`."""
@@ -91,7 +91,7 @@ def draw(seed: int) -> Options:
     """Return the random options of a seed, including its cluster shape and settings."""
     keys = random.Random(f"keys-{seed}").choices(KEYS, KEYS_SHARES)[0]  # noqa: S311
     options = draw_without_keys(seed)
-    return _with_large(seed, options) if keys == "off" else with_keys(options, seed, keys)
+    return _with_large(seed, options if keys == "off" else with_keys(options, seed, keys))
 
 
 def _with_large(seed: int, options: Options) -> Options:
