@@ -82,7 +82,7 @@ def head_value(offset: Offset, entry: bytes, codec: EntryCodec) -> Value:
     to no stream. Gateways skip it, so a new format version needs a new gateway level.
     """
     if entry[:1] > bytes((FORMAT_VERSION,)) or not has_valid_head(entry):
-        return Value(offset, State.DATA)
+        return Value(offset, State.DATA, size=len(entry))
     try:
         return data_value(offset, entry, codec)
     except WireError:

@@ -222,7 +222,9 @@ class StateReplayer:
     def _log_problem(self, applied: AppliedEntry) -> None:
         if applied.problem and applied.problem != self._problem:
             self._problem = applied.problem
-            LOG.warning("skipping offset %d and its like: %s", applied.value.offset, self._problem)
+            LOG.warning(
+                "skipping offset %d and similar entries: %s", applied.value.offset, self._problem
+            )
 
     def _wake(self) -> None:
         while self._waiting and self._waiting[0][0] <= self.state.at:

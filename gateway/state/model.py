@@ -37,7 +37,7 @@ from corfu.labels import (
 )
 from corfu.large import head_of_main, is_main, is_part
 from corfu.messages import STREAMS_MAX
-from corfu.types import Offset, State, StreamId
+from corfu.types import Offset, StreamId
 
 from .deleted_streams import DeletedStreams
 from .errors import Code
@@ -255,7 +255,8 @@ class GatewayState(Struct, kw_only=True, dict=True):
         """
         headers, count = value.headers, value.record_count
         if not headers or is_part(headers):
-            is_unreadable = value.state is State.DATA and not count
+            # A value without a size only marks the progress of a filtered read.
+            is_unreadable = value.size > 0 and not count
             return ParsedEntry(value, problem="its format is unknown" if is_unreadable else "")
         try:
             if is_main(headers):

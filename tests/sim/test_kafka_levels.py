@@ -147,3 +147,10 @@ def test_garbage_in_the_command_stream_is_skipped_alike_by_all_gateways(level, c
         assert f"skipping offset {offset} " in caplog.text
 
     play()
+
+
+@scenario_test()
+async def test_entries_of_no_stream_cause_no_warning(scenario, caplog):
+    await (await scenario.log()).append(b"plain")
+    await scenario.create("t")
+    assert "skipping" not in caplog.text
