@@ -41,7 +41,7 @@ STATE_TOPIC_REMEDY = (
 UNLIMITED = 2**63 - 1
 """A topic's retention time or size that Kafka writes as -1."""
 
-_LISTED_MAX = 6
+LISTED_MAX = 6
 """The topics listed for each of time and size. Twice as many of the longest names fit a cell."""
 
 _POINTER_AT = slice(18, 26)
@@ -119,8 +119,8 @@ class TopicRetentions(Struct, frozen=True):
     def summarize(topics: Iterable[TopicRetention]) -> TopicRetentions:
         """Return a summary that fits a cell, and exceeds a retention if any of the topics does."""
         setting = [each for each in topics if each.time_ms or each.size_bytes]
-        longest = sorted(setting, key=lambda each: (-each.time_ms, each.name))[:_LISTED_MAX]
-        largest = sorted(setting, key=lambda each: (-each.size_bytes, each.name))[:_LISTED_MAX]
+        longest = sorted(setting, key=lambda each: (-each.time_ms, each.name))[:LISTED_MAX]
+        largest = sorted(setting, key=lambda each: (-each.size_bytes, each.name))[:LISTED_MAX]
         return TopicRetentions(tuple(dict.fromkeys(longest + largest)), len(setting))
 
     @staticmethod
@@ -183,7 +183,7 @@ class TopicRetentions(Struct, frozen=True):
         )
 
     def _names(self, topics: Sequence[TopicRetention]) -> str:
-        may_omit = self.total > len(self.topics) and len(topics) >= _LISTED_MAX
+        may_omit = self.total > len(self.topics) and len(topics) >= LISTED_MAX
         return ", ".join(map(str, topics)) + (", and possibly more" if may_omit else "")
 
 

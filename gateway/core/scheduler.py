@@ -9,8 +9,9 @@ other clients, replay and heartbeats run between any two slices.
 from __future__ import annotations
 
 import asyncio
-from collections import deque
+from collections import Counter, deque
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Iterator
+from itertools import islice
 from typing import TypeVar
 
 from corfu.steps import Steps
@@ -81,6 +82,23 @@ class WorkBudget:
         for item in items:
             await self.spend(cost_us)
             yield item
+
+    async def collect(self, items: Iterable[T], cost_us: int) -> list[T]:
+        """Return the items of a lazy iterable, and charge `cost_us` for computing each."""
+        iterator, count = iter(items), max(1, SLICE_US // cost_us)
+        collected: list[T] = []
+        while chunk := list(islice(iterator, count)):
+            collected += chunk
+            await self.spend(cost_us * len(chunk))
+        return collected
+
+    async def count(self, keys: Iterable[T]) -> Counter[T]:
+        """Return how often each key of a lazy iterable occurs, and charge 1 us for each."""
+        iterator, counts = iter(keys), Counter[T]()
+        while chunk := list(islice(iterator, SLICE_US)):
+            counts.update(chunk)
+            await self.spend(len(chunk))
+        return counts
 
     async def gather(
         self, work: Callable[[T], Coroutine[object, object, R]], items: Iterable[T], cost_us: int

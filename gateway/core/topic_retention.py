@@ -7,7 +7,11 @@ same time, or an older gateway accepted the config, the sequencer keeps what the
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Mapping
+from heapq import nsmallest
+
+from msgspec.structs import replace
 
 from corfu import schema
 from corfu.client.log_client import LogClient
@@ -15,16 +19,16 @@ from corfu.display import retention_text
 from corfu.gateway.state.errors import Code, RefusedError
 from corfu.gateway.state.model import GatewayState
 from corfu.messages import RETENTION_IS_SET, Cell
-from corfu.trim_holds import TOPICS_CELL, UNLIMITED, TopicRetention, TopicRetentions
+from corfu.trim_holds import LISTED_MAX, TOPICS_CELL, UNLIMITED, TopicRetention, TopicRetentions
 
 from .checkpoints import request_deadline
 
-_TIME, _SIZE = "retention.ms", "retention.bytes"
+_POLICY, _TIME, _SIZE = "cleanup.policy", "retention.ms", "retention.bytes"
 
 
 def is_compacted(configs: Mapping[str, str]) -> bool:
     """Return True if a topic must keep all records. "compact,delete" allows old ones to expire."""
-    return {each.strip() for each in configs.get("cleanup.policy", "").split(",")} == {"compact"}
+    return {each.strip() for each in configs.get(_POLICY, "").split(",")} == {"compact"}
 
 
 def topic_retention(name: str, configs: Mapping[str, str]) -> TopicRetention:
@@ -76,11 +80,18 @@ async def check_retention(
 
 def topic_retentions(state: GatewayState) -> TopicRetentions:
     """Return the summary of all topics' retention."""
-    return TopicRetentions.summarize(
-        topic_retention(topic.name, topic.configs)
-        for topic in state.topics.values()
-        if topic.configs
-    )
+    # Many topics share their settings, and only the first few names of each can be listed.
+    names: defaultdict[tuple[str | None, ...], list[str]] = defaultdict(list)
+    for topic in state.topics.values():
+        if configs := topic.configs:
+            names[configs.get(_POLICY), configs.get(_TIME), configs.get(_SIZE)].append(topic.name)
+    candidates, total = [], 0
+    for same in names.values():
+        shared = topic_retention("", state.topics[state.names[same[0]]].configs)
+        if shared.time_ms or shared.size_bytes:
+            candidates += [replace(shared, name=name) for name in nsmallest(LISTED_MAX, same)]
+            total += len(same)
+    return replace(TopicRetentions.summarize(candidates), total=total)
 
 
 async def publish_retention(log: LogClient, state: GatewayState) -> None:

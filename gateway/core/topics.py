@@ -28,6 +28,7 @@ from corfu.labels import SLOTS
 from corfu.messages import KeyHash, Shape, is_internal
 
 from .checkpoints import request_deadline
+from .scheduler import SliceScheduler, WorkBudget
 from .stream_removal import StreamRemover, remove_streams
 from .tasks import LOG
 from .topic_retention import check_retention, is_compacted, publish_retention, topic_retention
@@ -48,6 +49,7 @@ class _DirectoryFullError(RefusedError):
 class StateWriter(StreamRemover, Protocol):
     """The parts of the broker that topic operations need."""
 
+    scheduler: SliceScheduler
     shape_requests: asyncio.Semaphore
 
     async def catch_up(self) -> None:
@@ -217,6 +219,8 @@ async def _publish_if_changed(
 ) -> None:
     """Tell the sequencer of a change in a topic's retention, before the client learns of it."""
     if topic_retention("", before) != topic_retention("", after):
+        # The summary visits every topic, and many changes may get here in the same turn.
+        await WorkBudget(broker.scheduler).spend(len(broker.state.topics))
         await publish_retention(broker.log, broker.state)
 
 

@@ -9,6 +9,8 @@ from __future__ import annotations
 import enum
 from collections.abc import Container, Iterable
 from functools import cached_property
+from itertools import groupby
+from operator import attrgetter
 from typing import Annotated
 
 from msgspec import Meta, Struct, field
@@ -203,11 +205,13 @@ class KafkaGroups(Struct, dict=True):
         self, group: str, commits: Iterable[CommittedOffset], topics: Container[int]
     ) -> None:
         """Store committed offsets, ignoring those whose topic is not in `topics`."""
-        for commit in commits:
-            if commit.topic in topics:
-                offsets = self.named.setdefault(group, KafkaGroup()).commits
-                offsets.setdefault(commit.topic, {})[commit.partition] = commit
-                self._by_topic.setdefault(commit.topic, set()).add(group)
+        for topic, of_topic in groupby(commits, attrgetter("topic")):
+            if topic in topics:
+                if group not in self.named:
+                    self.named[group] = KafkaGroup()
+                offsets = self.named[group].commits.setdefault(topic, {})
+                offsets.update({commit.partition: commit for commit in of_topic})
+                self._by_topic.setdefault(topic, set()).add(group)
 
     def delete_offsets(self, group: str, partitions: Iterable[tuple[int, int]]) -> None:
         """Drop a group's committed offsets, by topic generation and partition number."""

@@ -34,6 +34,7 @@ from corfu.gateway.kafka.rebalance.rebalancer import GroupRebalancer
 from corfu.gateway.kafka.rebalance.subscriptions import TopicInfo, assignment_of
 from corfu.gateway.state.errors import Code, RefusedError
 from corfu.gateway.state.groups import CONSUMER, KafkaMember, Roster, RosterChange
+from corfu.steps import finish
 
 from .machine import Envelope, InternalAction, Outcome
 
@@ -140,7 +141,8 @@ class Coordinator:
                 Heartbeat.Topic(*t) for t in assignment_of(ask.owned).items()
             ]
         check_heartbeat(request)
-        answer = self.group.consumer_heartbeat(ConsumerHeartbeat(request, "", "", 1000, 1000), 0)
+        heartbeat = ConsumerHeartbeat(request, "", "", 1000, 1000)
+        answer = finish(self.group.consumer_heartbeat(heartbeat, 0))
         given = answer.assignment and tuple(
             (each.topic_id, n)
             for each in answer.assignment.topic_partitions
@@ -152,11 +154,12 @@ class Coordinator:
         member = KafkaMember(
             ask.member, ask.instance, "", "", 1000, 6000, (("p", _subscription(ask)),)
         )
-        self.group.join(
+        steps = self.group.join(
             JoinAttempt(member, CONSUMER, new=ask.epoch == JOIN_EPOCH, version=3),
             lambda told: tell(told.error_code, told.generation_id, None, _plan(told.members)),
             0,
         )
+        finish(steps)
 
     def _sync(self, ask, tell):
         plan = [SyncGroupRequest.Assignment(*each) for each in ask.plan]

@@ -146,7 +146,7 @@ BUGS = (
             edit(
                 KafkaGroups,
                 "commit",
-                ("commit.topic in topics", "commit.topic in topics or planted()"),
+                ("if topic in topics", "if topic in topics or planted()"),
             ),
         ),
         options=_NO_FAULTS,

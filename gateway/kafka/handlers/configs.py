@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import Sequence
 
 from corfu.gateway.core.broker import Broker
@@ -51,6 +50,9 @@ from .config_defs import (
     topic_config_changes,
 )
 
+CONFIGS_MAX = 1000
+"""Limit on the configs that a request lists for a resource, and on those stored for a broker."""
+
 _RESOURCE_US, _CHANGE_US = 100, 10
 """Estimated costs of describing or altering a resource, and of each change to it."""
 
@@ -70,7 +72,10 @@ class ConfigHandler:
             await discover_topics(self._broker)
             retention = await get_retention(self._broker)
         results = []
-        distinct = {(each.resource_type, each.resource_name): each for each in request.resources}
+        distinct = {
+            (each.resource_type, each.resource_name): each
+            async for each in context.budget.paced(request.resources, 1)
+        }
         for (kind, name), requested in distinct.items():
             await context.budget.spend(_RESOURCE_US)
             keys = set(requested.configuration_keys or ())
@@ -208,9 +213,11 @@ class ConfigHandler:
             IncrementalAlterConfigsRequest.Resource(
                 each.resource_type,
                 each.resource_name,
-                [Change(config.name, ConfigOperation.SET, config.value) for config in each.configs],
+                await context.budget.collect(
+                    (Change(c.name, ConfigOperation.SET, c.value) for c in each.configs), 1
+                ),
             )
-            for each in request.resources
+            async for each in context.budget.paced(request.resources, 2)
         ]
         return AlterConfigsResponse(
             await self._alter_all(
@@ -242,13 +249,14 @@ class ConfigHandler:
         with report_errors():
             await discover_topics(self._broker)
             retention = await get_retention(self._broker)
-        named = Counter((each.resource_type, each.resource_name) for each in resources)
+        named = await budget.count((e.resource_type, e.resource_name) for e in resources)
         results = []
         for each in resources:
             await budget.spend(_RESOURCE_US + _CHANGE_US * len(each.configs))
             kind, name = each.resource_type, each.resource_name
             results.append(AlterConfigsResponse.Result(resource_type=kind, resource_name=name))
             with report_errors(results[-1]):
+                _check_count(len(each.configs))
                 if named[kind, name] > 1 or len({c.name for c in each.configs}) < len(each.configs):
                     raise RefusedError(Code.INVALID_REQUEST, "a resource or config is listed twice")
                 await self._alter(
@@ -291,8 +299,16 @@ class ConfigHandler:
                     await broker.write(ConfigureGroup(name, numbers))
             case ResourceType.BROKER:
                 values = self._broker_changes(name, changes, retention)
+                if not replace and any(value is not None for value in values.values()):
+                    _check_count(len(self._configured(name).keys() | values.keys()))
                 if not validate_only:
                     await broker.write(ConfigureBroker(name, values, replace))
             case _:
                 text = "only the configs of a topic, a group or a broker can be altered"
                 raise RefusedError(Code.INVALID_REQUEST, text)
+
+
+def _check_count(configs: int) -> None:
+    if configs > CONFIGS_MAX:
+        text = f"a resource can have at most {CONFIGS_MAX} configs, not {configs}"
+        raise RefusedError(Code.INVALID_REQUEST, text)

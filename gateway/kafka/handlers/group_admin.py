@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from contextlib import suppress
 
 from corfu.gateway.core.broker import Broker
@@ -34,6 +35,7 @@ from corfu.gateway.state.groups import (
 )
 from corfu.gateway.state.model import slot_of_name
 from corfu.keys import Role
+from corfu.steps import Steps
 
 from .groups import ITEM_US, ActiveKafkaGroup, KafkaGroupHandler, require_group_id
 
@@ -70,7 +72,7 @@ class GroupAdminHandler:
                 if name in before:
                     # If another gateway has taken over the group, its sweeps will delete it.
                     with suppress(RefusedError):
-                        async with self._coordinator.use_group(name) as group:
+                        async with self._coordinator.use_group(name) as group, group.change():
                             if group.rebalancer.protocol.is_empty and not group.busy:
                                 group.delete()
 
@@ -97,11 +99,12 @@ class GroupAdminHandler:
         self, request: ListGroupsRequest, context: RequestContext
     ) -> ListGroupsResponse:
         """Handle ListGroups."""
-        states = {each.strip().lower() for each in request.states_filter}
-        kinds = {each.lower() for each in request.types_filter}
+        paced = context.budget.paced
+        states = {each.strip().lower() async for each in paced(request.states_filter, 1)}
+        kinds = {each.lower() async for each in paced(request.types_filter, 1)}
         listed = []
         groups = list(self._broker.state.groups.named.items())
-        async for name, group in context.budget.paced(groups, ITEM_US):
+        async for name, group in paced(groups, ITEM_US):
             if self._broker.fence(slot_of_name(name)) is None:
                 continue
             state, kind = group.roster.state, group.roster.kind
@@ -115,10 +118,9 @@ class GroupAdminHandler:
         self, request: DescribeGroupsRequest, context: RequestContext
     ) -> DescribeGroupsResponse:
         """Handle DescribeGroups, which covers groups that use the classic protocol."""
-        responses = [
-            DescribeGroupsResponse.Group(group_id=name) for name in dict.fromkeys(request.groups)
-        ]
-        async for response in context.budget.paced(responses, _GROUP_US):
+        responses = []
+        async for name in context.budget.paced(dict.fromkeys(request.groups), _GROUP_US):
+            responses.append(response := DescribeGroupsResponse.Group(group_id=name))
             try:
                 roster = await self._roster(response.group_id, "classic")
             except RefusedError as error:
@@ -143,11 +145,9 @@ class GroupAdminHandler:
         self, request: ConsumerGroupDescribeRequest, context: RequestContext
     ) -> ConsumerGroupDescribeResponse:
         """Handle ConsumerGroupDescribe, which covers groups that use the consumer protocol."""
-        responses = [
-            ConsumerGroupDescribeResponse.Group(group_id=name)
-            for name in dict.fromkeys(request.group_ids)
-        ]
-        async for response in context.budget.paced(responses, _GROUP_US):
+        responses = []
+        async for name in context.budget.paced(dict.fromkeys(request.group_ids), _GROUP_US):
+            responses.append(response := ConsumerGroupDescribeResponse.Group(group_id=name))
             try:
                 roster = await self._roster(require_group_id(response.group_id), "consumer")
             except RefusedError as error:
@@ -198,12 +198,11 @@ class GroupAdminHandler:
         self, request: DeleteGroupsRequest, context: RequestContext
     ) -> DeleteGroupsResponse:
         """Handle DeleteGroups."""
-        results = [
-            DeleteGroupsResponse.Result(name) for name in dict.fromkeys(request.groups_names)
-        ]
-        async for result in context.budget.paced(results, _GROUP_US):
+        results = []
+        async for name in context.budget.paced(dict.fromkeys(request.groups_names), _GROUP_US):
+            results.append(result := DeleteGroupsResponse.Result(name))
             try:
-                async with self._coordinator.use_group(result.group_id) as group:
+                async with self._coordinator.use_group(name) as group, group.change():
                     _check_exists(group)
                     group.delete()
             except RefusedError as error:
@@ -220,13 +219,13 @@ class GroupAdminHandler:
             codes = wanted.setdefault(requested.name, {})
             async for each in budget.paced(requested.partitions, ITEM_US):
                 codes[each.partition_index] = Code.UNKNOWN_TOPIC_OR_PARTITION
-        async with self._coordinator.use_group(require_group_id(request.group_id)) as group:
+        group_id = require_group_id(request.group_id)
+        async with self._coordinator.use_group(group_id) as group, group.change():
             await self._coordinator.refresh_catalog(group)
             _check_exists(group)
-            # No await follows, so the subscriptions stay current. Only existing partitions cost
-            # more than a lookup.
-            subscribed, deleted = _subscribed(group), []
+            subscribed, deleted = await budget.run(_subscribed(group)), []
             for name, codes in wanted.items():
+                await budget.spend(1 + len(codes))
                 if (topic := self._broker.state.topic(name)) is None:
                     continue
                 numbers = [number for number in codes if 0 <= number < len(topic.partitions)]
@@ -252,21 +251,23 @@ def _check_exists(group: ActiveKafkaGroup) -> None:
         raise RefusedError(Code.GROUP_ID_NOT_FOUND, f"Group {group.name} not found.")
 
 
-def _subscribed(group: ActiveKafkaGroup) -> set[str]:
+def _subscribed(group: ActiveKafkaGroup) -> Steps[set[str]]:
     """Return the topics that a group subscribes to, or raise RefusedError if that is unknown."""
-    roster = group.roster
-    members = roster.members.values()
-    if not roster.classic:
-        return {name for each in members for name in group.rebalancer.catalog.names(each)}
-    if members and roster.protocol_type != CONSUMER:
-        raise RefusedError(Code.NON_EMPTY_GROUP)
-    try:
-        subscriptions = [
-            read_subscription(data) for each in members for _, data in each.protocols[:1]
-        ]
-    except RefusedError as error:
-        raise RefusedError(Code.NON_EMPTY_GROUP) from error
-    return {name for subscription in subscriptions for name in subscription.topics}
+    roster, subscribed = group.roster, set[str]()
+    for member in roster.members.values():
+        names: Sequence[str] = ()
+        if not roster.classic:
+            names = group.rebalancer.catalog.names(member)
+        elif roster.protocol_type != CONSUMER:
+            raise RefusedError(Code.NON_EMPTY_GROUP)
+        elif member.protocols:
+            try:
+                names = read_subscription(member.protocols[0][1]).topics
+            except RefusedError as error:
+                raise RefusedError(Code.NON_EMPTY_GROUP) from error
+        subscribed.update(names)
+        yield ITEM_US + len(names)
+    return subscribed
 
 
 def _classic_member(roster: Roster, member: KafkaMember) -> DescribeGroupsResponse.Member:

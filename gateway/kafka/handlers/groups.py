@@ -76,14 +76,12 @@ class ActiveKafkaGroup:
     def __init__(self, broker: Broker, name: str) -> None:
         self.name, self.slot = name, slot_of_name(name)
         self.requests = 0
-        self.regexes: list[str] = []
-        """The subscription regexes of the requests in progress."""
         self.closed = False
         self._broker = broker
         self._queued_roster = broker.state.groups.roster(name)
         self._queue: list[GroupChange] = []
         self._enqueued = self._flushed = 0
-        self._write_lock = asyncio.Lock()
+        self._write_lock, self._change_lock = asyncio.Lock(), asyncio.Lock()
         self._writing_since, self._paused_s = math.inf, 0.0
         self.rebalancer = GroupRebalancer(self._queued_roster, self.now())
 
@@ -102,6 +100,11 @@ class ActiveKafkaGroup:
         """Whether the group exists from the clients' point of view."""
         return bool(self.roster.members) or self.name in self._broker.state.groups.named
 
+    @property
+    def is_unused(self) -> bool:
+        """Whether the copy holds nothing that the gateway state lacks, and can be dropped."""
+        return self.rebalancer.protocol.is_empty and not self.requests and not self.busy
+
     def now(self) -> float:
         """Return the time on the group's clock, which does not advance while it is stalled."""
         return self._broker.now() - self._paused_s
@@ -116,9 +119,30 @@ class ActiveKafkaGroup:
         before = self.roster
         if self.stalled:
             self._paused_s += _TICK_S
-        else:
-            self.rebalancer.protocol.tick(self.now())
+        self.expire_members()
         return self.roster is not before
+
+    def expire_members(self) -> None:
+        """Remove the members whose deadlines have passed, unless a change is in progress."""
+        if not (self.stalled or self._change_lock.locked()):
+            self.rebalancer.protocol.tick(self.now())
+
+    @asynccontextmanager
+    async def change(self) -> AsyncIterator[None]:
+        """Give one request at a time the rebalancer, whose changes may take several turns.
+
+        Raises:
+            RefusedError: The group was closed in the meantime.
+        """
+        has_waited = self._change_lock.locked()
+        async with self._change_lock:
+            if self.closed:
+                raise RefusedError(Code.NOT_COORDINATOR)
+            if has_waited and not self.stalled:
+                self.rebalancer.protocol.tick(self.now())
+            yield
+            if self.closed:
+                raise RefusedError(Code.NOT_COORDINATOR)
 
     def enqueue(self, *changes: GroupChange) -> None:
         """Queue changes for the next command, after any pending change of the roster."""
@@ -188,9 +212,7 @@ class KafkaGroupHandler:
                     group = self._group(name)
                     if group.tick():
                         flush_tasks.append(asyncio.create_task(self._flush_in_background(group)))
-                    elif (
-                        group.rebalancer.protocol.is_empty and not group.requests and not group.busy
-                    ):
+                    elif group.is_unused:
                         del self._open[name]
                 if not self._open:
                     self._has_groups.clear()
@@ -231,8 +253,7 @@ class KafkaGroupHandler:
         if self._broker.is_disconnected:
             raise RefusedError(Code.NOT_COORDINATOR)
         group = self._group(name)
-        if not group.stalled:
-            group.rebalancer.protocol.tick(group.now())
+        group.expire_members()
         group.requests += 1
         try:
             yield group
@@ -243,20 +264,17 @@ class KafkaGroupHandler:
             await group.flush()
         finally:
             group.requests -= 1
+            # One request can name 200,000 groups that do not exist.
+            if not group.exists and group.is_unused and self._open.get(name) is group:
+                del self._open[name]
 
     async def refresh_catalog(self, group: ActiveKafkaGroup, regex: str = "") -> None:
-        """Update a group's topic catalog. It stays current until the caller's next await."""
-        group.regexes.append(regex)
-        try:
-            while not group.closed:
-                regexes = [regex, *(each.regex for each in group.roster.members.values())]
-                if not group.rebalancer.catalog.refresh(self._topic_infos(), regexes):
-                    group.rebalancer.catalog.retain(regexes + group.regexes)
-                    return
-                await asyncio.sleep(0)
-        finally:
-            group.regexes.remove(regex)
-        raise RefusedError(Code.NOT_COORDINATOR)
+        """Update a group's topic catalog. The caller must be within `group.change()`."""
+        catalog = group.rebalancer.catalog
+        regexes = [regex, *(each.regex for each in group.roster.members.values())]
+        while catalog.refresh(self._topic_infos(), regexes):  # noqa: ASYNC110
+            await asyncio.sleep(0)
+        catalog.retain(regexes)
 
     def _topic_infos(self) -> Mapping[str, TopicInfo]:
         state = self._broker.state
@@ -305,9 +323,11 @@ class KafkaGroupHandler:
         response: asyncio.Queue[JoinGroupResponse] = asyncio.Queue()
         try:
             async with self.use_group(require_group_id(request.group_id)) as group:
-                if not group.roster.classic:
-                    await self.refresh_catalog(group)
-                group.rebalancer.join(join, response.put_nowait, group.now())
+                async with group.change():
+                    if not group.roster.classic:
+                        await self.refresh_catalog(group)
+                    steps = group.rebalancer.join(join, response.put_nowait, group.now())
+                    await context.budget.run(steps)
                 await group.flush()
                 return await response.get()
         except RefusedError as error:
@@ -318,14 +338,15 @@ class KafkaGroupHandler:
         """Handle SyncGroup. The response waits until the leader has sent the assignments."""
         response: asyncio.Queue[SyncGroupResponse] = asyncio.Queue()
         async with self.use_group(require_group_id(request.group_id)) as group:
-            group.rebalancer.protocol.sync(request, response.put_nowait, group.now())
+            async with group.change():
+                group.rebalancer.protocol.sync(request, response.put_nowait, group.now())
             return await response.get()
 
     async def heartbeat(
         self, request: HeartbeatRequest, context: RequestContext
     ) -> HeartbeatResponse:
         """Handle Heartbeat."""
-        async with self.use_group(require_group_id(request.group_id)) as group:
+        async with self.use_group(require_group_id(request.group_id)) as group, group.change():
             sender = request.member_id, request.group_instance_id, request.generation_id
             return HeartbeatResponse(error_code=group.rebalancer.heartbeat(*sender, group.now()))
 
@@ -333,14 +354,13 @@ class KafkaGroupHandler:
         self, request: LeaveGroupRequest, context: RequestContext
     ) -> LeaveGroupResponse:
         """Handle LeaveGroup."""
-        members = [
-            LeaveGroupResponse.Member(m.member_id, m.group_instance_id) for m in request.members
-        ]
-        async with self.use_group(require_group_id(request.group_id)) as group:
+        members = await context.budget.collect(
+            (LeaveGroupResponse.Member(m.member_id, m.group_instance_id) for m in request.members),
+            ITEM_US,
+        )
+        async with self.use_group(require_group_id(request.group_id)) as group, group.change():
             for member in members:
                 await context.budget.spend(ITEM_US + len(group.roster.members) // 8)
-                if group.closed:
-                    raise RefusedError(Code.NOT_COORDINATOR)
                 try:
                     group.rebalancer.protocol.leave(
                         member.member_id, member.group_instance_id, group.now()
@@ -356,7 +376,7 @@ class KafkaGroupHandler:
         if context.version == 0 and request.member_epoch == JOIN_EPOCH and not request.member_id:
             request.member_id = self._new_id(context.client_id)
         check_heartbeat(request)
-        async with self.use_group(request.group_id) as group:
+        async with self.use_group(request.group_id) as group, group.change():
             await self.refresh_catalog(group, request.subscribed_topic_regex or "")
             groups = self._broker.state.groups
             session_ms = groups.config(group.name, SESSION_CONFIG)
@@ -364,7 +384,8 @@ class KafkaGroupHandler:
             consumer_heartbeat = ConsumerHeartbeat(
                 request, context.client_id, context.host, session_ms, interval_ms
             )
-            response = group.rebalancer.consumer_heartbeat(consumer_heartbeat, group.now())
+            steps = group.rebalancer.consumer_heartbeat(consumer_heartbeat, group.now())
+            response = await context.budget.run(steps)
         subscribes = request.subscribed_topic_names or request.subscribed_topic_regex
         if subscribes and request.member_epoch > JOIN_EPOCH and response.assignment is not None:
             # Subscription changes arrive in bursts, and librdkafka hangs if it unsubscribes while
@@ -407,7 +428,8 @@ class KafkaGroupHandler:
         """
         await self.catch_up(context)
         responses = []
-        for requested in {each.group_id: each for each in request.groups}.values():
+        distinct = {each.group_id: each async for each in context.budget.paced(request.groups, 1)}
+        for requested in distinct.values():
             roster = self._broker.state.groups.roster(requested.group_id)
             try:
                 if not roster.classic and (requested.member_id or requested.member_epoch >= 0):

@@ -7,6 +7,7 @@ import base64
 import contextlib
 from collections import Counter
 from collections.abc import Sequence
+from itertools import starmap
 
 from corfu.errors import UnavailableError
 from corfu.gateway.core.broker import Broker
@@ -135,7 +136,8 @@ class MetadataHandler:
         *,
         auto_create: bool,
     ) -> list[MetadataResponse.Topic]:
-        budget, keys = context.budget, dict.fromkeys(map(_name_or_id, requested))
+        budget = context.budget
+        keys = await budget.count(map(_name_or_id, requested))
         errors: dict[str | bytes, Code] = {}
         if not all(map(self._find, keys)):
             try:
@@ -267,7 +269,7 @@ class MetadataHandler:
     ) -> CreateTopicsResponse:
         """Handle CreateTopics: create the topics, or only validate the request."""
         sizes = (min(max(self._partitions(each), 1), SLOTS) for each in request.topics)
-        if sum(sizes) > NEW_PARTITIONS_MAX:
+        if len(request.topics) > NEW_PARTITIONS_MAX or sum(sizes) > NEW_PARTITIONS_MAX:
             text = f"one request can create at most {NEW_PARTITIONS_MAX} partitions"
             raise RefusedError(Code.POLICY_VIOLATION, text)
         with report_errors():
@@ -339,8 +341,8 @@ class MetadataHandler:
         """Handle DeleteTopics, by name or by id."""
         with report_errors():
             await discover_topics(self._broker)
-        named = Counter((each.name, each.topic_id) for each in request.topics)
-        reply = [DeleteTopicsResponse.Topic(name, id_) for name, id_ in named]
+        named = await context.budget.count((each.name, each.topic_id) for each in request.topics)
+        reply = await context.budget.collect(starmap(DeleteTopicsResponse.Topic, named), 1)
 
         async def delete(deletion: tuple[Topic, DeleteTopicsResponse.Topic]) -> None:
             topic, result = deletion
@@ -367,9 +369,10 @@ class MetadataHandler:
         """Handle CreatePartitions. As in Kafka, keys may map to other partitions afterwards."""
         with report_errors():
             await discover_topics(self._broker)
-        named = Counter(each.name for each in request.topics)
+        named = await context.budget.count(each.name for each in request.topics)
+        distinct = {each.name: each async for each in context.budget.paced(request.topics, 1)}
         results = []
-        for requested in {each.name: each for each in request.topics}.values():
+        for requested in distinct.values():
             await context.budget.spend(_TOPIC_US)
             results.append(CreatePartitionsResponse.Result(requested.name))
             with report_errors(results[-1]):

@@ -6,7 +6,6 @@ Every response reflects all appends and trims that completed before the request 
 from __future__ import annotations
 
 import math
-from collections import Counter
 from collections.abc import Callable, Sequence
 
 from corfu.batches import BadBatchError, visit_records
@@ -57,7 +56,9 @@ class OffsetHandler:
     ) -> ListOffsetsResponse:
         """Handle ListOffsets: find the start, the end, a timestamp, or the maximum timestamp."""
         await self._catch_up()
-        named = Counter((t.name, p.partition_index) for t in request.topics for p in t.partitions)
+        named = await context.budget.count(
+            (t.name, p.partition_index) for t in request.topics for p in t.partitions
+        )
 
         async def one(name: str, number: int, time_ms: int) -> ListOffsetsResponse.Partition:
             await context.budget.spend(_PARTITION_US)

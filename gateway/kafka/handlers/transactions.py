@@ -5,11 +5,13 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Collection, Container, Iterable
 from contextlib import suppress
+from functools import partial
 from itertools import count
 from typing import TypeVar
 
 from corfu.errors import UnavailableError
 from corfu.gateway.core.broker import Broker, FencedError
+from corfu.gateway.core.scheduler import WorkBudget
 from corfu.gateway.core.tasks import LOG
 from corfu.gateway.kafka.messages import (
     AddOffsetsToTxnRequest,
@@ -203,20 +205,24 @@ class TransactionHandler:
         """Handle AddPartitionsToTxn: add either all partitions or none."""
         name, topics = request.v3_and_below_transactional_id, request.v3_and_below_topics
         by = ProducerIdentity(request.v3_and_below_producer_id, request.v3_and_below_producer_epoch)
-        wanted = tuple((each.name, number) for each in topics for number in each.partitions)
-        known = await self._generations(wanted)
+        budget = context.budget
+        wanted = await budget.count((t.name, number) for t in topics for number in t.partitions)
+        known = await self._generations(wanted, budget)
         code = Code.OPERATION_NOT_ATTEMPTED
-        if all(each in known for each in wanted):
-            code = await self._add_to_transaction(AddToTransaction(name, by, wanted), context)
+        if len(known) == len(wanted):
+            command = AddToTransaction(name, by, tuple(wanted))
+            code = await self._add_to_transaction(command, context)
         response = AddPartitionsToTxnResponse
 
         def result(topic: str, number: int) -> AddPartitionsToTxnResponse.Partition:
             is_known = (topic, number) in known
             return response.Partition(number, code if is_known else Code.UNKNOWN_TOPIC_OR_PARTITION)
 
-        return response(
-            [response.Topic(t.name, [result(t.name, n) for n in t.partitions]) for t in topics]
-        )
+        results = []
+        async for topic in budget.paced(topics, _ITEM_US):
+            partitions = map(partial(result, topic.name), topic.partitions)
+            results.append(response.Topic(topic.name, await budget.collect(partitions, 1)))
+        return response(results)
 
     async def add_offsets(
         self, request: AddOffsetsToTxnRequest, context: RequestContext
@@ -233,8 +239,9 @@ class TransactionHandler:
         self, request: TxnOffsetCommitRequest, context: RequestContext
     ) -> TxnOffsetCommitResponse:
         """Handle TxnOffsetCommit, which clients send to the group's coordinator."""
-        wanted = {(t.name, p.partition_index): p for t in request.topics for p in t.partitions}
-        known = await self._generations(wanted)
+        listed = (((t.name, p.partition_index), p) for t in request.topics for p in t.partitions)
+        wanted = {key: each async for key, each in context.budget.paced(listed, 1)}
+        known = await self._generations(wanted, context.budget)
         commits: list[CommittedOffset] = []
         refused: dict[tuple[str, int], Code] = {}
         async for key, each in context.budget.paced(wanted.items(), _ITEM_US):
@@ -291,7 +298,8 @@ class TransactionHandler:
         pattern = request.transactional_id_pattern
         regex = compile_regex(pattern, "TransactionalIdPattern") if pattern else None
         await self._catch_up()
-        states, producers = {*request.state_filters}, {*request.producer_id_filters}
+        states = await context.budget.count(request.state_filters)
+        producers = await context.budget.count(request.producer_id_filters)
         began_before_ms = self._broker.wall_ms() - request.duration_filter
         transactors = list(self._broker.state.transactions.transactors.items())
         found = [
@@ -311,7 +319,8 @@ class TransactionHandler:
                 )
                 if regex.fullmatch(name):
                     found.append(candidate)
-        return ListTransactionsResponse(Code.NONE, sorted(states - _STATES), found)
+        unknown = [state for state in states if state not in _STATES]
+        return ListTransactionsResponse(Code.NONE, unknown, found)
 
     async def run(self) -> None:
         """Abort timed-out transactions and remove idle transactional ids, until cancelled."""
@@ -428,19 +437,22 @@ class TransactionHandler:
             raise RefusedError(Code.NOT_COORDINATOR)
         return slot_of_name(name)
 
-    async def _generations(self, wanted: Collection[tuple[str, int]]) -> dict[tuple[str, int], int]:
-        """Return the topic generation for each of these partitions that exists."""
+    async def _generations(
+        self, wanted: Collection[tuple[str, int]], budget: WorkBudget
+    ) -> dict[tuple[str, int], int]:
+        """Return the topic generation for each of these distinct partitions that exists."""
 
-        def known() -> dict[tuple[str, int], int]:
+        async def look_up() -> dict[tuple[str, int], int]:
             return {
                 (name, number): topic.generation
-                for name, number in wanted
+                async for name, number in budget.paced(wanted, 1)
                 if (topic := self._broker.state.topic(name)) and 0 <= number < len(topic.partitions)
             }
 
-        if len(known()) < len(wanted):
-            await self._catch_up()
-        return known()
+        if len(known := await look_up()) == len(wanted):
+            return known
+        await self._catch_up()
+        return await look_up()
 
     async def _catch_up(self) -> None:
         try:

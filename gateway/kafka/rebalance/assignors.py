@@ -2,34 +2,52 @@
 
 Assignors are idempotent: given their own result as the members' targets, they return it again. A
 coordinator can therefore run one at any time, and start a rebalance only if the result differs.
+They run in steps, because their cost grows with the partitions times the members.
 """
 
 from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Collection, Mapping
+from operator import itemgetter
 
 from corfu.gateway.state.groups import KafkaMember, PartitionAssignment
+from corfu.steps import Steps
 
 from .subscriptions import TopicCatalog, TopicInfo, TopicPartition, assignment_of
 
 _Subscribers = tuple[int, ...]
 """The members that subscribe to a topic, as indexes into the list of members."""
 
+_Targets = list[list[TopicPartition]]
+"""The target partitions of each member."""
+
+_MEMBERS_PER_US = 16
+"""Estimated speed of comparing the loads of members. Any other item costs about 1 us."""
+
 
 def assign(
     members: Collection[KafkaMember], catalog: TopicCatalog
-) -> dict[str, PartitionAssignment]:
+) -> Steps[dict[str, PartitionAssignment]]:
     """Return each member's target assignment. Every subscribed partition goes to one member."""
     # Sort static members by instance id, so that a restart, which changes the id, moves nothing.
     order = sorted(members, key=lambda each: (each.instance is None, each.instance or each.id))
     subscribers: dict[TopicInfo, list[int]] = {}
     for index, member in enumerate(order):
-        for name in catalog.names(member):
+        names = catalog.names(member)
+        yield 1 + len(names)
+        for name in names:
             subscribers.setdefault(catalog.topics[name], []).append(index)
-    topics = {topic: tuple(each) for topic, each in subscribers.items()}
-    targets = ASSIGNORS[preferred_assignor(members)](order, topics)
-    return {member.id: assignment_of(target) for member, target in zip(order, targets, strict=True)}
+    topics = {}
+    for topic, indexes in subscribers.items():
+        yield 1 + len(indexes) // _MEMBERS_PER_US
+        topics[topic] = tuple(indexes)
+    targets = yield from ASSIGNORS[preferred_assignor(members)](order, topics)
+    assignments = {}
+    for member, target in zip(order, targets, strict=True):
+        yield 1 + len(target)
+        assignments[member.id] = assignment_of(target)
+    return assignments
 
 
 def preferred_assignor(members: Collection[KafkaMember]) -> str:
@@ -38,12 +56,11 @@ def preferred_assignor(members: Collection[KafkaMember]) -> str:
     return max(ASSIGNORS, key=votes.__getitem__)
 
 
-def _range(
-    members: list[KafkaMember], topics: Mapping[TopicInfo, _Subscribers]
-) -> list[list[TopicPartition]]:
+def _range(members: list[KafkaMember], topics: Mapping[TopicInfo, _Subscribers]) -> Steps[_Targets]:
     """Assign contiguous ranges. A member gets the same numbers in topics of equal size."""
-    targets: list[list[TopicPartition]] = [[] for _ in members]
+    targets: _Targets = [[] for _ in members]
     for topic, subscribers in topics.items():
+        yield topic.partitions + len(subscribers)
         each, extra = divmod(topic.partitions, len(subscribers))
         start = 0
         for turn, subscriber in enumerate(subscribers):
@@ -55,17 +72,17 @@ def _range(
 
 def _uniform(
     members: list[KafkaMember], topics: Mapping[TopicInfo, _Subscribers]
-) -> list[list[TopicPartition]]:
+) -> Steps[_Targets]:
     """Balance partition counts as far as subscriptions allow, while moving few partitions."""
-    before = {
-        (topic, number): index
-        for index, member in enumerate(members)
-        for topic, numbers in member.target.items()
-        for number in numbers
-    }
+    before: dict[TopicPartition, int] = {}
+    for index, member in enumerate(members):
+        for id_, numbers in member.target.items():
+            yield len(numbers)
+            before.update({(id_, number): index for number in numbers})
     # Partitions with the same subscribers are interchangeable, and form a pool.
     pools: dict[_Subscribers, list[TopicPartition]] = {}
     for topic, subscribers in topics.items():
+        yield topic.partitions + len(subscribers) // _MEMBERS_PER_US
         pools.setdefault(subscribers, []).extend((topic.id, n) for n in range(topic.partitions))
     assigned: list[dict[int, list[TopicPartition]]] = []
     loads = [0] * len(members)
@@ -74,6 +91,7 @@ def _uniform(
         pool: dict[int, list[TopicPartition]] = {subscriber: [] for subscriber in subscribers}
         assigned.append(pool)
         for partition in pools[subscribers]:
+            yield 1
             if before.get(partition) in pool:
                 pool[before[partition]].append(partition)
                 loads[before[partition]] += 1
@@ -81,17 +99,30 @@ def _uniform(
                 free.append((pool, partition))
         # Partitions are given away from the end, so take some of each topic, not a whole topic.
         for owned in pool.values():
-            owned.sort(key=lambda partition: partition[1])
+            yield 1 + len(owned)
+            owned.sort(key=itemgetter(1))
     for pool, partition in free:
+        yield 1 + len(pool) // _MEMBERS_PER_US
         receiver = min(pool, key=loads.__getitem__)
         pool[receiver].append(partition)
         loads[receiver] += 1
-    while sum(_move_one(pool, loads) for pool in assigned):
-        pass
-    return [
-        [partition for pool in assigned for partition in pool.get(i, ())]
-        for i in range(len(members))
-    ]
+    yield from _balance(assigned, loads)
+    targets: _Targets = [[] for _ in members]
+    for pool in assigned:
+        yield len(pool)
+        for index, owned in pool.items():
+            targets[index] += owned
+    return targets
+
+
+def _balance(assigned: list[dict[int, list[TopicPartition]]], loads: list[int]) -> Steps[None]:
+    """Move partitions within their pools until no move makes the loads more even."""
+    has_moved = True
+    while has_moved:
+        has_moved = False
+        for pool in assigned:
+            yield 2 + 2 * len(pool) // _MEMBERS_PER_US
+            has_moved |= _move_one(pool, loads)
 
 
 def _move_one(pool: dict[int, list[TopicPartition]], loads: list[int]) -> bool:
@@ -107,7 +138,7 @@ def _move_one(pool: dict[int, list[TopicPartition]], loads: list[int]) -> bool:
 
 
 ASSIGNORS: dict[
-    str, Callable[[list[KafkaMember], Mapping[TopicInfo, _Subscribers]], list[list[TopicPartition]]]
+    str, Callable[[list[KafkaMember], Mapping[TopicInfo, _Subscribers]], Steps[_Targets]]
 ] = {
     "uniform": _uniform,
     "range": _range,

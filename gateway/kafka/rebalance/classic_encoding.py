@@ -12,6 +12,8 @@ from typing import NamedTuple
 
 from corfu.gateway.state.errors import Code, RefusedError
 
+from .subscriptions import SUBSCRIBED_TOPICS_MAX
+
 
 class Subscription(NamedTuple):
     """The subscribed topics and owned partitions in a classic consumer's JoinGroup metadata."""
@@ -24,7 +26,7 @@ def read_subscription(data: bytes) -> Subscription:
     """Decode a classic consumer's JoinGroup metadata, or raise RefusedError."""
     reader = _Reader(data)
     version = reader.number(2)
-    topics = {reader.name() for _ in reader.items()}
+    topics = {reader.name() for _ in reader.topics()}
     reader.user_data()
     return Subscription(tuple(sorted(topics)), reader.partitions() if version else {})
 
@@ -48,24 +50,31 @@ def write_assignment(named: Mapping[str, Sequence[int]]) -> bytes:
 
 
 class _Reader:
-    _ITEMS_MAX = 200_000
+    _PARTITIONS_MAX = 200_000
 
     def __init__(self, data: bytes) -> None:
-        self._data, self._at, self._items = data, 0, 0
+        self._data, self._at, self._partitions = data, 0, 0
 
     def _take(self, size: int) -> bytes:
         self._at += size
-        if size < 0 or self._at > len(self._data) or self._items > self._ITEMS_MAX:
+        if size < 0 or self._at > len(self._data) or self._partitions > self._PARTITIONS_MAX:
             raise RefusedError(Code.INCONSISTENT_GROUP_PROTOCOL, "a member's metadata is malformed")
         return self._data[self._at - size : self._at]
 
     def number(self, size: int) -> int:
         return int.from_bytes(self._take(size), signed=True)
 
-    def items(self) -> range:
-        items = range(self.number(4))
-        self._items += len(items)
-        return items
+    def topics(self) -> range:
+        if (count := self.number(4)) > SUBSCRIBED_TOPICS_MAX:
+            text = f"a member's metadata lists more than {SUBSCRIBED_TOPICS_MAX} topics"
+            raise RefusedError(Code.INCONSISTENT_GROUP_PROTOCOL, text)
+        return range(count)
+
+    def numbers(self) -> list[int]:
+        count = max(self.number(4), 0)
+        self._partitions += count
+        data = self._take(4 * count)
+        return list(struct.unpack(f">{count}i", data))
 
     def name(self) -> str:
         return self._take(self.number(2)).decode(errors="replace")
@@ -74,4 +83,4 @@ class _Reader:
         return self._take(max(self.number(4), 0))
 
     def partitions(self) -> dict[str, list[int]]:
-        return {self.name(): [self.number(4) for _ in self.items()] for _ in self.items()}
+        return {self.name(): self.numbers() for _ in self.topics()}

@@ -3,7 +3,7 @@
 The coordinator computes a target assignment for each member, and moves the member towards it with
 each heartbeat. The member first revokes the partitions that it must give up, and then receives
 those that no other member holds. No member waits for the whole group. Methods reject a request by
-raising RefusedError.
+raising RefusedError. Until a method that runs in steps has finished, no other may be called.
 """
 
 from __future__ import annotations
@@ -26,11 +26,19 @@ from corfu.gateway.state.groups import (
     KafkaMember,
     Roster,
 )
+from corfu.steps import Steps
 
 from .assignors import ASSIGNORS, assign
 from .base import GroupProtocol, JoinAttempt, JoinCallback, SyncCallback, check_sync, sync_response
 from .classic_encoding import read_subscription, write_assignment
-from .subscriptions import TopicCatalog, TopicInfo, TopicPartition, assignment_of, partitions_of
+from .subscriptions import (
+    SUBSCRIBED_TOPICS_MAX,
+    TopicCatalog,
+    TopicInfo,
+    TopicPartition,
+    assignment_of,
+    partitions_of,
+)
 
 JOIN_EPOCH, LEAVE_EPOCH, STATIC_LEAVE_EPOCH = 0, -1, -2
 """Special member epochs. A static member that leaves keeps its partitions for one session."""
@@ -62,7 +70,7 @@ class ConsumerProtocol(GroupProtocol):
 
     def consumer_heartbeat(
         self, consumer_heartbeat: ConsumerHeartbeat, now: float
-    ) -> ConsumerGroupHeartbeatResponse:
+    ) -> Steps[ConsumerGroupHeartbeatResponse]:
         """Handle ConsumerGroupHeartbeat."""
         request = consumer_heartbeat.request
         epoch = request.member_epoch
@@ -84,8 +92,11 @@ class ConsumerProtocol(GroupProtocol):
         owned = None
         if request.topic_partitions is not None:
             owned = {(t.topic_id, n) for t in request.topic_partitions for n in t.partitions}
+            yield len(owned)
         before = self._find_sender(request, owned)
-        member = self._advance_member(_updated(before, consumer_heartbeat), epoch, owned, now)
+        member = yield from self._advance_member(
+            _updated(before, consumer_heartbeat), epoch, owned, now
+        )
         response = ConsumerGroupHeartbeatResponse(
             member_id=member.id,
             member_epoch=member.epoch,
@@ -146,56 +157,68 @@ class ConsumerProtocol(GroupProtocol):
 
     def _advance_member(
         self, member: KafkaMember, epoch: int, owned: set[TopicPartition] | None, now: float
-    ) -> KafkaMember:
+    ) -> Steps[KafkaMember]:
         """Record a member's subscription, and move it one step towards its target assignment."""
         if _assignment_inputs(member) != _assignment_inputs(self.roster.members[member.id]):
             self._invalidate_assignment()
         self._put_members(member)
-        self._assign()
-        member = self._reconciled(self.roster.members[member.id], epoch, owned, now)
+        yield from self._assign()
+        member = yield from self._reconciled(self.roster.members[member.id], epoch, owned, now)
         self._put_members(member)
         self.renew_session(member, now)
         return member
 
     def _reconciled(
         self, member: KafkaMember, epoch: int, owned: set[TopicPartition] | None, now: float
-    ) -> KafkaMember:
+    ) -> Steps[KafkaMember]:
         if _may_own(owned, partitions_of(member.revoking)):
             return member
         self._rebalance_deadlines.pop(member.id, None)
         if member.given != member.target:
-            given, target = partitions_of(member.given), partitions_of(member.target)
+            given = partitions_of(member.given)
+            yield len(given)
+            target = partitions_of(member.target)
+            yield (cost_us := len(given) + len(target))
             if _may_own(owned, given - target):
                 # The member keeps its epoch, which it needs to commit offsets while revoking.
                 self._start_rebalance_timer(member, now)
                 revoking = assignment_of(given - target)
-                return replace(member, given=assignment_of(given & target), revoking=revoking)
+                yield cost_us
+                given &= target
+                yield cost_us
+                return replace(member, given=assignment_of(given), revoking=revoking)
             free = self._available_partitions(member)
+            yield cost_us + len(self.roster.members)
             if epoch == JOIN_EPOCH and member.topics and member.regex:
                 # As in Kafka, named topics are assigned first, and regex matches a heartbeat later.
                 topics = self._catalog.topics
                 named = {topics[name].id for name in member.topics if name in topics}
                 free = {partition for partition in free if partition[0] in named}
-            member = replace(member, given=assignment_of((given & target) | free))
+            free |= given & target
+            yield cost_us
+            member = replace(member, given=assignment_of(free))
+            yield cost_us
         if member.epoch != self.roster.epoch:
             member = replace(member, epoch=self.roster.epoch, previous_epoch=epoch)
         return replace(member, revoking={})
 
     def _available_partitions(self, member: KafkaMember) -> set[TopicPartition]:
         """Return the partitions that a member lacks from its target and no other member holds."""
+        if member.given == member.target:
+            return set()
         missing = partitions_of(member.target) - partitions_of(member.given)
         for other in self.roster.members.values():
             if missing and other.id != member.id:
                 missing -= partitions_of(other.given) | partitions_of(other.revoking)
         return missing
 
-    def _assign(self) -> None:
+    def _assign(self) -> Steps[None]:
         """Recompute the target assignments if the members or the topics have changed."""
         if self.roster.phase is GroupPhase.ASSIGNED and self._assigned_from is self._catalog.topics:
             return
         self._assigned_from = self._catalog.topics
         members = self.roster.members.values()
-        targets = assign(members, self._catalog)
+        targets = yield from assign(members, self._catalog)
         if any(each.target != targets[each.id] for each in members):
             self._invalidate_assignment()
             self._put_members(*(replace(each, target=targets[each.id]) for each in members))
@@ -218,7 +241,7 @@ class ConsumerProtocol(GroupProtocol):
 
     # A member that uses the classic protocol takes each step through its own join and sync.
 
-    def join(self, join: JoinAttempt, respond: JoinCallback, now: float) -> None:
+    def join(self, join: JoinAttempt, respond: JoinCallback, now: float) -> Steps[None]:
         """Handle JoinGroup. No member is ever named as the leader."""
         self._check_protocols(join)
         joining = join.member
@@ -227,7 +250,9 @@ class ConsumerProtocol(GroupProtocol):
             return
         protocol, metadata = joining.protocols[0]
         subscription = read_subscription(metadata)
+        yield len(subscription.topics) + len(subscription.owned)
         owned = self._catalog.by_id(subscription.owned)
+        yield len(owned)
         # A removed member must get an error, or it would keep partitions that others now own.
         if not join.new and (joining.instance is not None or owned):
             self.roster.member(joining.id, joining.instance)
@@ -241,7 +266,7 @@ class ConsumerProtocol(GroupProtocol):
             given=known.given,
             revoking=known.revoking,
         )
-        member = self._advance_member(member, known.epoch, owned, now)
+        member = yield from self._advance_member(member, known.epoch, owned, now)
         self._put_members(
             replace(member, assignment=write_assignment(self._catalog.by_name(member.given)))
         )
@@ -332,6 +357,10 @@ def check_heartbeat(request: ConsumerGroupHeartbeatRequest) -> None:
         ),
         (epoch == JOIN_EPOCH and owns, "joining needs an empty list of partitions"),
         (epoch == JOIN_EPOCH and has_no_subscription, "joining needs topics or a regex"),
+        (
+            len(request.subscribed_topic_names or ()) > SUBSCRIBED_TOPICS_MAX,
+            f"a member can subscribe to at most {SUBSCRIBED_TOPICS_MAX} topics",
+        ),
     ):
         if is_invalid:
             raise RefusedError(Code.INVALID_REQUEST, reason)

@@ -14,6 +14,7 @@ from corfu.gateway.state.groups import (
     GroupPhase,
     Roster,
 )
+from corfu.steps import Steps
 
 from .base import JoinAttempt, JoinCallback
 from .classic import ClassicProtocol
@@ -38,14 +39,17 @@ class GroupRebalancer:
             else ConsumerProtocol(roster, self.catalog, now)
         )
 
-    def join(self, join: JoinAttempt, respond: JoinCallback, now: float) -> None:
+    def join(self, join: JoinAttempt, respond: JoinCallback, now: float) -> Steps[None]:
         """Handle JoinGroup. `respond` is called once, possibly much later."""
         if join.member.session_ms not in SESSION_TIMEOUT_RANGE_MS:
             raise RefusedError(Code.INVALID_SESSION_TIMEOUT)
         roster = self.protocol.roster
         if not roster.classic and not roster.members:
             self.protocol = ClassicProtocol(replace(roster, phase=GroupPhase.EMPTY), now)
-        self.protocol.join(join, respond, now)
+        if isinstance(self.protocol, ClassicProtocol):
+            self.protocol.join(join, respond, now)
+        else:
+            yield from self.protocol.join(join, respond, now)
 
     def heartbeat(self, member_id: str, instance: str | None, epoch: int, now: float) -> Code:
         """Handle Heartbeat. A group with only classic members left reverts to that protocol."""
@@ -60,15 +64,15 @@ class GroupRebalancer:
 
     def consumer_heartbeat(
         self, consumer_heartbeat: ConsumerHeartbeat, now: float
-    ) -> ConsumerGroupHeartbeatResponse:
+    ) -> Steps[ConsumerGroupHeartbeatResponse]:
         """Handle a ConsumerGroupHeartbeat that has passed `check_heartbeat`."""
         old = self.protocol
         if isinstance(old, ConsumerProtocol):
-            return old.consumer_heartbeat(consumer_heartbeat, now)
+            return (yield from old.consumer_heartbeat(consumer_heartbeat, now))
         if consumer_heartbeat.request.member_epoch != JOIN_EPOCH:
             raise RefusedError(Code.UNKNOWN_MEMBER_ID, "the member is not in the group")
-        new = ConsumerProtocol(self._converted(old.roster), self.catalog, now)
-        response = new.consumer_heartbeat(consumer_heartbeat, now)
+        new = ConsumerProtocol((yield from self._converted(old.roster)), self.catalog, now)
+        response = yield from new.consumer_heartbeat(consumer_heartbeat, now)
         old.close(Code.REBALANCE_IN_PROGRESS)
         self.protocol = new
         return response
@@ -78,7 +82,7 @@ class GroupRebalancer:
         if isinstance(self.protocol, ClassicProtocol):
             self.protocol.close(Code.NOT_COORDINATOR)
 
-    def _converted(self, roster: Roster) -> Roster:
+    def _converted(self, roster: Roster) -> Steps[Roster]:
         """Convert a classic roster to the consumer protocol, or raise RefusedError."""
         incompatible = RefusedError(
             Code.GROUP_ID_NOT_FOUND,
@@ -97,6 +101,7 @@ class GroupRebalancer:
             if user_data:
                 raise incompatible
             given = self.catalog.by_id(assigned)
+            yield 10 + len(subscription.topics) + len(given)
             members[member.id] = replace(
                 member,
                 epoch=roster.epoch,

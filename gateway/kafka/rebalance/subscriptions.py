@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from typing import NamedTuple
 
@@ -9,6 +10,9 @@ import re2
 
 from corfu.gateway.state.errors import Code, RefusedError
 from corfu.gateway.state.groups import KafkaMember, PartitionAssignment
+
+SUBSCRIBED_TOPICS_MAX = 30_000
+"""Limit on the topic names in one subscription. No cluster has this many topics."""
 
 REGEX_BYTES_MAX = 256 << 10
 """Size limit of a compiled regex. RE2's time is proportional to this and to the name's length."""
@@ -27,10 +31,10 @@ def partitions_of(assignment: PartitionAssignment) -> set[TopicPartition]:
 
 def assignment_of(partitions: Iterable[TopicPartition]) -> PartitionAssignment:
     """Return the assignment that consists of these partitions."""
-    numbers: dict[bytes, list[int]] = {}
-    for topic, number in sorted(partitions):
-        numbers.setdefault(topic, []).append(number)
-    return {topic: tuple(each) for topic, each in numbers.items()}
+    numbers: defaultdict[bytes, list[int]] = defaultdict(list)
+    for topic, number in partitions:
+        numbers[topic].append(number)
+    return {topic: tuple(sorted(numbers[topic])) for topic in sorted(numbers)}
 
 
 class TopicInfo(NamedTuple):

@@ -10,12 +10,13 @@ from corfu.gateway.kafka.rebalance.classic_encoding import read_assignment, writ
 from corfu.gateway.kafka.rebalance.subscriptions import TopicCatalog, TopicInfo, partitions_of
 from corfu.gateway.state.errors import Code, RefusedError
 from corfu.gateway.state.groups import KafkaMember
+from corfu.steps import finish
 
 
 def assigned(members, **sizes):
     catalog = TopicCatalog()
     catalog.refresh({name: TopicInfo(name.encode(), size) for name, size in sizes.items()}, ())
-    targets = assign(members, catalog)
+    targets = finish(assign(members, catalog))
     return [replace(each, target=targets[each.id]) for each in members]
 
 
