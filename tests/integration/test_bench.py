@@ -368,3 +368,13 @@ def test_appends_continue_under_every_kind_of_junk(tmp_path):
 @pytest.mark.parametrize("name", ["mixed", "tokens"])
 def test_own_cluster_may_require_keys(tmp_path, name):
     assert _measured(tmp_path, name, "--sealed", *SHAPE, *SHORT)["target"]["sealed"]
+
+
+@pytest.mark.more
+def test_cli_benchmark_measures_append_and_read(tmp_path: Path) -> None:
+    result = _bench(tmp_path, "cli", *SHAPE, "--lines", "5000", "--rounds", "1", "-o", "json")
+    assert (result.returncode, result.stderr) == (0, b"")
+    rates = json.loads(result.stdout)["lines_per_s"]
+    assert list(rates) == ["append", "read_stream", "read_log"]
+    assert min(rates.values()) > 0
+    assert list(tmp_path.iterdir()) == []
