@@ -23,6 +23,7 @@ from corfu.entry import (
     CODEC_NONE,
     CODEC_ZSTD,
     CODEC_ZSTD_DICTIONARY,
+    ENTRY_HEAD_BYTES,
     Compressed,
     EntryBody,
     decode_compressed,
@@ -33,6 +34,7 @@ from corfu.entry import (
     headers_of,
     record_count_of,
     records_at,
+    with_headers,
 )
 from corfu.errors import UsageError, WireError
 from corfu.labels import (
@@ -138,6 +140,8 @@ class EntryCodec:
             UsageError: The required library is not installed, or a dictionary is invalid.
         """
         self.native = native
+        self.ratio = 1.0
+        """An estimate of the factor by which `compress` will shrink the next entry."""
         self._decode: Callable[[bytes], EntryBody] = (
             decode_entry if native is None else native.decode_entry
         )
@@ -154,8 +158,21 @@ class EntryCodec:
         self, records: Sequence[bytes], timestamp_us: int, labels: Sequence[Label]
     ) -> bytes:
         """Encode an entry that holds `records` and their labels."""
-        pack = None if self._compressor is None else self._compressor.pack
-        return self.encode_with_headers(records, timestamp_us, encode_headers(labels, pack))
+        return self.compress(encode_entry(records, timestamp_us, encode_headers(labels)))
+
+    def compress(self, entry: bytes) -> bytes:
+        """Compress the records and the label columns of an uncompressed entry of native records.
+
+        Each of the two is compressed only if that makes it smaller.
+        """
+        if self._compressor is None:
+            return entry
+        compressed = self._compressor.compress(entry)
+        # The estimate falls at once and rises slowly, because an entry that is too long costs more
+        # than one that is too short.
+        ratio = len(entry) / len(compressed)
+        self.ratio = min(ratio, (self.ratio + ratio) / 2)
+        return compressed
 
     def encode_with_headers(
         self, records: Sequence[bytes], timestamp_us: int, headers: bytes
@@ -260,20 +277,29 @@ class _Compressor:
 
     def encode(self, records: Sequence[bytes], timestamp_us: int, headers: bytes = b"") -> bytes:
         """Encode an entry that holds `records`, compressed only if that makes it smaller."""
-        uncompressed = encode_entry(records, timestamp_us, headers)
-        if len(uncompressed) - len(headers) < self._bytes_min:
+        return self._compress_records(encode_entry(records, timestamp_us, headers))
+
+    def compress(self, entry: bytes) -> bytes:
+        """See `EntryCodec.compress`."""
+        if headers := headers_of(entry):
+            entry = with_headers(entry, self._compress_columns(headers))
+        return self._compress_records(entry)
+
+    def _compress_records(self, uncompressed: bytes) -> bytes:
+        if len(uncompressed) - records_at(uncompressed) + ENTRY_HEAD_BYTES < self._bytes_min:
             return uncompressed
         data = self._compress(memoryview(uncompressed)[records_at(uncompressed) :])
         packed = encode_compressed(uncompressed, self._codec, self._dictionary, data)
         return packed if len(packed) < len(uncompressed) else uncompressed
 
-    def pack(self, columns: bytes) -> tuple[int, int, bytes]:
-        """Compress label columns if that makes them smaller. Return codec, dictionary and data."""
-        if len(columns) >= self._bytes_min:
-            data = self._compress(memoryview(columns))
-            if len(data) + len(encode_sizes(self._codec, 0, 0)) < len(columns):
-                return self._codec, self._dictionary, data
-        return CODEC_NONE, 0, columns
+    def _compress_columns(self, headers: bytes) -> bytes:
+        columns = columns_of(headers).data
+        if len(columns) < self._bytes_min:
+            return headers
+        summary = headers[: -len(columns) - 1]
+        sizes = encode_sizes(self._codec, len(columns), self._dictionary)
+        packed = b"".join((summary, bytes((self._codec,)), sizes, self._compress(columns)))
+        return packed if len(packed) < len(headers) else headers
 
 
 def _require_library(codec: int) -> Any:

@@ -212,6 +212,13 @@ def headers_of(data: bytes) -> bytes:
     return data[ENTRY_HEAD_BYTES : records_at(data)]
 
 
+def with_headers(data: bytes, headers: bytes) -> bytes:
+    """Return a valid entry with its headers replaced."""
+    records = memoryview(data)[records_at(data) :]
+    length = len(headers).to_bytes(2)
+    return b"".join((data[:4], length, data[6:ENTRY_HEAD_BYTES], headers, records))
+
+
 def head_of(data: bytes) -> bytes:
     """Strip an entry's records, keeping its head, its headers and the size of the records."""
     at = records_at(data)

@@ -115,6 +115,7 @@ class AppendStats(Struct, frozen=True, kw_only=True):
     """A backend's append counters, and its counts of retries and failovers."""
 
     done: ThroughputCounter = field(default_factory=ThroughputCounter)
+    entries_slow_path: int = 0
     entries_in_flight: int = 0
     bytes_in_flight: int = 0
     retries: int = 0
@@ -136,6 +137,9 @@ class LogStats(Struct, frozen=True, kw_only=True):
         cache_bytes: The current size of the cache.
         records_appended: Records appended.
         entries_appended: Entries that hold the appended records.
+        entries_slow_path: Appended entries that a cluster client wrote in Python instead of the
+            fast path. These are retried entries, fan-out writes, entries above 64 KiB, and all
+            entries if the compiled module is missing.
         bytes_appended: Bytes of the appended records.
         records_read: Records read, scanned or followed.
         entries_read: Entries that hold the records read.
@@ -159,6 +163,7 @@ class LogStats(Struct, frozen=True, kw_only=True):
     cache_bytes: int = 0
     records_appended: int = 0
     entries_appended: int = 0
+    entries_slow_path: int = 0
     bytes_appended: int = 0
     records_read: int = 0
     entries_read: int = 0
@@ -199,6 +204,7 @@ def stats_of(
         cache_bytes=cache[2],
         records_appended=done.records,
         entries_appended=done.entries,
+        entries_slow_path=appends.entries_slow_path,
         bytes_appended=done.bytes,
         records_read=read.records,
         entries_read=read.entries,

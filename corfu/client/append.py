@@ -2,16 +2,21 @@
 
 Records queued while entries are in flight are batched together. When nothing is in flight, a record
 is sent without delay.
+
+With the fast path, calls are queued and packed in Rust, and this module continues only what is
+handed over: entries that need a retry or a transfer, large appends, and calls that may have to
+fail. Whatever is queued here precedes the fast path's queue, which waits until it has tokens.
+Without the fast path, all calls are queued here.
 """
 
 from __future__ import annotations
 
 import asyncio
-import heapq
 from collections.abc import Callable, Coroutine, Sequence
 from functools import partial
 
 from corfu.client.cluster import Cluster
+from corfu.client.deadlines import CallDeadlines
 from corfu.client.directory import DirectoryClient
 from corfu.client.fan_out import FAN_OUT_BYTES_MAX, FeatureCache
 from corfu.client.fast_path import (
@@ -19,7 +24,6 @@ from corfu.client.fast_path import (
     FastPathBinding,
     Handover,
     PendingLoad,
-    supports_fast_path,
 )
 from corfu.client.gateway_level import check_large_allowed
 from corfu.client.large_writer import LargeEntry, LargeWriter
@@ -35,6 +39,7 @@ from corfu.client.packing import (
     Submitted,
     data_of,
     encode_calls,
+    positions_from,
     pre_encoded,
 )
 from corfu.client.relay import RelayWriter
@@ -55,7 +60,8 @@ from corfu.types import EntryId, Offset, Position
 _FILL_TRIES = 3
 """Attempts to fill an unused token's offset. The leader later fills any that remain."""
 
-_DEADLINES_KEPT_MIN = 1024
+_RATIO_MAX = 4.0
+"""An ordered, compressed entry holds at most this many times `entry_bytes_target`."""
 
 _READY_ENTRIES = 4
 """Number of queued full entries at which `drain` yields to the event loop to send them.
@@ -123,11 +129,13 @@ class Appender:
         """
         self._bytes_stalled = 0
         self._awaiting_token: set[OutgoingEntry] = set()
-        """Entries built in Python that have no token yet.
+        """Entries in flight in Python that have no token yet.
 
         The fast path waits for them. It sends its requests a few loop iterations sooner, so later
         calls would otherwise get earlier offsets.
         """
+        self._is_ahead = False
+        """Whether the fast path was last told to wait for calls in Python."""
         self._tasks: set[asyncio.Task[None]] = set()
         self._tokens = TokenFetcher(cluster, self._spawn, self._fill_unused)
         self._features = FeatureCache(cluster, self._spawn, self._update_fast_path_relay)
@@ -143,16 +151,14 @@ class Appender:
         self._flush_timer: asyncio.Handle | None = None
         self._flush_at = 0.0
         self._flush_soon = False
-        self._deadlines: list[tuple[float, int, Call]] = []
-        self._calls = 0
-        self._deadlines_max = _DEADLINES_KEPT_MIN
-        self._expiry: asyncio.TimerHandle | None = None
+        self._deadlines = CallDeadlines(self._endpoint.now, self._on_deadline)
         self._idle: asyncio.Future[None] | None = None
         self._room: asyncio.Future[None] | None = None
         self._closing = False
         self._completed = ThroughputCounter()
+        self._entries_slow_path = 0
         self._fast_path: FastPathAppender | None = None
-        if compiled is not None and supports_fast_path(self._settings):
+        if compiled is not None:
             self._fast_path = FastPathAppender(
                 compiled,
                 cluster,
@@ -161,6 +167,8 @@ class Appender:
                 here=here,
                 new_ids=ids.several,
                 wall_us=wall_us,
+                bytes_target=self._entry_bytes_target,
+                resolve=partial(self._resolver.prefetch, on_failure=self._take_over_queue),
                 wake=self._flush_in,
                 on_completed=self._on_fast_path_completed,
                 handed_over=self._take_over,
@@ -171,7 +179,7 @@ class Appender:
 
     @property
     def fast_path(self) -> FastPathAppender | None:
-        """The fast path, or None if it is unavailable or these settings rule it out."""
+        """The fast path, or None if it is unavailable."""
         return self._fast_path
 
     @property
@@ -189,6 +197,7 @@ class Appender:
         self._records_reported = max(self._records_reported, done.records - parts)
         return AppendStats(
             done=done.plus(0, self._records_reported - done.records, 0, ()),
+            entries_slow_path=self._entries_slow_path,
             entries_in_flight=len(self._entries) + self._load.entries,
             bytes_in_flight=self._unsettled_bytes,
             retries=self._cluster.retries,
@@ -217,13 +226,33 @@ class Appender:
             NotAppendedError: The records are not in the log and never will be.
             AppendUnknownError: The deadline passed before the outcome was known.
         """
-        if self._fast_path is not None and self._fast_path.accepts(bulk := EntrySize(records)):
-            fans_out = bulk.packed <= FAN_OUT_BYTES_MAX and self.uses_fan_out
-            if not fans_out and (positions := await self._fast_path.append(records, deadline)):
-                return positions
-        call = self._enqueue(records, deadline)
-        self._schedule_flush()
-        return await call.positions()
+        future = self.begin_append(records, deadline)
+        try:
+            return positions_from(await future, len(records))
+        except asyncio.CancelledError:
+            self.withdraw(future)
+            raise
+
+    def begin_append(
+        self, records: Sequence[AnyRecord], deadline: float
+    ) -> asyncio.Future[Position]:
+        """Queue records like `append`, and return a future of the first one's position."""
+        future: asyncio.Future[Position] = asyncio.get_running_loop().create_future()
+        fast_path = self._fast_path
+        if self.uses_fan_out and EntrySize(records).packed <= FAN_OUT_BYTES_MAX:
+            fast_path = None
+        if fast_path is None:
+            self._enqueue(Call(records, deadline, future, self._endpoint.now()))
+            self._schedule_flush()
+        elif not fast_path.client.append(records, deadline, future):
+            fast_path.defer(Call(records, deadline, future, self._endpoint.now()))
+        return future
+
+    def withdraw(self, future: asyncio.Future[Position]) -> None:
+        """Remove a call whose future was cancelled, unless it is already in an entry."""
+        # The queue in Python drops cancelled calls by itself.
+        if self._fast_path is not None:
+            self._fast_path.withdraw(future)
 
     def begin_entry(self, body: bytes, deadline: float) -> asyncio.Future[Position]:
         """Send an encoded entry now, bypassing the queue, and return a future of its position."""
@@ -231,9 +260,10 @@ class Appender:
         fast_path = (
             None if len(body) <= FAN_OUT_BYTES_MAX and self.uses_fan_out else self._fast_path
         )
-        if fast_path is not None and fast_path.begin_entry(body, deadline, future):
-            return future
-        self._begin_in_python(body, deadline, future)
+        if fast_path is not None and fast_path.put_entry(body, deadline, future):
+            fast_path.pump()
+        else:
+            self._begin_in_python(body, deadline, future)
         return future
 
     def _begin_in_python(
@@ -246,7 +276,7 @@ class Appender:
         entry.alone = self.is_idle
         self._put_in_flight(entry)
         self._sync_fast_path()
-        self._track_deadline(call)
+        self._deadlines.add(call)
 
     def _begin_part(self, body: bytes, deadline: float) -> asyncio.Future[Position]:
         """Like `begin_entry`, for a part. Parts that begin together share a token request."""
@@ -271,7 +301,7 @@ class Appender:
         call = Call((), deadline, future, self._endpoint.now())
         self._put_in_flight(LargeEntry(call, self._ids, contents, ordered=False))
         self._sync_fast_path()
-        self._track_deadline(call)
+        self._deadlines.add(call)
         return future
 
     def submit(self, record: AnyRecord, deadline: float) -> Submitted:
@@ -280,10 +310,15 @@ class Appender:
         Records submitted in quick succession share one call and the first record's deadline,
         because a future and a timer per record would cost more than packing it.
         """
+        if self._fast_path is not None:
+            return self._fast_path.client.submit_record(record, deadline)
         queue, target = self._queue, self._settings.entry_bytes_target
         submitted = queue.submit(record, deadline, target)
         if submitted is None:
-            submitted = Submitted(self._enqueue((record,), deadline, collecting=True), 0)
+            future: asyncio.Future[Position] = asyncio.get_running_loop().create_future()
+            call = Call((record,), deadline, future, self._endpoint.now(), collecting=True)
+            self._enqueue(call)
+            submitted = Submitted(call, 0)
         # If a flush is already scheduled, only a full entry brings it forward, and only once.
         if self._flush_timer is None or (queue.packed >= target and not self._flush_soon):
             self._schedule_flush()
@@ -312,7 +347,8 @@ class Appender:
         AppendUnknownError, the others with NotAppendedError.
         """
         self._closing = True
-        self._sync_fast_path()
+        if self._fast_path is not None:
+            self._fast_path.client.open = False
         if not self.is_idle:
             self._idle = asyncio.get_running_loop().create_future()
             self._flush()
@@ -321,9 +357,9 @@ class Appender:
                     await self._idle
             except TimeoutError:
                 self._end_all()
-        for handle in (self._flush_timer, self._expiry):
-            if handle is not None:
-                handle.cancel()
+        if self._flush_timer is not None:
+            self._flush_timer.cancel()
+        self._deadlines.cancel()
         if self._fast_path is not None:
             self._fast_path.close()
         self._notify_if_room()
@@ -339,9 +375,11 @@ class Appender:
         if fast_path is not None:
             self._completed = self._completed.plus(*fast_path.client.stats())
             fast_path.close()
-            for future in fast_path.client.abandon():
-                if not future.done():
-                    future.set_exception(AppendUnknownError(why))
+            queued, sent = fast_path.client.abandon()
+            for futures, kind in ((queued, NotAppendedError), (sent, AppendUnknownError)):
+                for future in futures:
+                    if not future.done():
+                        future.set_exception(kind(why))
         for entry in list(self._entries):
             for call in entry.calls:
                 call.fail(AppendUnknownError(why))
@@ -374,20 +412,12 @@ class Appender:
         load = self._load
         return self._queue.packed + self._bytes_in_flight + load.queued + load.bytes
 
-    def _enqueue(
-        self, records: Sequence[AnyRecord], deadline: float, *, collecting: bool = False
-    ) -> Call:
-        future: asyncio.Future[Position] = asyncio.get_running_loop().create_future()
-        call = Call(records, deadline, future, self._endpoint.now(), collecting=collecting)
-        if self._fast_path is not None and self._fast_path.client.open:
-            # Keep call order: records queued in the fast path must precede this call.
-            self._fast_path.hand_over_calls()
+    def _enqueue(self, call: Call) -> None:
         self._queue.put(call)
         self._sync_fast_path()
-        self._track_deadline(call)
+        self._deadlines.add(call)
         if call.columns:
             self._resolver.resolve(call)
-        return call
 
     def _on_progress(self) -> None:
         """Flush and wake waiters after a call has completed or become ready to send."""
@@ -430,15 +460,25 @@ class Appender:
         if self._flush_timer is not None:
             self._flush_timer.cancel()
             self._flush_timer = None
-        if self._queue:
-            while self._queue and self._has_room() and not self._waits_for_large():
-                calls = self._queue.take(self._settings.entry_bytes_target)
-                if not calls:
-                    break
-                self._start_entry(calls)
-            self._sync_fast_path()
+        while self._queue and self._has_room() and not self._waits_for_large():
+            calls = self._queue.take(self._entry_bytes_target())
+            if not calls:
+                break
+            self._start_entry(calls)
         if self._fast_path is not None:
+            if self._is_ahead:
+                self._sync_fast_path()
             self._fast_path.pump()
+
+    def _entry_bytes_target(self) -> int:
+        """Return the size of the next entry, before compression.
+
+        An ordered client sends one entry per round trip, so it fills the target after compression.
+        """
+        target = self._settings.entry_bytes_target
+        if not self._settings.ordered:
+            return target
+        return min(int(target * min(self._cluster.codec.ratio, _RATIO_MAX)), ENTRY_BYTES_MAX)
 
     def _waits_for_large(self) -> bool:
         """Return True if the next call must wait for the large append that is in flight.
@@ -451,12 +491,11 @@ class Appender:
         return self._large in self._awaiting_token or (first is not None and first.is_large)
 
     def _sync_fast_path(self) -> None:
-        """Update the fast path's state. It accepts records only while none are queued here."""
+        """Report to the fast path what is queued and in flight here."""
         fast_path = self._fast_path
         if fast_path is not None:
-            busy = self._queue or (self._settings.ordered and self._entries)
-            fast_path.client.open = fast_path.known and not busy and not self._closing
-            fast_path.client.set_python_load(*self._active_load, bool(self._awaiting_token))
+            self._is_ahead = bool(self._queue or self._awaiting_token)
+            fast_path.client.set_python_load(*self._active_load, self._is_ahead)
             fast_path.client.observe_tail(self._cluster.tail)
 
     @property
@@ -521,9 +560,7 @@ class Appender:
     def _on_cluster_change(self) -> None:
         if self._fast_path is not None:
             self._fast_path.look()
-            if not self._fast_path.known:
-                # Only the Python path searches for the leader while records wait.
-                self._fast_path.hand_over_calls()
+            self._fast_path.client.open = not self._closing
             self._sync_fast_path()
 
     def _update_fast_path_relay(self) -> None:
@@ -551,38 +588,44 @@ class Appender:
         if self._idle is not None:
             self._notify_if_idle()
 
+    def _take_over_queue(self) -> None:
+        """Move the fast path's queue here, where calls can be failed."""
+        if self._fast_path is not None:
+            self._fast_path.hand_over_calls()
+
     def _take_over(self, handed_over: list[Handover], calls: list[Call]) -> None:
         """Take over the entries and queued calls that the fast path has handed over."""
         for each in handed_over:
-            entries = []
-            for id_, body, own in each.entries:
-                entry = OutgoingEntry(
-                    own, id_, 0, ordered=self._settings.ordered, encode=pre_encoded(body)
-                )
-                if each.relayed is not None and each.request is not None:
-                    first, any_unit_replied = each.relayed
-                    relay_request = RelayRequest(each.request, each.layout, first)
-                    entry.take_over_relay(relay_request, each.granted)
-                    if each.granted is not None:
-                        self._relay.record_timeout(any_unit_replied=any_unit_replied)
-                elif each.granted is not None:
-                    entry.take_over(each.granted, each.request)
-                entries.append(entry)
-            if each.granted is None and each.request is not None and each.relayed is None:
-                self._tokens.take_over(
-                    entries, TokenRequest(each.request, each.layout, len(entries))
-                )
+            entries = [
+                OutgoingEntry(own, id_, 0, ordered=self._settings.ordered, encode=pre_encoded(body))
+                for id_, body, own in each.entries
+            ]
+            self._take_over_request(each, entries)
             for entry in entries:
                 entry.alone = self.is_idle and len(entries) == 1
+                if each.granted is None and each.relayed is None:
+                    self._awaiting_token.add(entry)
                 self._put_in_flight(entry)
                 for call in entry.calls:
-                    self._track_deadline(call)
+                    self._deadlines.add(call)
         for call in calls:
-            self._queue.put(call)
-            self._track_deadline(call)
+            self._enqueue(call)
         self._sync_fast_path()
         if calls:
-            self._schedule_flush()
+            self._flush_in(0.0)
+
+    def _take_over_request(self, handover: Handover, entries: list[OutgoingEntry]) -> None:
+        """Give the entries of a handover their token and their request in flight, if any."""
+        _, granted, request, relayed, layout = handover
+        if request is not None and layout is not None and relayed is not None:
+            first, any_unit_replied = relayed
+            entries[0].take_over_relay(RelayRequest(request, layout, first), granted)
+            if granted is not None:
+                self._relay.record_timeout(any_unit_replied=any_unit_replied)
+        elif granted is not None:
+            entries[0].take_over(granted, request)
+        elif request is not None and layout is not None:
+            self._tokens.take_over(entries, TokenRequest(request, layout, len(entries)))
 
     async def _append_entry(self, entry: OutgoingEntry) -> None:
         """Append an entry and resolve its calls with the outcome."""
@@ -636,6 +679,7 @@ class Appender:
         began = min([began, *(call.began for call in entry.calls[:1])])
         records, size = contents_of(entry.body)
         self._completed.add_append(self._endpoint.now(), began, records, size)
+        self._entries_slow_path += 1
 
     def _mark_stalled(self, entry: OutgoingEntry) -> None:
         """Stop counting an entry that waits for unresponsive units against the limits."""
@@ -681,6 +725,7 @@ class Appender:
 
     def _fail_queued(self, behind: Call | None) -> None:
         """Fail the queued calls after a failed append, as ordered mode requires."""
+        self._take_over_queue()
         self._queue.fail_all(
             lambda: NotAppendedError("an earlier append failed, and the log is ordered"),
             behind=behind,
@@ -692,35 +737,8 @@ class Appender:
 
     # Deadlines.
 
-    def _track_deadline(self, call: Call) -> None:
-        self._calls += 1
-        heapq.heappush(self._deadlines, (call.deadline, self._calls, call))
-        kept = self._deadlines
-        if len(kept) > self._deadlines_max:
-            # Most of these calls completed long before their deadline. Pruning each time the heap
-            # doubles keeps the amortized cost per call constant.
-            kept[:] = [item for item in kept if not item[2].future.done()]
-            heapq.heapify(kept)
-            self._deadlines_max = max(_DEADLINES_KEPT_MIN, 2 * len(kept))
-        if self._expiry is None or kept[0][2] is call:
-            self._set_expiry()
-
-    def _set_expiry(self) -> None:
-        if self._expiry is not None:
-            self._expiry.cancel()
-            self._expiry = None
-        if self._deadlines:
-            delay = max(0.0, self._deadlines[0][0] - self._endpoint.now())
-            self._expiry = asyncio.get_running_loop().call_later(delay, self._expire_due)
-
-    def _expire_due(self) -> None:
-        now = self._endpoint.now()
-        self._expiry = None
-        while self._deadlines and self._deadlines[0][0] <= now:
-            call = heapq.heappop(self._deadlines)[2]
-            if not call.future.done():
-                self._expire(call)
-        self._set_expiry()
+    def _on_deadline(self, call: Call) -> None:
+        self._expire(call)
         self._notify_if_room()
 
     def _expire(self, call: Call) -> None:

@@ -1,8 +1,8 @@
 """Python wrapper of the Rust fast path for appends.
 
-The native client handles ordinary appends by itself. This module supplies it with time, ids and
-cluster state, and passes on its results. `Appender` continues any entry that it hands over. The
-native code never calls Python while it works; it is polled after each batch of received datagrams.
+The native client queues all calls, packs them into entries and appends those. This module supplies
+it with time, ids, cluster state and the codec, and passes on its results. `Appender` continues
+whatever it hands over. It is polled after each batch of received datagrams.
 """
 
 from __future__ import annotations
@@ -15,10 +15,10 @@ from typing import TYPE_CHECKING, NamedTuple, Protocol
 
 from corfu.client.cluster import Cluster, Endpoint
 from corfu.client.directory import DirectoryClient
-from corfu.client.packing import AnyRecord, Call, EntrySize, GrantedToken, positions_from
-from corfu.client.settings import ClientSettings
+from corfu.client.packing import Call, GrantedToken
 from corfu.client.tokens import TokenFetcher
 from corfu.config import BURST_BYTES_MAX, LinkSettings
+from corfu.entry import contents_of
 from corfu.labels import new_record
 from corfu.layout import Layout
 from corfu.types import EntryId, Epoch, Offset, Position, RequestId, Token
@@ -79,20 +79,15 @@ class Handover(NamedTuple):
 
     `request` is the request in flight. If a token was `granted`, that request is a Write, so the
     entry may already be in the log. The same holds if `relayed` is set. It gives the lowest offset
-    that the relayed entry can have, and whether any unit has confirmed it.
+    that the relayed entry can have, and whether any unit has confirmed it. `layout` is the one
+    in which `request` was sent.
     """
 
     entries: list[tuple[EntryId, bytes, list[Call]]]
     granted: GrantedToken | None
     request: RequestId | None
     relayed: tuple[Offset, bool] | None
-    layout: Layout
-
-
-def supports_fast_path(settings: ClientSettings) -> bool:
-    """Return True if the settings allow the fast path: uncompressed entries of one burst."""
-    fits = settings.entry_bytes_target + _WRITE_BYTES <= BURST_BYTES_MAX
-    return settings.compression.codec is None and fits
+    layout: Layout | None
 
 
 def _is_long(body: bytes) -> bool:
@@ -140,6 +135,8 @@ class FastPathAppender:
         here: Callable[[], bool],
         new_ids: Callable[[int], bytes],
         wall_us: Callable[[], int],
+        bytes_target: Callable[[], int],
+        resolve: Callable[[str, float], None],
         wake: Callable[[float], None],
         on_completed: Callable[[Offset, bool], None],
         handed_over: Callable[[list[Handover], list[Call]], None],
@@ -156,6 +153,8 @@ class FastPathAppender:
             here: Returns True if the caller runs in the log's event loop.
             new_ids: Returns the given number of entry ids.
             wall_us: Returns Unix time in microseconds.
+            bytes_target: Returns the size of the next entry, before compression.
+            resolve: Starts to look up or create a stream, with a deadline.
             wake: Schedules a call of `pump` after the given number of seconds.
             on_completed: Called when entries have completed, with the offset of the last one and
                 whether more records are queued.
@@ -167,7 +166,7 @@ class FastPathAppender:
         self._endpoint = compiled.endpoint
         self._cluster = cluster
         self._tokens = tokens
-        self._names = directory.names
+        self._bytes_target = bytes_target
         self._new_ids = new_ids
         self._wall_us = wall_us
         self._on_completed = on_completed
@@ -197,6 +196,8 @@ class FastPathAppender:
             timeout_s=settings.timeout_s,
             streams=directory.permanent,
             shapes=directory.shapes,
+            resolve=resolve,
+            compress=None if settings.compression.codec is None else cluster.codec.compress,
             in_loop=here,
             create_future=self._create_future,
             clock=compiled.endpoint.now,
@@ -213,41 +214,35 @@ class FastPathAppender:
         self._timer: asyncio.TimerHandle | None = None
         self._timer_at = math.inf
         self._bursts = LongBursts()
-        self.known = False
-        """Whether enough is known about the cluster to use the fast path."""
+        self._deferred: dict[asyncio.Future[Position], Call] = {}
+        """The calls that have a placeholder in the native queue, by future."""
+        self._can_send = False
+        """Whether the addresses of the leader and the chains' heads are known."""
         compiled.endpoint.attach(self._fast_handler, self._after_poll)
         tokens.oldest_fast_path_request = self.client.oldest
 
-    def accepts(self, bulk: EntrySize) -> bool:
-        """Return True if the fast path is open and the records fit in one burst."""
-        fits = _WRITE_BYTES + bulk.entry_bytes <= BURST_BYTES_MAX
-        return self.client.open and fits
+    def defer(self, call: Call) -> None:
+        """Queue a call that needs Python. It is handed over after the calls that precede it."""
+        self._deferred[call.future] = call
+        self.client.put_placeholder(call.packed, call.deadline, call.future)
 
-    async def append(self, records: tuple[AnyRecord, ...], deadline: float) -> tuple[Position, ...]:
-        """Like `Appender.append`, but return no positions if a stream's id is unknown."""
-        future: asyncio.Future[Position] = asyncio.get_running_loop().create_future()
-        if not self.client.append(records, deadline, future):
-            return ()
-        try:
-            first = await future
-        except asyncio.CancelledError:
-            self.client.withdraw(future)
-            raise
-        return positions_from(first, len(records))
-
-    def begin_entry(self, body: bytes, deadline: float, future: asyncio.Future[Position]) -> bool:
-        """Send an encoded entry if the fast path can take it. Return True if it did."""
-        if not (self.client.open and self.put_entry(body, deadline, future)):
-            return False
-        self.pump()
-        return True
+    def withdraw(self, future: asyncio.Future[Position]) -> None:
+        """Remove the call with this future, if it is still queued."""
+        self.client.withdraw(future)
+        self._deferred.pop(future, None)
 
     def put_entry(self, body: bytes, deadline: float, future: asyncio.Future[Position]) -> bool:
-        """Like `begin_entry`, even while calls are queued in Python. Call `pump` afterwards."""
+        """Add an encoded entry, bypassing the queue, and return True. Call `pump` afterwards.
+
+        Returns False if only Python can send the entry.
+        """
         client = self.client
-        if not self.known or (_is_long(body) and not (client.is_near() and self._bursts.take())):
+        if not self._can_send or (
+            _is_long(body) and not (client.is_near() and self._bursts.take())
+        ):
             return False
-        return client.put_entry(self._new_ids(1), body, deadline, future)
+        client.put_entry(self._new_ids(1), body, contents_of(body), deadline, future)
+        return True
 
     def look(self) -> None:
         """Pass the current layout and leader to the native client."""
@@ -258,14 +253,14 @@ class FastPathAppender:
         if not self.load.entries:
             self._layouts.clear()
         self._layouts[layout.epoch] = layout
-        self.known = self.client.update_cluster(layout.epoch, leader, segment.start, heads)
+        self._can_send = self.client.update_cluster(layout.epoch, leader, segment.start, heads)
         self._hand_over()
 
     def pump(self) -> None:
         """Build entries while the in-flight limits allow, and request their tokens."""
         client, now = self.client, self._endpoint.now()
-        oldest = min(self._tokens.pending, default=None)
-        while (asked := client.pump(now, self._wall_us(), oldest)) is None:
+        oldest, bytes_target = min(self._tokens.pending, default=None), self._bytes_target()
+        while (asked := client.pump(now, self._wall_us(), bytes_target, oldest)) is None:
             first = self._endpoint.new_request(2 * _IDS)
             client.refill(self._new_ids(_IDS), first.sequence)
         if asked:
@@ -285,7 +280,7 @@ class FastPathAppender:
             asyncio.get_running_loop().call_soon(self.pump)
 
     def hand_over_calls(self) -> None:
-        """Hand the queued calls to Python, because a call behind them needs the Python path."""
+        """Hand the queued calls to Python, so that some of them can be failed."""
         self.client.hand_over_calls()
         self._hand_over()
 
@@ -343,7 +338,7 @@ class FastPathAppender:
                     granted,
                     request,
                     None if relayed is None else (Offset(relayed[0]), relayed[1]),
-                    self._layouts[epoch],
+                    None if request is None else self._layouts[epoch],
                 )
             )
         self._handed_over(handed_over, self._calls(calls))
@@ -351,11 +346,8 @@ class FastPathAppender:
     def _calls(self, given: list[_Call]) -> list[Call]:
         calls = []
         for fields, deadline, future, began in given:
-            records = [
-                each if isinstance(each, bytes) else new_record(self._names[each[0]], *each[1:])
-                for each in fields
-            ]
-            calls.append(Call(records, deadline, future, began))
+            records = [each if isinstance(each, bytes) else new_record(*each) for each in fields]
+            calls.append(self._deferred.pop(future, None) or Call(records, deadline, future, began))
         return calls
 
     def _arm(self) -> None:

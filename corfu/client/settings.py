@@ -41,7 +41,8 @@ class ClientSettings(Struct, frozen=True, kw_only=True):
     entry_bytes_target: int = 60_000
     """Size at which an entry is closed, before compression.
 
-    The default fits in one burst of datagrams (`BURST_BYTES_MAX`).
+    The default fits in one burst of datagrams (`BURST_BYTES_MAX`). In ordered mode it applies to
+    the estimated size after compression, and an entry holds at most four times as much.
     """
 
     compression: Compression = field(default_factory=Compression)

@@ -52,6 +52,25 @@ class StreamResolver:
         self._on_progress = on_progress
         self._refuse = refuse
         self._waiting: dict[str, list[Call]] = {}
+        self._prefetching: set[str] = set()
+
+    def prefetch(self, name: str, deadline: float, on_failure: Callable[[], None]) -> None:
+        """Start resolving a stream for calls that are queued in the fast path.
+
+        `on_failure` must pass these calls to `resolve`, which gives each its own outcome.
+        """
+        if name not in self._prefetching:
+            self._prefetching.add(name)
+            self._spawn(self._prefetch(name, deadline, on_failure))
+
+    async def _prefetch(self, name: str, deadline: float, on_failure: Callable[[], None]) -> None:
+        try:
+            await self._names.stream_ids((name,), deadline, create=True)
+        except CorfuError:
+            on_failure()
+        finally:
+            self._prefetching.remove(name)
+        self._on_progress()
 
     def resolve(self, call: Call) -> None:
         """Start resolving the unknown streams of a call that was just queued."""

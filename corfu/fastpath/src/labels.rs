@@ -75,13 +75,20 @@ fn murmur2(key: &[u8]) -> u32 {
     state ^ (state >> 15)
 }
 
+/// The id and shape of a stream. The default stands for no stream.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Stream {
+    /// The id that entries store.
+    pub id: u32,
+    /// How the stream maps record keys to hash slots.
+    pub shape: Shape,
+}
+
 /// The metadata of one record. The default is a record that belongs to no stream.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Label<'a> {
-    /// The stream id; 0 for no stream.
+    /// The stream; 0 for none. It is an id in a decoded label, and a local number in `Labels`.
     pub stream: u32,
-    /// The stream's shape. `Labels::push` keeps only the resulting slot.
-    pub shape: Shape,
     /// The record key, if any.
     pub key: Option<&'a [u8]>,
     /// The record headers, as encoded by `push_header`.
@@ -130,13 +137,12 @@ pub fn push_header(headers: &mut Vec<u8>, name: &str, value: Option<&[u8]>) -> O
     Some(())
 }
 
-/// The fixed-size fields of a label. A `slot` equal to `SLOTS` means no slot.
+/// The fixed-size fields of a label.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Row {
     stream: u32,
     key_bytes: u32,
     headers_bytes: u32,
-    slot: u16,
     is_null: bool,
     time_us: Option<i64>,
 }
@@ -157,7 +163,6 @@ impl Labels {
             stream: label.stream,
             key_bytes: label.key.map_or(NULL, |key| key.len() as u32),
             headers_bytes: label.headers.len() as u32,
-            slot: label.key.map_or(SLOTS, |key| label.shape.slot_of(key)),
             is_null: label.is_null,
             time_us: label.time_us,
         });
@@ -194,7 +199,6 @@ impl Labels {
         let (mut keys, mut headers) = (&self.keys[..], &self.headers[..]);
         self.rows.iter().map(move |row| Label {
             stream: row.stream,
-            shape: Shape::Native,
             key: take_value(&mut keys, row.key_bytes).flatten(),
             headers: take_value(&mut headers, row.headers_bytes).flatten().unwrap_or_default(),
             time_us: row.time_us,
@@ -202,13 +206,35 @@ impl Labels {
         })
     }
 
+    /// Yields the stream of each run of records.
+    pub fn streams(&self) -> impl Iterator<Item = u32> {
+        self.runs().map(|run| run[0].stream)
+    }
+
+    fn runs(&self) -> impl Iterator<Item = &[Row]> {
+        self.rows.chunk_by(|one, next| one.stream == next.stream)
+    }
+
     /// Writes the entry's headers. `slot` and `now_us` apply to records without a key or a time.
-    pub fn encode(&self, columns: u8, slot: u16, now_us: i64, out: &mut Vec<u8>) {
-        let rows = self.rows.iter();
-        let runs = self.rows.chunk_by(|one, next| one.stream == next.stream);
-        let runs: Vec<_> = runs.map(|run| [run[0].stream, run.len() as u32]).collect();
+    /// `streams` maps a local number to its stream.
+    pub fn encode(
+        &self,
+        columns: u8,
+        slot: u16,
+        now_us: i64,
+        mut streams: impl FnMut(u32) -> Stream,
+        out: &mut Vec<u8>,
+    ) {
+        let (rows, mut keys) = (self.rows.iter(), &self.keys[..]);
+        let (mut runs, mut slots) = (Vec::new(), Vec::with_capacity(rows.len()));
+        for run in self.runs() {
+            let Stream { id, shape } = streams(run[0].stream);
+            runs.push([id, run.len() as u32]);
+            let own = run.iter().map(|row| take_value(&mut keys, row.key_bytes).flatten());
+            slots.extend(own.map(|key| key.map_or(slot, |key| shape.slot_of(key))));
+        }
+        let slots = slots.iter().copied();
         let (listed, unlisted) = runs.split_at(if runs.len() <= RUNS_MAX { runs.len() } else { 0 });
-        let slots = rows.clone().map(|row| if row.slot == SLOTS { slot } else { row.slot });
         let groups = slots.clone().fold(0_u64, |groups, slot| groups | 1 << (slot / GROUP_SLOTS));
         out.extend([FORM, listed.len() as u8]);
         out.extend(((SUMMARY_BYTES + RUN_BYTES * listed.len()) as u16).to_be_bytes());

@@ -9,8 +9,9 @@ from typing import TYPE_CHECKING
 import pytest
 
 from corfu import codec
-from corfu.entry import decode_entry
+from corfu.entry import decode_entry, headers_of
 from corfu.errors import AppendUnknownError
+from corfu.labels import summary_of
 from corfu.messages import GetToken, Grant, KeyHash, Message, Shape, Write, Written
 from corfu.types import Address, ClusterId, Epoch, Incarnation, Offset, Position, RequestId
 
@@ -29,7 +30,9 @@ LINK = (0.1, 0.03, 2.0, 100_000, 10_000, 200_000)
 class World:
     """An open client and its endpoint, with the clock fixed at 0."""
 
-    def __init__(self, fast_path: ModuleType, settings: tuple = SETTINGS) -> None:
+    def __init__(self, fast_path: ModuleType, settings: tuple = SETTINGS, compress=None) -> None:
+        self.streams = dict(STREAMS)
+        self.resolving: list[str] = []
         self.in_loop = True
         self.loop: asyncio.AbstractEventLoop | None = None
         self.woken: list[float] = []
@@ -40,8 +43,10 @@ class World:
             LINK,
             SESSION,
             timeout_s=30.0,
-            streams=STREAMS,
+            streams=self.streams,
             shapes=SHAPES,
+            resolve=lambda name, _deadline: self.resolving.append(name),
+            compress=compress,
             in_loop=lambda: self.in_loop,
             create_future=lambda: (self.loop or asyncio.get_running_loop()).create_future(),
             clock=lambda: 0.0,
@@ -59,7 +64,7 @@ class World:
 
     def pump(self) -> list[tuple[Address, Message]]:
         """Pump the client and return the messages that it sends."""
-        assert self.client.pump(0.0, 5, None)
+        assert self.client.pump(0.0, 5, SETTINGS[1], None)
         self.endpoint.release(self.handler, 0.0)
         return self.outgoing()
 
@@ -172,7 +177,8 @@ async def test_unanswered_write_is_handed_over_with_all_that_is_known(world: Wor
     assert (epoch, RequestId(SESSION, request or 0), token) == (1, write.request, (4, 9))
     ((id_, body, ((records, expires_at, future, began),)),) = entries
     assert (id_, body) == (write.entry_id, write.entry)
-    assert (records, expires_at, began) == ([b"record"], 30.0, 0.0)
+    # An entry's only call is never withdrawn from it, so its records are not converted.
+    assert (records, expires_at, began) == ([], 30.0, 0.0)
     # After the handover, the future determines the result.
     assert not submitted.done()
     future.set_result(Position(Offset(4), 5))
@@ -183,6 +189,26 @@ async def test_unanswered_write_is_handed_over_with_all_that_is_known(world: Wor
     for _ in range(2):
         with pytest.raises(AppendUnknownError, match="why"):
             await later
+
+
+async def test_record_of_an_unknown_stream_waits_in_the_queue_for_the_id(world: World) -> None:
+    world.client.stream("new", None).submit(b"1", key=b"k")
+    world.client.submit(b"2")
+    assert world.resolving == ["new"]
+    assert world.client.pump(0.0, 5, SETTINGS[1], None) is False
+    world.streams["new"] = 9
+    assert summary_of(headers_of(world.append(0).entry)).runs == ((9, 1), (0, 1))
+
+
+async def test_entry_is_sent_uncompressed_after_its_codec_was_interrupted(fast_path) -> None:
+    def interrupted(_entry):
+        raise MemoryError
+
+    world = World(fast_path, compress=interrupted)
+    world.client.submit(b"1")
+    with pytest.raises(MemoryError):
+        world.pump()
+    assert decode_entry(world.append(0).entry).records == (b"1",)
 
 
 async def test_withdrawn_call_is_not_packed(world: World) -> None:
@@ -197,12 +223,11 @@ async def test_abandoned_calls_are_all_given_back(world: World) -> None:
     submitted = [world.client.submit(b"flying")]
     world.pump()
     submitted.append(world.client.submit(b"queued"))
-    futures = world.client.abandon()
-    assert len(futures) == 2
-    for future in futures:
-        future.set_exception(AppendUnknownError("broken"))
-    for each in submitted:
-        with pytest.raises(AppendUnknownError):
+    (queued,), (sent,) = world.client.abandon()
+    sent.set_exception(AppendUnknownError("sent"))
+    queued.set_exception(AppendUnknownError("queued"))
+    for each, text in zip(submitted, ("sent", "queued"), strict=True):
+        with pytest.raises(AppendUnknownError, match=text):
             await each
 
 
@@ -212,9 +237,9 @@ async def test_client_that_panics_reports_it_once_and_returns_its_calls(world: W
     world.client.refill(bytes(16), 2**64 - 1)
     for _ in range(2):
         with pytest.raises(RuntimeError, match="the compiled path failed"):
-            world.client.pump(0.0, 0, None)
+            world.client.pump(0.0, 0, SETTINGS[1], None)
     assert len(world.failed) == 1
-    (future,) = world.client.abandon()
+    _, (future,) = world.client.abandon()
     future.set_exception(AppendUnknownError("broken"))
     with pytest.raises(AppendUnknownError):
         await submitted
@@ -225,6 +250,6 @@ async def test_forked_client_refuses(fast_path: ModuleType, world: World) -> Non
     world.client.submit(b"1")
     assert world.fallback_calls == [(b"1", None)]
     with pytest.raises(RuntimeError, match="fork"):
-        world.client.pump(0.0, 0, None)
+        world.client.pump(0.0, 0, SETTINGS[1], None)
     # A client created in the child works.
     assert World(fast_path).client.submit(b"1") is not None

@@ -48,7 +48,9 @@ def give(rng, record, queue, client):
     one = next(record)
     if queue.submit(one, 30.0, SETTINGS[1]) is None:
         queue.put(call([one], collecting=True))
-    if isinstance(one, bytes):
+    if rng.random() < 0.1:
+        client.submit_record(one, 30.0)
+    elif isinstance(one, bytes):
         client.submit(one)
     else:
         time = None if one.time_us is None else one.time_us / 1e6
@@ -57,24 +59,26 @@ def give(rng, record, queue, client):
         )
 
 
-@pytest.mark.parametrize("ordered", [False, True])
-async def test_both_pack_the_same_entries_and_hand_over_the_same_records(fast_path, ordered):
+@pytest.mark.parametrize(("ordered", "name"), [(False, None), (True, None), (True, "zstd")])
+async def test_both_pack_the_same_entries_and_hand_over_the_same_records(fast_path, ordered, name):
+    codec = EntryCodec(Compression(name))
     for seed in range(40):
         rng, queue = random.Random(seed), Queue(STREAMS, ordered=ordered)
         # Allow one entry in flight, so that new calls arrive while sorted ones still wait.
-        world, record = World(fast_path, (ordered, SETTINGS[1], 1, *SETTINGS[3:])), records(rng)
+        settings = (ordered, SETTINGS[1], 1, *SETTINGS[3:])
+        world, record = World(fast_path, settings, name and codec.compress), records(rng)
         for offset in range(8):
             for _ in range(rng.choice([1, 10, 60])):
                 give(rng, record, queue, world.client)
             assert world.client.load()[0] == queue.packed, seed
             write, calls = world.append(offset), queue.take(SETTINGS[1])
-            assert write.entry == encode_calls(CODEC, STREAMS, calls, write.entry_id, 5, SHAPES), (
+            assert write.entry == encode_calls(codec, STREAMS, calls, write.entry_id, 5, SHAPES), (
                 seed
             )
             assert len(write.entry) <= max(SETTINGS[1], calls[0].entry_bytes), seed
         world.client.hand_over_all()
         left = [
-            [each if type(each) is bytes else new_record(NAMES[each[0]], *each[1:]) for each in own]
+            [each if type(each) is bytes else new_record(*each) for each in own]
             for own, *_ in world.client.handed_over()[1]
         ]
         assert left == [each.records for each in queue._calls], seed

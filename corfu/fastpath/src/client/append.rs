@@ -3,12 +3,13 @@
 //! case of `append.py`, `tokens.py` and `write.py` in `corfu/client/`.
 //!
 //! This module never resends a request. After a timeout or an unexpected reply, it hands the entry
-//! over to Python, which continues from the same state.
+//! over to Python, which continues from the same state. Queued calls stay here meanwhile, so the
+//! next entry takes the fast path again.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::net::SocketAddr;
 
-use crate::client::packing::{Call, Entry, Packed, Queue};
+use crate::client::packing::{Call, Entry, Packed, Queue, Streams};
 use crate::client::relay::{PendingRelay, RelayProgress, RelayRoute};
 use crate::client::write_statistics::WriteStatistics;
 use crate::link::data_messages::{STORED, WRITE, WRITTEN};
@@ -20,6 +21,9 @@ use crate::link::token_messages::{GRANT, GetToken, Grant};
 use crate::sequencer::relay::{RELAYED, RelayAppend};
 
 const OFFSET_MAX: u64 = (1 << 63) - 1;
+
+/// The largest entry whose `Write` fits in one burst (`BURST_BYTES_MAX` in `corfu/config.py`).
+const BURST_ENTRY_BYTES_MAX: usize = (64 << 10) - 24;
 
 /// While a program keeps submitting, at least this many full entries are sent together, because
 /// each iteration of the event loop costs as much as several records.
@@ -58,7 +62,7 @@ pub struct Settings {
 pub struct View {
     /// The epoch.
     pub epoch: u64,
-    /// The leader's address. While it is None, no new append starts.
+    /// The leader's address, if it is known.
     pub leader: Option<SocketAddr>,
     /// The first offset of the open segment.
     pub start: u64,
@@ -159,8 +163,8 @@ struct Unit {
 pub struct Client<C> {
     /// Calls that are not in an entry yet.
     pub queue: Queue<C>,
-    /// True while earlier calls wait for tokens in Python. No entry is created then, because it
-    /// could overtake them.
+    /// True while earlier calls are queued or wait for tokens in Python. No entry is created then,
+    /// because it could overtake them.
     pub is_behind: bool,
     /// The entries and bytes that Python has in flight. They count against the same limits.
     pub python_load: (usize, usize),
@@ -262,11 +266,14 @@ impl<C> Client<C> {
     }
 
     /// Returns true if a program may keep submitting without yielding: the queue is below its
-    /// limit, and too few full entries are ready to be sent.
+    /// limit, and too few full entries are ready to be sent. Calls queued in Python count against
+    /// that limit too, so Python decides while `is_behind`.
     pub fn accepts_more(&self) -> bool {
         let unsettled = self.queue.packed() + self.bytes + self.python_load.1;
         let ready = self.queue.packed() / self.settings.entry_bytes_target;
-        unsettled < self.settings.queue_bytes_max && (ready < READY_ENTRIES || !self.has_room())
+        !self.is_behind
+            && unsettled < self.settings.queue_bytes_max
+            && (ready < READY_ENTRIES || !self.has_room())
     }
 
     /// Returns the leader's latest statistics over all writers: the p99 write latency in
@@ -342,24 +349,47 @@ impl<C> Client<C> {
         self.tail = self.tail.max(tail);
     }
 
-    /// Adds a complete entry, bypassing the queue. The caller must call `pump` next.
+    /// Adds a complete entry. The caller must call `request_tokens` next.
     pub fn put_entry(&mut self, entry: Entry<C>) {
         self.entries += 1;
         self.bytes += entry.size();
         self.complete.push(entry);
     }
 
-    /// Packs queued calls into entries as far as the limits allow, and prepares their token
-    /// requests, which `release` sends. `oldest` is Python's oldest token request in flight.
-    ///
-    /// Returns false if ids ran out. Call `refill`, and then this again.
-    pub fn pump(&mut self, now: f64, timestamp_us: u64, oldest: Option<u64>) -> bool {
-        if self.requests.end - self.requests.start < 2 * self.complete.len() as u64 {
-            return false;
+    /// Returns true if `refill` must be called before `pack` or `request_tokens`.
+    pub fn needs_refill(&self) -> bool {
+        // Each entry needs one sequence number for its token request and one for its write.
+        let next = usize::from(!self.queue.is_empty());
+        let needed = 2 * (self.complete.len() + next) as u64;
+        self.ids.len() < next || self.requests.end - self.requests.start < needed
+    }
+
+    /// Packs the next queued calls into an entry of up to `bytes_target`, if the limits allow one.
+    /// The caller may compress it, and must then pass it to `put_entry`.
+    pub fn pack(
+        &mut self,
+        timestamp_us: u64,
+        bytes_target: usize,
+        streams: Streams<'_>,
+    ) -> Option<Entry<C>> {
+        // Python finds the leader, and one entry is enough to make it search.
+        let is_searching = self.view.is_some() && !self.knows_leader() && !self.complete.is_empty();
+        // What was handed over is earlier than the queue, and Python has not reported it yet.
+        if self.is_behind || self.has_handed_over() || is_searching {
+            return None;
         }
-        let done = self.make_entries(timestamp_us);
-        self.request_tokens(now, oldest);
-        done
+        if !self.has_room() || self.needs_refill() {
+            return None;
+        }
+        let calls = self.queue.take(bytes_target, streams);
+        if calls.is_empty() {
+            self.calls_handed_over.extend(self.queue.take_placeholder());
+            return None;
+        }
+        let single = self.entries == 0 && calls.len() == 1 && calls[0].records.count() == 1;
+        self.single_records = if single { self.single_records.saturating_add(1) } else { 0 };
+        let id = self.ids.pop().expect("no refill is needed");
+        Some(Entry::new(calls, id, timestamp_us, streams))
     }
 
     /// Returns true if `release` has something to send: token requests, or writes that were blocked
@@ -369,26 +399,12 @@ impl<C> Client<C> {
             || self.freed && self.units.iter().any(|unit| !unit.waiting.is_empty())
     }
 
-    fn make_entries(&mut self, timestamp_us: u64) -> bool {
-        while !self.is_behind && self.knows_leader() && !self.queue.is_empty() && self.has_room() {
-            // Each entry needs one sequence number for its token request and one for its write.
-            let needed = 2 * (self.complete.len() as u64 + 1);
-            if self.requests.end - self.requests.start < needed {
-                return false;
-            }
-            let Some(id) = self.ids.pop() else { return false };
-            let calls = self.queue.take(self.settings.entry_bytes_target);
-            let single_records =
-                self.entries == 0 && calls.len() == 1 && calls[0].records.count() == 1;
-            self.single_records =
-                if single_records { self.single_records.saturating_add(1) } else { 0 };
-            self.put_entry(Entry::new(calls, id, timestamp_us));
-        }
-        true
-    }
-
-    fn request_tokens(&mut self, now: f64, python_oldest: Option<u64>) {
-        let Some(View { epoch, .. }) = self.view else { return };
+    /// Prepares the token requests of the complete entries, which `release` sends. Without a known
+    /// leader, it hands the entries over. `python_oldest` is Python's oldest token request in flight.
+    pub fn request_tokens(&mut self, now: f64, python_oldest: Option<u64>) {
+        let Some(View { epoch, leader: Some(_), .. }) = self.view else {
+            return self.hand_over_complete();
+        };
         let alone = self.entries + self.python_load.0 == 1;
         let mut complete = std::mem::take(&mut self.complete).into_iter().peekable();
         while complete.peek().is_some() {
@@ -435,11 +451,9 @@ impl<C> Client<C> {
         due.is_finite().then_some(due)
     }
 
-    /// Hands over the requests that timed out, and the whole queue if a queued call has expired.
+    /// Hands over the requests that timed out, and the queue up to the last call that has expired.
     pub fn tick(&mut self, now: f64) {
-        if self.queue.is_due(now) {
-            self.hand_over_calls();
-        }
+        self.calls_handed_over.extend(self.queue.take_expired(now));
         if self.due > now {
             return;
         }
@@ -510,7 +524,8 @@ impl<C> Client<C> {
 
     /// Writes each entry at its granted offset. Entries without a token are handed over, which
     /// happens when a chain accepts no appends. If the grant does not match the request, all are
-    /// handed over.
+    /// handed over. So is a packed entry that is too long for a burst, with its token: Python sends
+    /// it as an acknowledged transfer.
     fn on_grant(&mut self, grant: &Grant, now: f64, out: &mut Outbox) {
         let request = grant.request.sequence;
         let Some(pending) = self.requests_in_flight.remove(&request) else { return };
@@ -532,7 +547,9 @@ impl<C> Client<C> {
         }
         for (offset, (request, entry)) in (grant.offset..).zip(entries) {
             let token = Token { offset, window_end: grant.window_end };
-            let Some(unit) = self.head_of(pending.epoch, offset) else {
+            // For an entry that it has encoded itself, Python has already chosen a burst.
+            let is_burst = entry.size() <= BURST_ENTRY_BYTES_MAX || entry.records.count() == 0;
+            let Some(unit) = self.head_of(pending.epoch, offset).filter(|_| is_burst) else {
                 self.hand_over_unsent(pending.epoch, Some(token), vec![entry]);
                 continue;
             };
@@ -606,7 +623,7 @@ impl<C> Client<C> {
 
     fn mark_appended(&mut self, offset: u64, entry: Entry<C>) {
         self.observe_tail(offset + 1);
-        let bytes = entry.records.bytes();
+        let bytes = entry.record_bytes;
         self.appended.push(Appended { offset, bytes, calls: entry.calls });
     }
 
@@ -713,10 +730,6 @@ impl<C> Client<C> {
         self.entries -= handed_over.entries.len();
         self.bytes -= handed_over.entries.iter().map(Entry::size).sum::<usize>();
         self.handed_over.push(handed_over);
-        if self.settings.ordered {
-            // Later calls must wait for this entry's outcome, which only Python will learn.
-            self.hand_over_calls();
-        }
     }
 
     /// Hands over all entries in flight.
@@ -724,12 +737,17 @@ impl<C> Client<C> {
         for (request, pending) in std::mem::take(&mut self.requests_in_flight) {
             self.hand_over(request, pending);
         }
+        self.hand_over_complete();
+        self.unsent.clear();
+        self.due = f64::INFINITY;
+    }
+
+    /// Hands over the entries whose tokens have not been requested.
+    fn hand_over_complete(&mut self) {
         let epoch = self.view.as_ref().map_or(0, |view| view.epoch);
         for entry in std::mem::take(&mut self.complete) {
             self.hand_over_unsent(epoch, None, vec![entry]);
         }
-        self.unsent.clear();
-        self.due = f64::INFINITY;
     }
 }
 
@@ -827,6 +845,7 @@ fn take_one(requests: &mut std::ops::Range<u64>) -> u64 {
 mod tests {
     use super::*;
     use crate::client::packing::Records;
+    use crate::client::packing::tests::known;
     use crate::link::frame::{self, Frame};
     use crate::link::peer::tests::SETTINGS as LINK;
 
@@ -901,7 +920,11 @@ mod tests {
 
         /// Pumps the client, and returns the requests sent since the last call.
         fn pump(&mut self) -> Vec<SentRequest> {
-            assert!(self.client.pump(self.now, 7, None));
+            let bytes_target = self.client.settings.entry_bytes_target;
+            while let Some(entry) = self.client.pack(7, bytes_target, &mut known) {
+                self.client.put_entry(entry);
+            }
+            self.client.request_tokens(self.now, None);
             self.client.release(self.now, &mut self.out);
             self.sent()
         }
@@ -1208,11 +1231,43 @@ mod tests {
         assert_eq!(sent_requests[0].head.epoch, 2);
         world.take(&sent_requests[0].grant(100));
         assert_eq!(world.sent()[0].to, 11);
-        for view in [Some(View { leader: None, ..view(2) }), None] {
-            world.client.update_cluster(view);
-            world.put('j', 1);
-            assert!(world.pump().is_empty());
+    }
+
+    #[test]
+    fn without_a_leader_one_entry_is_handed_over_and_the_queue_stays() {
+        let mut world = World::new(SETTINGS);
+        world.client.update_cluster(Some(View { leader: None, ..view(1) }));
+        for caller in 'a'..='c' {
+            world.put(caller, 900);
         }
+        assert!(world.pump().is_empty() && world.pump().is_empty());
+        assert_eq!(world.handed_over(), (vec![(None, false, "a".into())], String::new()));
+        world.client.update_cluster(Some(view(1)));
+        assert_eq!(world.pump()[0].body[7], 2);
+    }
+
+    #[test]
+    fn placeholder_is_handed_over_in_its_turn_and_alone() {
+        let mut world = World::new(SETTINGS);
+        world.put('a', 3);
+        let records = Records::placeholder(5000);
+        world.client.queue.put(Call { caller: 'b', deadline: 40.0, collecting: false, records });
+        world.put('c', 3);
+        assert_eq!(world.pump()[0].body[7], 1);
+        assert!(world.pump().is_empty());
+        assert_eq!(world.handed_over(), (vec![], "b".into()));
+        assert_eq!(world.client.queue.packed(), 7);
+    }
+
+    #[test]
+    fn entry_too_long_for_a_burst_is_handed_over_with_its_token() {
+        let mut world = World::new(SETTINGS);
+        world.put('a', BURST_ENTRY_BYTES_MAX - 23);
+        world.put('b', 3);
+        let sent_requests = world.pump();
+        world.take(&sent_requests[0].grant(0));
+        assert_eq!(world.sent()[0].head.offset, 1);
+        assert_eq!(world.handed_over().0, [(None, true, "a".into())]);
     }
 
     #[test]
@@ -1230,7 +1285,7 @@ mod tests {
     }
 
     #[test]
-    fn ordered_has_one_entry_in_flight_and_hands_over_the_queue_with_it() {
+    fn ordered_has_one_entry_in_flight_and_keeps_the_queue_after_a_handover() {
         let mut world = World::new(Settings { ordered: true, ..SETTINGS });
         for caller in 'a'..='c' {
             world.put(caller, 900);
@@ -1238,11 +1293,13 @@ mod tests {
         assert_eq!(world.pump()[0].body[7], 1);
         assert!(world.pump().is_empty());
         world.client.tick(20.0);
-        let (entries, queued) = world.handed_over();
-        assert_eq!((&entries[0].2[..], &queued[..]), ("a", "bc"));
-        world.client.python_load = (1, 900);
-        world.put('d', 1);
         assert!(world.pump().is_empty());
+        let (entries, queued) = world.handed_over();
+        assert_eq!((&entries[0].2[..], &queued[..]), ("a", ""));
+        world.client.python_load = (1, 900);
+        assert!(world.pump().is_empty());
+        world.client.python_load = (0, 0);
+        assert_eq!(world.pump()[0].body[7], 1);
     }
 
     #[test]
@@ -1266,11 +1323,11 @@ mod tests {
         let mut world = World::new(SETTINGS);
         world.put('a', 1);
         world.client.drop_requests();
-        assert!(!world.client.pump(10.0, 0, None) && !world.client.has_unsent());
+        assert!(world.pump().is_empty() && world.client.needs_refill());
         world.client.refill(vec![[1; 16]], 300..302);
-        assert!(world.client.pump(10.0, 0, None) && world.client.has_unsent());
+        assert_eq!(world.pump().len(), 1);
         world.put('b', 1);
-        assert!(!world.client.pump(10.0, 0, None));
+        assert!(world.pump().is_empty() && world.client.needs_refill());
         world.client.hand_over_all();
         assert_eq!(world.handed_over(), (vec![(Some(300), false, "a".into())], "b".into()));
     }

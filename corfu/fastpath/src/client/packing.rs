@@ -5,12 +5,13 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use crate::labels::{Label, Labels, frame_bytes, slot_of};
+use crate::labels::{Label, Labels, Stream, frame_bytes, slot_of};
 use crate::link::frame::Fields;
 
 /// Size of an entry's fixed header.
 pub const ENTRY_HEAD_BYTES: usize = 20;
 
+const HEADERS_BYTES_MAX: usize = u16::MAX as usize;
 const LENGTH_BYTES: usize = 4;
 const FORMAT_VERSION: u8 = 1;
 
@@ -20,11 +21,14 @@ const SHARED_DEADLINE_S: f64 = 0.05;
 /// Number of recent calls that a submitted record searches for one of its own stream.
 const LOOK_BACK_CALLS: usize = 16;
 
-/// The space that some records need in an entry. Entries on the fast path are too small to exceed
-/// the size limit of entry headers.
+/// Maps the local number of a stream to its id and shape, or to None while the id is unknown.
+pub type Streams<'a> = &'a mut dyn FnMut(u32) -> Option<Stream>;
+
+/// The space that some records need in an entry.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct EntrySize {
     packed: usize,
+    label_bytes: usize,
     count: usize,
     runs: usize,
     columns: u8,
@@ -40,17 +44,22 @@ impl EntrySize {
             label.map_or((0, 0, 0), |label| (label.stream, label.columns(), label.bytes()));
         let runs = usize::from(stream != self.stream || self.count == 0);
         let packed = LENGTH_BYTES + record.len() + bytes;
-        self.join(Self { packed, count: 1, runs, columns, stream })
+        self.join(Self { packed, label_bytes: bytes, count: 1, runs, columns, stream })
     }
 
-    /// Returns an upper bound for the size of an entry with these records.
-    pub fn entry_bytes(self) -> usize {
-        ENTRY_HEAD_BYTES + self.packed + frame_bytes(self.columns, self.count, self.runs)
+    /// Returns true if the records fit in an entry of `bytes_max`, and their labels in its headers.
+    #[inline]
+    pub fn fits(self, bytes_max: usize) -> bool {
+        let frame = frame_bytes(self.columns, self.count, self.runs);
+        ENTRY_HEAD_BYTES + self.packed + frame <= bytes_max
+            && self.label_bytes + frame <= HEADERS_BYTES_MAX
     }
 
+    #[inline]
     fn join(self, other: Self) -> Self {
         Self {
             packed: self.packed + other.packed,
+            label_bytes: self.label_bytes + other.label_bytes,
             count: self.count + other.count,
             runs: self.runs + other.runs,
             columns: self.columns | other.columns,
@@ -75,6 +84,31 @@ pub struct Records {
 }
 
 impl Records {
+    /// Returns the placeholder for `packed` bytes of records that stay in Python. Its call keeps
+    /// their place in the queue, and is handed over when it reaches the front.
+    pub fn placeholder(packed: usize) -> Self {
+        Self { size: EntrySize { packed, ..EntrySize::default() }, ..Self::default() }
+    }
+
+    /// Returns true if this is the result of `placeholder`.
+    pub fn is_placeholder(&self) -> bool {
+        self.count() == 0
+    }
+
+    /// Returns the space that the records need in an entry.
+    pub fn size(&self) -> EntrySize {
+        self.size
+    }
+
+    /// Returns true if the records can be packed: they are here, and their streams have ids.
+    fn is_ready(&self, streams: Streams<'_>) -> bool {
+        match self.size.runs {
+            0 => false,
+            1 => streams(self.size.stream).is_some(),
+            _ => self.labels.streams().all(|stream| streams(stream).is_some()),
+        }
+    }
+
     /// Appends a record. It has a label if it belongs to a stream.
     pub fn push(&mut self, record: &[u8], label: Option<&Label<'_>>) {
         self.push_counted(record, label, self.size.with(record, label));
@@ -169,15 +203,25 @@ pub struct Entry<C> {
     pub id: [u8; 16],
     /// The calls that it contains, in order.
     pub calls: Vec<Packed<C>>,
-    /// The fixed header (format, record count, timestamp), followed by the entry headers.
-    pub head: Vec<u8>,
-    /// The records of all calls.
+    /// The total size of the records' data, before compression.
+    pub record_bytes: usize,
+    /// The records of all calls; none if the entry came from `ready`.
     pub records: Records,
+    encoding: Encoding,
+}
+
+/// The bytes of an entry.
+#[derive(Debug, PartialEq)]
+enum Encoding {
+    /// The fixed header and the entry headers, which the entry's `records` follow.
+    Head(Vec<u8>),
+    /// All bytes.
+    Whole(Vec<u8>),
 }
 
 impl<C> Entry<C> {
-    /// Packs one or more calls into an entry.
-    pub fn new(calls: Vec<Call<C>>, id: [u8; 16], timestamp_us: u64) -> Self {
+    /// Packs the result of `Queue::take` into an entry.
+    pub fn new(calls: Vec<Call<C>>, id: [u8; 16], timestamp_us: u64, streams: Streams<'_>) -> Self {
         let mut packed = Vec::with_capacity(calls.len());
         let mut records = Records::default();
         for call in calls {
@@ -194,31 +238,29 @@ impl<C> Entry<C> {
         head[0] = FORMAT_VERSION;
         head[8..12].copy_from_slice(&(records.count() as u32).to_be_bytes());
         head[12..].copy_from_slice(&timestamp_us.to_be_bytes());
-        if records.size.columns != 0 {
-            head.reserve(records.size.entry_bytes() - records.lengths.len() - records.bytes());
-            records.labels.fill(records.count());
-            records.labels.encode(
-                records.size.columns,
-                slot_of(&id),
-                timestamp_us as i64,
-                &mut head,
-            );
-            let length = u16::try_from(head.len() - ENTRY_HEAD_BYTES).expect("at most one burst");
+        let EntrySize { columns, count, runs, label_bytes, .. } = records.size;
+        if columns != 0 {
+            head.reserve(label_bytes + frame_bytes(columns, count, runs));
+            records.labels.fill(count);
+            let known = |stream| streams(stream).expect("`take` has found the stream's id");
+            records.labels.encode(columns, slot_of(&id), timestamp_us as i64, known, &mut head);
+            let length = u16::try_from(head.len() - ENTRY_HEAD_BYTES).expect("the labels fit");
             head[4..6].copy_from_slice(&length.to_be_bytes());
         }
-        Self { id, calls: packed, head, records }
+        let record_bytes = records.bytes();
+        Self { id, calls: packed, record_bytes, records, encoding: Encoding::Head(head) }
     }
 
-    /// Wraps an entry that is already encoded. `places` are its record boundaries, as returned by
-    /// `entry::records`.
-    pub fn ready(body: &[u8], places: &[u32], id: [u8; 16], caller: C, deadline: f64) -> Self {
-        let count = places.len() - 1;
-        let (front, data) = body.split_at(places[0] as usize);
-        let (head, lengths) = front.split_at(front.len() - LENGTH_BYTES * count);
-        let size = EntrySize { packed: lengths.len() + data.len(), count, ..EntrySize::default() };
-        let records =
-            Records { lengths: lengths.into(), data: data.into(), labels: Labels::default(), size };
-        Self { id, calls: vec![Packed { caller, deadline, count }], head: head.into(), records }
+    /// Wraps an entry that is already encoded, as the only `call`.
+    pub fn ready(body: Vec<u8>, id: [u8; 16], call: Packed<C>, record_bytes: usize) -> Self {
+        let (records, encoding) = (Records::default(), Encoding::Whole(body));
+        Self { id, calls: vec![call], record_bytes, records, encoding }
+    }
+
+    /// Replaces the entry's bytes with their compressed form. It must not have been sent, because
+    /// one id must never have two digests.
+    pub fn set_compressed(&mut self, body: Vec<u8>) {
+        self.encoding = Encoding::Whole(body);
     }
 
     /// Returns the earliest deadline of the entry's calls.
@@ -228,12 +270,15 @@ impl<C> Entry<C> {
 
     /// Returns the encoded entry in three parts.
     pub fn parts(&self) -> [&[u8]; 3] {
-        [&self.head, &self.records.lengths, &self.records.data]
+        match &self.encoding {
+            Encoding::Head(head) => [head, &self.records.lengths, &self.records.data],
+            Encoding::Whole(body) => [body, &[], &[]],
+        }
     }
 
     /// Returns the size of the encoded entry.
     pub fn size(&self) -> usize {
-        self.head.len() + self.records.lengths.len() + self.records.bytes()
+        self.parts().iter().map(|part| part.len()).sum()
     }
 }
 
@@ -274,20 +319,26 @@ impl<C> Queue<C> {
         self.calls.is_empty()
     }
 
-    /// Returns when to call `is_due` next; infinity if the queue is empty.
+    /// Returns when to call `take_expired` next; infinity if the queue is empty.
     pub fn deadline(&self) -> f64 {
         if self.calls.is_empty() { f64::INFINITY } else { self.deadline }
     }
 
-    /// Returns true if a queued call has expired.
-    pub fn is_due(&mut self, now: f64) -> bool {
+    /// Removes and returns the calls up to the last one that has expired, in order.
+    pub fn take_expired(&mut self, now: f64) -> Vec<Call<C>> {
         if self.deadline() > now {
-            return false;
+            return Vec::new();
         }
+        let last = self.calls.iter().rposition(|call| call.deadline <= now);
+        let taken = (0..last.map_or(0, |last| last + 1)).filter_map(|_| self.pop()).collect();
         // The bound may come from a call that is no longer queued.
-        let deadlines = self.calls.iter().map(|call| call.deadline);
-        self.deadline = deadlines.fold(f64::INFINITY, f64::min);
-        self.deadline <= now
+        self.deadline = self.calls.iter().map(|call| call.deadline).fold(f64::INFINITY, f64::min);
+        taken
+    }
+
+    /// Removes and returns the first call if it is a placeholder.
+    pub fn take_placeholder(&mut self) -> Option<Call<C>> {
+        if self.calls.front()?.records.is_placeholder() { self.pop() } else { None }
     }
 
     /// Appends a call to the queue.
@@ -307,18 +358,20 @@ impl<C> Queue<C> {
     /// or None if no call can accept the record.
     ///
     /// The candidate is the last call that the record may not overtake. It must have room, nearly
-    /// the same deadline and, if calls may be reordered, the same stream.
+    /// the same deadline and, if calls may be reordered, the same stream. So must it if the record's
+    /// stream has no id yet (`has_id`): a stream that cannot be created fails whole calls.
     #[inline]
     pub fn submit(
         &mut self,
         record: &[u8],
         label: Option<&Label<'_>>,
+        has_id: bool,
         deadline: f64,
         bytes_target: usize,
     ) -> Option<(&C, usize)> {
         let reach = if self.sorts(bytes_target) { LOOK_BACK_CALLS } else { 1 };
         let call = match label {
-            Some(label) if !self.ordered => (self.calls.iter_mut().rev().take(reach))
+            Some(label) if !(self.ordered && has_id) => (self.calls.iter_mut().rev().take(reach))
                 .take_while(|call| call.records.size.only_stream().is_some())
                 .find(|call| call.records.size.stream == label.stream),
             _ => self.calls.back_mut(),
@@ -327,7 +380,7 @@ impl<C> Queue<C> {
         let accepts = call.collecting
             && (before.columns != 0) == label.is_some()
             && (0.0..=SHARED_DEADLINE_S).contains(&(deadline - call.deadline))
-            && after.entry_bytes() <= bytes_target;
+            && after.fits(bytes_target);
         if !accepts {
             return None;
         }
@@ -355,16 +408,18 @@ impl<C> Queue<C> {
 
     /// Removes and returns the calls of the next entry, in order.
     ///
-    /// It takes whole calls up to `bytes_target`. A larger call gets an entry of its own.
-    pub fn take(&mut self, bytes_target: usize) -> Vec<Call<C>> {
+    /// It takes whole calls up to `bytes_target`. A larger call gets an entry of its own. It stops
+    /// at a placeholder and at a call whose stream has no id, so the result may be empty.
+    pub fn take(&mut self, bytes_target: usize, streams: Streams<'_>) -> Vec<Call<C>> {
         let mut taken = Vec::new();
         let mut size = EntrySize::default();
-        while let Some(next) = self.calls.front().map(|call| call.records.size) {
+        while let Some(next) = self.calls.front().filter(|call| call.records.is_ready(streams)) {
+            let next = next.records.size;
             if next.columns != 0 && self.sorted == 0 && self.sorts(bytes_target) {
                 self.sort();
             }
             size = size.join(next);
-            if !taken.is_empty() && size.entry_bytes() > bytes_target {
+            if !taken.is_empty() && !size.fits(bytes_target) {
                 break;
             }
             taken.extend(self.pop());
@@ -396,8 +451,13 @@ impl<C> Queue<C> {
 }
 
 #[cfg(test)]
-mod tests {
+pub mod tests {
     use super::*;
+
+    /// Resolves every stream to an id equal to its local number.
+    pub fn known(id: u32) -> Option<Stream> {
+        Some(Stream { id, ..Stream::default() })
+    }
 
     fn call(caller: char, records: &[&[u8]]) -> Call<char> {
         let mut packed = Records::default();
@@ -417,7 +477,12 @@ mod tests {
 
     #[test]
     fn entry_has_head_then_lengths_then_records() {
-        let entry = Entry::new(vec![call('a', &[b"one", b""]), call('b', &[b"two"])], [7; 16], 258);
+        let entry = Entry::new(
+            vec![call('a', &[b"one", b""]), call('b', &[b"two"])],
+            [7; 16],
+            258,
+            &mut known,
+        );
         let expected = [
             &[1, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 3, 0, 0, 0, 0, 0, 0, 1, 2][..],
             &[0, 0, 0, 3, 0, 0, 0, 0, 0, 0, 0, 3],
@@ -437,7 +502,7 @@ mod tests {
         let mut queue =
             queue(calls.map(|(name, record)| call(name.chars().next().unwrap(), &[record])));
         let all = queue.packed();
-        let taken: Vec<_> = std::iter::from_fn(|| Some(queue.take(100)))
+        let taken: Vec<_> = std::iter::from_fn(|| Some(queue.take(100, &mut known)))
             .take_while(|calls| !calls.is_empty())
             .map(|calls| callers(&calls))
             .collect();
@@ -449,15 +514,35 @@ mod tests {
     fn only_the_last_call_collects_while_it_has_room_and_about_the_same_deadline() {
         let collecting = || Call { collecting: true, ..call('a', &[]) };
         let mut queue = queue([collecting()]);
-        assert_eq!(queue.submit(b"1", None, 9.0, 100), Some((&'a', 0)));
-        assert_eq!(queue.submit(b"2", None, 9.04, 100), Some((&'a', 1)));
-        assert_eq!(queue.submit(b"sooner", None, 8.9, 100), None);
-        assert_eq!(queue.submit(b"much later", None, 9.1, 100), None);
-        assert_eq!(queue.submit(&[0; 67], None, 9.0, 100), None);
-        assert_eq!(queue.submit(&[0; 66], None, 9.0, 100), Some((&'a', 2)));
+        assert_eq!(queue.submit(b"1", None, true, 9.0, 100), Some((&'a', 0)));
+        assert_eq!(queue.submit(b"2", None, true, 9.04, 100), Some((&'a', 1)));
+        assert_eq!(queue.submit(b"sooner", None, true, 8.9, 100), None);
+        assert_eq!(queue.submit(b"much later", None, true, 9.1, 100), None);
+        assert_eq!(queue.submit(&[0; 67], None, true, 9.0, 100), None);
+        assert_eq!(queue.submit(&[0; 66], None, true, 9.0, 100), Some((&'a', 2)));
         assert_eq!(queue.packed(), 3 * 4 + 1 + 1 + 66);
         queue.put(call('b', &[b"3"]));
-        assert_eq!(queue.submit(b"4", None, 9.0, 1000), None);
+        assert_eq!(queue.submit(b"4", None, true, 9.0, 1000), None);
+    }
+
+    #[test]
+    fn call_whose_stream_has_no_id_blocks_the_queue() {
+        let mut labelled = call('b', &[b"1"]);
+        labelled.records.push(b"2", Some(&Label { stream: 4, ..Label::default() }));
+        let mut queue = queue([call('a', &[b"0"]), labelled, call('c', &[b"3"])]);
+        let mut others = |stream| known(stream).filter(|_| stream != 4);
+        assert_eq!(callers(&queue.take(1000, &mut others)), "a");
+        assert_eq!(callers(&queue.take(1000, &mut others)), "");
+        assert_eq!(callers(&queue.take(1000, &mut known)), "bc");
+    }
+
+    #[test]
+    fn expired_call_takes_only_earlier_calls_with_it() {
+        let early = Call { deadline: 3.0, ..call('b', &[b"1"]) };
+        let mut queue = queue([call('a', &[b"1"]), early, call('c', &[b"1"])]);
+        assert_eq!(callers(&queue.take_expired(2.9)), "");
+        assert_eq!(callers(&queue.take_expired(3.0)), "ab");
+        assert_eq!((queue.calls(), queue.deadline()), (1, 9.0));
     }
 
     #[test]
@@ -466,6 +551,6 @@ mod tests {
         assert_eq!(queue.withdraw(|caller| *caller == 'b'), Some(call('b', &[b"12"])));
         assert_eq!(queue.withdraw(|caller| *caller == 'b'), None);
         assert_eq!(queue.packed(), 12);
-        assert_eq!(callers(&queue.take(100)), "ac");
+        assert_eq!(callers(&queue.take(100, &mut known)), "ac");
     }
 }

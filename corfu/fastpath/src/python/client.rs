@@ -1,11 +1,12 @@
 //! Bindings of the client's append path, for `corfu/client/fast_path.py`.
 
 use std::collections::VecDeque;
+use std::io::Write;
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU32, AtomicUsize, Ordering::Relaxed};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-use pyo3::exceptions::PyRuntimeError;
+use pyo3::exceptions::{PyRuntimeError, PyValueError};
 use pyo3::intern;
 use pyo3::prelude::*;
 use pyo3::types::{IntoPyDict, PyBytes, PyDict, PyFloat, PyInt, PyList};
@@ -15,13 +16,15 @@ use super::address;
 use super::endpoint::FastPathHandler;
 use super::labels::{OptionalArg, bytes_of, headers_of, pairs, time_us_of};
 use super::panics::caught;
+use super::streams::StreamTable;
 use super::submitted::{Lost, Waiting, take_lost};
 use super::tuples::position;
 use crate::client::append::{self, Appended, Handover, Settings, View};
-use crate::client::packing::{Call, Entry, EntrySize, Records};
+use crate::client::packing::{Call, Entry, EntrySize, Packed, Records};
 use crate::client::relay::RelayRoute;
 use crate::client::stats::ThroughputCounter;
-use crate::labels::{Label, Shape};
+use crate::entry::ENTRY_BYTES_MAX;
+use crate::labels::Label;
 use crate::link::peer::LinkSettings;
 use crate::shared::Shared;
 
@@ -52,8 +55,11 @@ const IDLE: u8 = 0;
 const LATER: u8 = 1;
 const SOON: u8 = 2;
 
-/// A call's records, deadline, future and start time.
+/// A call's records, deadline, future and start time. A placeholder has no records, and neither
+/// has the only call of an entry: Python needs them only to rebuild an entry without another call.
 type CallFields<'py> = (Vec<Bound<'py, PyAny>>, f64, Bound<'py, PyAny>, f64);
+
+type Futures<'py> = Vec<Bound<'py, PyAny>>;
 
 /// An entry's id, bytes and calls.
 type EntryFields<'py> = (Bound<'py, PyBytes>, Bound<'py, PyBytes>, Vec<CallFields<'py>>);
@@ -81,8 +87,9 @@ pub struct Client {
     /// The unresolved futures of appended calls, with their offsets and record indices.
     unresolved: Mutex<VecDeque<(Py<PyAny>, u64, usize)>>,
     stats: Mutex<ThroughputCounter>,
-    streams: Py<PyDict>,
-    shapes: Py<PyDict>,
+    streams: StreamTable,
+    resolve: Py<PyAny>,
+    compress: Option<Py<PyAny>>,
     in_loop: Py<PyAny>,
     create_future: Py<PyAny>,
     clock: Py<PyAny>,
@@ -100,21 +107,26 @@ impl Client {
     /// - `settings`, `link`: the fields of `Settings` and `LinkSettings`, in order.
     /// - `timeout_s`: the default timeout of a call.
     /// - `streams`, `shapes`: stream ids and shapes by name, which Python keeps up to date.
+    /// - `resolve`: starts to look up or create a stream, given its name and a deadline.
+    /// - `compress`: returns the compressed form of an entry; None for no compression.
     /// - `in_loop`: returns true if the caller runs in the log's event loop.
     /// - `create_future`, `clock`: create a future of that loop, and return its time.
     /// - `pump`: calls the method `pump`. `wake` schedules that call after a delay in seconds.
     /// - `fallback`: the Python `submit`, for records that the fast path declines.
     /// - `failed`: called once with the error after a panic. The caller must then call `abandon`.
     #[new]
-    #[pyo3(signature = (settings, link, session, *, timeout_s, streams, shapes, in_loop, create_future, clock, pump, wake, fallback, failed))]
+    #[pyo3(signature = (settings, link, session, *, timeout_s, streams, shapes, resolve, compress, in_loop, create_future, clock, pump, wake, fallback, failed))]
     #[allow(clippy::too_many_arguments)]
     fn new(
+        py: Python<'_>,
         settings: (bool, usize, usize, usize, usize, f64, f64, usize),
         link: (f64, f64, f64, usize, usize, usize),
         session: [u8; 16],
         timeout_s: f64,
         streams: Py<PyDict>,
         shapes: Py<PyDict>,
+        resolve: Py<PyAny>,
+        compress: Option<Py<PyAny>>,
         in_loop: Py<PyAny>,
         create_future: Py<PyAny>,
         clock: Py<PyAny>,
@@ -122,7 +134,7 @@ impl Client {
         wake: Py<PyAny>,
         fallback: Py<PyAny>,
         failed: Py<PyAny>,
-    ) -> Self {
+    ) -> PyResult<Self> {
         let settings = Settings {
             ordered: settings.0,
             entry_bytes_target: settings.1,
@@ -141,7 +153,7 @@ impl Client {
             window_bytes_min: link.4,
             window_bytes_max: link.5,
         };
-        Self {
+        Ok(Self {
             appender: Shared::new(append::Client::new(settings, link, session)),
             lost: Lost::default(),
             forks: FORKS.load(Relaxed),
@@ -152,8 +164,9 @@ impl Client {
             scheduled: AtomicU8::new(IDLE),
             unresolved: Mutex::default(),
             stats: Mutex::default(),
-            streams,
-            shapes,
+            streams: StreamTable::new(py, streams, shapes)?,
+            resolve,
+            compress,
             in_loop,
             create_future,
             clock,
@@ -162,7 +175,7 @@ impl Client {
             fallback,
             failed,
             has_failed: AtomicBool::new(false),
-        }
+        })
     }
 
     /// Queue one record to be appended and return at once: the cheapest way to append many.
@@ -176,7 +189,7 @@ impl Client {
     ) -> PyResult<Bound<'py, PyAny>> {
         let (own, py) = (slf.get(), slf.py());
         if let Some(record) = own.eligible_record(data)
-            && let Some(submitted) = own.collect(py, record, None, timeout)?
+            && let Some(submitted) = own.submit_one(py, record, None, timeout)?
         {
             return Ok(submitted);
         }
@@ -186,8 +199,33 @@ impl Client {
     }
 
     /// Returns a writer for a stream. `fallback` is the stream's Python `submit`.
-    fn stream(slf: Py<Self>, name: Py<PyAny>, fallback: Py<PyAny>) -> StreamWriter {
-        StreamWriter { client: slf, name, id: AtomicU32::new(0), fallback }
+    fn stream(
+        slf: Py<Self>,
+        name: Bound<'_, PyAny>,
+        fallback: Py<PyAny>,
+    ) -> PyResult<StreamWriter> {
+        let (number, has_id) = (slf.get().streams.number(&name)?, AtomicBool::new(false));
+        Ok(StreamWriter { client: slf, name: name.unbind(), number, has_id, fallback })
+    }
+
+    /// Like `submit`, for bytes or a `NewRecord` that Python has validated and that fits in an entry.
+    fn submit_record<'py>(
+        &self,
+        record: &Bound<'py, PyAny>,
+        deadline: f64,
+    ) -> PyResult<Bound<'py, PyAny>> {
+        let (py, mut has_id) = (record.py(), true);
+        let stream = |name: &Bound<'py, PyAny>| {
+            has_id = self.resolve(name, deadline)?;
+            self.streams.number(name)
+        };
+        let mut one = Records::default();
+        if !push_record(&mut one, record, stream)? {
+            return Err(PyValueError::new_err("the record does not fit in an entry"));
+        }
+        let (data, label) = one.labelled().next().expect("a record was pushed");
+        let label = (label.stream != 0).then_some(&label);
+        self.collect(py, data, label, has_id, self.now(py)?, deadline)
     }
 
     /// Queues one record, as `Log.append` does, and returns the future of its position. Returns
@@ -202,7 +240,7 @@ impl Client {
             .map_or(Ok(None), |record| self.begin_one(py, record, None, timeout))
     }
 
-    /// True if `submit` may use the fast path.
+    /// True if `submit` and `begin` accept records: from the first layout until the log closes.
     #[getter]
     fn open(&self) -> bool {
         self.open.load(Relaxed)
@@ -219,19 +257,25 @@ impl Client {
     }
 
     /// Queues the records of one call, each bytes or a `NewRecord`, whose result goes to `future`.
-    /// Returns false, without queueing, if a record needs Python or its stream id is unknown.
-    fn append(
+    /// Returns false, without queueing, if they do not fit in one entry.
+    fn append<'py>(
         &self,
-        py: Python<'_>,
-        records: Vec<Bound<'_, PyAny>>,
+        py: Python<'py>,
+        records: Vec<Bound<'py, PyAny>>,
         deadline: f64,
         future: Py<PyAny>,
     ) -> PyResult<bool> {
         let mut packed = Records::default();
+        let mut last: Option<(Bound<'py, PyAny>, u32)> = None;
+        let mut stream = |name: &Bound<'py, PyAny>| match &last {
+            Some((same, number)) if same.is(name) => Ok(*number),
+            _ => {
+                self.resolve(name, deadline)?;
+                Ok(last.insert((name.clone(), self.streams.number(name)?)).1)
+            }
+        };
         for record in &records {
-            if let Ok(record) = record.cast::<PyBytes>() {
-                packed.push(record.as_bytes(), None);
-            } else if self.push_labelled(record, &mut packed).is_none() {
+            if !push_record(&mut packed, record, &mut stream)? {
                 return Ok(false);
             }
         }
@@ -240,34 +284,47 @@ impl Client {
         Ok(true)
     }
 
-    /// Adds a complete entry, bypassing the queue. The caller must call `pump` next. Returns false,
-    /// without adding it, if the entry is compressed or malformed.
+    /// Queues a placeholder for a call of `packed` bytes that stays in Python.
+    fn put_placeholder(
+        &self,
+        py: Python<'_>,
+        packed: usize,
+        deadline: f64,
+        future: Py<PyAny>,
+    ) -> PyResult<()> {
+        let (caller, records) =
+            (self.waiting(py, future, self.now(py)?), Records::placeholder(packed));
+        self.put(py, Call { caller, deadline, collecting: false, records })
+    }
+
+    /// Adds an encoded entry, bypassing the queue. `contents` is the number of its records and their
+    /// total size. The caller must call `pump` next.
     fn put_entry(
         &self,
         py: Python<'_>,
         id: [u8; 16],
         body: &[u8],
+        contents: (usize, usize),
         deadline: f64,
         future: Py<PyAny>,
-    ) -> PyResult<bool> {
-        let Some((_, places)) = crate::entry::records(body) else { return Ok(false) };
+    ) -> PyResult<()> {
         let caller = self.waiting(py, future, self.now(py)?);
-        self.with(|appender| {
-            appender.put_entry(Entry::ready(body, &places, id, caller, deadline))
-        })?;
-        Ok(true)
+        let call = Packed { caller, deadline, count: contents.0 };
+        self.with(|appender| appender.put_entry(Entry::ready(body.into(), id, call, contents.1)))
     }
 
     /// Removes the call with this future, if it is not in an entry yet.
     fn withdraw(&self, py: Python<'_>, future: &Bound<'_, PyAny>) -> PyResult<()> {
         let call =
             self.with(|appender| appender.queue.withdraw(|waiting| waiting.has(py, future)))?;
-        drop(call.map(|call| call.caller.released()));
-        Ok(())
+        let Some(call) = call else { return Ok(()) };
+        drop(call.caller.released());
+        // It may have blocked the queue while it waited for a stream id.
+        self.wake_in(py, self.with(|appender| appender.batch_delay_s())?)
     }
 
     /// Updates the view of the cluster: the epoch, the leader if known, and the start and chain
-    /// heads of the open segment. Returns true if appends can start.
+    /// heads of the open segment. Returns true if the fast path can send requests.
     fn update_cluster(
         &self,
         epoch: u64,
@@ -313,7 +370,7 @@ impl Client {
     }
 
     /// Sets the entries and bytes that Python has in flight. `ahead` is true if any of them still
-    /// waits for its first token.
+    /// waits for its first token, or if calls are queued in Python.
     fn set_python_load(&self, entries: usize, size: usize, ahead: bool) -> PyResult<()> {
         self.with(|appender| (appender.python_load, appender.is_behind) = ((entries, size), ahead))
     }
@@ -334,14 +391,36 @@ impl Client {
         })
     }
 
-    /// Packs queued calls into entries and prepares their token requests. Returns true if the
-    /// endpoint's `release` has requests to send. Returns None if ids ran out: call `refill`, and
-    /// then this again.
-    fn pump(&self, now: f64, timestamp_us: u64, oldest: Option<u64>) -> PyResult<Option<bool>> {
+    /// Packs queued calls into entries of up to `bytes_target`, compresses them, and prepares their
+    /// token requests. Returns true if the endpoint's `release` has requests to send. Returns None if
+    /// ids ran out: call `refill`, and then this again.
+    fn pump(
+        &self,
+        py: Python<'_>,
+        now: f64,
+        timestamp_us: u64,
+        bytes_target: usize,
+        oldest: Option<u64>,
+    ) -> PyResult<Option<bool>> {
         self.thread.store(thread(), Relaxed);
         self.scheduled.store(IDLE, Relaxed);
+        if self.with(|appender| appender.needs_refill())? {
+            return Ok(None);
+        }
+        let mut streams = self.streams.lookup(py);
+        while let Some(mut entry) =
+            self.with(|appender| appender.pack(timestamp_us, bytes_target, &mut streams))?
+        {
+            // The codec releases the GIL, so it must run outside `with`. If it fails, the entry is
+            // kept uncompressed, and the next `pump` sends it.
+            let compressed = self.compress(py, &mut entry);
+            self.with(|appender| appender.put_entry(entry))?;
+            compressed?;
+        }
         self.with(|appender| {
-            appender.pump(now, timestamp_us, oldest).then(|| appender.has_unsent())
+            let is_done = !appender.needs_refill();
+            appender.request_tokens(now, oldest);
+            is_done.then(|| appender.has_unsent())
         })
     }
 
@@ -448,21 +527,26 @@ impl Client {
         py: Python<'py>,
     ) -> PyResult<(Vec<HandoverFields<'py>>, Vec<CallFields<'py>>)> {
         let (entries, calls) = self.with(append::Client::take_handed_over)?;
-        let entries = entries.into_iter().map(|each| handed_over_fields(py, each));
-        Ok((entries.collect::<PyResult<_>>()?, queued_fields(py, calls)?))
+        let entries = entries.into_iter().map(|each| handed_over_fields(py, &self.streams, each));
+        Ok((entries.collect::<PyResult<_>>()?, queued_fields(py, &self.streams, calls)?))
     }
 
-    /// Drops all state, even after a panic. Returns the futures of all unresolved calls.
-    fn abandon<'py>(&self, py: Python<'py>) -> PyResult<Vec<Bound<'py, PyAny>>> {
+    /// Drops all state, even after a panic. Returns the futures of the queued calls, which were
+    /// never sent, and those of all other unresolved calls.
+    fn abandon<'py>(&self, py: Python<'py>) -> PyResult<(Futures<'py>, Futures<'py>)> {
         self.open.store(false, Relaxed);
-        drop(self.appender.replace(Appender::fresh));
+        let queued = self.appender.replace(Appender::fresh).queue.take_all();
+        let queued = queued.into_iter().map(|call| call.caller.released().future(py).cloned());
         let lost = take_lost(&self.lost);
+        let lost = lost.iter().map(|call_state| call_state.future(py).cloned());
         let unresolved = std::mem::take(&mut *self.unresolved());
         let unresolved = unresolved.into_iter().map(|each| Ok(each.0.into_bound(py)));
-        lost.iter().map(|call_state| call_state.future(py).cloned()).chain(unresolved).collect()
+        Ok((queued.collect::<PyResult<_>>()?, lost.chain(unresolved).collect::<PyResult<_>>()?))
     }
 
     fn __traverse__(&self, visit: PyVisit<'_>) -> Result<(), PyTraverseError> {
+        visit.call(&self.resolve)?;
+        visit.call(&self.compress)?;
         visit.call(&self.in_loop)?;
         visit.call(&self.create_future)?;
         visit.call(&self.clock)?;
@@ -474,13 +558,14 @@ impl Client {
 }
 
 impl Client {
-    /// Submits an eligible record. Returns None if the timeout or the calling context needs Python.
+    /// Implements `submit` for an eligible record. Returns None if the timeout or the calling
+    /// context needs Python.
     #[inline(always)]
-    fn collect<'py>(
+    fn submit_one<'py>(
         &self,
         py: Python<'py>,
         record: &[u8],
-        label: Option<&Label<'_>>,
+        label: Option<(&Label<'_>, &StreamWriter)>,
         timeout: OptionalArg<'_, 'py>,
     ) -> PyResult<Option<Bound<'py, PyAny>>> {
         let Some(timeout_s) = self.timeout_s(timeout) else { return Ok(None) };
@@ -490,8 +575,23 @@ impl Client {
         }
         let now = self.now(py)?;
         let deadline = now + timeout_s;
+        let has_id = label.map_or(Ok(true), |(_, writer)| writer.resolve(py, deadline))?;
+        self.collect(py, record, label.map(|(label, _)| label), has_id, now, deadline).map(Some)
+    }
+
+    /// Adds a record to a collecting call, or to a new one, and returns its `Submitted`.
+    #[inline(always)]
+    fn collect<'py>(
+        &self,
+        py: Python<'py>,
+        record: &[u8],
+        label: Option<&Label<'_>>,
+        has_id: bool,
+        now: f64,
+        deadline: f64,
+    ) -> PyResult<Bound<'py, PyAny>> {
         let (submitted, wait_s) = self.with(|appender| {
-            let found = appender.queue.submit(record, label, deadline, self.bytes_target);
+            let found = appender.queue.submit(record, label, has_id, deadline, self.bytes_target);
             let submitted = if let Some((waiting, number)) = found {
                 waiting.submitted(number)
             } else {
@@ -503,7 +603,7 @@ impl Client {
             (submitted, appender.batch_delay_s())
         })?;
         self.wake_in(py, wait_s)?;
-        submitted.into_python(py).map(Some)
+        submitted.into_python(py)
     }
 
     /// Implements `begin` for an eligible record.
@@ -511,50 +611,34 @@ impl Client {
         &self,
         py: Python<'py>,
         record: &[u8],
-        label: Option<&Label<'_>>,
+        label: Option<(&Label<'_>, &StreamWriter)>,
         timeout: OptionalArg<'_, 'py>,
     ) -> PyResult<Option<Bound<'py, PyAny>>> {
         let Some(timeout_s) = self.timeout_s(timeout) else { return Ok(None) };
         let now = self.now(py)?;
+        let deadline = now + timeout_s;
+        label.map(|(_, writer)| writer.resolve(py, deadline)).transpose()?;
         let future = self.create_future.bind(py).call0()?;
         let caller = self.waiting(py, future.clone().unbind(), now);
-        self.put(py, single_record_call(caller, now + timeout_s, false, record, label))?;
+        let label = label.map(|(label, _)| label);
+        self.put(py, single_record_call(caller, deadline, false, record, label))?;
         Ok(Some(future))
     }
 
-    /// Appends a `NewRecord` to `records`. Returns None if it needs Python.
-    fn push_labelled(&self, record: &Bound<'_, PyAny>, records: &mut Records) -> Option<()> {
-        let py = record.py();
-        let field = |name| record.getattr(name).ok();
-        let (data, key) = (field(intern!(py, "data"))?, field(intern!(py, "key"))?);
-        let name = field(intern!(py, "stream"))?;
-        let label = Label {
-            stream: self.stream_id(&name)?,
-            shape: self.shape(&name)?,
-            key: bytes_of(Some(&key))?,
-            headers: &headers_of(Some(&field(intern!(py, "headers"))?))?,
-            time_us: field(intern!(py, "time_us"))?.extract().ok()?,
-            is_null: data.is_none(),
-        };
-        records.push(bytes_of(Some(&data))?.unwrap_or_default(), Some(&label));
-        Some(())
+    /// Returns true if a stream has an id, and otherwise has Python get one before `deadline`.
+    fn resolve(&self, name: &Bound<'_, PyAny>, deadline: f64) -> PyResult<bool> {
+        let has_id = self.streams.has_id(name)?;
+        if !has_id {
+            self.resolve.call1(name.py(), (name, deadline))?;
+        }
+        Ok(has_id)
     }
 
-    /// Returns a stream's shape. It is not cached, because it changes when a topic is recreated.
-    #[inline]
-    fn shape(&self, name: &Bound<'_, PyAny>) -> Option<Shape> {
-        let py = name.py();
-        let Some(shape) = self.shapes.bind(py).get_item(name).ok()? else {
-            return Some(Shape::Native);
-        };
-        let number = |field| shape.getattr(field).ok()?.extract().ok();
-        let partitions: u16 = number(intern!(py, "partitions"))?;
-        let by_hash = [Shape::Native, Shape::Murmur2(partitions), Shape::Crc32(partitions)];
-        by_hash.get(usize::from(number(intern!(py, "hash"))?)).copied()
-    }
-
-    fn stream_id(&self, name: &Bound<'_, PyAny>) -> Option<u32> {
-        self.streams.bind(name.py()).get_item(name).ok()??.extract().ok()
+    fn compress(&self, py: Python<'_>, entry: &mut Entry<Waiting>) -> PyResult<()> {
+        let Some(compress) = &self.compress else { return Ok(()) };
+        let compressed = compress.bind(py).call1((body_of(py, entry)?,))?;
+        entry.set_compressed(compressed.cast::<PyBytes>()?.as_bytes().into());
+        Ok(())
     }
 
     /// Returns the record's bytes if the fast path may append it now.
@@ -645,8 +729,9 @@ impl Client {
 pub struct StreamWriter {
     client: Py<Client>,
     name: Py<PyAny>,
-    /// The stream id; 0 until it is known.
-    id: AtomicU32,
+    /// The stream's local number; see `StreamTable`.
+    number: u32,
+    has_id: AtomicBool,
     fallback: Py<PyAny>,
 }
 
@@ -667,7 +752,8 @@ impl StreamWriter {
         let py = data.py();
         if let Some(headers) = headers_of(headers)
             && let Some((record, label)) = self.eligible_record(data, key, &headers, time)
-            && let Some(submitted) = self.client.get().collect(py, record, Some(&label), timeout)?
+            && let Some(submitted) =
+                self.client.get().submit_one(py, record, Some((&label, self)), timeout)?
         {
             return Ok(submitted);
         }
@@ -688,7 +774,7 @@ impl StreamWriter {
         let Some((record, label)) = self.eligible_record(data, key, &headers, time) else {
             return Ok(None);
         };
-        self.client.get().begin_one(data.py(), record, Some(&label), timeout)
+        self.client.get().begin_one(data.py(), record, Some((&label, self)), timeout)
     }
 
     fn __traverse__(&self, visit: PyVisit<'_>) -> Result<(), PyTraverseError> {
@@ -698,6 +784,15 @@ impl StreamWriter {
 }
 
 impl StreamWriter {
+    /// See `Client::resolve`.
+    #[inline]
+    fn resolve(&self, py: Python<'_>, deadline: f64) -> PyResult<bool> {
+        if !self.has_id.load(Relaxed) {
+            self.has_id.store(self.client.get().resolve(self.name.bind(py), deadline)?, Relaxed);
+        }
+        Ok(self.has_id.load(Relaxed))
+    }
+
     /// Returns the record's bytes and label if the fast path may append it now.
     #[inline(always)]
     fn eligible_record<'a>(
@@ -708,20 +803,15 @@ impl StreamWriter {
         time: OptionalArg<'_, '_>,
     ) -> Option<(&'a [u8], Label<'a>)> {
         let client = self.client.get();
-        if self.id.load(Relaxed) == 0 {
-            self.id.store(client.stream_id(self.name.bind(data.py()))?, Relaxed);
-        }
         let record = bytes_of(Some(data))?.unwrap_or_default();
         let label = Label {
-            stream: self.id.load(Relaxed),
-            shape: key.map_or(Some(Shape::Native), |_| client.shape(self.name.bind(data.py())))?,
+            stream: self.number,
             key: bytes_of(key)?,
             headers,
             time_us: time_us_of(time)?,
             is_null: data.is_none(),
         };
-        let fits =
-            EntrySize::default().with(record, Some(&label)).entry_bytes() <= client.bytes_target;
+        let fits = EntrySize::default().with(record, Some(&label)).fits(client.bytes_target);
         (fits && client.is_open_here()).then_some((record, label))
     }
 }
@@ -739,28 +829,70 @@ fn single_record_call(
     Call { caller, deadline, collecting, records }
 }
 
-/// Converts a record to Python: its bytes if it has no stream, and otherwise a tuple of stream,
+/// Appends bytes or a `NewRecord` to `records`. `stream` returns the local number of a stream's name.
+/// Returns false, without appending, if the records would no longer fit in one entry.
+fn push_record<'py>(
+    records: &mut Records,
+    record: &Bound<'py, PyAny>,
+    stream: impl FnOnce(&Bound<'py, PyAny>) -> PyResult<u32>,
+) -> PyResult<bool> {
+    let mut push = |data: &[u8], label: Option<&Label<'_>>| {
+        let fits = records.size().with(data, label).fits(ENTRY_BYTES_MAX);
+        fits.then(|| records.push(data, label)).is_some()
+    };
+    if let Ok(data) = record.cast::<PyBytes>() {
+        return Ok(push(data.as_bytes(), None));
+    }
+    let py = record.py();
+    let (data, key) = (record.getattr(intern!(py, "data"))?, record.getattr(intern!(py, "key"))?);
+    let data: Option<&[u8]> = data.extract()?;
+    // The headers are valid, so only their length can be refused.
+    let Some(headers) = headers_of(Some(&record.getattr(intern!(py, "headers"))?)) else {
+        return Ok(false);
+    };
+    let label = Label {
+        stream: stream(&record.getattr(intern!(py, "stream"))?)?,
+        key: key.extract()?,
+        headers: &headers,
+        time_us: record.getattr(intern!(py, "time_us"))?.extract()?,
+        is_null: data.is_none(),
+    };
+    Ok(push(data.unwrap_or_default(), Some(&label)))
+}
+
+/// Returns the bytes of an entry.
+fn body_of<'py>(py: Python<'py>, entry: &Entry<Waiting>) -> PyResult<Bound<'py, PyBytes>> {
+    PyBytes::new_with(py, entry.size(), |mut body| {
+        entry.parts().into_iter().try_for_each(|part| body.write_all(part)).map_err(PyErr::from)
+    })
+}
+
+/// Converts a record to Python: its bytes if it has no stream, and otherwise a tuple of stream name,
 /// data, key, headers and time.
 fn record_fields<'py>(
     py: Python<'py>,
+    streams: &StreamTable,
     (record, label): (&[u8], Label<'_>),
 ) -> PyResult<Bound<'py, PyAny>> {
     if label.stream == 0 {
         return Ok(PyBytes::new(py, record).into_any());
     }
-    let data = (!label.is_null).then_some(record);
-    let fields = (label.stream, data, label.key, pairs(py, &label)?, label.time_us);
+    let (name, data) = (streams.name(py, label.stream)?, (!label.is_null).then_some(record));
+    let fields = (name, data, label.key, pairs(py, &label)?, label.time_us);
     Ok(fields.into_pyobject(py)?.into_any())
 }
 
 fn handed_over_fields<'py>(
     py: Python<'py>,
+    streams: &StreamTable,
     handed_over: Handover<Waiting>,
 ) -> PyResult<HandoverFields<'py>> {
     let token = handed_over.token.map(|token| (token.offset, token.window_end));
     let entries = handed_over.entries.into_iter().map(|entry| {
-        let body = PyBytes::new(py, &entry.parts().concat());
-        let mut records = entry.records.labelled().map(|each| record_fields(py, each));
+        let body = body_of(py, &entry)?;
+        let needed = if entry.calls.len() > 1 { entry.records.count() } else { 0 };
+        let records = entry.records.labelled().take(needed);
+        let mut records = records.map(|each| record_fields(py, streams, each));
         let calls = entry.calls.into_iter().map(|call| {
             let own = records.by_ref().take(call.count).collect::<PyResult<_>>()?;
             let call_state = call.caller.released();
@@ -772,9 +904,13 @@ fn handed_over_fields<'py>(
     Ok((handed_over.epoch, handed_over.request, token, handed_over.relayed, entries))
 }
 
-fn queued_fields(py: Python<'_>, calls: VecDeque<Call<Waiting>>) -> PyResult<Vec<CallFields<'_>>> {
+fn queued_fields<'py>(
+    py: Python<'py>,
+    streams: &StreamTable,
+    calls: VecDeque<Call<Waiting>>,
+) -> PyResult<Vec<CallFields<'py>>> {
     let fields = calls.into_iter().map(|call| {
-        let records = call.records.labelled().map(|each| record_fields(py, each));
+        let records = call.records.labelled().map(|each| record_fields(py, streams, each));
         let records = records.collect::<PyResult<_>>()?;
         let call_state = call.caller.released();
         Ok((records, call.deadline, call_state.future(py)?.clone(), call_state.began))

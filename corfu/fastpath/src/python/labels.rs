@@ -1,12 +1,17 @@
 //! Conversions of record labels: from a writer's arguments, and back.
 
+use pyo3::intern;
 use pyo3::prelude::*;
-use pyo3::types::{PyBytes, PyDict, PyFloat, PyInt, PyList, PyString, PyTuple};
+use pyo3::sync::PyOnceLock;
+use pyo3::types::{PyBytes, PyDict, PyFloat, PyInt, PyList, PyString, PyTuple, PyType};
 
 use crate::labels::{Label, header_pairs, push_header};
 
 /// Python validates timestamps at or above this, and those before 1970.
 const TIME_S_MAX: f64 = 2e11;
+
+/// The headers of most records fit in this size, so their buffer is allocated only once.
+const HEADERS_BYTES_USUAL: usize = 256;
 
 /// An argument that may be None.
 pub type OptionalArg<'a, 'py> = Option<&'a Bound<'py, PyAny>>;
@@ -19,12 +24,24 @@ pub fn bytes_of<'a>(given: OptionalArg<'a, '_>) -> Option<Option<&'a [u8]>> {
     }
 }
 
-/// Converts optional seconds to microseconds. The outer None means that Python must validate them.
+/// Converts optional seconds, or a datetime, to microseconds. The outer None means that Python must
+/// validate the argument.
 pub fn time_us_of(given: OptionalArg<'_, '_>) -> Option<Option<i64>> {
     let Some(time) = given else { return Some(None) };
     let is_number = time.is_exact_instance_of::<PyFloat>() || time.is_exact_instance_of::<PyInt>();
-    let seconds: f64 = is_number.then(|| time.extract().ok())??;
+    let seconds = if is_number { time.extract().ok()? } else { seconds_of_datetime(time)? };
     (0.0..TIME_S_MAX).contains(&seconds).then(|| Some((seconds * 1e6).round_ties_even() as i64))
+}
+
+/// Returns the Unix seconds of a datetime, or None unless the argument is one with a time zone.
+fn seconds_of_datetime(time: &Bound<'_, PyAny>) -> Option<f64> {
+    static DATETIME: PyOnceLock<Py<PyType>> = PyOnceLock::new();
+    let py = time.py();
+    let is_datetime = time.is_exact_instance(DATETIME.import(py, "datetime", "datetime").ok()?);
+    if !is_datetime || time.getattr(intern!(py, "tzinfo")).ok()?.is_none() {
+        return None;
+    }
+    time.call_method0(intern!(py, "timestamp")).ok()?.extract().ok()
 }
 
 /// Encodes record headers as in an entry. Returns None if they need Python. It never consumes an
@@ -35,7 +52,7 @@ pub fn headers_of(given: OptionalArg<'_, '_>) -> Option<Vec<u8>> {
 }
 
 fn packed_headers(given: &Bound<'_, PyAny>) -> Option<Vec<u8>> {
-    let mut headers = Vec::new();
+    let mut headers = Vec::with_capacity(HEADERS_BYTES_USUAL);
     let mut push = |(name, value): (Bound<'_, PyAny>, Bound<'_, PyAny>)| {
         let name = name.cast::<PyString>().ok()?.to_str().ok()?;
         push_header(&mut headers, name, bytes_of(Some(&value))?)

@@ -22,6 +22,7 @@ mod recent;
 mod records;
 mod selection;
 mod stream_records;
+mod streams;
 mod submitted;
 mod tail;
 mod tentative;
