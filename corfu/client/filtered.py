@@ -20,7 +20,7 @@ from corfu.client.cache import memory_cost
 from corfu.client.chain_reader import HoleTimeout, ReadResult, Retry
 from corfu.client.cluster import Backoff, Cluster, Spawn
 from corfu.client.fast_path import LongBursts
-from corfu.client.read import Reader
+from corfu.client.read import Reader, until_requests_sent
 from corfu.client.value import Value
 from corfu.config import ENTRY_BYTES_MAX, PART_BYTES_MAX
 from corfu.errors import UnavailableError
@@ -208,9 +208,10 @@ class _SegmentScan:
         while self.at < self._end:
             values = self._take()
             if self._error is None:
-                # Send requests before returning, so that the units work while the caller does.
                 self._send_requests()
             if values:
+                if any(chain.is_busy for chain in self._chains):
+                    await until_requests_sent()
                 return values
             # Values before the failed chain's position are valid, and are returned first.
             slowest = min(self._chains, key=lambda chain: chain.reached)

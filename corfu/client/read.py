@@ -147,15 +147,25 @@ class Reader:
         read_ahead = ReadAhead(self._settings)
         # The whole range was granted before the scan began, so its holes share one timeout.
         wait = HoleTimeout()
+
+        def request_ahead() -> bool:
+            nonlocal requested_until
+            before = requested_until
+            while requested_until < end and read_ahead.has_room:
+                offsets = read_ahead.window_offsets(self._chain_count(requested_until))
+                stop = Offset(min(end, requested_until + offsets))
+                pending.append(self._start_window(requested_until, stop, wait))
+                read_ahead.on_requested(stop - requested_until)
+                requested_until = stop
+            return requested_until > before
+
         try:
-            while pending or requested_until < end:
-                while requested_until < end and read_ahead.has_room:
-                    offsets = read_ahead.window_offsets(self._chain_count(requested_until))
-                    stop = Offset(min(end, requested_until + offsets))
-                    pending.append(self._start_window(requested_until, stop, wait))
-                    read_ahead.on_requested(stop - requested_until)
-                    requested_until = stop
-                yield await self._collect(pending, read_ahead, wait, timeout_s)
+            request_ahead()
+            while pending:
+                values = await self._collect(pending, read_ahead, wait, timeout_s)
+                if request_ahead():
+                    await until_requests_sent()
+                yield values
         finally:
             tasks = [window.task for window in pending]
             for task in tasks:
@@ -362,6 +372,16 @@ class Reader:
         values: dict[Offset, Value] = {}
         await self.read_chain(span, start, end, _NO_LIMIT, values, HoleTimeout())
         return [values[o] for o in sorted(values)]
+
+
+async def until_requests_sent() -> None:
+    """Let new read tasks send their requests, so that the units work while the caller does.
+
+    A caller that processes values does not run the event loop. It takes one turn to start a task,
+    one to start its tasks for the chains, and one to flush the socket.
+    """
+    for _ in range(3):
+        await asyncio.sleep(0)
 
 
 async def _gather_all(work: Sequence[Coroutine[object, object, Offset]]) -> list[Offset]:
