@@ -87,6 +87,17 @@ impl Socket {
         }
     }
 
+    /// Receives one more buffer of a large reply. Returns false if none is pending.
+    ///
+    /// Each is processed before the next is received into the same memory, which therefore stays in
+    /// the CPU cache. That saves more than a batched receive does.
+    pub fn receive_next(&mut self, endpoint: &mut Endpoint) -> bool {
+        let before = self.counters.received;
+        self.receive_one(endpoint);
+        self.single_receives = 1;
+        self.counters.received > before
+    }
+
     fn receive_one(&mut self, endpoint: &mut Endpoint) {
         let mut data = endpoint.buffer();
         // SAFETY: all zeros is a valid value of this C struct.

@@ -19,6 +19,13 @@ use crate::link::outbox::Datagram;
 use crate::link::reassembly::Reassembler;
 use crate::link::socket;
 
+/// After a part of a reply of at least this size, the socket is checked for the next part.
+const LARGE_PART_BYTES: usize = BURST_BYTES_MAX / 2;
+
+/// The socket is no longer checked after this many messages, so that timers are not starved. A
+/// reply of 1 MiB has about 18 parts.
+const PARTS_MAX: usize = 20;
+
 /// An opaque fast-path handler, which Python passes to an `Endpoint`.
 #[pyclass(frozen)]
 pub struct FastPathHandler(Mutex<Box<dyn handler::FastPathHandler + Send>>);
@@ -124,6 +131,7 @@ impl Endpoint {
     ) -> PyResult<Option<bool>> {
         let py = slf.py();
         let (mut touched, mut reply) = (false, None::<entries::Entries<'_>>);
+        let (mut parts, mut expects_more) = (0, false);
         let deliver = |item: Bound<'_, PyAny>, sender| {
             fallback.call1((item, address::to_python(py, sender)?, now))?.is_truthy()
         };
@@ -137,6 +145,12 @@ impl Endpoint {
         loop {
             let handler = Self::handler(slf)?;
             let Some(unhandled) = Self::next_unhandled(slf, handler.as_ref(), now)? else {
+                if let Some(socket) = socket.filter(|_| std::mem::take(&mut expects_more)) {
+                    let (mut socket, mut own) = (socket.borrow_mut(), slf.borrow_mut());
+                    if !socket.closed && socket.socket.receive_next(&mut own.endpoint) {
+                        continue;
+                    }
+                }
                 if reply.is_some() {
                     if deliver_reply(reply.take())? {
                         continue;
@@ -170,7 +184,10 @@ impl Endpoint {
             if !continues {
                 return Ok(None);
             }
-            slf.borrow_mut().endpoint.recycle(unhandled.into_buffer());
+            let buffer = unhandled.into_buffer();
+            parts += 1;
+            expects_more = reply.is_some() && buffer.len() >= LARGE_PART_BYTES && parts < PARTS_MAX;
+            slf.borrow_mut().endpoint.recycle(buffer);
         }
     }
 
