@@ -111,7 +111,7 @@ def _cache_key(key: PartitionKey, extent: Extent) -> _CacheKey:
     )
 
 
-class _CachedEntry(Struct):
+class _CachedEntry(Struct, gc=False):
     """A cached entry. Native entries add labels, slices by topic, and batches by partition."""
 
     cost: int

@@ -335,6 +335,38 @@ async def test_records_behind_a_fetch_are_read_ahead(scenario):
     assert offsets_in(await fetch(scenario, 1)) == [1, 2, 3]
 
 
+@scenario_test(native_share=1.0)
+async def test_backlog_longer_than_the_cache_leaves_its_newest_entries(scenario, monkeypatch):
+    monkeypatch.setattr(cache, "CACHE_BYTES", 500_000)
+    await scenario.create("t")
+    await produce(scenario, *[batch("x" * 20_000)] * 36)
+    log, reads = broker_of(scenario).log, []
+    entry_at = log.entry_at
+    monkeypatch.setattr(
+        log, "entry_at", lambda at, **more: reads.append(at) or entry_at(at, **more)
+    )
+    assert len(await consume(scenario, room=1)) == 36
+    assert 12 <= len(reads) <= 20
+
+
+@scenario_test()
+async def test_only_writer_reads_few_entries_back_and_still_sees_other_writers(
+    scenario, monkeypatch
+):
+    await scenario.create("t")
+    line, log, read = scenario.gateways[0].connect(), await scenario.log(), []
+    replayer, stream = broker_of(scenario)._replayer, log.stream("t")
+    apply_all = replayer._apply_all
+    monkeypatch.setattr(replayer, "_apply_all", lambda new: read.extend(new) or apply_all(new))
+    await asyncio.sleep(1)
+    assert await produce(line, *map(batch, range(60))) == list(range(60))
+    await asyncio.sleep(0.1)
+    assert len(read) < 10
+    await produce(line, *map(batch, range(60, 80)))
+    await stream.append(b"80")
+    assert offsets_in(await fetch(line, 80, max_wait_ms=25)) == [80]
+
+
 @scenario_test()
 async def test_unreachable_units_make_a_consumer_retry(scenario):
     await scenario.create("t")
