@@ -23,7 +23,7 @@ from __future__ import annotations
 import enum
 import struct
 import zlib
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from functools import lru_cache
 from itertools import accumulate, chain, groupby, pairwise, repeat
 from operator import attrgetter
@@ -33,7 +33,7 @@ import xxhash
 from msgspec import Struct
 from msgspec.structs import astuple
 
-from corfu.entry import CODEC_NONE, Compressed, decode_sizes, encode_sizes
+from corfu.entry import CODEC_NONE, Compressed, decode_sizes
 from corfu.errors import WireError
 from corfu.messages import KeyHash, Shape
 from corfu.types import StreamId
@@ -198,10 +198,6 @@ class Summary(NamedTuple):
     slots: int
 
 
-Pack = Callable[[bytes], tuple[int, int, bytes]]
-"""Compresses columns, and returns the codec, the dictionary id and the bytes."""
-
-
 def slot_of(key: bytes, shape: Shape | None = None) -> int:
     """Return a key's hash slot in a stream of this shape. This mapping must never change."""
     if shape is None or shape.hash == KeyHash.NATIVE:
@@ -244,7 +240,8 @@ def new_record(
         size += len(key)
     if headers:
         columns |= _HEADED
-        size += sum([6 + len(name.encode()) + len(value or b"") for name, value in headers])
+        for name, value in headers:
+            size += 6 + len(name.encode()) + len(value or b"")
     if time_us is not None:
         columns |= _TIMED
     return NewRecord(stream, data, key, headers, time_us, columns, size)
@@ -269,7 +266,8 @@ def labels_of(
     now_us: int,
 ) -> list[Label]:
     """Return the labels of an entry's records. `slot` and `now_us` are the default values."""
-    is_timed = any(isinstance(each, NewRecord) and each.time_us is not None for each in records)
+    columns = {each.columns for each in records if isinstance(each, NewRecord)}
+    is_timed = any(each & _TIMED for each in columns)
     time_us = now_us if is_timed else None
     bare = Label(slot=slot, time_us=time_us)
     return [
@@ -287,9 +285,9 @@ def labels_of(
     ]
 
 
-def encode_headers(labels: Sequence[Label], pack: Pack | None = None) -> bytes:
-    """Encode the headers of an entry whose records have these labels."""
-    return _encode(labels, _columns(labels), pack)
+def encode_headers(labels: Sequence[Label]) -> bytes:
+    """Encode the uncompressed headers of an entry whose records have these labels."""
+    return _encode(labels, _columns(labels))
 
 
 def encode_batch_headers(labels: Sequence[BatchLabel]) -> bytes:
@@ -311,7 +309,7 @@ def _single_batch_front(stream: StreamId, slot: int) -> bytes:
 
 def _encode_batch_headers(labels: Sequence[BatchLabel]) -> bytes:
     rows = b"".join([_BATCH.pack(*astuple(label)) for label in labels])
-    return _encode(labels, [(_Column.BATCHES, bytes((_BATCH.size,)) + rows)], None)
+    return _encode(labels, [(_Column.BATCHES, bytes((_BATCH.size,)) + rows)])
 
 
 def batch_headers_bytes(count: int) -> int:
@@ -319,9 +317,7 @@ def batch_headers_bytes(count: int) -> int:
     return _FIXED_BYTES + (_RUN.size + 2 + _BATCH.size) * count
 
 
-def _encode(
-    labels: Sequence[Label | BatchLabel], more: list[tuple[_Column, bytes]], pack: Pack | None
-) -> bytes:
+def _encode(labels: Sequence[Label | BatchLabel], more: list[tuple[_Column, bytes]]) -> bytes:
     """Encode the streams, the slots and the columns in `more`, omitting empty columns."""
     streams = groupby(labels, attrgetter("stream"))
     runs = [_RUN.pack(stream, len([*same])) for stream, same in streams]
@@ -336,10 +332,7 @@ def _encode(
         (_Column.SLOTS, b"" if slots == [0] else struct.pack(f">{len(slots)}H", *slots)),
         *more,
     ]
-    columns = _encode_columns(every)
-    codec, dictionary, data = (CODEC_NONE, 0, columns) if pack is None else pack(columns)
-    sizes = encode_sizes(codec, len(columns), dictionary)
-    return b"".join((summary, *listed, bytes((codec,)), sizes, data))
+    return b"".join((summary, *listed, bytes((CODEC_NONE,)), _encode_columns(every)))
 
 
 def _encode_columns(columns: Iterable[tuple[int, bytes]]) -> bytes:
@@ -384,7 +377,7 @@ def _split(headers: bytes, codec: int) -> tuple[bytes, dict[int, bytes]]:
 
 def _columns(labels: Sequence[Label]) -> list[tuple[_Column, bytes]]:
     keys = [label.key for label in labels]
-    headers = [b"".join(map(_header, label.headers)) if label.headers else b"" for label in labels]
+    headers = _encode_record_headers(labels)
     times = [label.time_us for label in labels]
     nulls = [number for number, label in enumerate(labels) if label.is_null]
     times = times[:1] if len({*times}) == 1 else times
@@ -397,11 +390,21 @@ def _columns(labels: Sequence[Label]) -> list[tuple[_Column, bytes]]:
     ]
 
 
-def _header(header: tuple[str, bytes | None]) -> bytes:
-    name, value = header
-    encoded_name = name.encode()
-    length = _NULL if value is None else len(value)
-    return b"".join((len(encoded_name).to_bytes(2), encoded_name, length.to_bytes(4), value or b""))
+def _encode_record_headers(labels: Sequence[Label]) -> list[bytes]:
+    """Return the encoded headers of each record. Neighbours with equal ones share the result."""
+    found: list[bytes] = []
+    previous: Headers = ()
+    encoded = b""
+    for label in labels:
+        if label.headers != previous:
+            previous = label.headers
+            parts: list[bytes] = []
+            for name, value in previous:
+                text, length = name.encode(), _NULL if value is None else len(value)
+                parts += len(text).to_bytes(2), text, length.to_bytes(4), value or b""
+            encoded = b"".join(parts)
+        found.append(encoded)
+    return found
 
 
 def _pack_values(values: Sequence[bytes | None]) -> bytes:
@@ -411,7 +414,7 @@ def _pack_values(values: Sequence[bytes | None]) -> bytes:
 
 def _slot_groups(slots: Iterable[int]) -> int:
     groups = 0
-    for group in {slot // _GROUP_SLOTS for slot in slots}:
+    for group in {slot // _GROUP_SLOTS for slot in set(slots)}:
         groups |= 1 << group
     return groups
 

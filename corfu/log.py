@@ -683,8 +683,13 @@ class Log:
         return self._timeout_s if seconds is None else seconds
 
     def _deadline(self, timeout: float | None) -> float:
-        self._enter()
-        return self._now() + self._timeout_seconds(timeout)
+        # This runs for each record, so it avoids the calls that would find nothing to raise.
+        is_usable = self._pid() == self._own_pid and not self._closed and self._fatal_error is None
+        if not (is_usable and self._in_own_loop()):
+            self._enter()
+        return self._now() + (
+            self._timeout_s if timeout is None else self._timeout_seconds(timeout)
+        )
 
     # Reading values and converting them to records.
 

@@ -91,8 +91,8 @@ class Stream:
         """
         record = new_record(
             self._name,
-            None if data is None else checked_data(data),
-            key if type(key) is bytes else _checked_bytes(key, "a key"),
+            data if type(data) is bytes or data is None else checked_data(data),
+            key if type(key) is bytes or key is None else _checked_bytes(key, "a key"),
             () if headers is None else _checked_headers(headers),
             None if time is None else _checked_time(time),
         )
@@ -209,6 +209,13 @@ def _checked_bytes(value: bytes | None, what: str) -> bytes | None:
 
 
 def _checked_headers(headers: GivenHeaders) -> Headers:
+    if type(headers) is dict:
+        # The common case needs no conversion, and none of the slow checks for abstract classes.
+        for name, value in headers.items():
+            if type(name) is not str or type(value) is not bytes or not name.isascii():
+                break
+        else:
+            return tuple(headers.items())
     pairs = headers.items() if isinstance(headers, Mapping) else headers
     if not isinstance(pairs, Iterable):
         raise UsageError(f"headers must be pairs or a mapping, not {type(headers).__name__}")
