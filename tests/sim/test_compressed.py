@@ -22,14 +22,14 @@ def test_simulate_seeds_with_compression_break_no_rule(
     seed: int, codec: CodecName, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     packed: Counter[bool] = Counter()
-    encode = compression._Compressor.encode
+    encode = compression._Compressor._compress_records
 
     def counting(*arguments) -> bytes:
         data = encode(*arguments)
         packed[data[1] != 0] += 1
         return data
 
-    monkeypatch.setattr(compression._Compressor, "encode", counting)
+    monkeypatch.setattr(compression._Compressor, "_compress_records", counting)
     options = draw(seed)
     client = structs.replace(options.client, compression=Compression(codec, bytes_min=0))
     options = replace(options, client=client, seconds=2.5, clients=2, entry_bytes_target=400)

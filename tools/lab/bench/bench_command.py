@@ -43,6 +43,7 @@ COMMANDS: dict[str, str] = {
     "disk": "corfu.tools.lab.bench.commands.disk:disk",
     "restart": "corfu.tools.lab.bench.commands.restart:restart",
     "idle": "corfu.tools.lab.bench.commands.idle:idle",
+    "producer": "corfu.tools.lab.bench.commands.producer:producer",
     "calls": "corfu.tools.lab.bench.commands.calls:calls",
     "compare": "corfu.tools.lab.bench.commands.compare:compare_command",
     "kafka": "corfu.tools.lab.bench.commands.kafka:kafka",
