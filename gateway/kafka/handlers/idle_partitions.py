@@ -7,7 +7,7 @@ watches nor encodes it again until it changes or the consumer asks for something
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from itertools import chain, filterfalse, islice, repeat
 
 from corfu.gateway.kafka import wire
@@ -37,8 +37,24 @@ class IdleRegistry:
         """Return a connection's idle partitions, which are kept until it is closed."""
         if session not in self.by_session:
             self.by_session[session] = IdlePartitions(self)
-            session.on_closed.append(lambda: self.by_session.pop(session).clear())
+            session.on_closed.append(lambda: self.by_session.pop(session).close())
         return self.by_session[session]
+
+    def watch(self, key: PartitionKey, idle: IdlePartitions) -> bool:
+        """Report a partition's changes to `idle`. Return False at `IDLE_PARTITIONS_MAX`."""
+        if self.count >= IDLE_PARTITIONS_MAX:
+            return False
+        self.count += 1
+        self.by_partition.setdefault(key, {})[idle] = None
+        return True
+
+    def unwatch(self, keys: Collection[PartitionKey], idle: IdlePartitions) -> None:
+        """Stop reporting the changes of these partitions to `idle`."""
+        self.count -= len(keys)
+        for key in keys:
+            del self.by_partition[key][idle]
+            if not self.by_partition[key]:
+                del self.by_partition[key]
 
     def mark_changed(self, key: PartitionKey) -> None:
         """Report that a partition's offsets or leader have changed."""
@@ -120,10 +136,9 @@ class IdlePartitions:
             taken.setdefault(name, []).append(requested)
         return [FetchRequest.Topic(*each) for each in taken.items()]
 
-    def clear(self) -> None:
-        """Remove all partitions."""
-        for key in list(self._by_key):
-            self._remove(key)
+    def close(self) -> None:
+        """Stop watching the partitions. The connection is closed, so no request follows."""
+        self._registry.unwatch(self._by_key, self)
 
     def add(
         self,
@@ -133,10 +148,7 @@ class IdlePartitions:
         response: FetchResponse.Partition,
     ) -> None:
         """Keep a partition's response, which must be current and have no records."""
-        registry = self._registry
-        if registry.count < IDLE_PARTITIONS_MAX:
-            registry.count += 1
-            registry.by_partition.setdefault(key, {})[self] = None
+        if self._registry.watch(key, self):
             self._by_key[key] = topic, requested
             self._requested.add(self._by_key[key])
             encoded = wire.write_fetched(response, self._version)
@@ -175,11 +187,7 @@ class IdlePartitions:
         del self._partitions[topic][requested.partition]
         if not self._partitions[topic]:
             del self._partitions[topic], self._outdated[topic]
-        registry = self._registry
-        registry.count -= 1
-        del registry.by_partition[key][self]
-        if not registry.by_partition[key]:
-            del registry.by_partition[key]
+        self._registry.unwatch([key], self)
         return listed
 
 
