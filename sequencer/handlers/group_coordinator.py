@@ -73,6 +73,13 @@ _GATEWAY_HEARTBEAT_SHARE = 0.2
 _MANY_MEMBERS = 250
 """Above this many members in all groups, the heartbeat interval grows with their number."""
 
+_SHARED_ROUNDS_MEMBERS, _SHARED_ROUNDS_S = 50, 0.02
+"""Above this many members, rounds that confirm leadership for heartbeats are this far apart.
+
+A round costs the replicas more than a heartbeat does. The interval is shorter than the time after
+which a member retransmits.
+"""
+
 _MEMBERS_KEPT_MAX = 2 * SLOT_RANGES_MAX
 _PROMPTS, _PROMPT_INTERVAL_S = 5, 0.02
 """How often, and how far apart, a member is prompted for a heartbeat after a change."""
@@ -154,6 +161,9 @@ class GroupCoordinator:
         self._groups: dict[GroupId, GroupSessions] = {}
         self._gateways: GroupSessions | None = None
         self._by_silence: OrderedDict[MemberSession, None] = OrderedDict()
+        self._unconfirmed: dict[MemberSession, GroupHeartbeat] = {}
+        """Heartbeats that wait for the start of a round, which is due at `_round_at`."""
+        self._round_at = now
         self._confirmed: dict[MemberSession, None] = {}
         """Members whose heartbeat is confirmed, but whose reply waits for a command."""
         self._prompts: dict[MemberSession, int] = {}
@@ -260,9 +270,10 @@ class GroupCoordinator:
             self.request_heartbeat(member.group.members.get(donor))
 
     def tick(self, now: float) -> None:
-        """Expire members, propose a due command and send due prompts."""
+        """Expire members, propose a due command, start a due round and send due prompts."""
         self.advance_clock(now)
         self.replicate()
+        self._confirm_leadership()
         if now >= self._prompt_at:
             prompts, self._prompts = self._prompts, {}
             for member, times in prompts.items():
@@ -276,6 +287,8 @@ class GroupCoordinator:
             due = self.now
         else:
             due = self._cursors_at if self._remainder or self._cursors else math.inf
+        if self._unconfirmed:
+            due = min(due, self._round_at)
         self._timer.set(min(due, self._prompt_at) if self._prompts else due)
 
     # Heartbeats.
@@ -309,12 +322,27 @@ class GroupCoordinator:
         if not member.waits:
             member.waits = True
             self.replicate()
-            # Confirm leadership first: an unknown successor may already be timing the member out.
-            self._directory_handler.confirm(
-                lambda leads: self._on_round(member, heartbeat, leads=leads), self.now
-            )
+            self._unconfirmed[member] = heartbeat
+            self._confirm_leadership()
         self._arm()
         return None
+
+    def _confirm_leadership(self) -> None:
+        """Start one round for all waiting heartbeats, if it is due.
+
+        No heartbeat is answered without one: an unknown successor may be timing the member out.
+        """
+        if not self._unconfirmed or self.now < self._round_at:
+            return
+        waiting, self._unconfirmed = self._unconfirmed, {}
+        if len(self._by_silence) > _SHARED_ROUNDS_MEMBERS:
+            self._round_at = self.now + _SHARED_ROUNDS_S
+
+        def on_round(leads: bool) -> None:
+            for member, heartbeat in waiting.items():
+                self._on_round(member, heartbeat, leads=leads)
+
+        self._directory_handler.confirm(on_round, self.now)
 
     def _no_room(
         self, group: GroupSessions, heartbeat: GroupHeartbeat
@@ -422,7 +450,7 @@ class GroupCoordinator:
         """Redirect the waiting heartbeats to the next leader."""
         self._command = None
         self._timer.set(None)
-        for member in self._confirmed:
+        for member in (*self._confirmed, *self._unconfirmed):
             if member.last is not None:
                 self._directory_handler.ask_to_retry(*member.last)
 

@@ -70,7 +70,7 @@ BUGS = (
         edits=(
             edit(
                 GroupCoordinator,
-                "handle_heartbeat",
+                "_confirm_leadership",
                 ("self._directory_handler.confirm(", "(lambda done, _: done(planted()))("),
             ),
         ),

@@ -347,3 +347,19 @@ def test_member_that_must_give_up_slots_after_a_leave_is_prompted(bench):
     bench.send_heartbeat(4, leaving=True)
     assert bench.is_called(3)
     assert bench.send_heartbeat(3).target.first > 256
+
+
+def test_heartbeats_of_many_members_share_rounds_that_start_after_them():
+    bench = Bench()
+    members = range(1, 61)
+    for heartbeat in [bench.send(member) for member in members]:
+        bench.answer(heartbeat)
+    bench.run(0.5)
+    paxos = dict(bench.cores())[bench.leader()].paxos
+    first_round, sent = paxos.heartbeat_round, []
+    for member in members:
+        sent.append((paxos.heartbeat_round, bench.send(member)))
+        bench.run(0.002)
+        assert all(paxos.confirmed_round > at for at, each in sent if bench.replies(each))
+    assert all(isinstance(bench.answer(each), GroupHeartbeatReply) for _, each in sent)
+    assert paxos.heartbeat_round - first_round < 15
