@@ -250,6 +250,10 @@ class Member:
             raise error_of(answer)
         if not isinstance(answer, GroupDone):
             raise UnavailableError(f"group {name}: the leader answered {type(answer).__name__}")
+        # The stream of a deleted topic may have been replaced since its id was cached. From now on
+        # the group keeps it from being removed.
+        if removable := [each for each in streams if each not in directory.permanent]:
+            await directory.refresh_shapes(deadline, removable)
         return answer.group
 
     async def _start(self) -> Position | None:

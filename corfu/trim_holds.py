@@ -148,7 +148,8 @@ class TopicRetentions(Struct, frozen=True):
                 return replace(retention, time_s=0, size_bytes=0)
             time_s = max(time_s, -(-topic.time_ms // 1000))
             size_bytes = size_bytes and max(size_bytes, topic.size_bytes)
-        return replace(retention, time_s=time_s, size_bytes=size_bytes % UNLIMITED)
+        size_bytes = 0 if size_bytes == UNLIMITED else size_bytes
+        return replace(retention, time_s=time_s, size_bytes=size_bytes)
 
     def refusal(self, retention: Retention) -> str | None:
         """Return why the log may not be given this retention; None if it may."""

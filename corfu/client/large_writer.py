@@ -25,6 +25,7 @@ _TRIES = 3
 
 _BYTES_IN_FLIGHT = 2 << 20
 _PARTS_IN_FLIGHT_MAX = 32
+"""It must not exceed the number of entries that the fast path can start in one `pump`, 64."""
 
 
 class LargeEntry(OutgoingEntry):

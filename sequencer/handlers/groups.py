@@ -45,6 +45,7 @@ from corfu.sequencer.state.gateways import shape_of
 from corfu.sequencer.state.groups import (
     HAS_MEMBERS,
     NO_GROUP,
+    NO_STREAM,
     OLD_FENCE,
     TOO_MANY_GROUPS,
     TOO_MANY_RANGES,
@@ -75,6 +76,7 @@ _REPORTS_MAX = 16
 
 _REFUSALS = {
     NO_GROUP: GroupRefusal.NO_GROUP,
+    NO_STREAM: GroupRefusal.NO_STREAM,
     OLD_FENCE: GroupRefusal.OLD_FENCE,
     HAS_MEMBERS: GroupRefusal.HAS_MEMBERS,
     TOO_MANY_RANGES: GroupRefusal.TOO_MANY_RUNS,

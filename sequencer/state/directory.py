@@ -125,6 +125,10 @@ class Directory:
         """Return the id of a stream; None if it does not exist."""
         return StreamId(self.number(Kind.STREAM, name.encode())) or None
 
+    def has_streams(self, ids: Iterable[StreamId]) -> bool:
+        """Return True if streams with all these ids exist."""
+        return {id_.to_bytes(8, "little") for id_ in ids} <= {*self.entries(Kind.STREAM).values()}
+
     @property
     def opened_at(self) -> Slot:
         """The slot that opened the directory, or last raised its version; 0 if not open."""

@@ -45,6 +45,7 @@ _MAPPING = struct.Struct("<B?QI")
 _RANGE_COUNT, _FENCE_FLOOR, _ROUND, _REPLICA = b"runs", b"fence", b"round", b"replica"
 
 NO_GROUP = "the group has been removed"
+NO_STREAM = "a stream of the group has just been removed with its Kafka topic"
 OLD_FENCE = "the group's slots were reassigned meanwhile: try again"
 HAS_MEMBERS = "the group has members: stop them first"
 TOO_MANY_RANGES = str(LimitError("runs", SLOT_RANGES_MAX))
@@ -320,6 +321,9 @@ class CreateGroup(DirectoryCommand, frozen=True):
             return refusal
         if room_for_ranges(directory) < 1:
             return TOO_MANY_RANGES
+        # A removal may have been chosen after the leader looked up the ids.
+        if directory.is_removing and not directory.has_streams(self.streams):
+            return NO_STREAM
         add_group(directory, self.name, self.streams, self.start)
         return None
 

@@ -23,13 +23,20 @@ from corfu.messages import (
     STREAMS_MAX,
     DirectoryIs,
     GetShapes,
+    KeyHash,
     NamedStream,
     OpenGroup,
+    Shape,
+    ShapedStream,
     StreamsAre,
 )
 from corfu.sequencer.paxos.storage import IDENTITY_NAME, WITH_REMOVAL_VERSION
 from corfu.sequencer.state import directory as directory_module
-from corfu.sequencer.state.directory import Kind
+from corfu.sequencer.state.directory import Directory, Kind
+from corfu.sequencer.state.gateways import ChangeShapes
+from corfu.sequencer.state.groups import NO_STREAM, CreateGroup
+from corfu.sequencer.state.removal import DeleteStreams, StartRemoval
+from corfu.types import Position
 from tests.sim.gateways import Scenario, scenario_test
 from tests.sim.test_kafka_admin import codes, names, produce
 
@@ -97,6 +104,7 @@ async def test_state_stops_growing_with_deleted_topics_and_the_newest_keep_strea
 
 
 @pytest.mark.long
+@pytest.mark.timeout(3600)
 @scenario_test()
 async def test_fifty_thousand_topics_are_created_and_deleted(scenario):
     first = await sizes_after(scenario, range(2000), 100)
@@ -165,6 +173,28 @@ async def test_append_never_uses_an_id_that_a_read_has_cached(scenario, ordered)
     await asyncio.gather(*(log.stream(name).submit(b"native") for name in ("other", "t")))
     assert await read(await scenario.log(), "t") == [b"native"]
     assert await names(scenario) == ["other", "t"]
+
+
+@scenario_test(settings=KEEP_NONE)
+async def test_new_group_does_not_read_with_the_cached_id_of_a_removed_stream(scenario):
+    await scenario.create("t")
+    log = await scenario.log()
+    assert await read(log, "t") == []
+    await delete(scenario, "t")
+    await asyncio.sleep(REMOVED_S)
+    await scenario.create("t")
+    await produce(scenario, 0, b"new")
+    async with asyncio.timeout(3), log.group("g", streams=["t"]) as member:
+        assert (await anext(aiter(member))).data == b"new"
+
+
+def test_group_is_not_created_on_a_stream_that_was_removed_after_the_request():
+    directory, shape = Directory(), Shape(1, KeyHash.MURMUR2, False, 0)
+    for command in (StartRemoval(), ChangeShapes((ShapedStream("t", shape),))):
+        assert command.apply(directory) is None
+    stream = directory.stream_id("t")
+    DeleteStreams((NamedStream("t", stream),)).apply(directory)
+    assert CreateGroup("g", (stream,), Position(0, 0)).apply(directory) == NO_STREAM
 
 
 async def ids_for_older_client(log, *topics):
