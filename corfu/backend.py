@@ -9,6 +9,7 @@ from typing import NamedTuple, Protocol
 
 from corfu.client.cache import ValueCache
 from corfu.client.packing import AnyRecord, Submitted
+from corfu.client.record_buffer import AnyBuffer
 from corfu.client.value import Value
 from corfu.compression import EntryCodec
 from corfu.errors import (
@@ -24,6 +25,17 @@ class Edges(NamedTuple):
 
     trim_mark: Offset
     tail: Offset
+
+
+class QueueRules(NamedTuple):
+    """The rules of a log's append queue, which a queue in front of it must follow too."""
+
+    bytes_max: int
+    """Unfinished bytes at which `drain` waits."""
+    is_ordered: bool
+    """Whether a failed append fails those behind it."""
+    groups_streams: bool
+    """Whether records of different streams may be reordered while there is a backlog."""
 
 
 class KnownEdges(Protocol):
@@ -50,6 +62,7 @@ class Backend(abc.ABC):
     codec: EntryCodec
     cache: ValueCache
     """Final values that were recently read or appended."""
+    queue_rules: QueueRules
     allows_large = False
     """Whether `append` accepts records that need a large append (`corfu.large`)."""
 
@@ -71,6 +84,25 @@ class Backend(abc.ABC):
     @abc.abstractmethod
     def submit(self, record: AnyRecord, deadline: float) -> Submitted:
         """Queue a record for appending. See `Log.submit`."""
+
+    @abc.abstractmethod
+    def new_buffer(self, first: AnyRecord) -> AnyBuffer:
+        """Begin to collect records for `begin_buffer`. Any thread may call this method."""
+
+    @abc.abstractmethod
+    def begin_buffer(self, buffer: AnyBuffer, deadline: float) -> asyncio.Future[Position]:
+        """Queue a buffer's records like `append`. Return a future of the first one's position."""
+
+    @abc.abstractmethod
+    def remove_records(self, future: asyncio.Future[Position], indexes: Sequence[int]) -> bool:
+        """Remove some, but not all, records from a call of `begin_buffer`, by sorted indexes.
+
+        Returns False, and removes none, if the call is already in an entry.
+        """
+
+    def withdraw(self, future: asyncio.Future[Position]) -> None:
+        """Cancel a call of `begin_buffer`. It is not appended, unless it is already in an entry."""
+        future.cancel()
 
     @abc.abstractmethod
     async def drain(self) -> None:

@@ -28,6 +28,7 @@ from corfu.client.fast_path import (
 from corfu.client.gateway_level import check_large_allowed
 from corfu.client.large_writer import LargeEntry, LargeWriter
 from corfu.client.packing import (
+    EARLIER_APPEND_FAILED,
     AnyRecord,
     Call,
     Encode,
@@ -42,6 +43,7 @@ from corfu.client.packing import (
     positions_from,
     pre_encoded,
 )
+from corfu.client.record_buffer import AnyBuffer, RecordBuffer
 from corfu.client.relay import RelayWriter
 from corfu.client.stream_resolver import StreamResolver
 from corfu.client.tokens import TokenFetcher, TokenRequest
@@ -247,6 +249,28 @@ class Appender:
         elif not fast_path.client.append(records, deadline, future):
             fast_path.defer(Call(records, deadline, future, self._endpoint.now()))
         return future
+
+    def new_buffer(self, first: AnyRecord) -> AnyBuffer:
+        """See `Backend`."""
+        fast_path = self._fast_path
+        if fast_path is not None and (buffer := fast_path.client.new_buffer(first)) is not None:
+            return buffer
+        return RecordBuffer(first, self._settings.entry_bytes_target, self._names.permanent)
+
+    def begin_buffer(self, buffer: AnyBuffer, deadline: float) -> asyncio.Future[Position]:
+        """Like `begin_append`, for the records of a buffer."""
+        fans_out = buffer.packed <= FAN_OUT_BYTES_MAX and self.uses_fan_out
+        if self._fast_path is None or fans_out or isinstance(buffer, RecordBuffer):
+            return self.begin_append(buffer.records, deadline)
+        future: asyncio.Future[Position] = asyncio.get_running_loop().create_future()
+        self._fast_path.client.append_buffer(buffer, deadline, future)
+        return future
+
+    def remove_records(self, future: asyncio.Future[Position], indexes: Sequence[int]) -> bool:
+        """See `Backend`."""
+        if self._fast_path is not None and self._fast_path.client.remove_records(future, indexes):
+            return True
+        return self._queue.remove_records(future, indexes)
 
     def withdraw(self, future: asyncio.Future[Position]) -> None:
         """Remove a call whose future was cancelled, unless it is already in an entry."""
@@ -727,7 +751,7 @@ class Appender:
         """Fail the queued calls after a failed append, as ordered mode requires."""
         self._take_over_queue()
         self._queue.fail_all(
-            lambda: NotAppendedError("an earlier append failed, and the log is ordered"),
+            lambda: NotAppendedError(EARLIER_APPEND_FAILED),
             behind=behind,
         )
 

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, NamedTuple, Self, TypeVar
 
 from msgspec.structs import replace
 
-from corfu.backend import Backend, Edges
+from corfu.backend import Backend, Edges, QueueRules
 from corfu.client.append import Appender
 from corfu.client.cache import ValueCache
 from corfu.client.cluster import Cluster, Endpoint
@@ -26,6 +26,7 @@ from corfu.client.heartbeat import HeartbeatRunner
 from corfu.client.internal_streams import InternalEntryFilter
 from corfu.client.packing import AnyRecord, Submitted
 from corfu.client.read import Reader
+from corfu.client.record_buffer import AnyBuffer
 from corfu.client.settings import ClientSettings
 from corfu.client.tail_estimate import estimate_tail
 from corfu.client.value import Value
@@ -89,6 +90,8 @@ class ClusterBackend(Backend):
         self.directory = directory
         self.codec = cluster.codec
         self.allows_large = cluster.settings.large
+        ordered = cluster.settings.ordered
+        self.queue_rules = QueueRules(cluster.settings.queue_bytes_max, ordered, not ordered)
         self.cache = ValueCache(cluster.settings.cache_bytes)
         self.reader = Reader(cluster, self._spawn, self.cache)
         self._filtered = FilteredReader(cluster, self.reader, self._spawn)
@@ -157,6 +160,25 @@ class ClusterBackend(Backend):
         if self._read_only:
             raise _writer_required(Write)
         return self.appender.submit(record, deadline)
+
+    def new_buffer(self, first: AnyRecord) -> AnyBuffer:
+        """See `Backend`."""
+        return self.appender.new_buffer(first)
+
+    def begin_buffer(self, buffer: AnyBuffer, deadline: float) -> asyncio.Future[Position]:
+        """See `Backend`."""
+        if self._read_only:
+            raise _writer_required(Write)
+        return self.appender.begin_buffer(buffer, deadline)
+
+    def remove_records(self, future: asyncio.Future[Position], indexes: Sequence[int]) -> bool:
+        """See `Backend`."""
+        return self.appender.remove_records(future, indexes)
+
+    def withdraw(self, future: asyncio.Future[Position]) -> None:
+        """See `Backend`."""
+        future.cancel()
+        self.appender.withdraw(future)
 
     def begin_entry(self, entry: bytes, deadline: float) -> asyncio.Future[Position]:
         """See `LogClient.append_entry`."""

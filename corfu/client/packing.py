@@ -41,6 +41,8 @@ SHARED_DEADLINE_S = 0.05
 """A submitted record may time out this much early, because it shares a call's deadline."""
 
 
+EARLIER_APPEND_FAILED = "an earlier append failed, and the log is ordered"
+
 _LOOK_BACK_CALLS = 16
 """Number of recent calls in which a submitted record looks for one of the same stream."""
 
@@ -476,6 +478,17 @@ class Queue:
                 calls += same
         self._calls, self._sorted = calls, len(calls)
 
+    def remove_records(self, future: asyncio.Future[Position], indexes: Sequence[int]) -> bool:
+        """Remove some, but not all, records of a call. Return False if it is not queued."""
+        call = next((call for call in self._calls if call.future is future), None)
+        if call is None:
+            return False
+        self.packed -= call.packed
+        call.records = without(call.records, indexes)
+        EntrySize.__init__(call, call.records)
+        self.packed += call.packed
+        return True
+
     def fail_all(self, error: Callable[[], AppendError], *, behind: Call | None = None) -> None:
         """Fail every queued call, or only those after the queued call `behind`."""
         calls = list(self._calls)
@@ -490,6 +503,12 @@ class Queue:
         self.packed -= self._calls.popleft().packed
         if self._sorted:
             self._sorted -= 1
+
+
+def without(records: Sequence[R], indexes: Sequence[int]) -> list[R]:
+    """Return the records that are not at these indexes."""
+    removed = set(indexes)
+    return [record for index, record in enumerate(records) if index not in removed]
 
 
 def chunks(records: tuple[R, ...], bytes_max: int) -> list[tuple[R, ...]]:

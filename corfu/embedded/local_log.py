@@ -5,9 +5,10 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncGenerator, Callable, Coroutine, Sequence
 
-from corfu.backend import Backend, Edges
+from corfu.backend import Backend, Edges, QueueRules
 from corfu.client.cache import ValueCache
 from corfu.client.packing import AnyRecord, Call, Queue, Submitted, data_of, encode_calls
+from corfu.client.record_buffer import AnyBuffer, RecordBuffer
 from corfu.client.stream_resolver import StreamResolver
 from corfu.client.value import Value, data_value
 from corfu.compression import Compression, EntryCodec
@@ -60,6 +61,7 @@ class LocalBackend(Backend):
         """See `LocalLog` for the arguments."""
         self.cache = ValueCache(_RECENT_BYTES)
         self.codec = codec
+        self.queue_rules = QueueRules(_QUEUE_BYTES_MAX, is_ordered=False, groups_streams=False)
         self._store = store
         self._worker = worker
         self._loop = loop
@@ -177,6 +179,18 @@ class LocalBackend(Backend):
         """See `Backend`."""
         submitted = self._queue.submit(record, deadline, _ENTRY_BYTES_TARGET)
         return submitted or Submitted(self._enqueue((record,), deadline, collecting=True), 0)
+
+    def new_buffer(self, first: AnyRecord) -> AnyBuffer:
+        """See `Backend`."""
+        return RecordBuffer(first, _ENTRY_BYTES_TARGET, self._names.known)
+
+    def begin_buffer(self, buffer: AnyBuffer, deadline: float) -> asyncio.Future[Position]:
+        """See `Backend`."""
+        return self._enqueue(buffer.records, deadline).future
+
+    def remove_records(self, future: asyncio.Future[Position], indexes: Sequence[int]) -> bool:
+        """See `Backend`."""
+        return self._queue.remove_records(future, indexes)
 
     async def drain(self) -> None:
         """See `Backend`."""

@@ -59,7 +59,7 @@ def connect(
         link=link,
         tracing=tracing,
     )
-    return SyncLog(lambda: opening)
+    return SyncLog(lambda: opening, traced=tracing is not False)
 
 
 def local(
@@ -78,7 +78,7 @@ def local(
         dictionary=dictionary,
         tracing=tracing,
     )
-    return SyncLog(lambda: opening)
+    return SyncLog(lambda: opening, traced=tracing is not False)
 
 
 __all__ = ["SyncLog", "SyncMember", "SyncStream", "connect", "local"]

@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-import asyncio
 import atexit
 import concurrent.futures
+import os
 import threading
 from collections.abc import (
     Awaitable,
     Callable,
-    Coroutine,
     Generator,
     Iterable,
     Sequence,
@@ -18,69 +17,21 @@ from datetime import datetime
 from types import TracebackType
 from typing import Self, TypeVar, overload
 
+from corfu.errors import UsageError
+from corfu.fastpath import native
 from corfu.labels import NewRecord
 from corfu.log import EARLIEST, LATEST, Edge, Log, LogStats, OnLost, Place
 from corfu.member import OnSlots
+from corfu.places import checked_record
 from corfu.read_batch import Batch
 from corfu.runtime.program import print_error
 from corfu.streams import GivenHeaders, Stream, StreamRecord
+from corfu.sync.futures import SubmittedBatch
 from corfu.sync.member import SyncMember
+from corfu.sync.submitter import Submitter
 from corfu.sync.thread import LogThread
 from corfu.types import Offset, Position, Record, State
 from corfu.whole_log import check_not_raw
-
-
-class SubmittedFuture(concurrent.futures.Future[Position]):
-    """The future that `SyncLog.submit` returns. Reports a failure that was never retrieved."""
-
-    def __init__(self, on_unobserved: Callable[[BaseException], None]) -> None:
-        """`on_unobserved` is called if the future is destroyed with an unretrieved failure."""
-        super().__init__()
-        self._on_unobserved = on_unobserved
-        self._failure: BaseException | None = None
-
-    def begin(
-        self, loop: asyncio.AbstractEventLoop, appending: Coroutine[object, object, Position]
-    ) -> None:
-        """Start the append. Must be called in the event loop's thread."""
-        task = loop.create_task(appending)
-        task.add_done_callback(self._complete)
-
-        def ended(future: concurrent.futures.Future[Position]) -> None:
-            if future.cancelled():
-                loop.call_soon_threadsafe(task.cancel)
-
-        self.add_done_callback(ended)
-
-    def _complete(self, appended: asyncio.Task[Position]) -> None:
-        if appended.cancelled():
-            self.cancel()
-        if not self.set_running_or_notify_cancel():
-            return
-        self._failure = appended.exception()
-        if self._failure is None:
-            self.set_result(appended.result())
-        else:
-            self.set_exception(self._failure)
-
-    def result(self, timeout: float | None = None) -> Position:
-        """See `concurrent.futures.Future`."""
-        try:
-            return super().result(timeout)
-        finally:
-            if self.done():
-                self._failure = None
-
-    def exception(self, timeout: float | None = None) -> BaseException | None:
-        """See `concurrent.futures.Future`."""
-        failure = super().exception(timeout)
-        self._failure = None
-        return failure
-
-    def __del__(self) -> None:
-        if self._failure is not None:
-            self._on_unobserved(self._failure)
-
 
 T = TypeVar("T")
 
@@ -94,24 +45,37 @@ _open_logs: set[SyncLog] = set()
 class SyncLog:
     """A log with blocking methods. See `corfu.Log` for their guarantees and errors."""
 
-    def __init__(self, open_log: Callable[[], Awaitable[Log]]) -> None:
+    def __init__(self, open_log: Callable[[], Awaitable[Log]], *, traced: bool = False) -> None:
         """Open a log in a new background thread. Called by `connect` and `local`."""
         self._close_lock = threading.Lock()
-        self._submitted: set[concurrent.futures.Future[Position]] = set()
-        """The futures of submitted records that are still pending."""
-        self._reported_unobserved = False
+        self._traced = traced
+        """Whether each submitted record is appended by a call of its own, which gives it a span."""
+        self._streams: dict[str, SyncStream] = {}
+        self._unfinished: list[SubmittedBatch] = []
+        """The submitted records that were pending when the program began to exit."""
         self._thread = LogThread()
         try:
             self._log = self._thread.wait(_awaited(open_log))
         except BaseException:
             self._thread.stop()
             raise
+        self._submitter = Submitter(self._log, self._thread.loop, self._thread.check)
+        self._thread.before_call = self._submitter.flush
+        self._bind_fast_path(self, None)
         _open_logs.add(self)
+
+    def _bind_fast_path(self, handle: SyncLog | SyncStream, stream: str | None) -> None:
+        """Replace a handle's `submit` with the fast path's, which falls back on it."""
+        if (module := native()) is not None and not self._traced:
+            vars(handle)["submit"] = self._submitter.fast_path(module, stream, handle.submit)
 
     def stream(self, name: str) -> SyncStream:
         """See `Log.stream`."""
         self._thread.check()
-        return SyncStream(self, self._log.stream(name))
+        stream = self._log.stream(name)
+        if name not in self._streams:
+            self._streams[name] = SyncStream(self, stream)
+        return self._streams[name]
 
     def append(self, data: bytes, *, timeout: float | None = None) -> Position:
         """See `Log.append`."""
@@ -133,18 +97,20 @@ class SyncLog:
         on stderr.
         """
         self._thread.check()
-        return self._begin(self._log.append(data, timeout=timeout))
-
-    def _begin(self, appending: Coroutine[object, object, Position]) -> SubmittedFuture:
-        future = SubmittedFuture(self._report_unobserved)
-        self._submitted.add(future)
-        future.add_done_callback(self._submitted.discard)
-        self._thread.loop.call_soon_threadsafe(future.begin, self._thread.loop, appending)
-        return future
+        if self._traced:
+            return self._submitter.submit_call(self._log.append(data, timeout=timeout))
+        try:
+            record = checked_record(data)
+        except UsageError as error:
+            return self._submitter.failed(error.with_traceback(None))
+        return self._submitter.submit(record, timeout)
 
     def drain(self) -> None:
         """See `Log.drain`."""
-        self._thread.call(self._log.drain())
+        self._thread.check()
+        self._log._check()
+        if self._traced or not self._submitter.has_room():
+            self._thread.call(self._log.drain())
 
     @overload
     def read(
@@ -370,14 +336,22 @@ class SyncLog:
             if self._thread.closed:
                 return
             self._thread.closed = True
+        self._submitter.close_batches()
         _open_logs.discard(self)
         if self._thread.is_forked:
             # After a fork, the background thread exists only in the parent.
             return
         try:
-            self._thread.wait(self._log.close(timeout=timeout))
+            self._thread.wait(self._close_in_loop(timeout))
         finally:
+            self._thread.loop.call_soon_threadsafe(self._submitter.abandon)
             self._thread.stop(stop_s)
+
+    async def _close_in_loop(self, timeout_s: float | None) -> None:
+        unfinished = self._submitter.shut_down()
+        if self._thread.exiting_thread is not None:
+            self._unfinished = unfinished
+        await self._log.close(timeout=timeout_s)
 
     def _close_at_exit(self) -> None:
         """Close the log at program exit, and report submitted records that were not appended.
@@ -388,30 +362,19 @@ class SyncLog:
             # After a fork, the parent is responsible for the records that it submitted.
             return
         self._thread.exiting_thread = threading.current_thread()
-        submitted = list(self._submitted)
         failure: BaseException | None = None
         try:
             self._close(None, _STOP_S)
         except (Exception, KeyboardInterrupt) as error:  # noqa: BLE001 - nobody is left to catch it
             failure = error
         lost = 0
-        for future in submitted:
-            if not future.done() or future.cancelled():
-                lost += 1
-            elif (append_error := future.exception()) is not None:
-                failure, lost = append_error, lost + 1
+        for batch in self._unfinished:
+            lost += batch.lost()
+            failure = batch.failure or failure
         if lost:
             were = "record was" if lost == 1 else "records were"
             why = f": {failure}" if str(failure or "") else ""
             print_error(f"corfu: the program ended before {lost} submitted {were} appended{why}")
-
-    def _report_unobserved(self, failure: BaseException) -> None:
-        """Print an unretrieved failure. Only once, since later ones may have the same cause."""
-        if not self._reported_unobserved:
-            self._reported_unobserved = True
-            print_error(
-                f"corfu: a submitted record failed, and its future was never checked: {failure}"
-            )
 
     def __enter__(self) -> Self:
         return self
@@ -431,6 +394,7 @@ class SyncStream:
     def __init__(self, log: SyncLog, stream: Stream) -> None:
         self._log = log
         self._stream = stream
+        log._bind_fast_path(self, stream.name)
 
     def __repr__(self) -> str:
         return f"<SyncStream {self.name!r}>"
@@ -488,7 +452,9 @@ class SyncStream:
         self._log._thread.check()
         # Copy in the caller's thread: the caller may change its headers or buffer right away.
         own = self._stream.record(data, key=key, headers=headers, time=time)
-        return self._log._begin(
+        if not self._log._traced:
+            return self._log._submitter.submit(own, timeout)
+        return self._log._submitter.submit_call(
             self._stream.append(
                 own.data, key=own.key, headers=own.headers, time=time, timeout=timeout
             )
@@ -542,6 +508,15 @@ def _close_open_logs() -> None:
 
 # Runs before Python stops daemon threads, and after exit handlers that the program registers later.
 atexit.register(_close_open_logs)
+
+
+def _after_fork() -> None:
+    """Make `submit` in the child reach the check that refuses it."""
+    for log in _open_logs:
+        log._submitter.close_batches()
+
+
+os.register_at_fork(after_in_child=_after_fork)
 
 
 def _one_by_one(batches: Generator[Iterable[T], None, None]) -> Generator[T, None, None]:

@@ -100,6 +100,22 @@ impl Records {
         self.size
     }
 
+    /// Returns the stream of the last record, or 0 if it has none.
+    pub fn last_stream(&self) -> u32 {
+        self.size.stream
+    }
+
+    /// Returns a copy without the records at `indexes`, which are sorted.
+    pub fn without(&self, indexes: &[usize]) -> Self {
+        let mut kept = Self::default();
+        for (index, (record, label)) in self.labelled().enumerate() {
+            if indexes.binary_search(&index).is_err() {
+                kept.push(record, (label.stream != 0).then_some(&label));
+            }
+        }
+        kept
+    }
+
     /// Returns true if the records can be packed: they are here, and their streams have ids.
     fn is_ready(&self, streams: Streams<'_>) -> bool {
         match self.size.runs {
@@ -440,6 +456,19 @@ impl<C> Queue<C> {
         self.sorted -= usize::from(place < self.sorted);
         self.packed -= call.records.packed();
         Some(call)
+    }
+
+    /// Removes the records at `indexes`, which are sorted, from the first call whose caller `matches`
+    /// accepts. At least one record must remain. Returns false if there is no such call.
+    pub fn remove_records(&mut self, matches: impl Fn(&C) -> bool, indexes: &[usize]) -> bool {
+        let Some(call) = self.calls.iter_mut().find(|call| matches(&call.caller)) else {
+            return false;
+        };
+        let kept = call.records.without(indexes);
+        assert!(!kept.is_placeholder());
+        self.packed = self.packed - call.records.packed() + kept.packed();
+        call.records = kept;
+        true
     }
 
     fn pop(&mut self) -> Option<Call<C>> {

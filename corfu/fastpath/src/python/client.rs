@@ -1,5 +1,7 @@
 //! Bindings of the client's append path, for `corfu/client/fast_path.py`.
 
+pub mod record_buffer;
+
 use std::collections::VecDeque;
 use std::io::Write;
 use std::net::SocketAddr;
@@ -12,6 +14,7 @@ use pyo3::prelude::*;
 use pyo3::types::{IntoPyDict, PyBytes, PyDict, PyFloat, PyInt, PyList};
 use pyo3::{PyTraverseError, PyVisit};
 
+use self::record_buffer::RecordBuffer;
 use super::address;
 use super::endpoint::FastPathHandler;
 use super::labels::{OptionalArg, bytes_of, headers_of, pairs, time_us_of};
@@ -282,6 +285,41 @@ impl Client {
         let caller = self.waiting(py, future, self.now(py)?);
         self.put(py, Call { caller, deadline, collecting: false, records: packed })?;
         Ok(true)
+    }
+
+    /// Begins a buffer with this record. Returns None if it does not fit in one entry.
+    fn new_buffer(
+        slf: &Bound<'_, Self>,
+        first: &Bound<'_, PyAny>,
+    ) -> PyResult<Option<RecordBuffer>> {
+        RecordBuffer::new(slf, first)
+    }
+
+    /// Like `append`, for the records of a buffer, which this empties.
+    fn append_buffer(
+        &self,
+        py: Python<'_>,
+        buffer: &RecordBuffer,
+        deadline: f64,
+        future: Py<PyAny>,
+    ) -> PyResult<()> {
+        let records = buffer.take();
+        if records.is_placeholder() {
+            return Err(PyValueError::new_err("the buffer is empty"));
+        }
+        // A stream without an id shares a buffer with no other.
+        if records.last_stream() != 0 {
+            self.resolve(&self.streams.name(py, records.last_stream())?, deadline)?;
+        }
+        let caller = self.waiting(py, future, self.now(py)?);
+        self.put(py, Call { caller, deadline, collecting: false, records })
+    }
+
+    /// Removes some, but not all, records of the call with this future. Returns false if the call
+    /// is not queued here.
+    fn remove_records(&self, future: &Bound<'_, PyAny>, indexes: Vec<usize>) -> PyResult<bool> {
+        let matches = |waiting: &Waiting| waiting.has(future.py(), future);
+        self.with(|appender| appender.queue.remove_records(matches, &indexes))
     }
 
     /// Queues a placeholder for a call of `packed` bytes that stays in Python.

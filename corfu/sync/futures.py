@@ -1,0 +1,226 @@
+"""The futures that the blocking `submit` returns, and the state that a batch of them shares.
+
+A `concurrent.futures.Future` costs several microseconds to create and resolve, because it has its
+own condition variable. A `SubmittedFuture` is only a batch and an index until the program needs
+more: until it waits, cancels, adds a callback, or passes it to `wait` or `as_completed`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import heapq
+import threading
+from bisect import bisect_left
+from collections.abc import Callable
+from concurrent.futures import Future, InvalidStateError
+from copy import copy
+
+from corfu.client.record_buffer import AnyBuffer
+from corfu.types import Offset, Position
+
+_new_tuple = tuple.__new__
+
+
+class SubmittedBatch:
+    """Submitted records that are appended with one call, and the outcome of that call.
+
+    Attributes:
+        buffer: The records, until the append begins.
+        timeout: The `timeout` argument that all its records were submitted with.
+        count: The number of records, including cancelled ones. Set when the append begins.
+        append: The future of the first record's position, while the append is in progress.
+        appended: Records below this index are in the entry at `offset`, from index `first` on, and
+            their futures are resolved. Any thread may read these three without a lock.
+        failure: The error of the append.
+    """
+
+    __slots__ = (
+        *("_cancelled", "_lock", "_observed", "_on_cancel", "_on_unobserved", "_outcome"),
+        *("_resolved", "_watched", "_withdrawn", "append", "appended", "buffer", "count"),
+        *("failure", "first", "offset", "timeout"),
+    )
+
+    def __init__(
+        self,
+        buffer: AnyBuffer | None,
+        timeout: float | None,
+        on_cancel: Callable[[SubmittedBatch], None],
+        on_unobserved: Callable[[BaseException], None],
+    ) -> None:
+        """Create a pending batch.
+
+        Args:
+            buffer: The records, or None for one record that is not appended from a buffer.
+            timeout: The timeout of the append.
+            on_cancel: Called in the program's thread when it has cancelled one of the futures.
+            on_unobserved: Called if the batch is destroyed with a failure that was not retrieved
+                from each of its futures.
+        """
+        self.failure: BaseException | None = None
+        self.buffer = buffer
+        self.timeout = timeout
+        self.count = 1
+        self.append: asyncio.Future[Position] | None = None
+        self.appended = self.first = 0
+        self.offset = Offset(0)
+        self._on_cancel = on_cancel
+        self._on_unobserved = on_unobserved
+        self._lock = threading.RLock()
+        self._outcome: Position | BaseException | None = None
+        self._resolved = 0
+        """Futures below this index are done."""
+        self._watched: list[tuple[int, SubmittedFuture]] = []
+        """Heap of the unresolved futures that have their own state, by index."""
+        self._cancelled: list[int] = []
+        """Indexes of cancelled records that `withdraw_cancelled` has not seen yet."""
+        self._withdrawn: list[int] = []
+        """Sorted indexes of the cancelled records that were removed from the call."""
+        self._observed: set[int] = set()
+
+    def future(self, index: int) -> SubmittedFuture:
+        """Return a new future of the record at `index`. Call it once for each record."""
+        future = SubmittedFuture.__new__(SubmittedFuture)
+        future._batch, future._index = self, index
+        return future
+
+    def withdraw_cancelled(self, remove: Callable[[list[int]], bool]) -> bool:
+        """Remove newly cancelled records from the call, if that is still possible.
+
+        `remove` takes their sorted indexes among the remaining records, and returns False if the
+        records are already in an entry.
+
+        Returns:
+            False if no record would remain. The caller must then withdraw the whole call.
+        """
+        with self._lock:
+            cancelled, self._cancelled = sorted(self._cancelled), []
+            if not cancelled:
+                return True
+            if len(cancelled) + len(self._withdrawn) == self.count:
+                return False
+        if remove([self._index_in_call(index) for index in cancelled]):
+            self._withdrawn = sorted(self._withdrawn + cancelled)
+        return True
+
+    def complete(self, outcome: Position | BaseException | None) -> None:
+        """Resolve the futures in order: with the first position, an error, or None to cancel."""
+        self._outcome, self.buffer, self.append = outcome, None, None
+        if is_contiguous := isinstance(outcome, Position):
+            self.offset, self.first = outcome
+        else:
+            self.failure = outcome
+        while True:
+            with self._lock:
+                index, future = heapq.heappop(self._watched) if self._watched else (None, None)
+                self._resolved = self.count if index is None else index
+                if is_contiguous:
+                    self.appended = self._resolved
+            if future is None:
+                return
+            try:
+                self._resolve(future, self._resolved)
+            except InvalidStateError:
+                # It was cancelled, so later records may have moved up in the entry.
+                is_contiguous = False
+
+    def lost(self) -> int:
+        """Return how many records are not known to be appended, and count that as observed."""
+        self._observed.update(range(self.count))
+        return len(self._withdrawn) if isinstance(self._outcome, Position) else self.count
+
+    def observe(self, index: int) -> None:
+        """Record that the program has seen the outcome of the record at `index`."""
+        self._observed.add(index)
+
+    def watch(self, future: SubmittedFuture) -> None:
+        """Give a future the state of an ordinary one, and resolve it now or in `complete`."""
+        state: Future[Position] = Future()
+        with self._lock:
+            if vars(future).keys() >= _STATE:
+                return
+            if future._index < self._resolved:
+                self._resolve(state, future._index)
+            else:
+                state.add_done_callback(self._on_done)
+                heapq.heappush(self._watched, (future._index, future))
+            vars(future).update(vars(state))
+
+    def _index_in_call(self, index: int) -> int:
+        return index - bisect_left(self._withdrawn, index)
+
+    def _resolve(self, future: Future[Position], index: int) -> None:
+        outcome = self._outcome
+        if isinstance(outcome, Position):
+            future.set_result(Position(outcome.offset, outcome.index + self._index_in_call(index)))
+        elif outcome is not None:
+            # Each future gets its own exception object, so that they do not share a traceback.
+            future.set_exception(outcome if self.count == 1 else copy(outcome))
+        elif future.cancel() and not isinstance(future, SubmittedFuture):
+            future.set_running_or_notify_cancel()
+
+    def _on_done(self, future: Future[Position]) -> None:
+        if future.cancelled():
+            assert isinstance(future, SubmittedFuture)
+            self.observe(future._index)
+            with self._lock:
+                self._cancelled.append(future._index)
+            self._on_cancel(self)
+            # `wait` and `as_completed` count a cancelled future as done only after this call.
+            future.set_running_or_notify_cancel()
+
+    def __del__(self) -> None:
+        if self.failure is not None and len(self._observed) < self.count:
+            self._on_unobserved(self.failure)
+
+
+class SubmittedFuture(Future[Position]):
+    """The future of one submitted record. Created by `SubmittedBatch.future` or the fast path."""
+
+    __slots__ = ("_batch", "_index")
+
+    _batch: SubmittedBatch
+    _index: int
+
+    def done(self) -> bool:
+        """See `concurrent.futures.Future`."""
+        return self._index < self._batch.appended or super().done()
+
+    def result(self, timeout: float | None = None) -> Position:
+        """See `concurrent.futures.Future`."""
+        batch = self._batch
+        if self._index < batch.appended:
+            return _new_tuple(Position, (batch.offset, batch.first + self._index))
+        try:
+            return super().result(timeout)
+        except BaseException:
+            if self.done():
+                batch.observe(self._index)
+            raise
+
+    def exception(self, timeout: float | None = None) -> BaseException | None:
+        """See `concurrent.futures.Future`."""
+        if self._index < self._batch.appended:
+            return None
+        failure = super().exception(timeout)
+        self._batch.observe(self._index)
+        return failure
+
+
+class _OnFirstUse:
+    """An attribute that `Future.__init__` would set. Reading it sets all of them."""
+
+    def __init__(self, name: str) -> None:
+        self._name = name
+
+    def __get__(self, future: SubmittedFuture | None, _owner: type) -> object:
+        if future is None:
+            return self
+        future._batch.watch(future)
+        return vars(future)[self._name]
+
+
+_STATE = frozenset(vars(Future()))
+"""The names of a future's attributes, which `wait` and `as_completed` also use directly."""
+
+for _name in _STATE:
+    setattr(SubmittedFuture, _name, _OnFirstUse(_name))
