@@ -158,20 +158,21 @@ class Link:
         self._sequence += count
         return RequestId(self._session, first)
 
-    def send(self, to: Address, message: Message, now: float) -> None:
+    def send(self, to: Address, message: Message, now: float, *, burst: bool = False) -> None:
         """Send a message once, without waiting for a reply.
 
         A body above `BURST_BYTES_MAX` becomes a transfer, which is abandoned after `transfer_s_max`
         without progress. While a message (identified by peer, kind, request id, epoch and offset)
         is being transferred, sending it again has no effect. A long reply is deferred until its
-        destination is validated; see `corfu.link.address_validation`.
+        destination is validated; see `corfu.link.address_validation`. With `burst`, a body of any
+        size is sent as one burst.
 
         Raises:
             ValueError: The message exceeds the maximum message size.
         """
         wire = codec.encode(message)
         if type(message) not in REPLIES or self._validator.admit(to, wire, now):
-            self._sender.send(to, wire, now)
+            self._sender.send(to, wire, now, burst=burst)
 
     def send_reply(self, to: Address, wire: Encoded, now: float) -> None:
         """Send a reply that is already encoded; see `send`."""

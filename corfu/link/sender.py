@@ -70,9 +70,9 @@ class Sender:
             peer = self._peers[to] = Peer(self._settings, self._rng, now, local=is_loopback(to))
         return peer
 
-    def send(self, to: Address, wire: Encoded, now: float) -> None:
+    def send(self, to: Address, wire: Encoded, now: float, *, burst: bool = False) -> None:
         """Send a message once; see `Link.send`."""
-        if wire.size <= BURST_BYTES_MAX:
+        if burst or wire.size <= BURST_BYTES_MAX:
             self._outbox.put_burst(to, wire, self._outbox.burst(wire))
             return
         key = MessageKey(to, wire.kind, wire.request, wire.epoch, wire.offset)

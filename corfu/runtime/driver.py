@@ -28,6 +28,7 @@ from corfu.messages import (
     Count,
     CountsAre,
     Entries,
+    Forward,
     GetCounts,
     GetServer,
     GetSpace,
@@ -172,6 +173,7 @@ class Driver:
         """True while datagrams or a timer are being handled, which always ends in a flush."""
         self._needs_flush = False
         """True if the current handling has produced something to send or commit."""
+        self._handles_long_burst = False
         self._flush_fast_path: Callable[[], None] = lambda: self._send_with_fast_path([])
         """Sends the fast path's queued datagrams."""
         self.now: Callable[[], float] = loop.time
@@ -554,7 +556,9 @@ class Driver:
         elif send.burst:
             self._transmit_reply(at, encode(send.message), now, burst=True)
         else:
-            self.link.send(at, send.message, now)
+            # Rule `long-burst-first`: an entry that arrived in one burst is forwarded in one.
+            burst = self._handles_long_burst and type(send.message) is Forward
+            self.link.send(at, send.message, now, burst=burst)
 
     def _transmit_parts(self, at: Address, send: SendEncoded, now: float) -> None:
         fast_path, reply = self._fast_path, send.reply
@@ -624,7 +628,10 @@ class Driver:
                 self._needs_flush = self._needs_flush or self.link.has_outgoing
                 return not self._stopped
             self._needs_flush = True
+            # No datagram is this long, so the fast path has reassembled a burst.
+            self._handles_long_burst = len(declined) > BURST_BYTES_MAX
             self._handle_datagram(declined, sender, now)
+            self._handles_long_burst = False
             if self._cluster_unknown and self.link.cluster is not None:
                 assert self._fast_path is not None
                 self._fast_path.cluster = self.link.cluster

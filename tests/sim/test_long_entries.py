@@ -10,6 +10,7 @@ import pytest
 from corfu.entry import encode_entry, headers_of
 from corfu.errors import AppendError
 from corfu.fastpath import native
+from corfu.link.sender import Sender
 from corfu.tools.lab.sim.network import NetworkSettings
 from tests.filtering import entry_of
 from tests.sim.test_filtered import run
@@ -44,6 +45,26 @@ def test_long_entries_are_sent_in_bursts_only_while_those_get_through(network, b
         assert compiled == bursts
         heads = reader.heads(0, offsets[-1] + 1)
         assert [each.offset async for some in heads for each in some if each.headers] == offsets
+
+    run(steps, native_share=1.0, chains=1)
+
+
+@pytest.mark.rule("long-burst-first")
+@pytest.mark.skipif(native() is None, reason="needs the compiled path")
+def test_long_burst_that_starts_a_journal_file_is_forwarded_as_a_burst(monkeypatch):
+    async def steps(world, writer, _reader):
+        await asyncio.sleep(1)
+        world.network.settings = NetworkSettings(delay_s_max=50e-6)
+        for _ in range(2):
+            await writer.append(b"measures the round trip")
+        transfers, begin = [], Sender._begin_transfer
+        monkeypatch.setattr(
+            Sender, "_begin_transfer", lambda *args: transfers.append(args[1]) or begin(*args)
+        )
+        for _ in range(world.options.unit_journal_bytes // len(LONG) + 1):
+            await writer.append_entry(LONG)
+            await asyncio.sleep(0.2)
+        assert transfers == []
 
     run(steps, native_share=1.0, chains=1)
 
