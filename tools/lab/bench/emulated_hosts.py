@@ -14,7 +14,7 @@ from dataclasses import asdict, dataclass
 from corfu.tools.cli.failure import CommandError, Status
 from corfu.tools.cli.processes import terminate_with_parent
 
-from .network_emulator import QUEUE_S_MAX, TUN, LinkProperties
+from .network_emulator import TUN, LinkProperties
 from .peers.base import Host
 
 _NETWORK = f"198.18.{os.getpid() % 256}."
@@ -71,7 +71,7 @@ class EmulatedHosts:
 class Network:
     """`count` hosts, with the same link properties to each other and to this process.
 
-    With `uses_tc`, the kernel connects the hosts, and only `link.host_bytes_s` applies.
+    With `uses_tc`, the kernel connects the hosts, and the link has no delay or loss.
     """
 
     count: int
@@ -95,7 +95,7 @@ class Network:
         names = [await _add_namespace(str(number), stack) for number in range(1, self.count + 1)]
         emulator = None
         if self.uses_tc:
-            await _connect_to_bridge([*devices.values()], self.link.host_bytes_s, stack)
+            await _connect_to_bridge([*devices.values()], self.link, stack)
         else:
             emulator = await _start_emulator(devices, self.link, stack)
         # The last device stays in this process's namespace.
@@ -107,7 +107,7 @@ class Network:
             await _run(f"ip {inside} addr add {address}/24 dev {device}")
             await _run(f"ip {inside} link set {device} mtu {_MTU} up")
             if name and self.uses_tc:
-                await _limit_sending(name, device, self.link.host_bytes_s)
+                await _limit_sending(name, device, self.link)
         hosts = (
             Host(address, ("ip", "netns", "exec", name))
             for name, address in zip(names, addresses, strict=False)
@@ -135,7 +135,9 @@ async def _add_namespace(suffix: str, stack: AsyncExitStack) -> str:
     return name
 
 
-async def _connect_to_bridge(devices: Sequence[str], bytes_s: float, stack: AsyncExitStack) -> None:
+async def _connect_to_bridge(
+    devices: Sequence[str], link: LinkProperties, stack: AsyncExitStack
+) -> None:
     """Create veth devices on a bridge, and limit what the bridge sends to all but the last."""
     switch = await _add_namespace("switch", stack)
     await _run(f"ip -n {switch} link add name switch up type bridge")
@@ -145,11 +147,11 @@ async def _connect_to_bridge(devices: Sequence[str], bytes_s: float, stack: Asyn
         stack.push_async_callback(_run, f"ip -n {switch} link del port{at}")
         await _run(f"ip -n {switch} link set port{at} master switch up")
         if device != devices[-1]:
-            await _limit_sending(switch, f"port{at}", bytes_s)
+            await _limit_sending(switch, f"port{at}", link)
 
 
-async def _limit_sending(namespace: str, device: str, bytes_s: float) -> None:
-    bucket = f"tbf rate {bytes_s:.0f}bps burst {_BURST_BYTES} latency {QUEUE_S_MAX}s"
+async def _limit_sending(namespace: str, device: str, link: LinkProperties) -> None:
+    bucket = f"tbf rate {link.host_bytes_s:.0f}bps burst {_BURST_BYTES} latency {link.queue_s}s"
     await _run(f"tc -n {namespace} qdisc add dev {device} root {bucket}")
 
 

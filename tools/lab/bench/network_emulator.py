@@ -34,9 +34,6 @@ _VNET = struct.Struct("=BBHHHH")
 """The virtio-net header before each packet: flags, GSO type, header and segment sizes, ..."""
 
 _BUFFER_BYTES_MAX = 65_600 + _VNET.size
-QUEUE_S_MAX = 0.1
-"""Longest time that a packet waits at a link with `host_bytes_s`. Later packets are dropped."""
-
 _READS_PER_HOST_MAX = 64
 """Maximum number of packets read from one host before serving the others."""
 
@@ -49,8 +46,9 @@ class LinkProperties:
         round_trip_s: Round-trip time in seconds.
         loss: Fraction of packets that are dropped.
         bytes_s: Receive bandwidth of each host in bytes per second. 0 means unlimited.
-        host_bytes_s: Bandwidth of each host except the last, in each direction, with a bounded
-            queue. It replaces `bytes_s`. 0 means unlimited.
+        host_bytes_s: Bandwidth of each host except the last, in each direction. It replaces
+            `bytes_s`. 0 means unlimited.
+        queue_s: Longest wait at a link with `host_bytes_s`. Further packets are dropped.
         seed: Random seed that determines which packets are dropped.
     """
 
@@ -58,6 +56,7 @@ class LinkProperties:
     loss: float = 0.0
     bytes_s: float = 0.0
     host_bytes_s: float = 0.0
+    queue_s: float = 0.1
     seed: int = 1
 
 
@@ -134,7 +133,7 @@ class NetworkEmulator:
         bytes_s = self._link.bytes_s if direction == "receive" else 0.0
         if self._link.host_bytes_s:
             bytes_s = 0.0 if device == self._unlimited else self._link.host_bytes_s
-            if start - now > QUEUE_S_MAX:
+            if start - now > self._link.queue_s:
                 self.lost += 1
                 return None
         end = self._free_at[device, direction] = start + (size / bytes_s if bytes_s else 0.0)

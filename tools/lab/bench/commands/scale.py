@@ -64,6 +64,7 @@ class Point:
 @click.command(epilog=EPILOG)
 @option("--chains", type=str, default="2,4,8", metavar="N,...", help="Start this many chains.")
 @option("--link", type=POSITIVE, default=2.0, metavar="MB", help="Limit each link to this MB/s.")
+@option("--queue", default=400, metavar="MS", help="Drop packets that would wait this long.")
 @click.option("--emulate", is_flag=True, help="Use the network emulator even if tc works.")
 @size_option()
 @option("--rounds", default=1, help="Run N rounds.")
@@ -80,7 +81,8 @@ def scale(chains: str, emulate: bool, data: Path | None, output: str, **settings
         raise CommandError(reason, Status.LOCAL)
     uses_tc = not emulate and run(can_shape_traffic())
     settings["limited_by"] = "tc" if uses_tc else "emulator"
-    link = LinkProperties(round_trip_s=0.0, host_bytes_s=settings["link"] * 1e6)
+    bytes_s, queue_s = settings["link"] * 1e6, settings["queue"] / 1e3
+    link = LinkProperties(round_trip_s=0.0, host_bytes_s=bytes_s, queue_s=queue_s)
     size, seconds = settings["size"], settings["seconds"]
     sides = tuple(
         Side(
