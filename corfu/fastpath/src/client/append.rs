@@ -29,6 +29,10 @@ const BURST_ENTRY_BYTES_MAX: usize = (64 << 10) - 24;
 /// each iteration of the event loop costs as much as several records.
 const READY_ENTRIES: usize = 4;
 
+/// Entries in flight may fill the heads' congestion windows this many times. Further entries would
+/// hold their tokens for so long on a slow link that their offsets are filled as holes.
+const WINDOWS_IN_FLIGHT: usize = 2;
+
 /// After this many consecutive single-record entries, the next record is sent without batching.
 const SINGLE_RECORDS_MIN: u8 = 3;
 
@@ -520,6 +524,13 @@ impl<C> Client<C> {
             || !self.settings.ordered
                 && entries < self.settings.entries_in_flight_max
                 && self.bytes + self.python_load.1 < self.settings.bytes_in_flight_max
+                && self.bytes < WINDOWS_IN_FLIGHT * self.window_bytes()
+    }
+
+    /// Returns the sum of the heads' congestion windows. Without a known head, one initial window.
+    fn window_bytes(&self) -> usize {
+        let windows = self.units.iter().map(|unit| unit.peer.window());
+        windows.reduce(|sum, window| sum + window).unwrap_or(self.link.window_bytes_initial)
     }
 
     /// Writes each entry at its granted offset. Entries without a token are handed over, which
@@ -1070,6 +1081,18 @@ mod tests {
         world.take(&writes[2].written());
         assert_eq!(offsets(&world.sent()), [4]);
         assert_eq!(world.appended(), [(2, "c".into())]);
+    }
+
+    #[test]
+    fn entries_take_no_tokens_beyond_twice_the_windows() {
+        let mut world = World::new(Settings { entry_bytes_target: 60_000, ..SETTINGS });
+        world.client.settings.bytes_in_flight_max = 1_000_000;
+        for caller in 'a'..='h' {
+            world.put(caller, 59_000);
+        }
+        world.pump();
+        // Each of the two heads has a window of 100,000 bytes.
+        assert_eq!((world.client.in_flight().0, world.client.queue.calls()), (7, 1));
     }
 
     #[test]

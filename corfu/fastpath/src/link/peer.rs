@@ -109,6 +109,11 @@ impl Peer {
         self.in_flight == 0
     }
 
+    /// Returns the congestion window in bytes.
+    pub fn window(&self) -> usize {
+        self.window
+    }
+
     /// Returns true if the window has room for `size` more bytes. An empty window admits any size.
     pub fn fits(&self, size: usize) -> bool {
         self.in_flight == 0 || self.in_flight + size <= self.window
