@@ -18,7 +18,7 @@ _INITIAL_ENTRY_BYTES = 60_000
 _INITIAL_REPLY_BYTES = 60_000
 """Bytes per chain in the first window, which is small so that the first records arrive quickly.
 
-Each later window doubles this, up to the limit of one Read.
+While windows arrive without delay, each one doubles this, up to the limit of one Read.
 """
 
 _SMOOTHING_WEIGHT = 0.25
@@ -32,6 +32,9 @@ Resuming late sends several requests in one datagram, which wakes the unit only 
 
 _WINDOWS_MIN = 2
 _WINDOWS_MAX = 256
+
+_UNDELAYED_S = 0.025
+"""The read-ahead grows only while a window takes at most this much longer than the fastest one."""
 
 _QUEUED_S = 0.1
 """A window that takes this much longer than the fastest one has waited in a queue."""
@@ -54,6 +57,7 @@ class ReadAhead:
         self._full = False
         self._windows_max = _WINDOWS_MIN
         self._fastest_s = math.inf
+        self._is_growing = False
 
     @property
     def has_room(self) -> bool:
@@ -83,7 +87,8 @@ class ReadAhead:
         """Record that a window of `offsets` offsets was requested."""
         self._offsets += offsets
         self._windows += 1
-        self._reply_bytes *= 2
+        if self._is_growing:
+            self._reply_bytes = min(2 * self._reply_bytes, self._settings.read_bytes)
 
     def on_completed(self, offsets: int, values: Sequence[Value]) -> None:
         """Record that the oldest window completed `offsets` offsets, with these values."""
@@ -96,16 +101,20 @@ class ReadAhead:
             self._has_sample = True
 
     def record_latency(self, seconds: float) -> None:
-        """Adapt the number of windows in flight to one window's latency, as TCP Vegas does.
+        """Adapt the number and size of the windows to one window's latency, as TCP Vegas does.
 
         Reading further ahead does not help if the unit or this process is the bottleneck. It only
-        lengthens the queues that all readers share.
+        lengthens the queues that all readers share. A unit sends a whole reply at once, so on a
+        slow link a large reply also overflows the link's queue.
         """
         self._fastest_s = min(self._fastest_s, seconds)
-        if seconds > self._fastest_s + _QUEUED_S:
-            self._windows_max = max(_WINDOWS_MIN, self._windows_max // 2)
-        else:
+        self._is_growing = seconds <= self._fastest_s + _UNDELAYED_S
+        if self._is_growing:
             self._windows_max = min(_WINDOWS_MAX, self._windows_max + 1)
+        elif seconds > self._fastest_s + _QUEUED_S:
+            if self._windows_max == _WINDOWS_MIN:
+                self._reply_bytes = max(_INITIAL_REPLY_BYTES, self._reply_bytes * 3 // 4)
+            self._windows_max = max(_WINDOWS_MIN, self._windows_max // 2)
 
     def on_remainder_requested(self) -> None:
         """Record a request for the remainder of a window, whose offsets are already counted."""

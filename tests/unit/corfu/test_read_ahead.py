@@ -94,3 +94,19 @@ def test_windows_in_flight_grow_while_they_are_fast_and_shrink_when_they_queue()
     assert in_flight(*[0.3] * 10) == 12
     assert in_flight(*[0.3] * 10, 0.5) == 6
     assert in_flight(*[0.3] * 10, *[0.5] * 5) == 2
+
+
+def test_windows_stop_growing_when_delayed_and_shrink_when_two_of_them_queue():
+    read_ahead = ReadAhead(ClientSettings())
+
+    def window_after(*times):
+        for seconds in times:
+            read_ahead.record_latency(seconds)
+            read_ahead.on_requested(0)
+        return read_ahead.window_offsets(1)
+
+    assert window_after(0.01, 0.01, 0.01) == 7
+    assert window_after(*[0.06] * 10) == 7
+    assert window_after(0.2) == 7, "the number of windows shrinks first"
+    assert window_after(0.2) == 5
+    assert window_after(*[0.2] * 10) == 1
