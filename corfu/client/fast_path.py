@@ -316,7 +316,7 @@ class FastPathAppender:
         self._hand_over()
         self._arm()
 
-    def _hand_over(self) -> None:
+    def _hand_over(self, *, after_timeout: bool = False) -> None:
         """Pass to the `Appender` whatever the native client has given up on."""
         given, calls = self.client.handed_over()
         if not given and not calls:
@@ -329,7 +329,8 @@ class FastPathAppender:
             if token is not None:
                 own = Token(Epoch(epoch), Offset(token[0]))
                 granted = GrantedToken(own, self._layouts[epoch], Offset(token[1]))
-                if sequence is not None and _is_long(entries[0][1]):
+                # A refusal shows that the burst has arrived, so only a timeout counts against it.
+                if after_timeout and sequence is not None and _is_long(entries[0][1]):
                     self._bursts.failed()
             request = None if sequence is None else RequestId(self._session, sequence)
             handed_over.append(
@@ -365,5 +366,5 @@ class FastPathAppender:
         self._timer, self._timer_at = None, math.inf
         if self.client.tick(self._endpoint.now()):
             self._endpoint.release(self._fast_handler)
-        self._hand_over()
+        self._hand_over(after_timeout=True)
         self._arm()

@@ -11,6 +11,7 @@ from corfu.entry import encode_entry, headers_of
 from corfu.errors import AppendError
 from corfu.fastpath import native
 from corfu.link.sender import Sender
+from corfu.storage_units.settings import UnitSettings
 from corfu.tools.lab.sim.network import NetworkSettings
 from tests.filtering import entry_of
 from tests.sim.test_filtered import run
@@ -51,7 +52,7 @@ def test_long_entries_are_sent_in_bursts_only_while_those_get_through(network, b
 
 @pytest.mark.rule("long-burst-first")
 @pytest.mark.skipif(native() is None, reason="needs the compiled path")
-def test_long_burst_that_starts_a_journal_file_is_forwarded_as_a_burst(monkeypatch):
+def test_new_journal_files_and_refusals_do_not_turn_long_bursts_into_transfers(monkeypatch):
     async def steps(world, writer, _reader):
         await asyncio.sleep(1)
         world.network.settings = NetworkSettings(delay_s_max=50e-6)
@@ -65,8 +66,15 @@ def test_long_burst_that_starts_a_journal_file_is_forwarded_as_a_burst(monkeypat
             await writer.append_entry(LONG)
             await asyncio.sleep(0.2)
         assert transfers == []
+        # The head refuses the second entry as busy, and it is sent again as a transfer.
+        await asyncio.gather(writer.append_entry(LONG), writer.append_entry(LONG))
+        assert transfers
+        await asyncio.sleep(1)
+        transfers.clear()
+        await writer.append_entry(LONG)
+        assert transfers == []
 
-    run(steps, native_share=1.0, chains=1)
+    run(steps, native_share=1.0, chains=1, unit=UnitSettings(backlog_bytes_max=len(LONG)))
 
 
 @pytest.mark.rule("long-burst-first")
