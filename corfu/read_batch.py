@@ -39,10 +39,14 @@ class Batch(Sequence[Record]):
     of it in Python's cycle collector, which visits all recently created objects.
     """
 
-    __slots__ = ("_length", "_parts")
+    __slots__ = ("_length", "_parts", "_pool")
 
-    def __init__(self, parts: Sequence[EntrySlice]) -> None:
-        """Wrap the records of `parts`, which must be in log order."""
+    def __init__(self, parts: Sequence[EntrySlice], pool: object = None) -> None:
+        """Wrap the records of `parts`, which must be in log order.
+
+        `pool` is the fast path's `RecordPool`, through which a scan's batches reuse objects.
+        """
+        self._pool = pool
         self._parts = parts
         self._length = sum([len(part.data) for part in parts])
 
@@ -50,7 +54,7 @@ class Batch(Sequence[Record]):
         return self._length
 
     def __iter__(self) -> Iterator[Record]:
-        return chain.from_iterable(map(_records, self._parts))
+        return chain.from_iterable(map(_records, self._parts, repeat(self._pool)))
 
     @overload
     def __getitem__(self, index: int) -> Record: ...
@@ -110,20 +114,20 @@ class Batch(Sequence[Record]):
                 kept.append(part)
             elif end.index > part.first:
                 kept.append(part.only(0, end.index - part.first))
-        return Batch(kept)
+        return Batch(kept, self._pool)
 
 
-_MakeRecords = Callable[[Offset, int, dict[str, float]], Iterator[Record]]
+_MakeRecords = Callable[[Offset, int, dict[str, float], object], Iterator[Record]]
 
 
-def _records(part: EntrySlice) -> Iterator[Record]:
+def _records(part: EntrySlice, pool: object) -> Iterator[Record]:
     offset, first, data = part.offset, part.first, part.data
     # All records of the entry share this dictionary.
     details = {"time": part.timestamp_us / 1e6}
     placed: _MakeRecords | None = getattr(data, "placed", None)
     if placed is not None:
         # The data comes from the fast path, which creates the records most cheaply.
-        return placed(offset, first, details)
+        return placed(offset, first, details, pool)
     # All but the last step runs in C: 0.2 us per record, against 0.8 us with the constructors.
     places = zip(repeat(offset), range(first, first + len(data)), strict=False)
     positions = map(tuple.__new__, repeat(Position), places)

@@ -26,6 +26,7 @@ class BatchBuilder:
     def __init__(self, start: Position | None, *, raw: bool) -> None:
         self._start = start
         self._raw = raw
+        self._pool: object = None
         self._slices: list[EntrySlice] = []
         self._expanded_bytes = 0
 
@@ -47,7 +48,9 @@ class BatchBuilder:
     def take(self) -> Batch:
         """Return the records that were added since the last batch. There may be none."""
         slices, self._slices, self._expanded_bytes = self._slices, [], 0
-        return Batch(slices)
+        if self._pool is None and slices and hasattr(data := slices[0].data, "new_pool"):
+            self._pool = data.new_pool()
+        return Batch(slices, self._pool)
 
     def _add_batches(self, value: Value, labels: list[BatchLabel], first: int) -> Iterator[Batch]:
         try:

@@ -11,13 +11,13 @@ from msgspec import Struct
 from corfu.config import ENTRY_BYTES_MAX, HELD_MAX, PART_BYTES_MAX
 from corfu.effects import Effect, Send, SendEncoded
 from corfu.filters import Filter, streams_in
-from corfu.journal.format import journal_name
+from corfu.journal.format import RECORD_HEADER_BYTES, Location, journal_name
 from corfu.messages import READ_BURST, Copy, Entries, Entry, Read, ReadFiltered
 from corfu.scheduler import Job
 from corfu.types import JUNK_ID, OFFSET_MAX, Address, Digest, Offset, State
 
 from .context import UnitContext
-from .index import JUNK_NAME, StoredEntry
+from .index import JUNK_NAME, StoredEntry, cell_location
 
 if TYPE_CHECKING:
     from corfu.fastpath import _native
@@ -68,6 +68,18 @@ def _strip_if_unneeded(entry: Entry, only: Filter) -> Entry:
     if needed is entry.entry:
         return entry
     return entry._replace(digest=Digest(xxhash.xxh3_64_intdigest(needed)), entry=needed)
+
+
+def _overestimate(previous: Location | None, following: Location) -> int:
+    """Return by how much the length of `previous` is too large, given a record that follows it.
+
+    A cell rounds a length up by as much as a quarter. Without this correction, a reply from files
+    would end before the range that a reader has sized to fit in it.
+    """
+    if previous is None or previous.serial != following.serial:
+        return 0
+    distance = following.position - previous.position
+    return max(0, previous.length - distance) if distance > 0 else 0
 
 
 def _asks_for_burst(message: Read | Copy) -> bool:
@@ -161,7 +173,7 @@ class Selector:
         cached: dict[Offset, StoredEntry] = {}
         uncached: list[Offset] = []
         durable = store.others_durable
-        total = 0
+        total, previous = 0, None
         for number in offsets:
             offset = Offset(number)
             state = State.DATA if offset in tentative else state_of(offset)
@@ -171,6 +183,10 @@ class Selector:
             stored = store.memory.entry(offset) if state is State.DATA else None
             if stored is not None and only is not None:
                 size += len(only.strip_if_unneeded(stored.entry))
+            elif state is State.DATA and store.memory.length(offset) is None:
+                location = cell_location(store.index.get(offset))
+                size += location.length - RECORD_HEADER_BYTES - _overestimate(previous, location)
+                previous = location
             elif state is State.DATA:
                 size += store.length_bound(offset)
             if listed and (total + size > bytes_max or len(listed) == LISTED_MAX):

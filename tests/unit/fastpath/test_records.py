@@ -74,3 +74,20 @@ def test_record_that_is_kept_stays_as_it_was(
     for number, found in own:
         assert found in (expected[number], expected[number].position)
     assert list(Batch([EntrySlice(offset, first, body.records)])) == expected
+
+
+def test_pool_reuses_only_the_records_that_the_program_has_released(fast_path):
+    pool = fast_path.decode_entry(encode_entry([b""], 0)).records.new_pool()
+    kept, ids = [], set()
+    for offset in range(1000, 1020):
+        data = [b"%d.%d" % (offset, index) for index in range(50)]
+        records = fast_path.decode_entry(encode_entry(data, 0)).records
+        batch = list(Batch([EntrySlice(offset, 0, records, offset * 10**6)], pool))
+        assert batch == [((offset, index), each) for index, each in enumerate(data)]
+        assert {record.time for record in batch} == {offset}
+        ids.update(map(id, batch))
+        if offset == 1015:
+            kept = [batch[7], batch[9].position]
+        del batch
+    assert (kept, kept[0].time) == ([((1015, 7), b"1015.7"), (1015, 9)], 1015)
+    assert len(ids) < 300

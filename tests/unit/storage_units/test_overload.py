@@ -257,3 +257,13 @@ def test_scan_from_files_leaves_out_what_was_trimmed_meanwhile():
     bench.reply(bench.trim_message(100, 100), LEADER)
     (send,) = bench.run(fetches)
     assert [each.offset for each in send.message.entries] == list(range(100, ENTRIES))
+
+
+def test_reply_from_files_is_not_shortened_by_the_rounding_of_lengths():
+    bench = Bench.fresh(1, replace(SETTINGS, cache_bytes_max=0))
+    bench.epoch(layout(1, [1]))
+    for offset in range(20):
+        bench.effects(write(offset, offset + 1, entry=bytes(2100)), CLIENT)
+    bench.commit()
+    reply = bench.give(Read(id_of(1), 1, 0, 20, 20 * 2300, 0))[-1]
+    assert len(reply.message.entries) == 20

@@ -75,32 +75,41 @@ impl Objects {
         }
     }
 
-    /// Returns a `Record`, reusing `previous` if nothing else refers to it. `previous` must have
-    /// the same offset and the same `details`, which is the record's `__dict__`.
-    pub fn record<'py>(
+    /// Returns true if a `Record` and its position have no other reference than the caller's.
+    pub fn is_unused(record: &Py<PyAny>) -> bool {
+        // SAFETY: the first item of a record is a position, which lives as long as the record.
+        unsafe {
+            ffi::Py_REFCNT(record.as_ptr()) == 1
+                && ffi::Py_REFCNT(ffi::PyTuple_GetItem(record.as_ptr(), 0)) == 1
+        }
+    }
+
+    /// Returns a `Record` whose `__dict__` is `details`.
+    ///
+    /// # Safety
+    ///
+    /// `unused`, which is reused, must be a record for which `is_unused` is true.
+    pub unsafe fn record<'py>(
         &self,
-        previous: Option<Bound<'py, PyAny>>,
+        unused: Option<Py<PyAny>>,
         (offset, index): (&Bound<'py, PyAny>, usize),
         data: Bound<'py, PyBytes>,
         details: &Bound<'py, PyDict>,
     ) -> PyResult<Bound<'py, PyAny>> {
         let py = offset.py();
-        if let Some(record) = previous {
-            // SAFETY: a record has two items, and the first is a position, which also has two. Both
-            // live as long as `record` does, and are changed only if there is no other reference.
-            unsafe {
-                if ffi::Py_REFCNT(record.as_ptr()) == 1
-                    && let position = ffi::PyTuple_GetItem(record.as_ptr(), 0)
-                    && ffi::Py_REFCNT(position) == 1
-                {
-                    set_item(position, 1, self.number(py, index))?;
-                    set_item(record.as_ptr(), 1, data.into_any())?;
-                    return Ok(record);
-                }
+        let record = match unused {
+            // SAFETY: both tuples have two items, and no other reference.
+            Some(record) => unsafe {
+                let position = ffi::PyTuple_GetItem(record.as_ptr(), 0);
+                set_item(position, 0, offset.clone())?;
+                set_item(position, 1, self.number(py, index))?;
+                set_item(record.as_ptr(), 1, data.into_any())?;
+                record.into_bound(py)
+            },
+            None => {
+                pair(self.record.bind(py), [self.position(None, offset, index)?, data.into_any()])?
             }
-        }
-        let position = self.position(None, offset, index)?;
-        let record = pair(self.record.bind(py), [position, data.into_any()])?;
+        };
         // SAFETY: both objects are alive, and a record has a `__dict__`. Any other object would be
         // refused.
         let set = unsafe {

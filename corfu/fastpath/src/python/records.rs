@@ -1,7 +1,9 @@
 //! Lazy access to the records of an entry. Each Python object is created on access, so a record
 //! that the program does not keep never leaves the CPU cache.
 
-use std::mem::replace;
+mod pool;
+
+use std::mem::take;
 
 use pyo3::basic::CompareOp;
 use pyo3::exceptions::PyIndexError;
@@ -9,6 +11,7 @@ use pyo3::prelude::*;
 use pyo3::sync::PyOnceLock;
 use pyo3::types::{PyBytes, PyDict, PyMemoryView, PySlice, PyTuple, PyType};
 
+use self::pool::RecordPool;
 use super::objects::Objects;
 use crate::entry;
 
@@ -90,13 +93,20 @@ impl Records {
         RecordIter { records: slf.unbind(), next: 0 }
     }
 
+    /// Returns an empty pool for `placed`.
+    #[staticmethod]
+    fn new_pool() -> RecordPool {
+        RecordPool::default()
+    }
+
     /// Iterates over the records as `Record` objects at `offset`, numbered from `first`. `details`
-    /// becomes the `__dict__` of each.
+    /// becomes the `__dict__` of each. The iterator has the contents of `pool` until its end.
     fn placed(
         slf: Bound<'_, Self>,
         offset: Bound<'_, PyAny>,
         first: usize,
         details: Bound<'_, PyDict>,
+        pool: Option<Bound<'_, RecordPool>>,
     ) -> PyResult<PositionedIter> {
         Ok(PositionedIter {
             objects: Objects::get(slf.py())?,
@@ -105,7 +115,8 @@ impl Records {
             details: details.unbind(),
             first,
             next: 0,
-            recycled: [None, None],
+            pool: pool.as_ref().map(|pool| take(&mut *pool.borrow_mut())).unwrap_or_default(),
+            shared_pool: pool.map(Bound::unbind),
         })
     }
 
@@ -146,10 +157,6 @@ impl RecordIter {
 }
 
 /// An iterator over the records with their positions.
-///
-/// A loop releases a record when it takes the next one. If the program has not kept it, the object
-/// is reused for the record after next, because creating and freeing one costs more than fetching
-/// the record from the storage unit.
 #[pyclass]
 struct PositionedIter {
     objects: &'static Objects,
@@ -158,7 +165,8 @@ struct PositionedIter {
     details: Py<PyDict>,
     first: usize,
     next: usize,
-    recycled: [Option<Py<PyAny>>; 2],
+    pool: RecordPool,
+    shared_pool: Option<Py<RecordPool>>,
 }
 
 #[pymethods]
@@ -170,15 +178,18 @@ impl PositionedIter {
     fn __next__<'py>(&mut self, py: Python<'py>) -> PyResult<Option<Bound<'py, PyAny>>> {
         let records = self.records.get();
         if self.next == records.__len__() {
+            if let Some(shared) = self.shared_pool.take() {
+                std::mem::swap(&mut *shared.borrow_mut(py), &mut self.pool);
+            }
             return Ok(None);
         }
-        let (index, data) = (self.first + self.next, records.record(py, self.next));
+        let (index, size) = (self.first + self.next, records.length(self.next));
+        let (data, unused) = (records.record(py, self.next), self.pool.take_unused());
         self.next += 1;
-        let [before, last] = &mut self.recycled;
-        let recycled = replace(before, last.take()).map(|record| record.into_bound(py));
         let (offset, details) = (self.offset.bind(py), self.details.bind(py));
-        let record = self.objects.record(recycled, (offset, index), data, details)?;
-        *last = Some(record.clone().unbind());
+        // SAFETY: the pool returns only unused records.
+        let record = unsafe { self.objects.record(unused, (offset, index), data, details) }?;
+        self.pool.add(record.clone().unbind(), size);
         Ok(Some(record))
     }
 }

@@ -2,12 +2,12 @@
 
 use std::sync::Arc;
 
-use pyo3::ffi;
 use pyo3::prelude::*;
 use pyo3::sync::PyOnceLock;
-use pyo3::types::{PyBytes, PyDict, PyTuple, PyType};
+use pyo3::types::{PyBytes, PyTuple, PyType};
 
 use super::address;
+use super::objects::Objects;
 use crate::link::data_messages::Read;
 use crate::link::frame::Request;
 use crate::unit::confirmations::Confirmation;
@@ -24,8 +24,6 @@ static READ: PyOnceLock<Py<PyType>> = PyOnceLock::new();
 static RANGE: PyOnceLock<Py<PyType>> = PyOnceLock::new();
 static REQUEST: PyOnceLock<Py<PyType>> = PyOnceLock::new();
 static NEW: PyOnceLock<Py<PyAny>> = PyOnceLock::new();
-static POSITION: PyOnceLock<Py<PyType>> = PyOnceLock::new();
-static RECORD: PyOnceLock<Py<PyType>> = PyOnceLock::new();
 
 /// Creates an instance of a named tuple class. Calling the class itself would run Python code.
 pub fn named<'py>(
@@ -166,81 +164,5 @@ pub fn range(py: Python<'_>, start: u64, end: u64) -> PyResult<Bound<'_, PyAny>>
 
 /// Returns a `Position`.
 pub fn position<'py>(offset: &Bound<'py, PyAny>, index: usize) -> PyResult<Bound<'py, PyAny>> {
-    let py = offset.py();
-    let index = index.into_pyobject(py)?.into_any();
-    pair(POSITION.import(py, "corfu.types", "Position")?, [offset.clone(), index])
-}
-
-/// Returns a `Record`, reusing `previous` if nothing else refers to it. `previous` must have the
-/// same offset and the same `details`, which is the record's `__dict__`.
-pub fn record<'py>(
-    previous: Option<Bound<'py, PyAny>>,
-    offset: &Bound<'py, PyAny>,
-    index: usize,
-    data: Bound<'py, PyBytes>,
-    details: &Bound<'py, PyDict>,
-) -> PyResult<Bound<'py, PyAny>> {
-    let py = offset.py();
-    if let Some(record) = previous {
-        // SAFETY: a record has two items, and the first is a position, which also has two.
-        let position = unsafe { ffi::PyTuple_GetItem(record.as_ptr(), 0) };
-        // SAFETY: both objects live as long as `record` does.
-        let is_own =
-            unsafe { ffi::Py_REFCNT(record.as_ptr()) == 1 && ffi::Py_REFCNT(position) == 1 };
-        if is_own {
-            let index = index.into_pyobject(py)?.into_any();
-            // SAFETY: there is no other reference to either tuple.
-            unsafe {
-                set_item(py, position, 1, index)?;
-                set_item(py, record.as_ptr(), 1, data.into_any())?;
-            }
-            return Ok(record);
-        }
-    }
-    let position = position(offset, index)?;
-    let record = pair(RECORD.import(py, "corfu.types", "Record")?, [position, data.into_any()])?;
-    // SAFETY: both objects are alive, and a record has a `__dict__`. Any other object would be
-    // refused.
-    let set = unsafe {
-        ffi::PyObject_GenericSetDict(record.as_ptr(), details.as_ptr(), std::ptr::null_mut())
-    };
-    if set == 0 { Ok(record) } else { Err(PyErr::fetch(py)) }
-}
-
-/// Creates an instance of a tuple subclass that adds only names for its two items and a `__dict__`,
-/// which stays unset.
-fn pair<'py>(
-    class: &Bound<'py, PyType>,
-    items: [Bound<'py, PyAny>; 2],
-) -> PyResult<Bound<'py, PyAny>> {
-    let py = class.py();
-    // SAFETY: this is what `tuple.__new__` does for such a class, and the tuple is not exposed
-    // before its items are set.
-    unsafe {
-        let made = ffi::PyType_GenericAlloc(class.as_type_ptr(), 2);
-        let made = Bound::from_owned_ptr_or_err(py, made)?;
-        for (place, item) in (0..).zip(items) {
-            set_item(py, made.as_ptr(), place, item)?;
-        }
-        Ok(made)
-    }
-}
-
-/// Sets an item of a tuple.
-///
-/// # Safety
-///
-/// `tuple` must be a tuple with no other references, and `place` must be in range.
-unsafe fn set_item(
-    py: Python<'_>,
-    tuple: *mut ffi::PyObject,
-    place: isize,
-    item: Bound<'_, PyAny>,
-) -> PyResult<()> {
-    // SAFETY: as above.
-    if unsafe { ffi::PyTuple_SetItem(tuple, place, item.into_ptr()) } == 0 {
-        Ok(())
-    } else {
-        Err(PyErr::fetch(py))
-    }
+    Objects::get(offset.py())?.position(None, offset, index)
 }

@@ -66,6 +66,18 @@ pub struct Selection {
     pub extents: Vec<Place>,
     filter: Option<Filter>,
     selected: Vec<Selected>,
+    /// The place of the last selected record that is in a file.
+    previous: Option<Place>,
+}
+
+/// Returns by how much the length of `previous` is too large, given a record that follows it.
+///
+/// A cell rounds a length up by as much as a quarter. Without this correction, a reply from files
+/// would end before the range that a reader has sized to fit in it.
+fn overestimate(previous: Place, next: Place) -> usize {
+    let follows = previous.serial == next.serial && previous.position < next.position;
+    let end = previous.position + previous.length;
+    if follows { end.saturating_sub(next.position) as usize } else { 0 }
 }
 
 impl Selection {
@@ -73,7 +85,8 @@ impl Selection {
     pub fn new(store: &Store, offsets: impl Iterator<Item = u64>, limits: Limits) -> Option<Self> {
         let Limits { end, bytes_max, empty_from, filter } = limits;
         let (extents, selected) = (Vec::new(), Vec::new());
-        let mut selection = Self { end, size: 0, durable: true, extents, filter, selected };
+        let mut selection =
+            Self { end, size: 0, durable: true, extents, filter, selected, previous: None };
         store.index.with(|index| {
             store.memory.with(|memory| {
                 for offset in offsets {
@@ -112,9 +125,11 @@ impl Selection {
         let length = match cached {
             Some(stored) => head.map_or(stored.entry.len(), |head| head.len()),
             None if is_junk => 0,
-            None => place.length as usize,
+            None => place.length as usize - RECORD_HEADER_BYTES,
         };
-        let size = self.size + ENTRY_OVERHEAD_BYTES + length;
+        let previous = self.previous.filter(|_| cached.is_none() && !is_junk);
+        let excess = previous.map_or(0, |previous| overestimate(previous, place));
+        let size = self.size + ENTRY_OVERHEAD_BYTES + length - excess;
         if !self.selected.is_empty() && (size > most || self.selected.len() == LISTED_MAX) {
             return false;
         }
@@ -127,6 +142,9 @@ impl Selection {
             },
         };
         self.size = size;
+        if matches!(source, Source::File(_)) {
+            self.previous = Some(place);
+        }
         self.selected.push(Selected { offset, cell, source });
         true
     }
