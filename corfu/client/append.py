@@ -14,6 +14,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Coroutine, Sequence
 from functools import partial
+from itertools import accumulate
 
 from corfu.client.cluster import Cluster
 from corfu.client.deadlines import CallDeadlines
@@ -48,7 +49,7 @@ from corfu.client.relay import RelayWriter
 from corfu.client.stream_resolver import StreamResolver
 from corfu.client.tokens import TokenFetcher, TokenRequest
 from corfu.client.write import Inconclusive, Writer, ask_fill
-from corfu.config import ENTRY_BYTES_MAX
+from corfu.config import BURST_BYTES_MAX, ENTRY_BYTES_MAX
 from corfu.entry import contents_of
 from corfu.entry_ids import EntryIds
 from corfu.errors import AppendError, AppendUnknownError, CorfuError, NotAppendedError, UsageError
@@ -64,6 +65,12 @@ _FILL_TRIES = 3
 
 _RATIO_MAX = 4.0
 """An ordered, compressed entry holds at most this many times `entry_bytes_target`."""
+
+_WINDOWS_IN_FLIGHT = 2
+"""Entries in flight may fill the heads' congestion windows this many times.
+
+Further entries would hold their tokens for so long on a slow link that their offsets are filled.
+"""
 
 _READY_ENTRIES = 4
 """Number of queued full entries at which `drain` yields to the event loop to send them.
@@ -542,7 +549,17 @@ class Appender:
         return (
             entries < settings.entries_in_flight_max
             and size + load.bytes < settings.bytes_in_flight_max
+            and self._fits_windows(entries - load.entries, size)
         )
+
+    def _fits_windows(self, entries: int, size: int) -> bool:
+        """Return True if these entries in flight leave room in the heads' congestion windows."""
+        # A long entry counts as one burst, since it leaves the window once the head has it.
+        size = min(size, entries * BURST_BYTES_MAX)
+        layout = self._cluster.layout
+        heads = (layout.unit(chain[0]).address for chain in layout.open_segment.chains if chain)
+        windows = accumulate(map(self._endpoint.window_bytes, heads))
+        return not size or any(size < _WINDOWS_IN_FLIGHT * total for total in windows)
 
     def _new_entry_id(self) -> EntryId:
         return self._ids.new()

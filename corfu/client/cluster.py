@@ -69,6 +69,10 @@ class Endpoint(Network, Clock, Protocol):
         """Return the numeric address of a process, or None if its name is not resolved."""
         ...
 
+    def window_bytes(self, to: Address) -> int:
+        """Return the congestion window for requests to a process."""
+        ...
+
 
 class Backoff(Struct):
     """Exponential backoff with jitter: each delay is 50 to 100 % of a doubling ceiling."""

@@ -379,6 +379,10 @@ class Driver:
             self._resolver(to, partial(self._names.record_lookup, to))
         return at
 
+    def window_bytes(self, to: Address) -> int:
+        """Return the congestion window for requests to an address."""
+        return self.link.window_usage(self._names.numeric.get(to) or to, self._loop.time())[1]
+
     async def is_port_closed(self, to: Address) -> bool:
         """Return True if the host reports that no process listens at an address."""
         at = self.resolve(to)

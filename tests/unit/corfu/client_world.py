@@ -260,6 +260,9 @@ class FakeCluster:
     def resolve(self, to: Address) -> Address | None:
         return to
 
+    def window_bytes(self, to: Address) -> int:
+        return 512 << 10
+
     def release(self, handler: FastPathHandler) -> None:
         assert self.fast_path is not None
         self.fast_path.release(handler, self.now())

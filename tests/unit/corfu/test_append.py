@@ -152,6 +152,15 @@ def test_append_entries_that_wait_for_a_dead_unit_leave_room_for_others() -> Non
     run(test, entry_bytes_target=3100, entries_in_flight_max=4, tokens_per_request_max=1)
 
 
+def test_append_takes_no_tokens_beyond_twice_the_windows() -> None:
+    async def test(cluster: FakeCluster, log: LogClient) -> None:
+        await asyncio.gather(*(log.append(bytes(59_000)) for _ in range(40)))
+        # The two heads' windows of 512 KiB admit 2 MiB, which the 36th entry exceeds.
+        assert max(message.count for message in cluster.requests(GetToken)) == 36
+
+    run(test)
+
+
 def test_append_in_flight_entries_are_bounded() -> None:
     async def test(cluster: FakeCluster, log: LogClient) -> None:
         await asyncio.gather(*(log.append(bytes(3000)) for _ in range(20)))
