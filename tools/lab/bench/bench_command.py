@@ -4,12 +4,15 @@ from __future__ import annotations
 
 import json
 import sys
-from collections.abc import Callable, Coroutine, Iterable
+from collections.abc import Callable, Coroutine, Iterable, Mapping
+from functools import partial
 from pathlib import Path
 from typing import Any, TypeVar
 
 import click
+import msgspec
 from rich.console import Console
+from rich.table import Table
 
 from corfu.client.directory import checked_name
 from corfu.client.settings import ClientSettings
@@ -22,6 +25,7 @@ from corfu.tools.cli.tables import table_console
 from corfu.types import SyncMode
 
 from .benchmark import StatusCallback
+from .stats.machine import machine
 from .stats.plot import write_plot
 from .stats.result import BenchResult
 from .target import ClusterSpec, Target, target
@@ -76,6 +80,10 @@ BenchmarkBody = Callable[[Target, StatusCallback], Coroutine[Any, Any, BenchResu
 
 SIZE_MAX = 1_000_000
 """Maximum record size in bytes. An entry is limited to 1 MiB, including its header."""
+
+
+option = partial(click.option, show_default=True, metavar="N", type=click.IntRange(1))
+"""Decorator for an option that shows its default, and is a positive integer unless typed."""
 
 
 def _combine(*options: Callable[[Command], Command]) -> Callable[[Command], Command]:
@@ -133,20 +141,13 @@ def compared_sync_option(command: Command) -> Command:
 def duration_options(command: Command) -> Command:
     """Add `--seconds`, `--warmup` and the options of `result_options`."""
     return _combine(
-        click.option(
-            "--seconds",
-            type=click.FloatRange(min=0.1),
-            default=10.0,
-            show_default=True,
-            metavar="N",
-            help="Measure for N seconds.",
+        option(
+            "--seconds", type=click.FloatRange(min=0.1), default=10.0, help="Measure for N seconds."
         ),
-        click.option(
+        option(
             "--warmup",
             type=click.FloatRange(min=0),
             default=2.0,
-            show_default=True,
-            metavar="N",
             help="Warm up for N seconds before measuring.",
         ),
         result_options,
@@ -175,11 +176,10 @@ def result_options(command: Command) -> Command:
 
 def size_option(default: int = 1024, minimum: int = 1) -> Callable[[Command], Command]:
     """Return a decorator that adds `--size`."""
-    return click.option(
+    return option(
         "--size",
         type=click.IntRange(minimum, SIZE_MAX),
         default=default,
-        show_default=True,
         metavar="BYTES",
         help="Use random records of this size.",
     )
@@ -188,41 +188,25 @@ def size_option(default: int = 1024, minimum: int = 1) -> Callable[[Command], Co
 def number_option(name: str, maximum: int, default: int, text: str) -> Callable[[Command], Command]:
     """Return a decorator that adds an integer option with a minimum of 1."""
     kind = click.IntRange(1, maximum)
-    return click.option(name, type=kind, default=default, show_default=True, metavar="N", help=text)
+    return option(name, type=kind, default=default, help=text)
 
 
 def clients_option(text: str, default: int = 1) -> Callable[[Command], Command]:
     """Return a decorator that adds `--clients`."""
-    return click.option(
-        "--clients",
-        type=click.IntRange(1, 256),
-        default=default,
-        show_default=True,
-        metavar="N",
-        help=text,
-    )
+    return option("--clients", type=click.IntRange(1, 256), default=default, help=text)
 
 
 def inflight_option(text: str, default: int) -> Callable[[Command], Command]:
     """Return a decorator that adds `--inflight`."""
-    return click.option(
-        "--inflight",
-        type=click.IntRange(1, 1_000_000),
-        default=default,
-        show_default=True,
-        metavar="N",
-        help=text,
-    )
+    return option("--inflight", type=click.IntRange(1, 1_000_000), default=default, help=text)
 
 
 def rate_option(command: Command) -> Command:
     """Add `--rate`."""
-    return click.option(
+    return option(
         "--rate",
         type=click.FloatRange(min=0),
         default=0.0,
-        show_default=True,
-        metavar="N",
         help="Start N calls per second in each producer, regardless of latency, up to --inflight. "
         "With 0, start a call as soon as one is acknowledged.",
     )(command)
@@ -251,9 +235,9 @@ def pop_cluster_spec(values: dict[str, Any]) -> ClusterSpec:
         shape["sealed"] = True
     cluster = values.pop("cluster")
     if cluster is not None and shape:
-        option = "--" + next(iter(shape))
+        flag = "--" + next(iter(shape))
         raise CommandError(
-            f"{option} configures a temporary cluster and cannot be used with --cluster",
+            f"{flag} configures a temporary cluster and cannot be used with --cluster",
             Status.USAGE,
         )
     if "sync" in shape:
@@ -299,13 +283,32 @@ def run_and_exit(
     sys.exit(Status.INTERRUPTED if result.interrupted else Status.OK)
 
 
-def parse_names(option: str, text: str, known: tuple[str, ...]) -> list[str]:
+def print_json(value: object) -> None:
+    """Print a value that may contain dataclasses and structs as one line of JSON."""
+    click.echo(msgspec.json.encode(value).decode())
+
+
+def print_report(
+    command: str, settings: Mapping[str, object], table: Table, output: str, **results: object
+) -> None:
+    """Print the settings and the machine, followed by `table`, or by `results` as JSON."""
+    if output == "json":
+        report = {"command": command, "settings": settings, "machine": machine(), **results}
+        click.echo(json.dumps(msgspec.to_builtins(report), indent=2))
+        return
+    console = table_console()
+    for section in (settings, machine()):
+        console.print(", ".join(f"{name} {value}" for name, value in section.items()))
+    console.print(table)
+
+
+def parse_names(flag: str, text: str, known: tuple[str, ...]) -> list[str]:
     """Parse a comma-separated list of known names, keeping order and dropping duplicates."""
     names = list(dict.fromkeys(part.strip() for part in text.split(",")))
     for name in names:
         if name not in known:
             raise CommandError(
-                f"unknown {option} value {name!r}: expected one of {', '.join(known)}", Status.USAGE
+                f"unknown {flag} value {name!r}: expected one of {', '.join(known)}", Status.USAGE
             )
     return names
 

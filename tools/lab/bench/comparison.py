@@ -208,6 +208,7 @@ class Comparison:
                 shutil.rmtree(folder)
             elif keep_logs(folder):
                 failed[side.name] += f" (logs: {folder})"
+                self.show_status(f"logs of {side.name}: {folder}")
 
     @contextmanager
     def _recording_failure(self, side: Side, *, reraise: bool = False) -> Iterator[None]:

@@ -7,21 +7,18 @@ from functools import partial
 from pathlib import Path
 
 import click
-from msgspec import json
 
 from corfu.tools.cli.failure import CommandError, SilentExit, Status
 from corfu.tools.cli.runner import run
 from corfu.tools.cli.tables import table_console
 
+from .bench_command import option
 from .comparison import Comparison, ComparisonPlan, ComparisonResults
 from .comparison_report import note_lines, summary_table
 from .peers.registry import CONTENDERS
 
 FOLDER = click.Path(path_type=Path, exists=True, file_okay=False, resolve_path=True)
 POSITIVE = click.FloatRange(min=0, min_open=True)
-
-option = partial(click.option, show_default=True, metavar="N", type=click.IntRange(1))
-"""Decorator for an option, by default a positive integer."""
 
 data_option = option(
     "--data",
@@ -69,11 +66,6 @@ def print_summary(results: ComparisonResults) -> None:
     if results.trials:
         table_console().print(summary_table(results.trials))
     click.echo("\n".join(["", *note_lines(results)]))
-
-
-def print_json(value: object) -> None:
-    """Print a value that may contain structs as one line of JSON."""
-    click.echo(json.encode(value).decode())
 
 
 def parse_numbers(name: str, text: str) -> list[float]:

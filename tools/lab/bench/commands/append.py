@@ -13,6 +13,7 @@ from corfu.tools.lab.bench.bench_command import (
     duration_options,
     inflight_option,
     keys_option,
+    option,
     parse_client_settings,
     parse_stream_options,
     pop_cluster_spec,
@@ -55,12 +56,10 @@ measurement window. CPU is the time that all processes of a role used in the win
 @inflight_option("Keep N appends in flight per client.", APPEND_INFLIGHT)
 @rate_option
 @click.option("--serial", is_flag=True, help="Append one record at a time (--inflight 1).")
-@click.option(
+@option(
     "--batch",
     type=click.IntRange(1, 100_000),
     default=1,
-    show_default=True,
-    metavar="N",
     help="Append N records per call, using `append_many` if N is above 1.",
 )
 @click.option(

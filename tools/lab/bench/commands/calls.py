@@ -14,6 +14,7 @@ from corfu.client.log_client import LogClient
 from corfu.tools.cli.failure import STATUS_HELP
 from corfu.tools.cli.options import output_option
 from corfu.tools.cli.tables import plain_table, table_console
+from corfu.tools.lab.bench.bench_command import option
 from corfu.tools.lab.sim.loop import GROUP
 from corfu.tools.lab.sim.options import Options
 from corfu.tools.lab.sim.world import World
@@ -41,9 +42,16 @@ Calls = Counter[tuple[str, CodeType]]
 def count_calls(appends: int, sync: SyncMode) -> Calls:
     """Count the function calls of serial appends in a simulated cluster, after a warm-up."""
     options = Options(
-        replicas=1, chains=1, units_per_chain=3, spares=0, native_share=0.0, sync=sync,
-        unit_journal_bytes=64 << 20, datagram_bytes_max=32 << 10, window_offsets_min=4096,
-    )  # fmt: skip
+        replicas=1,
+        chains=1,
+        units_per_chain=3,
+        spares=0,
+        native_share=0.0,
+        sync=sync,
+        unit_journal_bytes=64 << 20,
+        datagram_bytes_max=32 << 10,
+        window_offsets_min=4096,
+    )
     world = World(1, options)
     world.checks_timers = False
     calls: Calls = Counter()
@@ -81,18 +89,20 @@ def count_calls(appends: int, sync: SyncMode) -> Calls:
 
 
 @click.command(epilog=EPILOG)
+@option("--appends", default=200, help="Count the calls of N appends.")
 @click.option(
-    "--appends", type=click.IntRange(min=1), default=200, show_default=True, metavar="N",
-    help="Count the calls of N appends.",
-)  # fmt: skip
-@click.option(
-    "--sync", type=click.Choice([mode.value for mode in SyncMode]), default=SyncMode.OS.value,
-    show_default=True, help="Make units sync before replying (always) or not (os).",
-)  # fmt: skip
-@click.option(
-    "--functions", type=click.IntRange(min=0), default=0, show_default=True, metavar="N",
+    "--sync",
+    type=click.Choice([mode.value for mode in SyncMode]),
+    default=SyncMode.OS.value,
+    show_default=True,
+    help="Make units sync before replying (always) or not (os).",
+)
+@option(
+    "--functions",
+    type=click.IntRange(min=0),
+    default=0,
     help="List the N most frequently called functions.",
-)  # fmt: skip
+)
 @output_option
 def calls(appends: int, sync: str, functions: int, output: str) -> None:
     """Count the Python function calls per append, without the fast path."""

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import json
 import os
 import statistics
 import sys
@@ -21,9 +20,13 @@ from corfu.tools.cli.failure import STATUS_HELP, CommandError, Status
 from corfu.tools.cli.options import output_option
 from corfu.tools.cli.processes import terminate_with_parent
 from corfu.tools.cli.runner import run
-from corfu.tools.cli.tables import plain_table, table_console
-from corfu.tools.lab.bench.bench_command import number_option, pop_cluster_spec, target_options
-from corfu.tools.lab.bench.stats.machine import machine
+from corfu.tools.cli.tables import plain_table
+from corfu.tools.lab.bench.bench_command import (
+    number_option,
+    pop_cluster_spec,
+    print_report,
+    target_options,
+)
 from corfu.tools.lab.bench.target import target
 
 EPILOG = f"""\
@@ -114,13 +117,7 @@ def cli(output: str, **options: Any) -> None:
             _write_lines(file, options["lines"], options["size"])
         rounds = run(measure(source))
     rates = {name: round(statistics.median(each[name] for each in rounds)) for name in rounds[0]}
-    if output == "json":
-        report = {"command": "cli", "settings": options, "machine": machine(), "lines_per_s": rates}
-        click.echo(json.dumps(report, indent=2))
-        return
-    console, table = table_console(), plain_table("command", "lines/s")
-    for section in (options, machine()):
-        console.print(", ".join(f"{name} {value}" for name, value in section.items()))
+    table = plain_table("command", "lines/s")
     for name, rate in rates.items():
         table.add_row(name.replace("_", " "), f"{rate:,}")
-    console.print(table)
+    print_report("cli", options, table, output, lines_per_s=rates)

@@ -14,16 +14,16 @@ from corfu.tools.cli.failure import STATUS_HELP, CommandError, Status
 from corfu.tools.cli.options import output_option
 from corfu.tools.lab.bench.bench_command import (
     compared_sync_option,
+    option,
     parse_names,
     parse_record_sizes,
+    print_json,
 )
 from corfu.tools.lab.bench.comparison import ComparisonPlan, ComparisonResults, Side, cases_for
 from corfu.tools.lab.bench.comparison_command import (
     POSITIVE,
     data_option,
     libs_option,
-    option,
-    print_json,
     print_summary,
     run_comparison,
     unavailable,

@@ -14,6 +14,7 @@ from corfu.tools.cli.failure import STATUS_HELP, CommandError, Status
 from corfu.tools.lab.bench.bench_command import (
     clients_option,
     duration_options,
+    option,
     run_and_exit,
     size_option,
 )
@@ -58,12 +59,10 @@ a new file for each one that fills up, so the disk writes every byte twice.
 @click.command(epilog=EPILOG)
 @size_option(32 << 10)
 @clients_option("Run N writer processes.", 3)
-@click.option(
+@option(
     "--group",
     type=click.IntRange(1, 10_000),
     default=32,
-    show_default=True,
-    metavar="N",
     help="Write N blocks before each fdatasync.",
 )
 @click.option(

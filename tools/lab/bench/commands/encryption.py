@@ -26,6 +26,7 @@ from corfu.tools.lab.bench.bench_command import (
     Command,
     compared_sync_option,
     number_option,
+    option,
     parse_names,
     result_options,
     run_and_exit,
@@ -151,12 +152,10 @@ async def _run_alternately(
 def _turn_options(rounds: int, seconds: float) -> Callable[[Command], Command]:
     serial = click.option("--serial", is_flag=True, help="Append one record at a time.")
     rounds_option = number_option("--rounds", 10_000, rounds, "Give each variant N turns.")
-    seconds_option = click.option(
+    seconds_option = option(
         "--seconds",
         type=click.FloatRange(0.01, 10),
         default=seconds,
-        show_default=True,
-        metavar="N",
         help="Run each turn for N seconds.",
     )
     replicas = number_option("--replicas", 5, 3, "Start one chain of N units.")
@@ -236,10 +235,10 @@ socket that is never read.
 
 @click.command(epilog=FLOOD_EPILOG)
 @number_option("--rate", 1_000_000, 100_000, "Send N junk datagrams per second.")
-@click.option(
+@option(
     "--junk",
+    type=str,
     default=",".join(JUNK_KINDS),
-    show_default=True,
     metavar="KIND,...",
     help="Send these kinds of junk, one at a time.",
 )

@@ -4,13 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import json
 import os
 import struct
 import sys
 import tempfile
 import time
-from collections.abc import AsyncIterator, Callable, Iterable
+from collections.abc import AsyncIterator, Iterable
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -23,14 +22,14 @@ from corfu.tools.cli.failure import STATUS_HELP, CommandError, Status
 from corfu.tools.cli.options import output_option
 from corfu.tools.cli.processes import terminate_with_parent
 from corfu.tools.cli.runner import run
-from corfu.tools.cli.tables import plain_table, table_console
+from corfu.tools.cli.tables import plain_table
 from corfu.tools.lab.bench.bench_command import (
-    Command,
+    option,
     parse_names,
     pop_cluster_spec,
+    print_report,
     target_options,
 )
-from corfu.tools.lab.bench.stats.machine import machine
 from corfu.tools.lab.bench.target import target
 
 CASES = ("speed", "grow", "kill")
@@ -238,26 +237,32 @@ async def _rebalance(trial: GroupTrial, rate: int, *, kill: bool) -> CaseStats:
     return stats | count_faults(deliveries, len(trial.acknowledged), half if kill else None)
 
 
-def _number_option(
-    name: str, default: int, bounds: click.IntRange, text: str
-) -> Callable[[Command], Command]:
-    return click.option(
-        name, type=bounds, default=default, show_default=True, metavar="N", help=text
-    )
-
-
 @click.command(epilog=EPILOG)
-@click.option(
-    "--case", default=",".join(CASES), show_default=True, metavar="LIST", help="Run these cases."
+@option("--case", type=str, default=",".join(CASES), metavar="LIST", help="Run these cases.")
+@option(
+    "--records",
+    type=click.IntRange(1),
+    default=500_000,
+    help="Use a backlog of N records in `speed`.",
 )
-@_number_option("--records", 500_000, click.IntRange(1), "Use a backlog of N records in `speed`.")
-@_number_option(
-    "--rate", 2000, click.IntRange(KEYS), "Append N records per second in `grow` and `kill`."
+@option(
+    "--rate",
+    type=click.IntRange(KEYS),
+    default=2000,
+    help="Append N records per second in `grow` and `kill`.",
 )
-@_number_option(
-    "--parallel", 1, click.IntRange(1, 1024), "Let each worker process N records at once."
+@option(
+    "--parallel",
+    type=click.IntRange(1, 1024),
+    default=1,
+    help="Let each worker process N records at once.",
 )
-@_number_option("--work-ms", 0, click.IntRange(0), "Spend N milliseconds processing each record.")
+@option(
+    "--work-ms",
+    type=click.IntRange(0),
+    default=0,
+    help="Spend N milliseconds processing each record.",
+)
 @target_options
 @output_option
 def group(case: str, output: str, **options: Any) -> None:
@@ -281,17 +286,11 @@ def group(case: str, output: str, **options: Any) -> None:
                     results[name] = await measure(name, found.cluster)
 
     run(measure_all())
-    if output == "json":
-        report = {"command": "group", "settings": options, "machine": machine(), "results": results}
-        click.echo(json.dumps(report, indent=2))
-    else:
-        console, table = table_console(), plain_table("case", "metric", "value")
-        for section in (options, machine()):
-            console.print(", ".join(f"{name} {value}" for name, value in section.items()))
-        for name, stats in results.items():
-            for figure, value in stats.items():
-                table.add_row(name, figure.replace("_", " "), f"{value:,}")
-        console.print(table)
+    table = plain_table("case", "metric", "value")
+    for name, stats in results.items():
+        for figure, value in stats.items():
+            table.add_row(name, figure.replace("_", " "), f"{value:,}")
+    print_report("group", options, table, output, results=results)
     if any(stats.get(fault) for stats in results.values() for fault in count_faults((), 0, None)):
         sys.exit(Status.NO)
 

@@ -11,7 +11,7 @@ import sys
 import tempfile
 import time
 from collections.abc import Iterator, Mapping
-from dataclasses import asdict, dataclass
+from dataclasses import dataclass
 from pathlib import Path
 
 import click
@@ -20,8 +20,8 @@ from corfu.tools.cli.failure import STATUS_HELP, CommandError, Status
 from corfu.tools.cli.local_cluster import Shape, free_base_port
 from corfu.tools.cli.options import output_option
 from corfu.tools.cli.processes import last_line, terminate_with_parent
-from corfu.tools.cli.tables import plain_table, table_console
-from corfu.tools.lab.bench.stats.machine import machine
+from corfu.tools.cli.tables import plain_table
+from corfu.tools.lab.bench.bench_command import option, print_report
 from corfu.tools.lab.bench.stats.usage import PROC, cpu_s
 
 PARENT = "corfu dev"
@@ -88,34 +88,14 @@ def total(rows: list[IdleUsage]) -> IdleUsage:
 
 
 @click.command(epilog=EPILOG)
-@click.option(
-    "--sequencers", type=int, default=3, show_default=True, metavar="N", help="Start N replicas."
-)
-@click.option(
-    "--chains", type=int, default=2, show_default=True, metavar="N", help="Start N chains."
-)
-@click.option(
-    "--replicas",
-    type=int,
-    default=3,
-    show_default=True,
-    metavar="N",
-    help="Start N units per chain.",
-)
-@click.option(
-    "--seconds",
-    type=click.FloatRange(min=0.1),
-    default=20.0,
-    show_default=True,
-    metavar="N",
-    help="Measure for N seconds.",
-)
-@click.option(
+@option("--sequencers", type=int, default=3, help="Start N replicas.")
+@option("--chains", type=int, default=2, help="Start N chains.")
+@option("--replicas", type=int, default=3, help="Start N units per chain.")
+@option("--seconds", type=click.FloatRange(min=0.1), default=20.0, help="Measure for N seconds.")
+@option(
     "--warmup",
     type=click.FloatRange(min=0),
     default=5.0,
-    show_default=True,
-    metavar="N",
     help="Wait N seconds before measuring, so that startup work can finish.",
 )
 @output_option
@@ -146,23 +126,10 @@ def idle(
         "seconds": seconds,
         "warmup": warmup,
     }
-    if output == "json":
-        report = {
-            "command": "idle",
-            "settings": settings,
-            "machine": machine(),
-            "processes": [asdict(each) for each in rows],
-            "all": asdict(total(rows)),
-        }
-        click.echo(json.dumps(report, indent=2))
-        return
-    console = table_console()
-    console.print(", ".join(f"{name} {value}" for name, value in settings.items()))
-    console.print(", ".join(f"{name} {value}" for name, value in machine().items()))
     table = plain_table("process", "% of a CPU", "wake-ups/s")
     for each in (*rows, total(rows)):
         table.add_row(each.process, f"{each.processor_percent:.2f}", f"{each.wakeups_per_s:.1f}")
-    console.print(table)
+    print_report("idle", settings, table, output, processes=rows, all=total(rows))
 
 
 @contextlib.contextmanager

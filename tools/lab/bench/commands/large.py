@@ -20,9 +20,13 @@ from corfu.tools.cli.failure import STATUS_HELP, CommandError, Status
 from corfu.tools.cli.options import output_option
 from corfu.tools.cli.processes import terminate_with_parent
 from corfu.tools.cli.runner import run
-from corfu.tools.cli.tables import plain_table, table_console
-from corfu.tools.lab.bench.bench_command import pop_cluster_spec, target_options
-from corfu.tools.lab.bench.stats.machine import machine
+from corfu.tools.cli.tables import plain_table
+from corfu.tools.lab.bench.bench_command import (
+    option,
+    pop_cluster_spec,
+    print_report,
+    target_options,
+)
 from corfu.tools.lab.bench.target import target
 
 EPILOG = f"""\
@@ -107,12 +111,19 @@ async def _measure(cluster: str, writers: int, options: dict[str, Any]) -> dict[
 
 
 @click.command(epilog=EPILOG)
-@click.option("--size", type=click.IntRange(1, LARGE_BYTES_MAX), default=LARGE_BYTES_MAX,
-              show_default=True, metavar="N", help="Append records of N bytes.")  # fmt: skip
-@click.option("--records", type=click.IntRange(1), default=10, show_default=True, metavar="N",
-              help="Let each writer append N records.")  # fmt: skip
-@click.option("--writers", type=click.IntRange(1, 64), default=4, show_default=True, metavar="N",
-              help="Run N writers at once, after the run with one.")  # fmt: skip
+@option(
+    "--size",
+    type=click.IntRange(1, LARGE_BYTES_MAX),
+    default=LARGE_BYTES_MAX,
+    help="Append records of N bytes.",
+)
+@option("--records", default=10, help="Let each writer append N records.")
+@option(
+    "--writers",
+    type=click.IntRange(1, 64),
+    default=4,
+    help="Run N writers at once, after the run with one.",
+)
 @click.option("--follow", is_flag=True, help="Follow the stream during the appends.")
 @target_options
 @output_option
@@ -129,17 +140,11 @@ def large(output: str, **options: Any) -> None:
                     results[writers] = await _measure(found.cluster, writers, options)
 
     run(measure_all())
-    if output == "json":
-        report = {"command": "large", "settings": options, "machine": machine(), "results": results}
-        click.echo(json.dumps(report, indent=2))
-    else:
-        console, table = table_console(), plain_table("writers", "metric", "value")
-        for section in (options, machine()):
-            console.print(", ".join(f"{name} {value}" for name, value in section.items()))
-        for writers, figures in results.items():
-            for figure, value in figures.items():
-                table.add_row(str(writers), figure.replace("_", " "), f"{value:,}")
-        console.print(table)
+    table = plain_table("writers", "metric", "value")
+    for writers, figures in results.items():
+        for figure, value in figures.items():
+            table.add_row(str(writers), figure.replace("_", " "), f"{value:,}")
+    print_report("large", options, table, output, results=results)
     if any(figures["failed"] for figures in results.values()):
         sys.exit(Status.NO)
 

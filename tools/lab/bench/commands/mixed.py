@@ -14,6 +14,7 @@ from corfu.tools.lab.bench.bench_command import (
     clients_option,
     duration_options,
     inflight_option,
+    option,
     parse_client_settings,
     pop_cluster_spec,
     run_on_cluster,
@@ -50,20 +51,16 @@ is per record appended.
 @size_option(minimum=STAMPED_BYTES_MIN)
 @clients_option("Run N producer processes.")
 @inflight_option("Keep N appends in flight per producer.", MIXED_INFLIGHT)
-@click.option(
+@option(
     "--followers",
     type=click.IntRange(0, 64),
     default=1,
-    show_default=True,
-    metavar="N",
     help="Run N processes that follow the log.",
 )
-@click.option(
+@option(
     "--readers",
     type=click.IntRange(0, 64),
     default=1,
-    show_default=True,
-    metavar="N",
     help="Run N processes that read single entries.",
 )
 @set_option

@@ -11,18 +11,18 @@ import click
 
 from corfu.tools.cli.failure import STATUS_HELP, CommandError, Status
 from corfu.tools.cli.options import output_option
-from corfu.tools.cli.tables import plain_table, table_console
+from corfu.tools.cli.tables import plain_table
 from corfu.tools.lab.bench.bench_command import (
     compared_sync_option,
+    option,
     parse_names,
     parse_record_sizes,
+    print_report,
 )
 from corfu.tools.lab.bench.comparison import ComparisonPlan, ComparisonResults, Side
 from corfu.tools.lab.bench.comparison_command import (
     POSITIVE,
-    option,
     parse_numbers,
-    print_json,
     run_comparison,
     unavailable,
 )
@@ -30,7 +30,6 @@ from corfu.tools.lab.bench.emulated_hosts import Network, unavailable_reason
 from corfu.tools.lab.bench.network_emulator import LinkProperties
 from corfu.tools.lab.bench.peers.base import PeerJob, Setup
 from corfu.tools.lab.bench.stats.formatting import count_text, duration_text
-from corfu.tools.lab.bench.stats.machine import machine
 from corfu.tools.lab.bench.trials import Case, Trial
 from corfu.types import SyncMode
 
@@ -139,10 +138,7 @@ def network(
     results = ComparisonResults()
 
     def report() -> None:
-        rows = [row for link, name in pairs for row in _rows(link, name, results.trials)]
-        _print(rows, settings, output)
-        for name, text in results.failed.items():
-            click.echo(f"{name}: {text}", err=True)
+        _print([row for pair in pairs for row in _rows(*pair, results.trials)], settings, output)
 
     plan = ComparisonPlan(sides=sides, job=PeerJob(warm_s=settings["warm_s"]))
     run_comparison(plan, results, report)
@@ -187,13 +183,6 @@ def _rows(link: LinkProperties, name: str, trials: Sequence[Trial]) -> Iterator[
 
 
 def _print(rows: list[Row], settings: dict[str, Any], output: str) -> None:
-    if output == "json":
-        header = {"command": "network", "settings": settings, "machine": machine()}
-        print_json({**header, "rows": rows})
-        return
-    console = table_console()
-    for section in (settings, machine()):
-        console.print(", ".join(f"{name} {value}" for name, value in section.items()))
     heads = ["", "bytes", "round trip", "loss", "serial p50", "trips", "p99"]
     heads += [] if settings["serial"] else ["records/s", "idle: packets/s"]
     table = plain_table(*heads, "pause")
@@ -210,4 +199,4 @@ def _print(rows: list[Row], settings: dict[str, Any], output: str) -> None:
             *(count_text(figure) for figure in more if figure is not None),
             duration_text(max(row.pauses_ms) * 1e6) if row.pauses_ms else "",
         )
-    console.print(table)
+    print_report("network", settings, table, output, rows=rows)

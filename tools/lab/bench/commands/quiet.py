@@ -12,6 +12,7 @@ import click
 from corfu.tools.cli.failure import STATUS_HELP
 from corfu.tools.lab.bench.bench_command import (
     duration_options,
+    option,
     parse_client_settings,
     pop_cluster_spec,
     run_on_cluster,
@@ -47,12 +48,10 @@ of the whole log (`follow all`). The CPU table is for the first run.
 
 @click.command(epilog=QUIET_EPILOG)
 @size_option(100, minimum=STAMPED_BYTES_MIN)
-@click.option(
+@option(
     "--busy",
     type=click.IntRange(0, 1_000_000),
     default=50_000,
-    show_default=True,
-    metavar="N",
     help="Append N records per second to the busy stream.",
 )
 @set_option

@@ -3,16 +3,16 @@
 from __future__ import annotations
 
 import asyncio
-import json
 import sys
 import time
 from collections.abc import Mapping
-from dataclasses import asdict, dataclass
+from dataclasses import dataclass
 from statistics import median
 from typing import Any
 
 import click
 from rich.console import Console
+from rich.table import Table
 
 import corfu
 from corfu.client.settings import ClientSettings
@@ -21,15 +21,16 @@ from corfu.tools.cli.admin_client import ask_health
 from corfu.tools.cli.failure import STATUS_HELP, CommandError, Status
 from corfu.tools.cli.options import output_option
 from corfu.tools.cli.runner import run
-from corfu.tools.cli.tables import plain_table, table_console
+from corfu.tools.cli.tables import plain_table
 from corfu.tools.lab.bench.bench_command import (
     number_option,
+    option,
     parse_names,
     pop_cluster_spec,
+    print_report,
     target_options,
 )
 from corfu.tools.lab.bench.benchmark import StatusCallback
-from corfu.tools.lab.bench.stats.machine import machine
 from corfu.tools.lab.bench.target import ClusterSpec, target
 from corfu.tools.lab.workload.storm import KINDS, STREAM, storm
 
@@ -80,18 +81,12 @@ class Trial:
 
 
 @click.command(epilog=EPILOG)
-@click.option(
-    "--kind",
-    default="scan,stream,group",
-    show_default=True,
-    metavar="LIST",
-    help="Run these kinds.",
-)
-@click.option(
+@option("--kind", type=str, default="scan,stream,group", metavar="LIST", help="Run these kinds.")
+@option(
     "--readers",
     "counts",
+    type=str,
     default="10,300",
-    show_default=True,
     metavar="LIST",
     help="Run one trial with each of these numbers of readers.",
 )
@@ -101,12 +96,10 @@ class Trial:
     metavar="N",
     help="Append N MB first.  [default: ten times the cache of a unit, for each chain]",
 )
-@click.option(
+@option(
     "--entry-bytes",
     type=click.IntRange(1024, 1 << 20),
     default=60_000,
-    show_default=True,
-    metavar="N",
     help="Pack those records into entries of N bytes.",
 )
 @number_option("--seconds", 3600, 30, "Run each trial for N seconds.")
@@ -131,12 +124,7 @@ def readers(kind: str, counts: str, output: str, **options: Any) -> None:
         "replicas": spec.replicas,
         "sync": spec.sync.value,
     }
-    if output == "json":
-        results = list(map(asdict, trials))
-        report = {"command": "readers", "settings": settings, "machine": machine()}
-        click.echo(json.dumps({**report, "results": results}, indent=2))
-    else:
-        _print(settings, trials)
+    print_report("readers", settings, _table(trials), output, results=trials)
     sys.exit(Status.NO if any(each.layout_changes for each in trials) else Status.OK)
 
 
@@ -223,10 +211,7 @@ async def _epoch(cluster: str) -> int:
     return (await ask_health(cluster, _STATUS_S)).best.layout.epoch
 
 
-def _print(settings: Mapping[str, object], trials: list[Trial]) -> None:
-    console = table_console()
-    for section in (settings, machine()):
-        console.print(", ".join(f"{name} {value}" for name, value in section.items()))
+def _table(trials: list[Trial]) -> Table:
     table = plain_table(
         *("kind", "readers", "records/s", "least / median per reader"),
         *("append p50 / p99 / max, ms", "layout changes"),
@@ -240,4 +225,4 @@ def _print(settings: Mapping[str, object], trials: list[Trial]) -> None:
             f"{each.append_p50_ms:.1f} / {each.append_p99_ms:.1f} / {each.append_max_ms:.1f}",
             str(each.layout_changes),
         )
-    console.print(table)
+    return table

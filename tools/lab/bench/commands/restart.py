@@ -23,6 +23,7 @@ from corfu.addresses import parse_addresses
 from corfu.tools.cli.failure import STATUS_HELP, CommandError, Status
 from corfu.tools.cli.options import use_key
 from corfu.tools.cli.tables import table_console
+from corfu.tools.lab.bench.bench_command import option
 from corfu.tools.lab.bench.jobs.standalone_unit import StandaloneUnit
 from corfu.tools.lab.bench.stats.machine import machine
 from corfu.tools.lab.bench.stats.usage import PROC, cpu_s
@@ -69,44 +70,35 @@ class FillCost:
 
 
 @click.command(epilog=EPILOG)
-@click.option(
+@option(
     "--entries",
     type=click.IntRange(_FILL_PARTS * _PER_COMMIT, 10**9),
     default=1_000_000,
-    show_default=True,
-    metavar="N",
     help="Fill the unit with N entries.",
 )
-@click.option(
+@option(
     "--size",
     type=click.IntRange(0, 1_000_000),
     default=100,
-    show_default=True,
     metavar="BYTES",
     help="Use entries of this size.",
 )
-@click.option(
+@option(
     "--chains",
     type=click.IntRange(1, 10_000),
     default=2,
-    show_default=True,
-    metavar="N",
     help="Use a layout of N chains, so that the unit holds every Nth offset.",
 )
-@click.option(
+@option(
     "--rounds",
     type=click.IntRange(1, 1000),
     default=3,
-    show_default=True,
-    metavar="N",
     help="Start the unit N times and report the median.",
 )
-@click.option(
+@option(
     "--writes",
     type=click.IntRange(1, 10**6),
     default=2000,
-    show_default=True,
-    metavar="N",
     help="Measure write latency with N more entries, written one at a time.",
 )
 @click.option(

@@ -12,14 +12,18 @@ import click
 from corfu.tools.cli.failure import STATUS_HELP, CommandError, Status
 from corfu.tools.cli.options import output_option
 from corfu.tools.cli.runner import run
-from corfu.tools.cli.tables import counted, plain_table, table_console
-from corfu.tools.lab.bench.bench_command import compared_sync_option, parse_names, size_option
+from corfu.tools.cli.tables import counted, plain_table
+from corfu.tools.lab.bench.bench_command import (
+    compared_sync_option,
+    option,
+    parse_names,
+    print_report,
+    size_option,
+)
 from corfu.tools.lab.bench.comparison import ComparisonPlan, ComparisonResults, Side
 from corfu.tools.lab.bench.comparison_command import (
     POSITIVE,
     data_option,
-    option,
-    print_json,
     run_comparison,
 )
 from corfu.tools.lab.bench.comparison_report import summarize
@@ -116,15 +120,8 @@ def points(trials: Sequence[Trial], link_mb_s: float) -> list[Point]:
 
 def _print(settings: dict[str, Any], results: ComparisonResults, output: str) -> None:
     found = points(results.trials, settings["link"])
-    if output == "json":
-        print_json({"command": "scale", "settings": settings, "points": found, "results": results})
-        return
-    for section in (settings, results.machine):
-        click.echo(", ".join(f"{name} {value}" for name, value in section.items()))
     table = plain_table("workload", "chains", "MB/s", "of the links", "linear")
     for each in found:
         figures = f"{each.mb_per_s:.1f}", f"{each.link_share:.0%}", f"{each.linear:.2f}"
         table.add_row(each.work, str(each.chains), *figures)
-    table_console().print(table)
-    for name, text in results.failed.items():
-        click.echo(f"{name}: failed: {text}")
+    print_report("scale", settings, table, output, points=found, results=results)

@@ -13,6 +13,7 @@ from corfu.tools.lab.bench.bench_command import (
     clients_option,
     duration_options,
     inflight_option,
+    option,
     pop_cluster_spec,
     run_on_cluster,
     target_options,
@@ -45,12 +46,10 @@ Filling an unwritten offset costs the units several times what a grant costs the
 
 @click.command(epilog=TOKENS_EPILOG)
 @clients_option("Run N clients, each with its own socket.", 64)
-@click.option(
+@option(
     "--processes",
     type=click.IntRange(1, 64),
     default=2,
-    show_default=True,
-    metavar="N",
     help="Divide the clients among N processes.",
 )
 @inflight_option("Keep N requests in flight per client.", 1)
