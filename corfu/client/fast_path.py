@@ -32,10 +32,11 @@ _WRITE_BYTES = 24
 _IDS = 64
 """Number of entry ids generated at a time."""
 
-_TRANSFERS_MIN, _TRANSFERS_MAX = 32, 4096
+_TRANSFERS_MIN, _TRANSFERS_MAX = 4, 4096
 """Bounds on the number of long entries sent as transfers after a burst has failed.
 
-One failure costs about as much time as bursts save on the minimum number of entries.
+One failure costs about as much time as bursts save on the minimum number of entries. A unit that
+was merely slow causes a timeout too, so only repeated failures lead to more.
 """
 
 _TIMER_SLACK_S = 0.0005
