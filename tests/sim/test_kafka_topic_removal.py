@@ -88,7 +88,8 @@ async def sizes_after(scenario, numbers, batch):
     return (
         [len(each.state.generations) for each in brokers],
         [len(cache) for caches in cached for cache in caches],
-        len(directory_of(scenario).pack()),
+        # The leader's samples of the tail depend on time, not on topics.
+        [len(directory_of(scenario).entries(k)) for k in Kind if k is not Kind.RETENTION],
     )
 
 
