@@ -33,7 +33,7 @@ class ReadPlan(NamedTuple):
     mapping: GroupMapping
 
 
-class PendingBatch(Struct):
+class ReceivedBatch(Struct):
     """Records in log order. Those from the index `first` on are in no slot's queue yet."""
 
     records: RecordSequence
@@ -49,7 +49,7 @@ class ReaderState(Struct, eq=False):
     """The reader has returned all records below this position."""
     reached: Position = ORIGIN
     """All records below this position are processed or in their slots' queues."""
-    pending: deque[PendingBatch] = field(default_factory=deque)
+    pending: deque[ReceivedBatch] = field(default_factory=deque)
     """The records from `reached` up to `received`."""
     highest_start: Position = ORIGIN
     """Below this position, some of the reader's slots have been read already."""
@@ -69,7 +69,7 @@ class ReaderState(Struct, eq=False):
     def add(self, batches: Iterable[RecordSequence], received: Position) -> None:
         """Append the batches that complete all records below `received`."""
         for records in filter(None, batches):
-            self.pending.append(PendingBatch(records, _batch_bytes(records)))
+            self.pending.append(ReceivedBatch(records, _batch_bytes(records)))
             self.queued_bytes += self.pending[-1].size
         self.received = max(self.received, received)
         self._update_reached()
