@@ -25,6 +25,14 @@ _FREED_PER_CUT_MAX = 4
 _SPARES_EXTRA = 1
 """Freed files are kept as spares, up to this many more than the number wanted."""
 
+_BULK_SPARES_MAX = 8
+_BULK_SPARE_BYTES = 128 << 20
+"""While commits are large, the pool grows to this many files or bytes, whichever is less.
+
+An allocation syncs twice, which takes hundreds of milliseconds on a busy disk. A unit that runs out
+of spares meanwhile refuses writes.
+"""
+
 LARGE_COMMIT_BYTES = 128 << 10
 """Average commit size from which new spares are only reserved, not filled with zeros.
 
@@ -85,9 +93,18 @@ class Spares:
         self.refused = None
 
     @property
+    def _count_wanted(self) -> int:
+        settings = self._settings
+        # After a failed allocation the disk may be nearly full, so ask only for what is needed.
+        if self.written or self.refused is not None:
+            return settings.spares_wanted
+        bulk = min(_BULK_SPARES_MAX, _BULK_SPARE_BYTES // settings.file_bytes)
+        return max(settings.spares_wanted, bulk)
+
+    @property
     def enough(self) -> bool:
         """Whether the pool is full, so that a freed file should be removed."""
-        return len(self.names) >= self._settings.spares_wanted + _SPARES_EXTRA
+        return len(self.names) >= self._count_wanted + _SPARES_EXTRA
 
     def wanted(self) -> tuple[DiskOperation, ...] | None:
         """Return the operations that allocate another spare, or None if none is needed now.
@@ -95,7 +112,7 @@ class Spares:
         They may run in another thread, concurrently with commits. Call `ready` or `failed`
         afterwards; until then no further allocation is returned.
         """
-        if self._allocating or len(self.names) >= self._settings.spares_wanted:
+        if self._allocating or len(self.names) >= self._count_wanted:
             return None
         self._allocating = True
         name = spare_name(self._next_number)

@@ -7,7 +7,7 @@ import errno
 import pytest
 
 from corfu.journal.execute import execute_all
-from corfu.journal.files import LARGE_COMMIT_BYTES
+from corfu.journal.files import LARGE_COMMIT_BYTES, Spares
 from corfu.journal.format import (
     SECTOR_BYTES,
     DamagedRecordError,
@@ -249,6 +249,22 @@ def test_spares_of_large_commits_are_only_reserved(commit_bytes: int) -> None:
     allocate = operations[0]
     assert isinstance(allocate, Allocate)
     assert allocate.written is (commit_bytes < LARGE_COMMIT_BYTES)
+
+
+@pytest.mark.parametrize(
+    ("file_mb", "written", "count"), [(8, True, 2), (8, False, 8), (32, False, 4), (256, False, 2)]
+)
+def test_more_spares_are_kept_while_commits_are_large(file_mb, written, count) -> None:
+    spares = Spares(JournalSettings(file_bytes=file_mb << 20), (), 0)
+    spares.written = written
+    while spares.wanted() is not None:
+        spares.ready()
+    assert len(spares) == count
+    spares.take()
+    assert spares.wanted() is not None
+    # After a failure, only the configured number is requested.
+    spares.failed(OSError("no space"))
+    assert (spares.wanted() is not None) == (count == 2)
 
 
 def test_parse_of_a_bad_body_names_the_record() -> None:
