@@ -95,7 +95,7 @@ fn _native(module: &Bound<'_, PyModule>) -> PyResult<()> {
     module.add_function(wrap_pyfunction!(batches::survey_records, module)?)?;
     module.add_function(wrap_pyfunction!(batches::record_fields, module)?)?;
     module.add_function(wrap_pyfunction!(batches::encode_records, module)?)?;
-    module.add_class::<submitted::Submitted>()?;
+    module.add("Submitted", submitted::Submitted::class(module.py())?)?;
     module.add_class::<disk_thread::DiskThread>()?;
     module.add_class::<disk_thread::CommitCallback>()?;
     module.add_class::<endpoint::Endpoint>()?;

@@ -1,18 +1,24 @@
 //! The result state of a call, and the object that `Log.submit` returns. A future is created only
 //! when the result is awaited.
+//!
+//! The class `Submitted` is built with the C API. A program creates, awaits and drops one instance
+//! per record, and PyO3's wrappers for these three steps cost more than packing the record.
 
-use std::mem::take;
+use std::ffi::c_void;
+use std::mem::{ManuallyDrop, take};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 
-use pyo3::ffi;
+use pyo3::ffi::{self, PyMethodDef, PyMethodDefPointer, PyObject};
 use pyo3::prelude::*;
 use pyo3::sync::PyOnceLock;
+use pyo3::types::{PyBool, PyType};
 
-use super::ready::ready;
-use super::tuples::position;
+use super::objects::Objects;
+use super::ready::{allocate, new_class, ready};
 
-/// The result of a call: the offset of its entry, and the index of its first record there.
-type Outcome = (u64, usize);
+/// The result of a call: the offset of its entry as a Python number, which all its positions share,
+/// and the index of its first record there.
+type Outcome = (Py<PyAny>, usize);
 
 /// The state of a call, shared with the `Submitted` object of each of its records.
 pub struct CallState {
@@ -88,8 +94,9 @@ impl Waiting {
     /// Records the call's position. Returns its future, if it has one.
     pub fn appended(self, py: Python<'_>, offset: u64, index: usize) -> Option<Py<PyAny>> {
         let call_state = self.released();
+        let Ok(offset) = offset.into_pyobject(py);
         // Only this method sets the outcome, so this cannot fail.
-        let _ = call_state.outcome.set((offset, index));
+        let _ = call_state.outcome.set((offset.into_any().unbind(), index));
         call_state.future.get(py).map(|future| future.clone_ref(py))
     }
 
@@ -114,42 +121,120 @@ pub fn take_lost(lost: &Lost) -> Vec<Arc<CallState>> {
 }
 
 /// A record whose append is in progress; see `corfu.client.packing.Submitted`.
-#[pyclass(frozen)]
 pub struct Submitted {
     call_state: Arc<CallState>,
     number: usize,
 }
 
-impl Submitted {
-    /// Converts this to a Python object.
-    pub fn into_python(self, py: Python<'_>) -> PyResult<Bound<'_, PyAny>> {
-        let made = Bound::new(py, self)?;
-        // SAFETY: the garbage collector may track objects of this class, but need not, because none
-        // of their fields is traversed. A program may keep millions, and scanning them repeatedly
-        // would cost more than all other work per record.
-        unsafe { ffi::PyObject_GC_UnTrack(made.as_ptr().cast()) };
-        Ok(made.into_any())
-    }
+/// An instance of the Python class. The garbage collector does not track it: a program may keep
+/// millions, and scanning them repeatedly would cost more than all other work per record.
+#[repr(C)]
+struct Instance {
+    head: PyObject,
+    submitted: ManuallyDrop<Submitted>,
 }
 
-#[pymethods]
 impl Submitted {
-    /// Return True if the result is available, so that awaiting it will not wait.
-    fn done(&self, py: Python<'_>) -> PyResult<bool> {
+    /// Returns the Python class.
+    pub fn class(py: Python<'_>) -> PyResult<&Bound<'_, PyType>> {
+        static CLASS: PyOnceLock<Py<PyType>> = PyOnceLock::new();
+        let class = CLASS.get_or_try_init(py, || {
+            let done = PyMethodDef {
+                ml_name: c"done".as_ptr(),
+                ml_meth: PyMethodDefPointer { PyCFunction: done },
+                ml_flags: ffi::METH_NOARGS,
+                ml_doc: c"Return True if awaiting the result will not wait.".as_ptr(),
+            };
+            // The class refers to its methods for as long as the process lives.
+            let methods = Box::leak(Box::new([done, PyMethodDef::zeroed()]));
+            let slots = [
+                (ffi::Py_tp_dealloc, dealloc as *mut c_void),
+                (ffi::Py_am_await, awaited as *mut c_void),
+                (ffi::Py_tp_methods, methods.as_mut_ptr().cast()),
+            ];
+            // SAFETY: each slot has a value of the right type, for an `Instance`.
+            unsafe { new_class::<Instance>(py, c"corfu.fastpath._native.Submitted", &slots) }
+        })?;
+        Ok(class.bind(py))
+    }
+
+    /// Converts this to a Python object.
+    #[inline]
+    pub fn into_python(self, py: Python<'_>) -> PyResult<Bound<'_, PyAny>> {
+        // SAFETY: the class was made for an `Instance`, whose only field is set before it is used.
+        unsafe {
+            let made = allocate::<Instance>(Self::class(py)?)?;
+            (&raw mut (*made).submitted).write(ManuallyDrop::new(self));
+            Ok(Bound::from_owned_ptr(py, made.cast()))
+        }
+    }
+
+    fn is_done(&self, py: Python<'_>) -> PyResult<bool> {
         match (self.call_state.outcome.get(), self.call_state.future.get(py)) {
             (None, Some(future)) => future.call_method0(py, "done")?.extract(py),
             (outcome, _) => Ok(outcome.is_some()),
         }
     }
 
-    fn __await__<'py>(&self, py: Python<'py>) -> PyResult<Bound<'py, PyAny>> {
-        if let Some((offset, index)) = self.call_state.outcome.get() {
-            return ready(position(&offset.into_pyobject(py)?.into_any(), index + self.number)?);
-        }
-        packing(py, "awaited")?.bind(py).call1((self.call_state.future(py)?, self.number))
+    /// Returns the iterator of `await` while the fast path has no result.
+    fn wait<'py>(&self, py: Python<'py>) -> PyResult<Bound<'py, PyAny>> {
+        static AWAITED: PyOnceLock<Py<PyAny>> = PyOnceLock::new();
+        let awaited = AWAITED.import(py, "corfu.client.packing", "awaited")?;
+        awaited.call1((self.call_state.future(py)?, self.number))
     }
 }
 
-fn packing(py: Python<'_>, name: &'static str) -> PyResult<Py<PyAny>> {
-    Ok(py.import("corfu.client.packing")?.getattr(name)?.unbind())
+/// Converts a result to what a slot returns: a new reference, or null with the error set.
+fn slot_result(py: Python<'_>, result: PyResult<Bound<'_, PyAny>>) -> *mut PyObject {
+    result.map(Bound::into_ptr).unwrap_or_else(|error| {
+        error.restore(py);
+        std::ptr::null_mut()
+    })
+}
+
+/// The `am_await` slot.
+///
+/// # Safety
+///
+/// `own` must be an `Instance`, and the thread must be attached to the interpreter.
+unsafe extern "C" fn awaited(own: *mut PyObject) -> *mut PyObject {
+    // SAFETY: as above.
+    let (py, own) = unsafe { (Python::assume_attached(), &(*own.cast::<Instance>()).submitted) };
+    let Some((offset, index)) = own.call_state.outcome.get() else {
+        return Python::attach(|py| slot_result(py, own.wait(py)));
+    };
+    let position = |objects: &Objects| objects.position(None, offset.bind(py), index + own.number);
+    slot_result(py, Objects::get(py).and_then(position).and_then(ready))
+}
+
+/// The method `done`.
+///
+/// # Safety
+///
+/// `own` must be an `Instance`.
+unsafe extern "C" fn done(own: *mut PyObject, _arguments: *mut PyObject) -> *mut PyObject {
+    // SAFETY: as above.
+    let own = unsafe { &(*own.cast::<Instance>()).submitted };
+    Python::attach(|py| {
+        let is_done = own.is_done(py).map(|is_done| PyBool::new(py, is_done).to_owned().into_any());
+        slot_result(py, is_done)
+    })
+}
+
+/// # Safety
+///
+/// `own` must be an `Instance` with no remaining references.
+unsafe extern "C" fn dealloc(own: *mut PyObject) {
+    // SAFETY: it owns its field and, like every instance of a heap type, a reference to its class.
+    let submitted = unsafe {
+        let submitted = ManuallyDrop::take(&mut (*own.cast::<Instance>()).submitted);
+        let class = ffi::Py_TYPE(own);
+        ffi::PyObject_Free(own.cast());
+        ffi::Py_DECREF(class.cast());
+        submitted
+    };
+    if let Some(call_state) = Arc::into_inner(submitted.call_state) {
+        // Without `attach`, PyO3 would release the future only at its next call.
+        Python::try_attach(|_| drop(call_state));
+    }
 }
