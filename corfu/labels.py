@@ -258,36 +258,83 @@ def frame_bytes(columns: int, count: int, runs: int) -> int:
     return _FIXED_BYTES + _WIDTHS[columns] * count + _RUN.size * runs if columns else 0
 
 
-def labels_of(
+def new_common_record(
+    stream: str, data: object, key: object, headers: object, time_us: int | None
+) -> NewRecord | None:
+    """Like `new_record`, for unchecked arguments. Return None unless they have the usual types.
+
+    These are bytes, and a dict of ASCII names with bytes. They need no conversion, so one pass both
+    checks and measures them, which halves the cost of a record.
+    """
+    if type(data) is not bytes:
+        return None
+    columns, size = _LABELLED if time_us is None else _LABELLED | _TIMED, 0
+    if type(key) is bytes:
+        columns |= _KEYED
+        size = len(key)
+    elif key is not None:
+        return None
+    if headers is None:
+        return NewRecord(stream, data, key, (), time_us, columns, size)
+    if type(headers) is not dict or not headers:
+        return None
+    pairs = tuple(headers.items())
+    for name, value in pairs:
+        if type(name) is not str or type(value) is not bytes or not name.isascii():
+            return None
+        size += 6 + len(name) + len(value)
+    return NewRecord(stream, data, key, pairs, time_us, columns | _HEADED, size)
+
+
+_BARE = NewRecord("", b"", None, (), None, 0, 0)
+"""Stands for a record without a stream, in an entry with labels."""
+
+
+def encode_new_headers(
     records: Sequence[bytes | NewRecord],
     ids: Mapping[str, StreamId],
     shapes: Mapping[str, Shape],
     slot: int,
     now_us: int,
-) -> list[Label]:
-    """Return the labels of an entry's records. `slot` and `now_us` are the default values."""
-    columns = {each.columns for each in records if isinstance(each, NewRecord)}
-    is_timed = any(each & _TIMED for each in columns)
-    time_us = now_us if is_timed else None
-    bare = Label(slot=slot, time_us=time_us)
-    return [
-        Label(
-            ids[each.stream],
-            slot if each.key is None else slot_of(each.key, shapes.get(each.stream)),
-            each.key,
-            each.headers,
-            time_us if each.time_us is None else each.time_us,
-            each.data is None,
-        )
-        if isinstance(each, NewRecord)
-        else bare
-        for each in records
-    ]
+) -> bytes:
+    """Encode the uncompressed headers of an entry. `slot` and `now_us` are the default values."""
+    own = [each if type(each) is NewRecord else _BARE for each in records]
+    keys, times = [each.key for each in own], [each.time_us for each in own]
+    runs: list[tuple[StreamId, int]] = []
+    slots: list[int] = []
+    for name, same in groupby([each.stream for each in own]):
+        count, shape = len([*same]), shapes.get(name)
+        runs.append((ids[name] if name else NO_STREAM, count))
+        slots += _slots_of(keys[len(slots) : len(slots) + count], shape, slot)
+    is_timed = times.count(None) < len(times)
+    columns = _columns(
+        keys,
+        [each.headers for each in own],
+        [now_us if time is None else time for time in times] if is_timed else [],
+        [number for number, each in enumerate(own) if each.data is None],
+    )
+    return _encode(runs, slots, columns)
+
+
+def _slots_of(keys: Sequence[bytes | None], shape: Shape | None, default: int) -> list[int]:
+    if shape is None:
+        # An inlined `slot_of`, which is twice as fast.
+        digest = xxhash.xxh3_64_intdigest
+        return [default if key is None else digest(key) % SLOTS for key in keys]
+    return [default if key is None else slot_of(key, shape) for key in keys]
 
 
 def encode_headers(labels: Sequence[Label]) -> bytes:
     """Encode the uncompressed headers of an entry whose records have these labels."""
-    return _encode(labels, _columns(labels))
+    times = [label.time_us for label in labels if label.time_us is not None]
+    assert len(times) in (0, len(labels))
+    columns = _columns(
+        [label.key for label in labels],
+        [label.headers for label in labels],
+        times,
+        [number for number, label in enumerate(labels) if label.is_null],
+    )
+    return _encode(*_runs_and_slots(labels), columns)
 
 
 def encode_batch_headers(labels: Sequence[BatchLabel]) -> bytes:
@@ -309,7 +356,7 @@ def _single_batch_front(stream: StreamId, slot: int) -> bytes:
 
 def _encode_batch_headers(labels: Sequence[BatchLabel]) -> bytes:
     rows = b"".join([_BATCH.pack(*astuple(label)) for label in labels])
-    return _encode(labels, [(_Column.BATCHES, bytes((_BATCH.size,)) + rows)])
+    return _encode(*_runs_and_slots(labels), [(_Column.BATCHES, bytes((_BATCH.size,)) + rows)])
 
 
 def batch_headers_bytes(count: int) -> int:
@@ -317,12 +364,19 @@ def batch_headers_bytes(count: int) -> int:
     return _FIXED_BYTES + (_RUN.size + 2 + _BATCH.size) * count
 
 
-def _encode(labels: Sequence[Label | BatchLabel], more: list[tuple[_Column, bytes]]) -> bytes:
-    """Encode the streams, the slots and the columns in `more`, omitting empty columns."""
-    streams = groupby(labels, attrgetter("stream"))
-    runs = [_RUN.pack(stream, len([*same])) for stream, same in streams]
+def _runs_and_slots(
+    labels: Sequence[Label | BatchLabel],
+) -> tuple[list[tuple[StreamId, int]], list[int]]:
+    runs = [(stream, len([*same])) for stream, same in groupby(labels, attrgetter("stream"))]
+    return runs, [label.slot for label in labels]
+
+
+def _encode(
+    streams: list[tuple[StreamId, int]], slots: list[int], more: list[tuple[_Column, bytes]]
+) -> bytes:
+    """Encode the runs of streams, the slots and the columns in `more`, omitting empty columns."""
+    runs = [_RUN.pack(*run) for run in streams]
     listed = runs if len(runs) <= RUNS_MAX else []
-    slots = [label.slot for label in labels]
     # If all slots are equal, store only one.
     slots = slots[:1] if len({*slots}) == 1 else slots
     length = _SUMMARY.size + _RUN.size * len(listed)
@@ -375,35 +429,28 @@ def _split(headers: bytes, codec: int) -> tuple[bytes, dict[int, bytes]]:
     return headers[:at], _by_number(headers[at + 1 :])
 
 
-def _columns(labels: Sequence[Label]) -> list[tuple[_Column, bytes]]:
-    keys = [label.key for label in labels]
-    headers = _encode_record_headers(labels)
-    times = [label.time_us for label in labels]
-    nulls = [number for number, label in enumerate(labels) if label.is_null]
+def _columns(
+    keys: list[bytes | None], headers: list[Headers], times: list[int], nulls: list[int]
+) -> list[tuple[_Column, bytes]]:
+    """Encode the optional columns. `times` may be empty, and `nulls` holds record indexes."""
     times = times[:1] if len({*times}) == 1 else times
-    assert None not in times or times == [None]
     return [
-        (_Column.KEYS, b"" if keys == [None] * len(labels) else _pack_values(keys)),
-        (_Column.HEADERS, _pack_values(headers) if any(headers) else b""),
-        (_Column.TIMES, b"" if times == [None] else struct.pack(f">{len(times)}q", *times)),
+        (_Column.KEYS, b"" if keys.count(None) == len(keys) else _pack_values(keys)),
+        (_Column.HEADERS, _pack_values(_encode_record_headers(headers)) if any(headers) else b""),
+        (_Column.TIMES, struct.pack(f">{len(times)}q", *times)),
         (_Column.NULLS, struct.pack(f">{len(nulls)}I", *nulls)),
     ]
 
 
-def _encode_record_headers(labels: Sequence[Label]) -> list[bytes]:
+def _encode_record_headers(headers: Sequence[Headers]) -> list[bytes]:
     """Return the encoded headers of each record. Neighbours with equal ones share the result."""
     found: list[bytes] = []
-    previous: Headers = ()
-    encoded = b""
-    for label in labels:
-        if label.headers != previous:
-            previous = label.headers
-            parts: list[bytes] = []
-            for name, value in previous:
-                text, length = name.encode(), _NULL if value is None else len(value)
-                parts += len(text).to_bytes(2), text, length.to_bytes(4), value or b""
-            encoded = b"".join(parts)
-        found.append(encoded)
+    for pairs, same in groupby(headers):
+        parts: list[bytes] = []
+        for name, value in pairs:
+            text, length = name.encode(), _NULL if value is None else len(value)
+            parts += len(text).to_bytes(2), text, length.to_bytes(4), value or b""
+        found += [b"".join(parts)] * len([*same])
     return found
 
 

@@ -16,6 +16,7 @@ from corfu.labels import (
     HEADERS_BYTES_MAX,
     Headers,
     NewRecord,
+    new_common_record,
     new_record,
 )
 from corfu.places import (
@@ -89,16 +90,24 @@ class Stream:
         Raises:
             UsageError: An argument has the wrong type or is too large.
         """
-        record = new_record(
-            self._name,
-            data if type(data) is bytes or data is None else checked_data(data),
-            key if type(key) is bytes or key is None else _checked_bytes(key, "a key"),
-            () if headers is None else _checked_headers(headers),
-            None if time is None else _checked_time(time),
+        time_us = None if time is None else _checked_time(time)
+        record = new_common_record(self._name, data, key, headers, time_us) or self._converted(
+            data, key, headers, time_us
         )
         if record.label_bytes + len(record.data or b"") > _SMALL_BYTES:
             check_record_size(record, large=self._log._backend.allows_large)
         return record
+
+    def _converted(
+        self, data: bytes | None, key: bytes | None, headers: GivenHeaders, time_us: int | None
+    ) -> NewRecord:
+        return new_record(
+            self._name,
+            None if data is None else checked_data(data),
+            _checked_bytes(key, "a key"),
+            () if headers is None else _checked_headers(headers),
+            time_us,
+        )
 
     async def append(
         self,
@@ -145,7 +154,10 @@ class Stream:
 
         The record must fit in one entry, even if the log was opened with `large=True`.
         """
-        record = self.record(data, key=key, headers=headers, time=time)
+        time_us = None if time is None else _checked_time(time)
+        record = new_common_record(self._name, data, key, headers, time_us) or self._converted(
+            data, key, headers, time_us
+        )
         if record.label_bytes + len(record.data or b"") > _SMALL_BYTES:
             check_record_size(record, large=False)
         return self._log._backend.submit(record, self._log._deadline(timeout))
@@ -209,13 +221,6 @@ def _checked_bytes(value: bytes | None, what: str) -> bytes | None:
 
 
 def _checked_headers(headers: GivenHeaders) -> Headers:
-    if type(headers) is dict:
-        # The common case needs no conversion, and none of the slow checks for abstract classes.
-        for name, value in headers.items():
-            if type(name) is not str or type(value) is not bytes or not name.isascii():
-                break
-        else:
-            return tuple(headers.items())
     pairs = headers.items() if isinstance(headers, Mapping) else headers
     if not isinstance(pairs, Iterable):
         raise UsageError(f"headers must be pairs or a mapping, not {type(headers).__name__}")

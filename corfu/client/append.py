@@ -53,7 +53,7 @@ from corfu.config import BURST_BYTES_MAX, ENTRY_BYTES_MAX
 from corfu.entry import contents_of
 from corfu.entry_ids import EntryIds
 from corfu.errors import AppendError, AppendUnknownError, CorfuError, NotAppendedError, UsageError
-from corfu.labels import encode_headers, labels_of, slot_of
+from corfu.labels import encode_new_headers, slot_of
 from corfu.large import LargeAppend
 from corfu.runtime.event_loop import background_task
 from corfu.runtime.loggers import LOG
@@ -584,8 +584,8 @@ class Appender:
 
     def _large_entry(self, call: Call) -> LargeEntry:
         names, now_us, slot = self._names, self._wall_us(), slot_of(self._new_entry_id())
-        labels = labels_of(call.records, names.known, names.shapes, slot, now_us)
-        contents = LargeAppend(data_of([call]), encode_headers(labels), now_us)
+        headers = encode_new_headers(call.records, names.known, names.shapes, slot, now_us)
+        contents = LargeAppend(data_of([call]), headers, now_us)
         check = partial(check_large_allowed, names)
         return LargeEntry(call, self._ids, contents, ordered=self._settings.ordered, check=check)
 

@@ -103,6 +103,9 @@ class ClusterBackend(Backend):
         self._on_close = on_close
         self._retransmissions = retransmissions
         self._read_only = role is Role.READER
+        if not self._read_only:
+            # Bind the appender's method directly, to save a Python frame for each record.
+            self.__dict__["submit"] = appender.submit
         self._end_error: UsageError | None = None
         """Error with which pending calls end after `close` or `fail`."""
         self._calls: set[asyncio.Task[object]] = set()

@@ -11,7 +11,7 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import Callable, Container, Generator, Mapping, Sequence
-from itertools import groupby, islice
+from itertools import chain, groupby
 from operator import attrgetter
 from typing import TypeVar, cast
 
@@ -20,9 +20,9 @@ from msgspec import Struct
 
 from corfu.compression import EntryCodec
 from corfu.config import ENTRY_BYTES_MAX
-from corfu.entry import ENTRY_HEAD_BYTES, packed_bytes
+from corfu.entry import ENTRY_HEAD_BYTES, encode_entry, packed_bytes
 from corfu.errors import AppendError, CorfuError
-from corfu.labels import HEADERS_BYTES_MAX, NewRecord, frame_bytes, labels_of, slot_of
+from corfu.labels import HEADERS_BYTES_MAX, NewRecord, encode_new_headers, frame_bytes, slot_of
 from corfu.layout import Layout
 from corfu.messages import Shape
 from corfu.types import Digest, EntryId, Offset, Position, RequestId, StreamId, Token
@@ -43,9 +43,6 @@ SHARED_DEADLINE_S = 0.05
 
 EARLIER_APPEND_FAILED = "an earlier append failed, and the log is ordered"
 
-_LOOK_BACK_CALLS = 16
-"""Number of recent calls in which a submitted record looks for one of the same stream."""
-
 
 class EntrySize:
     """Running total of the space that a sequence of records takes in an entry.
@@ -61,16 +58,22 @@ class EntrySize:
         self.columns = self.count = self.label_bytes = self.packed = self.runs = 0
         self.stream: str | None = None
         """Stream of the last record."""
-        size = 0
+        size, stream, runs = 0, None, 1
         for record in records:
-            if not isinstance(record, bytes):
-                for each in records:
-                    self.add(each)
-                return
-            size += len(record)
+            if isinstance(record, bytes):
+                size += len(record)
+                own = None
+            else:
+                size += len(record.data or b"")
+                self.label_bytes += record.label_bytes
+                self.columns |= record.columns
+                own = record.stream
+            if own != stream:
+                stream, runs = own, runs + 1
         if records:
-            self.count, self.runs = len(records), 1
-            self.packed = size + _LENGTH_BYTES * self.count
+            self.count, self.stream = len(records), stream
+            self.runs = runs - isinstance(records[0], NewRecord)
+            self.packed = size + _LENGTH_BYTES * self.count + self.label_bytes
 
     @property
     def entry_bytes(self) -> int:
@@ -88,18 +91,22 @@ class EntrySize:
         """Add a record unless the entry would exceed `bytes_max`. Return True if added."""
         if isinstance(record, NewRecord):
             stream, columns, label_bytes = record.stream, record.columns, record.label_bytes
-            packed = _LENGTH_BYTES + len(record.data or b"") + label_bytes
+            packed = self.packed + _LENGTH_BYTES + len(record.data or b"") + label_bytes
         else:
-            stream, columns, label_bytes, packed = None, 0, 0, _LENGTH_BYTES + len(record)
-        packed += self.packed
+            stream, columns, label_bytes = None, 0, 0
+            packed = self.packed + _LENGTH_BYTES + len(record)
         label_bytes += self.label_bytes
         columns |= self.columns
         count = self.count + 1
         runs = self.runs + (stream != self.stream or not self.count)
-        if bytes_max is not None and not _fits(
-            packed, label_bytes, columns, count, runs, bytes_max
-        ):
-            return False
+        if bytes_max is not None:
+            # An inlined `_fits`: this runs for each record.
+            frame = columns and frame_bytes(columns, count, runs)
+            if (
+                ENTRY_HEAD_BYTES + packed + frame > bytes_max
+                or label_bytes + frame > HEADERS_BYTES_MAX
+            ):
+                return False
         self.packed, self.label_bytes, self.columns = packed, label_bytes, columns
         self.count, self.runs, self.stream = count, runs, stream
         return True
@@ -169,18 +176,18 @@ def positions_from(first: Position, count: int) -> tuple[Position, ...]:
     return tuple([tuple.__new__(Position, (offset, n)) for n in range(index, index + count)])
 
 
-class Submitted:
+class Submitted(Struct, eq=False):
     """A submitted record. Await it, any number of times, to get its position.
 
     Awaiting raises the errors of `append`. Cancelling stops the wait but not the append. If no
     record of a failed entry is awaited, asyncio logs that its exception was never retrieved.
     """
 
-    __slots__ = ("_call", "_number")
+    _call: Call
+    _number: int
 
-    def __init__(self, call: Call, number: int) -> None:
-        self._call = call
-        self._number = number
+    def __repr__(self) -> str:
+        return f"<Submitted, {'done' if self.done() else 'pending'}>"
 
     def done(self) -> bool:
         """Return True if the append has completed, so that awaiting will not block."""
@@ -206,8 +213,8 @@ def awaited(future: asyncio.Future[Position], number: int) -> Generator[object, 
     failure = future.exception()
     if isinstance(failure, AppendError):
         raise type(failure)(str(failure))
-    first = future.result()
-    return Position(first.offset, first.index + number)
+    offset, index = future.result()
+    return tuple.__new__(Position, (offset, index + number))
 
 
 def _retrieve(future: asyncio.Future[Position]) -> None:
@@ -217,7 +224,7 @@ def _retrieve(future: asyncio.Future[Position]) -> None:
 
 def data_of(calls: Sequence[Call]) -> list[bytes]:
     """Return the data of the calls' records, as stored in an entry."""
-    records = [record for call in calls for record in call.records]
+    records = list(chain.from_iterable(call.records for call in calls))
     if not any(map(attrgetter("columns"), calls)):
         return cast("list[bytes]", records)
     return [each.data or b"" if isinstance(each, NewRecord) else each for each in records]
@@ -234,9 +241,9 @@ def encode_calls(
     """Encode the calls as an entry. Keyless records get an arbitrary hash slot from `id_`."""
     if not any(map(attrgetter("columns"), calls)):
         return codec.encode(data_of(calls), now_us)
-    records = [record for call in calls for record in call.records]
-    labels = labels_of(records, ids, shapes or {}, slot_of(id_), now_us)
-    return codec.encode_labelled(data_of(calls), now_us, labels)
+    records = list(chain.from_iterable(call.records for call in calls))
+    headers = encode_new_headers(records, ids, shapes or {}, slot_of(id_), now_us)
+    return codec.compress(encode_entry(data_of(calls), now_us, headers))
 
 
 def pre_encoded(body: bytes) -> Encode:
@@ -382,6 +389,8 @@ class Queue:
         self._ordered = ordered
         self._sorted = 0
         """Number of leading calls that are sorted. Each is sorted once, so none starves."""
+        self._last_calls: dict[str, Call] = {}
+        """The last call of each stream, if a record may overtake all calls after it."""
         self.packed = 0
         """Bytes that the queued records will take in entries."""
 
@@ -391,6 +400,10 @@ class Queue:
     def put(self, call: Call) -> None:
         """Add a call to the end of the queue."""
         self._calls.append(call)
+        if (stream := call.only_stream) is None:
+            self._last_calls.clear()
+        else:
+            self._last_calls[stream] = call
         self.packed += call.packed
 
     def submit(self, record: AnyRecord, deadline: float, bytes_target: int) -> Submitted | None:
@@ -427,14 +440,7 @@ class Queue:
     def _last_of(self, stream: str, bytes_target: int) -> Call | None:
         if self._ordered and stream in self._known:
             return self._calls[-1] if self._calls[-1].columns else None
-        reach = _LOOK_BACK_CALLS if self._sorts(bytes_target) else 1
-        for call in islice(reversed(self._calls), reach):
-            only = call.only_stream
-            if only is None:
-                break
-            if only == stream:
-                return call
-        return None
+        return self._last_calls.get(stream) if self._sorts(bytes_target) else None
 
     def _sorts(self, bytes_target: int) -> bool:
         return not self._ordered and self.packed > bytes_target
@@ -477,6 +483,7 @@ class Queue:
             for same in by_stream.values():
                 calls += same
         self._calls, self._sorted = calls, len(calls)
+        self._last_calls.clear()
 
     def remove_records(self, future: asyncio.Future[Position], indexes: Sequence[int]) -> bool:
         """Remove some, but not all, records of a call. Return False if it is not queued."""
@@ -498,9 +505,13 @@ class Queue:
         while len(self._calls) > first:
             self.packed -= self._calls.pop().packed
         self._sorted = min(self._sorted, first)
+        self._last_calls.clear()
 
     def _drop_first(self) -> None:
-        self.packed -= self._calls.popleft().packed
+        call = self._calls.popleft()
+        self.packed -= call.packed
+        if call.stream is not None and self._last_calls.get(call.stream) is call:
+            del self._last_calls[call.stream]
         if self._sorted:
             self._sorted -= 1
 

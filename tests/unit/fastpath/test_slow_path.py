@@ -148,6 +148,19 @@ def test_ordered_producer_fills_its_entries_after_compression():
     run(test, **settings("zstd", ordered=True))
 
 
+def test_backlog_of_many_interleaved_streams_has_one_call_per_stream():
+    async def test(_cluster, log):
+        streams = [log.stream(f"s{number}") for number in range(40)]
+        for stream in streams:
+            await stream.create()
+        submitted = [stream.submit(record(0)) for _ in range(10) for stream in streams]
+        # The records of one call share a future, which `abandon` returns.
+        queued, _ = log._client.abandon()
+        assert len(queued) <= len(streams) + TARGET // len(record(0)) < len(submitted) // 4
+
+    run(test, **settings(None, ordered=False))
+
+
 def test_entries_count_as_slow_without_the_compiled_module():
     async def test(_cluster, log):
         await produce(lambda n: log.submit(record(n)), 100)

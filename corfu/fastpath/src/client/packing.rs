@@ -18,9 +18,6 @@ const FORMAT_VERSION: u8 = 1;
 /// A submitted record may share the deadline of a call that expires up to this much earlier.
 const SHARED_DEADLINE_S: f64 = 0.05;
 
-/// Number of recent calls that a submitted record searches for one of its own stream.
-const LOOK_BACK_CALLS: usize = 16;
-
 /// Maps the local number of a stream to its id and shape, or to None while the id is unknown.
 pub type Streams<'a> = &'a mut dyn FnMut(u32) -> Option<Stream>;
 
@@ -312,12 +309,24 @@ pub struct Queue<C> {
     /// The number of leading calls that are already sorted. Each call is sorted only once, so none
     /// can be overtaken forever.
     sorted: usize,
+    /// The number of calls that have left the front. A call's place is this plus its index.
+    popped: usize,
+    /// For each stream, the place of its last call, if a record may overtake all calls after that.
+    last_places: BTreeMap<u32, usize>,
 }
 
 impl<C> Queue<C> {
     /// Creates an empty queue. If `ordered` is true, no call overtakes another.
     pub fn new(ordered: bool) -> Self {
-        Self { calls: VecDeque::new(), packed: 0, deadline: f64::INFINITY, ordered, sorted: 0 }
+        Self {
+            calls: VecDeque::new(),
+            packed: 0,
+            deadline: f64::INFINITY,
+            ordered,
+            sorted: 0,
+            popped: 0,
+            last_places: BTreeMap::new(),
+        }
     }
 
     /// Returns the space that the queued records need in entries.
@@ -367,6 +376,10 @@ impl<C> Queue<C> {
         }
         self.packed += call.records.packed();
         self.deadline = self.deadline().min(call.deadline);
+        match call.records.size.only_stream() {
+            Some(stream) => drop(self.last_places.insert(stream, self.popped + self.calls.len())),
+            None => self.last_places.clear(),
+        }
         self.calls.push_back(call);
     }
 
@@ -385,13 +398,14 @@ impl<C> Queue<C> {
         deadline: f64,
         bytes_target: usize,
     ) -> Option<(&C, usize)> {
-        let reach = if self.sorts(bytes_target) { LOOK_BACK_CALLS } else { 1 };
-        let call = match label {
-            Some(label) if !(self.ordered && has_id) => (self.calls.iter_mut().rev().take(reach))
-                .take_while(|call| call.records.size.only_stream().is_some())
-                .find(|call| call.records.size.stream == label.stream),
-            _ => self.calls.back_mut(),
-        }?;
+        let mut index = self.calls.len().checked_sub(1)?;
+        if let Some(label) = label.filter(|_| !(self.ordered && has_id))
+            && self.calls[index].records.size.only_stream() != Some(label.stream)
+        {
+            let place = self.last_places.get(&label.stream).filter(|_| self.sorts(bytes_target))?;
+            index = place.checked_sub(self.popped)?;
+        }
+        let call = &mut self.calls[index];
         let (before, after) = (call.records.size, call.records.size.with(record, label));
         let accepts = call.collecting
             && (before.columns != 0) == label.is_some()
@@ -420,6 +434,7 @@ impl<C> Queue<C> {
             segment.sort_by_cached_key(|call| firsts[&call.records.size.stream]);
         }
         self.sorted = calls.len();
+        self.last_places.clear();
     }
 
     /// Removes and returns the calls of the next entry, in order.
@@ -446,6 +461,7 @@ impl<C> Queue<C> {
     /// Removes and returns all calls, in order.
     pub fn take_all(&mut self) -> VecDeque<Call<C>> {
         (self.packed, self.sorted) = (0, 0);
+        self.last_places.clear();
         std::mem::take(&mut self.calls)
     }
 
@@ -454,6 +470,7 @@ impl<C> Queue<C> {
         let place = self.calls.iter().position(|call| matches(&call.caller))?;
         let call = self.calls.remove(place)?;
         self.sorted -= usize::from(place < self.sorted);
+        self.last_places.clear();
         self.packed -= call.records.packed();
         Some(call)
     }
@@ -474,6 +491,7 @@ impl<C> Queue<C> {
     fn pop(&mut self) -> Option<Call<C>> {
         let call = self.calls.pop_front()?;
         self.sorted = self.sorted.saturating_sub(1);
+        self.popped += 1;
         self.packed -= call.records.packed();
         Some(call)
     }
