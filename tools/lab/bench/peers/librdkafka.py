@@ -28,6 +28,8 @@ _BULK = {"linger.ms": 5, "delivery.report.only.error": True}
 _PRODUCER_SETTINGS: dict[str, dict[str, Any]] = {
     "producer": _BULK,
     "everyday": {**_BULK, "compression.type": "zstd", "enable.idempotence": True},
+    # A broker serves one request per connection at a time, so records that wait are best batched.
+    "paced": {"linger.ms": 0, "max.in.flight": 1},
     "kill": {"linger.ms": 5, "enable.idempotence": True},
 }
 """Settings by workload. The others send each record at once, with `linger.ms=0`."""
