@@ -23,8 +23,8 @@ For a far peer the window doubles instead (slow start), until it is first halved
 QUEUE_S_MAX = 0.1
 """The window stops growing while the mean round trip exceeds the shortest by this much.
 
-That indicates queueing, and sending more would delay this and other traffic. It applies only to far
-peers: on one machine each window would stop at a different size, and the smallest would be slow.
+That indicates queueing, and sending more would delay this and other traffic. It does not apply to
+loopback: on one machine each window would stop at a different size, and the smallest would be slow.
 """
 
 SHORTEST_S = 10.0
@@ -145,7 +145,7 @@ class Peer:
     @property
     def _is_queueing(self) -> bool:
         delayed = self.mean is not None and self.mean > self._shortest + QUEUE_S_MAX
-        return self._is_far and delayed
+        return delayed and self._shortest_ever > 0
 
     @property
     def _is_far(self) -> bool:

@@ -239,12 +239,13 @@ def test_window_does_not_grow_while_round_trips_indicate_queueing() -> None:
     assert peer.window == window + 10_000
 
 
-def test_window_of_a_near_peer_grows_additively_despite_queueing() -> None:
-    peer = peer_with(100_000)
+@pytest.mark.parametrize(("local", "step"), [(True, WINDOW_STEP_BYTES // 10), (False, 0)])
+def test_window_of_a_near_peer_grows_despite_queueing_only_on_loopback(local, step) -> None:
+    peer = Peer(LinkSettings(window_bytes_initial=100_000), random.Random(1), 0.0, local=local)
     round_trip(peer, 10, 0.001, 1.0)
     peer.on_send(90_000)
-    round_trip(peer, 10_000, 0.5, 2.0)
-    assert peer.window == 100_000 + WINDOW_STEP_BYTES // 10
+    round_trip(peer, 10_000, 0.9, 2.0)
+    assert peer.window == 100_000 + step
 
 
 def test_backoff_for_a_far_peer_starts_with_the_second_timeout() -> None:

@@ -8,8 +8,8 @@ use std::net::SocketAddr;
 const WINDOW_STEP_BYTES: usize = 64 << 10;
 
 /// The window stops growing while the mean round trip exceeds the shortest by this much. That
-/// indicates queueing, and sending more would delay this and other traffic. It applies only to far
-/// peers: on one machine each window would stop at a different size, and the smallest would be
+/// indicates queueing, and sending more would delay this and other traffic. It does not apply to
+/// loopback: on one machine each window would stop at a different size, and the smallest would be
 /// slow.
 const QUEUE_S_MAX: f64 = 0.1;
 
@@ -142,7 +142,7 @@ impl Peer {
     }
 
     fn is_queueing(&self) -> bool {
-        self.is_far() && self.mean.is_some_and(|mean| mean > self.shortest + QUEUE_S_MAX)
+        self.nearest > 0.0 && self.mean.is_some_and(|mean| mean > self.shortest + QUEUE_S_MAX)
     }
 
     /// Returns true if no round trip was as short as `FAR_S`.
@@ -278,12 +278,15 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn window_of_a_near_peer_grows_by_steps_despite_queueing() {
-        let mut peer = Peer::new(SETTINGS);
-        answer(&mut peer, 10, 0.001, 1.0);
-        peer.on_send(90_000);
-        answer(&mut peer, 10_000, 0.5, 2.0);
-        assert_eq!(peer.window, 100_000 + WINDOW_STEP_BYTES / 10);
+    fn window_of_a_near_peer_grows_despite_queueing_only_on_loopback() {
+        for (host, step) in [([127, 0, 0, 1], WINDOW_STEP_BYTES / 10), ([10, 0, 0, 1], 0)] {
+            let mut peer = Peer::new(SETTINGS);
+            peer.set_address(SocketAddr::from((host, 1)));
+            answer(&mut peer, 10, 0.001, 1.0);
+            peer.on_send(90_000);
+            answer(&mut peer, 10_000, 0.9, 2.0);
+            assert_eq!(peer.window, 100_000 + step);
+        }
     }
 
     #[test]
