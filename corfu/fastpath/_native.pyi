@@ -92,7 +92,6 @@ class BatchWriter:
         self,
         batches: Mapping[str | None, object],
         name: str | None,
-        future_class: type,
         fallback: Callable[..., object],
         /,
     ) -> None: ...

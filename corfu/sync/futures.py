@@ -174,7 +174,7 @@ class SubmittedBatch:
 
 
 class SubmittedFuture(Future[Position]):
-    """The future of one submitted record. Created by `SubmittedBatch.future` or the fast path."""
+    """The future of one submitted record. Created by `SubmittedBatch.future`."""
 
     __slots__ = ("_batch", "_index")
 
@@ -204,6 +204,14 @@ class SubmittedFuture(Future[Position]):
         failure = super().exception(timeout)
         self._batch.observe(self._index)
         return failure
+
+
+class FastPathFuture(SubmittedFuture):
+    """A future that the fast path creates, and whose `result` it replaces with a native one."""
+
+    __slots__ = ()
+
+    _result_in_python = SubmittedFuture.result
 
 
 class _OnFirstUse:

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import threading
+import time
 from collections.abc import Callable, Coroutine
 from concurrent.futures import Future
 from contextlib import suppress
@@ -95,7 +96,11 @@ class Submitter:
             batch = self._new_batch(self._backend.new_buffer(record), timeout)
             self._waiting.append(batch)
             self._open[key] = batch
-            return batch.future(0)
+        if is_full:
+            # Release the interpreter lock. The loop would otherwise get it only every 5 ms, and the
+            # cluster would be idle while this thread works.
+            time.sleep(0)
+        return batch.future(0)
 
     def submit_call(self, append: Coroutine[object, object, Position]) -> SubmittedFuture:
         """Run an `append` in a task of its own, in the caller's context, and return its future."""
@@ -115,7 +120,7 @@ class Submitter:
 
     def fast_path(self, native: ModuleType, stream: str | None, fallback: Submit) -> Submit:
         """Return a native `submit` that adds to an open batch, or else calls `fallback`."""
-        writer = native.BatchWriter(self._open, stream, SubmittedFuture, fallback)
+        writer = native.BatchWriter(self._open, stream, fallback)
         submit: Submit = writer.submit_bare if stream is None else writer.submit
         return submit
 

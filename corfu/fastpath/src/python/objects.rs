@@ -12,7 +12,7 @@ static OBJECTS: PyOnceLock<Objects> = PyOnceLock::new();
 
 unsafe extern "C" {
     /// Python 3.11 exports this function, and it is in the stable ABI from 3.12 on.
-    fn PyObject_Vectorcall(
+    pub fn PyObject_Vectorcall(
         callable: *mut ffi::PyObject,
         args: *const *mut ffi::PyObject,
         count: usize,

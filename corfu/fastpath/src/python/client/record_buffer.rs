@@ -3,13 +3,16 @@
 //! Any thread may call these classes. The interpreter lock makes each step atomic, provided that
 //! the step runs no Python code and allocates no object that could start a garbage collection.
 
+mod futures;
+
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering::Relaxed};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use pyo3::prelude::*;
-use pyo3::types::{IntoPyDict, PyBytes, PyDict, PyFloat, PyInt, PyTuple, PyType};
-use pyo3::{PyTraverseError, PyVisit, ffi, intern};
+use pyo3::types::{IntoPyDict, PyBytes, PyDict, PyFloat, PyInt, PyTuple};
+use pyo3::{PyTraverseError, PyVisit};
 
+use self::futures::FutureClasses;
 use super::{Client, push_record, record_fields};
 use crate::client::packing::Records;
 use crate::labels::Label;
@@ -120,7 +123,7 @@ pub struct BatchWriter {
     name: Py<PyAny>,
     /// The stream's local number; 0 before its first record.
     number: AtomicU32,
-    future_class: Py<PyType>,
+    classes: &'static FutureClasses,
     fallback: Py<PyAny>,
 }
 
@@ -129,16 +132,11 @@ impl BatchWriter {
     /// Creates the writer of the stream `name`, or of the log if that is None.
     ///
     /// - `open`: the open batches, by stream name or under None.
-    /// - `future_class`: `SubmittedFuture`.
     /// - `fallback`: the Python `submit`.
     #[new]
-    fn new(
-        open: Py<PyDict>,
-        name: Py<PyAny>,
-        future_class: Py<PyType>,
-        fallback: Py<PyAny>,
-    ) -> Self {
-        Self { open, name, number: AtomicU32::new(0), future_class, fallback }
+    fn new(open: Bound<'_, PyDict>, name: Py<PyAny>, fallback: Py<PyAny>) -> PyResult<Self> {
+        let classes = FutureClasses::get(open.py())?;
+        Ok(Self { open: open.unbind(), name, number: AtomicU32::new(0), classes, fallback })
     }
 
     /// Start appending one record, and return a future of its position.
@@ -208,11 +206,13 @@ impl BatchWriter {
         };
         // No Python code runs from here to `push`, so the batch cannot be closed in between.
         let Some(batch) = batch else { return Ok(None) };
-        let buffer = batch.getattr(intern!(py, "buffer"))?;
+        let Some((buffer, batch_timeout)) = self.classes.buffer_and_timeout(&batch) else {
+            return Ok(None);
+        };
         let Ok(buffer) = buffer.cast_exact::<RecordBuffer>().map(Bound::get) else {
             return Ok(None);
         };
-        if !is_same(&batch.getattr(intern!(py, "timeout"))?, timeout)? {
+        if !is_same(&batch_timeout, timeout)? {
             return Ok(None);
         }
         if let Some(label) = &mut label {
@@ -222,14 +222,7 @@ impl BatchWriter {
             label.stream = self.number.load(Relaxed);
         }
         let Some(index) = buffer.push(py, data, label.as_ref()) else { return Ok(None) };
-        // SAFETY: this is what `object.__new__` does for a class that is defined in Python.
-        let future = unsafe {
-            let class = self.future_class.bind(py).as_type_ptr();
-            Bound::from_owned_ptr_or_err(py, ffi::PyType_GenericAlloc(class, 0))?
-        };
-        future.setattr(intern!(py, "_batch"), batch)?;
-        future.setattr(intern!(py, "_index"), index)?;
-        Ok(Some(future))
+        self.classes.future(batch, index).map(Some)
     }
 }
 
