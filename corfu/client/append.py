@@ -14,6 +14,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Coroutine, Sequence
 from functools import partial
+from typing import cast
 from itertools import accumulate
 
 from corfu.client.cluster import Cluster
@@ -342,7 +343,8 @@ class Appender:
         because a future and a timer per record would cost more than packing it.
         """
         if self._fast_path is not None:
-            return self._fast_path.client.submit_record(record, deadline)
+            # The native class has the same interface.
+            return cast("Submitted", self._fast_path.client.submit_record(record, deadline))
         queue, target = self._queue, self._settings.entry_bytes_target
         submitted = queue.submit(record, deadline, target)
         if submitted is None:

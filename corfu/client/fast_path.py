@@ -18,7 +18,7 @@ from corfu.client.directory import DirectoryClient
 from corfu.client.packing import Call, GrantedToken
 from corfu.client.tokens import TokenFetcher
 from corfu.config import BURST_BYTES_MAX, LinkSettings
-from corfu.entry import contents_of
+from corfu.entry import contents_of, has_valid_head
 from corfu.labels import new_record
 from corfu.layout import Layout
 from corfu.types import EntryId, Epoch, Offset, Position, RequestId, Token
@@ -238,9 +238,9 @@ class FastPathAppender:
         Returns False if only Python can send the entry.
         """
         client = self.client
-        if not self._can_send or (
-            _is_long(body) and not (client.is_near() and self._bursts.take())
-        ):
+        if not (self._can_send and has_valid_head(body)):
+            return False
+        if _is_long(body) and not (client.is_near() and self._bursts.take()):
             return False
         client.put_entry(self._new_ids(1), body, contents_of(body), deadline, future)
         return True
@@ -349,7 +349,8 @@ class FastPathAppender:
         calls = []
         for fields, deadline, future, began in given:
             records = [each if isinstance(each, bytes) else new_record(*each) for each in fields]
-            calls.append(self._deferred.pop(future, None) or Call(records, deadline, future, began))
+            deferred = self._deferred.pop(future, None)
+            calls.append(Call(records, deadline, future, began) if deferred is None else deferred)
         return calls
 
     def _arm(self) -> None:
