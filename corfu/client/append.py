@@ -14,8 +14,8 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Coroutine, Sequence
 from functools import partial
-from typing import cast
 from itertools import accumulate
+from typing import cast
 
 from corfu.client.cluster import Cluster
 from corfu.client.deadlines import CallDeadlines

@@ -498,7 +498,7 @@ impl<C> Queue<C> {
 }
 
 #[cfg(test)]
-pub mod tests {
+pub(crate) mod tests {
     use super::*;
 
     /// Resolves every stream to an id equal to its local number.
