@@ -72,7 +72,7 @@ class Point:
 @click.option("--emulate", is_flag=True, help="Use the network emulator even if tc works.")
 @size_option()
 @option("--rounds", default=1, help="Run N rounds.")
-@option("--seconds", type=POSITIVE, default=4.0, help="Measure appends for N seconds.")
+@option("--seconds", type=POSITIVE, default=10.0, help="Measure appends for N seconds.")
 @option("--warmup", type=click.FloatRange(0), default=2.0, help="Append for N seconds before that.")
 @compared_sync_option
 @data_option
