@@ -7,6 +7,7 @@ consecutive records share is formatted once, which is several times as fast.
 from __future__ import annotations
 
 import base64
+import math
 from collections.abc import Iterable
 from datetime import UTC, datetime
 from json.encoder import encode_basestring
@@ -14,6 +15,10 @@ from json.encoder import encode_basestring
 from corfu.labels import Headers
 from corfu.streams import StreamRecord
 from corfu.types import Record
+
+_NUMBERS_COUNT = 2048
+_NUMBERS = [str(number) for number in range(_NUMBERS_COUNT)]
+"""The text of all hash slots and most record indexes."""
 
 
 def time_text(seconds: float) -> str:
@@ -28,26 +33,28 @@ def time_text(seconds: float) -> str:
 def json_objects(records: Iterable[Record | StreamRecord]) -> list[str]:
     """Return each record as a JSON object. Bytes that are not UTF-8 are encoded in base64."""
     objects = []
-    time: float | None = None
+    offset, time, stream = -1, math.nan, ""
     headers: Headers = ()
-    time_field = headers_field = ""
+    start = after_index = stream_field = headers_field = ""
     for record in records:
-        if record.time != time:
-            time = record.time
-            time_field = f'"time": "{time_text(time)}"'
-        offset, index = record.position
+        position = record.position
+        if position[0] != offset or record.time != time:
+            offset, time = position[0], record.time
+            start, after_index = f'{{"position": "{offset}.', f'", "time": "{time_text(time)}", '
         data = _field('"data": ', record.data, "base64")
+        index = _NUMBERS[position[1]] if position[1] < _NUMBERS_COUNT else position[1]
         if not isinstance(record, StreamRecord):
-            objects.append(f'{{"position": "{offset}.{index}", {time_field}, {data}}}')
+            objects.append(f"{start}{index}{after_index}{data}}}")
             continue
-        if record.headers != headers:
-            headers = record.headers
-            headers_field = ", ".join([_header(name, value) for name, value in headers])
+        if record.stream != stream or record.headers != headers:
+            stream, headers = record.stream, record.headers
+            stream_field = f'"stream": {encode_basestring(stream)}, '
+            listed = ", ".join([_header(name, value) for name, value in headers])
+            headers_field = f', "headers": [{listed}], '
         key = _field('"key": ', record.key, "key_base64")
         objects.append(
-            f'{{"position": "{offset}.{index}", {time_field}, '
-            f'"stream": {encode_basestring(record.stream)}, {key}, "slot": {record.slot}, '
-            f'"headers": [{headers_field}], {data}}}'
+            f'{start}{index}{after_index}{stream_field}{key}, "slot": {_NUMBERS[record.slot]}'
+            f"{headers_field}{data}}}"
         )
     return objects
 
