@@ -12,8 +12,8 @@ from corfu.read_batch import Batch, EntrySlice
 from corfu.stream_records import batches_in, expand_fields
 from corfu.types import Position
 
-_EXPANDED_BYTES_MAX = 4 << 20
-"""After expanding this many bytes of Kafka batches, deliver their records before expanding more."""
+_BATCH_BYTES = 230_000
+"""A batch ends once it has this many bytes, so that its record objects fit in the CPU's cache."""
 
 
 class BatchBuilder:
@@ -28,10 +28,10 @@ class BatchBuilder:
         self._raw = raw
         self._pool: object = None
         self._slices: list[EntrySlice] = []
-        self._expanded_bytes = 0
+        self._bytes = 0
 
     def add(self, value: Value) -> Iterator[Batch]:
-        """Add the records of an entry. Yield a batch whenever many bytes have been decompressed.
+        """Add the records of an entry. Yield a batch whenever one is full.
 
         Raises:
             MissingCodecError: The library for a Kafka batch is missing.
@@ -43,11 +43,12 @@ class BatchBuilder:
         if labels:
             return self._add_batches(value, labels, first)
         self._slices.append(slice_from(first, value))
-        return _NO_BATCHES
+        self._bytes += value.size
+        return _NO_BATCHES if self._bytes < _BATCH_BYTES else iter((self.take(),))
 
     def take(self) -> Batch:
         """Return the records that were added since the last batch. There may be none."""
-        slices, self._slices, self._expanded_bytes = self._slices, [], 0
+        slices, self._slices, self._bytes = self._slices, [], 0
         if self._pool is None and slices and hasattr(data := slices[0].data, "new_pool"):
             self._pool = data.new_pool()
         return Batch(slices, self._pool)
@@ -57,7 +58,7 @@ class BatchBuilder:
             for batch, label, indexes in batches_in(value, labels):
                 if label.stream != label.topic or indexes.stop <= first:
                     continue
-                if self._expanded_bytes >= _EXPANDED_BYTES_MAX:
+                if self._bytes >= _BATCH_BYTES:
                     yield self.take()
                 (_, values, _, _), size = expand_fields(value, batch, len(indexes))
                 skipped = max(0, first - indexes.start)
@@ -66,7 +67,7 @@ class BatchBuilder:
                 self._slices.append(
                     EntrySlice(value.offset, indexes[skipped], data, value.timestamp_us, packed)
                 )
-                self._expanded_bytes += size
+                self._bytes += size
         except WireError as error:
             raise ConflictError(
                 f"offset {value.offset} holds unreadable labels: {error}"

@@ -27,6 +27,7 @@ from corfu.config import LinkSettings
 from corfu.keys import AccessKey
 from corfu.opening import Dictionary, Tracing
 from corfu.runtime.key_files import KeyFile
+from corfu.sync.futures import SubmittedFuture as SubmittedFuture
 from corfu.sync.log import SyncLog, SyncStream
 from corfu.sync.member import SyncMember
 

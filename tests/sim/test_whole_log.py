@@ -71,7 +71,7 @@ async def test_scan_starts_and_ends_inside_batches_and_expands_few_at_a_time(log
         assert [record async for record in log.scan(position)] == records[number:]
         assert [record async for record in log.scan(0, position)] == records[:number]
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(whole_log, "_EXPANDED_BYTES_MAX", 1)
+        patch.setattr(whole_log, "_BATCH_BYTES", 1)
         assert [len(batch) async for batch in log.scan_batches()] == [2, 2]
     for call in (log.scan, log.scan_batches, log.follow, log.follow_batches):
         with pytest.raises(corfu.UsageError, match="cannot be combined with streams"):
