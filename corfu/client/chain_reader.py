@@ -18,6 +18,7 @@ from msgspec import Struct, field
 
 from corfu.chain_span import ChainSpan
 from corfu.client.cluster import Cluster, Spawn
+from corfu.client.read_ahead import ReplyLimit
 from corfu.client.value import Value, data_value, head_value
 from corfu.client.write import Inconclusive, ask_fill, describe_reply, state_without_chain
 from corfu.config import PART_BYTES_MAX
@@ -152,6 +153,7 @@ class ChainReader:
         self._value_of = partial(head_value if heads else data_value, codec=cluster.codec)
         self._native = cluster.codec.native
         self._spawn = spawn
+        self.reply_limit = ReplyLimit()
         self._head_semaphores = defaultdict[UnitId, asyncio.Semaphore](
             lambda: asyncio.Semaphore(_CONCURRENT_RANGES_MAX)
         )
@@ -232,7 +234,13 @@ class ChainReader:
         """Send a Read and collect its multi-part reply, of which some parts may be lost."""
         unit = span.tail_unit
         add = self._add_filtered_reply if isinstance(message, ReadFiltered) else self._add_reply
-        parts = _MultipartReply(message, unit.id, lambda reply: add(span, reply, found))
+        arrivals: list[float] = []
+
+        def add_part(reply: Entries) -> Offset:
+            arrivals.append(self._endpoint.now())
+            return add(span, reply, found)
+
+        parts = _MultipartReply(message, unit.id, add_part)
         budget = message.wait_ms / 1000 + self._settings.unit_budget_s
         gap = self._settings.part_gap_s
         try:
@@ -241,6 +249,8 @@ class ChainReader:
             raise Retry(f"the unit at {unit.address} did not answer") from None
         if parts.failure is not None:
             raise parts.failure
+        if arrivals and not message.wait_ms:
+            self.reply_limit.record(found.size, arrivals[-1] - arrivals[0])
         found.beyond = tuple(sorted(parts.beyond))
         return found, parts.reached
 

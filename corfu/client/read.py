@@ -144,7 +144,7 @@ class Reader:
         """
         pending: deque[_Window] = deque()
         requested_until = start
-        read_ahead = ReadAhead(self._settings)
+        read_ahead = ReadAhead(self._settings, self.chains.reply_limit)
         # The whole range was granted before the scan began, so its holes share one timeout.
         wait = HoleTimeout()
 

@@ -18,7 +18,7 @@ _INITIAL_ENTRY_BYTES = 60_000
 _INITIAL_REPLY_BYTES = 60_000
 """Bytes per chain in the first window, which is small so that the first records arrive quickly.
 
-While windows arrive without delay, each one doubles this, up to the limit of one Read.
+Each later window doubles this, up to the limit of one Read.
 """
 
 _SMOOTHING_WEIGHT = 0.25
@@ -39,6 +39,30 @@ _UNDELAYED_S = 0.025
 _QUEUED_S = 0.1
 """A window that takes this much longer than the fastest one has waited in a queue."""
 
+_TRANSFER_S = 0.06
+"""A reply should take at most this long from its first part to its last."""
+
+_REPLY_GROWTH = 4
+"""A reply may be this many times as large as one that has arrived in time."""
+
+
+class ReplyLimit:
+    """The largest reply that a client's scans request, derived from the speed of its link.
+
+    A unit sends a whole reply at once, so a large reply overflows the queue of a slow link. Only
+    the time between a reply's parts counts. Time in a unit's queue must not shrink the replies,
+    because an overloaded unit serves large Reads more efficiently.
+    """
+
+    def __init__(self) -> None:
+        self.bytes = _INITIAL_REPLY_BYTES
+
+    def record(self, size: int, seconds: float) -> None:
+        """Record a reply of `size` bytes whose last part arrived `seconds` after its first."""
+        fitting = int(size * _TRANSFER_S / max(seconds, _TRANSFER_S / _REPLY_GROWTH))
+        floor = self.bytes if seconds <= _TRANSFER_S else _INITIAL_REPLY_BYTES
+        self.bytes = max(floor, fitting)
+
 
 class ReadAhead:
     """Read-ahead controller of one scan: sizes its windows and limits how many are in flight.
@@ -47,8 +71,9 @@ class ReadAhead:
     therefore needs one round trip, and few values arrive before they can be yielded.
     """
 
-    def __init__(self, settings: ClientSettings) -> None:
+    def __init__(self, settings: ClientSettings, limit: ReplyLimit) -> None:
         self._settings = settings
+        self._limit = limit
         self._mean_entry_bytes = float(_INITIAL_ENTRY_BYTES)
         self._has_sample = False
         self._reply_bytes = _INITIAL_REPLY_BYTES
@@ -57,7 +82,6 @@ class ReadAhead:
         self._full = False
         self._windows_max = _WINDOWS_MIN
         self._fastest_s = math.inf
-        self._is_growing = False
 
     @property
     def has_room(self) -> bool:
@@ -79,7 +103,7 @@ class ReadAhead:
         settings = self._settings
         # Two windows are always in flight, so each may use at most half of the budget.
         bytes_max = min(settings.window_bytes, settings.ahead_bytes // _WINDOWS_MIN) // chains
-        reply = min(settings.read_bytes, bytes_max, self._reply_bytes)
+        reply = min(settings.read_bytes, bytes_max, self._reply_bytes, self._limit.bytes)
         per_chain = int(reply / (self._mean_entry_bytes + _OFFSET_OVERHEAD_BYTES))
         return chains * max(1, min(per_chain, HELD_MAX))
 
@@ -87,8 +111,7 @@ class ReadAhead:
         """Record that a window of `offsets` offsets was requested."""
         self._offsets += offsets
         self._windows += 1
-        if self._is_growing:
-            self._reply_bytes = min(2 * self._reply_bytes, self._settings.read_bytes)
+        self._reply_bytes = min(2 * self._reply_bytes, self._settings.read_bytes)
 
     def on_completed(self, offsets: int, values: Sequence[Value]) -> None:
         """Record that the oldest window completed `offsets` offsets, with these values."""
@@ -101,19 +124,15 @@ class ReadAhead:
             self._has_sample = True
 
     def record_latency(self, seconds: float) -> None:
-        """Adapt the number and size of the windows to one window's latency, as TCP Vegas does.
+        """Adapt the number of windows in flight to one window's latency, as TCP Vegas does.
 
         Reading further ahead does not help if the unit or this process is the bottleneck. It only
-        lengthens the queues that all readers share. A unit sends a whole reply at once, so on a
-        slow link a large reply also overflows the link's queue.
+        lengthens the queues that all readers share.
         """
         self._fastest_s = min(self._fastest_s, seconds)
-        self._is_growing = seconds <= self._fastest_s + _UNDELAYED_S
-        if self._is_growing:
+        if seconds <= self._fastest_s + _UNDELAYED_S:
             self._windows_max = min(_WINDOWS_MAX, self._windows_max + 1)
         elif seconds > self._fastest_s + _QUEUED_S:
-            if self._windows_max == _WINDOWS_MIN:
-                self._reply_bytes = max(_INITIAL_REPLY_BYTES, self._reply_bytes * 3 // 4)
             self._windows_max = max(_WINDOWS_MIN, self._windows_max // 2)
 
     def on_remainder_requested(self) -> None:

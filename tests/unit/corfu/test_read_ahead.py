@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from corfu.client.read_ahead import ReadAhead
+from corfu.client.read_ahead import ReadAhead, ReplyLimit
 from corfu.client.settings import ClientSettings
 from corfu.client.value import Value
 from corfu.types import Offset, State
@@ -10,9 +10,15 @@ from corfu.types import Offset, State
 SETTINGS = ClientSettings(read_bytes=256 << 10, window_bytes=1 << 20, ahead_bytes=2 << 20)
 
 
+def fast_link():
+    limit = ReplyLimit()
+    limit.record(1 << 20, 0.0)
+    return limit
+
+
 def fast_read_ahead(settings):
     """Return a controller that has seen only fast windows, so that only bytes limit it."""
-    read_ahead = ReadAhead(settings)
+    read_ahead = ReadAhead(settings, fast_link())
     for _ in range(300):
         read_ahead.record_latency(0.001)
     return read_ahead
@@ -85,7 +91,7 @@ def test_window_has_one_entry_per_chain_if_entries_exceed_a_read() -> None:
 
 def test_windows_in_flight_grow_while_they_are_fast_and_shrink_when_they_queue():
     def in_flight(*times):
-        read_ahead = ReadAhead(ClientSettings(read_bytes=1000))
+        read_ahead = ReadAhead(ClientSettings(read_bytes=1000), fast_link())
         for seconds in times:
             read_ahead.record_latency(seconds)
         return len(request_windows(read_ahead))
@@ -96,17 +102,20 @@ def test_windows_in_flight_grow_while_they_are_fast_and_shrink_when_they_queue()
     assert in_flight(*[0.3] * 10, *[0.5] * 5) == 2
 
 
-def test_windows_stop_growing_when_delayed_and_shrink_when_two_of_them_queue():
-    read_ahead = ReadAhead(ClientSettings())
+def test_window_size_follows_the_speed_of_the_link_and_not_the_queue_of_the_unit():
+    limit = ReplyLimit()
+    read_ahead = ReadAhead(ClientSettings(), limit)
 
-    def window_after(*times):
-        for seconds in times:
-            read_ahead.record_latency(seconds)
+    def window_after(replies, *, bytes_per_s, queued_s):
+        for _ in range(replies):
+            size = 60_000 * read_ahead.window_offsets(1)
             read_ahead.on_requested(0)
+            limit.record(size, size / bytes_per_s)
+            read_ahead.record_latency(queued_s + size / bytes_per_s)
         return read_ahead.window_offsets(1)
 
-    assert window_after(0.01, 0.01, 0.01) == 7
-    assert window_after(*[0.06] * 10) == 7
-    assert window_after(0.2) == 7, "the number of windows shrinks first"
-    assert window_after(0.2) == 5
-    assert window_after(*[0.2] * 10) == 1
+    assert window_after(1, bytes_per_s=1e9, queued_s=0.001) == 1
+    assert window_after(10, bytes_per_s=1e9, queued_s=2.0) == 17
+    assert window_after(10, bytes_per_s=4e6, queued_s=0.0) == 3
+    assert window_after(10, bytes_per_s=1e5, queued_s=0.0) == 1
+    assert window_after(10, bytes_per_s=1e9, queued_s=0.0) == 17
