@@ -120,6 +120,12 @@ def test_simulate_seed_that_once_failed_breaks_no_rule(seed: int) -> None:
 
 
 @pytest.mark.more
+def test_disk_callback_after_a_pause_belongs_to_its_process() -> None:
+    """Otherwise a busy unit polls its socket forever, without virtual time passing."""
+    assert simulate(730306).problem is None
+
+
+@pytest.mark.more
 @pytest.mark.parametrize("seed", STUCK_ONCE)
 def test_simulate_seed_that_once_stalled_makes_progress(seed: int) -> None:
     seconds, gap_s, probe_s, minority_stops = STUCK_ONCE[seed]

@@ -7,6 +7,7 @@ import random
 from collections import deque
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from functools import partial
 
 from corfu.journal.execute import execute
 from corfu.ports import Allocate, DiskOperation, Remove, Rename, Sync, SyncFolder, WriteAt
@@ -168,7 +169,8 @@ class SimDiskWorker:
             if self._stopped:
                 return
             if self._paused:
-                self._deferred.append(step)
+                # `resume` is called from outside the process, whose context the step must keep.
+                self._deferred.append(partial(contextvars.copy_context().run, step))
                 return
             step()
 
