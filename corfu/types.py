@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import enum
 import math
+import re
 from collections.abc import Callable
 from typing import Any, NamedTuple, NewType, Self
 
@@ -71,6 +72,26 @@ class Position(NamedTuple):
 
     def __str__(self) -> str:
         return f"{self.offset}.{self.index}"
+
+    @classmethod
+    def parse(cls, text: str | bytes) -> Self:
+        """Return the position that `str` prints as `text`, such as "17.3". "17" means "17.0".
+
+        Raises:
+            ValueError: The text is not a position.
+            TypeError: The argument is not text. A float cannot distinguish 46.1 from 46.10.
+        """
+        if isinstance(text, bytes):
+            text = text.decode(errors="replace")
+        if not isinstance(text, str):
+            raise TypeError(
+                f"a position is parsed from text, not from {type(text).__name__}, because 46.1 "
+                "and 46.10 differ: keep it as text, or use Position(offset, index)"
+            )
+        found = re.fullmatch(r"([0-9]{1,19})(?:\.([0-9]{1,9}))?", text.strip())
+        if found is None or int(found[1]) > OFFSET_MAX:
+            raise ValueError(f"{text!r} is not a position: expected offset.index, such as 17.3")
+        return cls(Offset(int(found[1])), int(found[2] or 0))
 
 
 class Ballot(NamedTuple):

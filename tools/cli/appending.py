@@ -22,6 +22,7 @@ from corfu.runtime.standard_streams import read_blocking
 from corfu.types import Position
 
 from .failure import CommandError, Status, status_of
+from .position_json import position_fields
 from .splitting import Lines, Splitter
 from .tables import counted
 
@@ -56,8 +57,8 @@ class Totals:
         return {
             "records": self.records,
             "bytes": self.bytes,
-            "first": None if self.first is None else str(self.first),
-            "last": None if self.last is None else str(self.last),
+            **position_fields(self.first, "first"),
+            **position_fields(self.last, "last"),
             "seconds": round(self.seconds, 6),
         }
 

@@ -40,10 +40,10 @@ from corfu.messages import (
     ListStreams,
     StreamsAre,
 )
-from corfu.types import JUNK_ID, Offset, Range, State, StreamId, UnitId
+from corfu.types import JUNK_ID, Offset, Position, Range, State, StreamId, UnitId
 
 from .admin_client import AdminClient, connect_admin
-from .arguments import OFFSET, OffsetCommand
+from .arguments import OffsetCommand, PlaceArgument, PlaceType
 from .hole_search import Age, Diagnosis, HoleState, age_of, diagnose, inspect
 from .holes import age_text
 from .options import STATUS_TIMEOUT_S, cluster_option, output_option, timeout_option
@@ -130,6 +130,10 @@ class EntryInfo:
     batches: tuple[BatchLabel, ...] = ()
     large: str = ""
     """The entry's role in a large append, as text; empty for other entries."""
+
+    def has(self, index: int) -> bool:
+        """Return True if the entry, or a Kafka batch in it, has a record with this index."""
+        return index < self.records or any(index in each for each in batch_indexes(self.batches))
 
 
 @dataclass(frozen=True, slots=True)
@@ -356,6 +360,7 @@ async def _age(client: AdminClient, health: Health, offset: Offset, budget_s: fl
 \b
 Examples:
   corfu entry 1042
+  corfu entry 1042.3                       the entry that contains this record
   corfu entry 1042 -o json
   corfu entry $(($(corfu tail) - 1))       the newest offset
 
@@ -366,12 +371,16 @@ logger corfu.client prints when a log is opened. This command changes nothing; u
 close a hole.
 """,
 )
-@click.argument("offset", type=OFFSET)
+@click.argument("place", metavar="OFFSET", type=PlaceType())
 @cluster_option
 @timeout_option
 @output_option
-def entry(offset: Offset, cluster: str, timeout: float, output: str) -> None:
-    """Show what each unit stores at OFFSET, and what a reader gets."""
+def entry(place: PlaceArgument, cluster: str, timeout: float, output: str) -> None:
+    """Show what each unit stores at OFFSET, and what a reader gets.
+
+    A record's position, such as 17.3, selects the entry that contains the record.
+    """
+    offset = place.offset if isinstance(place, Position) else place
 
     async def procedure() -> OffsetReport:
         async with connect_admin(parse_addresses(cluster)) as client:
@@ -382,6 +391,8 @@ def entry(offset: Offset, cluster: str, timeout: float, output: str) -> None:
         click.echo(json.dumps(as_json(report)))
     else:
         _print(report)
+    if isinstance(place, Position) and report.content and not report.content.has(place.index):
+        click.echo(f"the entry at offset {offset} has no record {place}", err=True)
 
 
 def as_json(report: OffsetReport) -> dict[str, object]:

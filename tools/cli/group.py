@@ -27,6 +27,7 @@ from .arguments import PlaceArgument, PlaceType, parse_place, parse_time
 from .failure import CommandError, Status
 from .group_client import GroupClient
 from .options import Command, cluster_option, output_option, timeout_option
+from .position_json import position_fields
 from .prompts import on_terminal, prompt
 from .runner import Result, run
 from .tables import counted, plain_table, table_console
@@ -105,7 +106,7 @@ def summary_json(summary: GroupSummary, trim_mark: Offset) -> dict[str, Any]:
         "streams": list(summary.streams),
         "member_count": summary.members,
         "run_count": summary.ranges,
-        "cursor": str(summary.cursor),
+        **position_fields(summary.cursor, "cursor"),
         "lag_offsets": summary.lag_offsets,
         "lag_s": summary.lag_ms / 1000,
         "in_hand_s": summary.in_progress_ms / 1000,
@@ -183,7 +184,7 @@ def _group_json(info: GroupIs) -> dict[str, object]:
             "stretch": each.target._asdict(),
             "silent_s": each.silent_ms / 1000,
             "in_hand": [
-                {"slot": slot, "position": str(position), "for_s": for_ms / 1000}
+                {"slot": slot, **position_fields(position), "for_s": for_ms / 1000}
                 for slot, position, for_ms in each.in_progress
             ],
         }
@@ -192,7 +193,7 @@ def _group_json(info: GroupIs) -> dict[str, object]:
     runs = [
         {
             **each.slots._asdict(),
-            "cursor": str(each.slots.cursor),
+            **position_fields(each.slots.cursor, "cursor"),
             "member": _member_id(each.member),
             "lag_offsets": each.lag_offsets,
             "lag_s": each.lag_ms / 1000,
@@ -310,9 +311,9 @@ def reset(name: str, to: _ResetTarget, **given: Any) -> None:
         f"group {name} to {cursor}: {'; '.join(effects) or 'no change'}",
         {
             "name": name,
-            "cursor": str(cursor),
-            "lowest_before": str(lowest),
-            "highest_before": str(highest),
+            **position_fields(cursor, "cursor"),
+            **position_fields(lowest, "lowest_before"),
+            **position_fields(highest, "highest_before"),
         },
     )
 
@@ -378,7 +379,7 @@ def skip(name: str, position: PlaceArgument, with_earlier: bool, **given: Any) -
         return info, mapping, *await _skipped(groups.log, info, at, mapping)
 
     info, mapping, slot, count = options.run(plan)
-    result: dict[str, object] = {"name": name, "position": str(at), "slot": slot, "records": count}
+    result = {"name": name, **position_fields(at), "slot": slot, "records": count}
     if not count:
         options.print_result(f"group {name} is past {at} already", result)
         return
@@ -411,5 +412,5 @@ def rm(name: str, **given: Any) -> None:
         lambda groups: groups.remove(info),
         ("remove", "removed"),
         f"group {name}, with its cursor at {info.cursor}",
-        {"name": name, "cursor": str(info.cursor)},
+        {"name": name, **position_fields(info.cursor, "cursor")},
     )

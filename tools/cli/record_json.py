@@ -35,16 +35,17 @@ def json_objects(records: Iterable[Record | StreamRecord]) -> list[str]:
     objects = []
     offset, time, stream = -1, math.nan, ""
     headers: Headers = ()
-    start = after_index = stream_field = headers_field = ""
+    start = offset_field = after_index = stream_field = headers_field = ""
     for record in records:
         position = record.position
         if position[0] != offset or record.time != time:
             offset, time = position[0], record.time
-            start, after_index = f'{{"position": "{offset}.', f'", "time": "{time_text(time)}", '
+            start, offset_field = f'{{"position": "{offset}.', f'", "offset": {offset}, "index": '
+            after_index = f', "time": "{time_text(time)}", '
         data = _field('"data": ', record.data, "base64")
         index = _NUMBERS[position[1]] if position[1] < _NUMBERS_COUNT else position[1]
         if not isinstance(record, StreamRecord):
-            objects.append(f"{start}{index}{after_index}{data}}}")
+            objects.append(f"{start}{index}{offset_field}{index}{after_index}{data}}}")
             continue
         if record.stream != stream or record.headers != headers:
             stream, headers = record.stream, record.headers
@@ -53,8 +54,8 @@ def json_objects(records: Iterable[Record | StreamRecord]) -> list[str]:
             headers_field = f', "headers": [{listed}], '
         key = _field('"key": ', record.key, "key_base64")
         objects.append(
-            f'{start}{index}{after_index}{stream_field}{key}, "slot": {_NUMBERS[record.slot]}'
-            f"{headers_field}{data}}}"
+            f"{start}{index}{offset_field}{index}{after_index}{stream_field}{key}, "
+            f'"slot": {_NUMBERS[record.slot]}{headers_field}{data}}}'
         )
     return objects
 

@@ -150,7 +150,7 @@ Examples:
   corfu read --from 17.3 -n 1        one record
   corfu read --from-time -5m         records of the last five minutes
   corfu read --last 10 --follow      the last ten, then new records, until Ctrl-C
-  corfu read -o jsonl                objects with position, time and data
+  corfu read -o jsonl                objects with position, offset, index, time and data
   corfu read -f '%o %t %s\\n'         offset, time and data
   corfu read --stream clicks         one stream; with -o jsonl keys and headers, too
   corfu read --stream a --stream b   two streams, in the order of the log

@@ -17,6 +17,7 @@ from corfu.messages import Shape
 
 from .group_client import GroupClient
 from .options import cluster_option, output_option, timeout_option
+from .position_json import position_fields
 from .runner import run
 from .tables import counted
 
@@ -159,7 +160,7 @@ async def _count(log: LogClient, name: str, start: int, end: int | None = None) 
         async for batch in log.stream(name).scan_batches(start, end, on_lost="skip"):
             records += len(batch)
             size += sum(len(record.data or b"") for record in batch)
-            last = {"position": str(batch[-1].position), "time": batch[-1].time}
+            last = {**position_fields(batch[-1].position), "time": batch[-1].time}
     except TrimmedError as error:
         # Retention overtook the scan, so everything counted so far is deleted.
         if end is None or error.trim_mark < end:

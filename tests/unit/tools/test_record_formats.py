@@ -48,7 +48,13 @@ def test_delimiter_may_be_any_characters() -> None:
 
 def test_json_has_position_time_and_data_as_text_or_in_base64() -> None:
     result = json.loads(record_format("jsonl", None, "").write([RECORD]))
-    assert result == {"position": "17.3", "time": "2001-09-09T01:46:40.250000Z", "data": "é\n"}
+    assert result == {
+        "position": "17.3",
+        "offset": 17,
+        "index": 3,
+        "time": "2001-09-09T01:46:40.250000Z",
+        "data": "é\n",
+    }
     binary = Record(RECORD.position, b"\xff", time=AT)
     result = json.loads(record_format("json", None, "").write([binary]))
     assert result["base64"] == "/w=="
@@ -64,7 +70,7 @@ def _field(name, data, binary_name="base64"):
 
 def _dumped(record):
     time = f"{datetime.fromtimestamp(record.time, UTC):%Y-%m-%dT%H:%M:%S.%f}Z"
-    fields = {"position": str(record.position), "time": time}
+    fields = {"position": str(record.position), **record.position._asdict(), "time": time}
     if isinstance(record, StreamRecord):
         headers = [{"name": name, **_field("value", value)} for name, value in record.headers]
         key = _field("key", record.key, "key_base64")
@@ -115,6 +121,8 @@ def test_record_of_a_stream_is_printed_with_its_key_and_headers() -> None:
     assert write(record, AT) == b"clicks|\xff|1|a=1,a,b=\xff||-1"
     assert json.loads(record_format("jsonl", None, "").write([record])) == {
         "position": "17.3",
+        "offset": 17,
+        "index": 3,
         "time": "2001-09-09T01:46:40.250000Z",
         "stream": "clicks",
         "key_base64": "/w==",
