@@ -6,19 +6,22 @@ BIN := $(VENV)/bin
 # Links that show the type checker the `corfu` package in its installed layout (see pyproject.toml).
 VIEW := $(VENV)/view/corfu
 INSTALLED := $(VENV)/.installed
+# The tools of `make wheel` have their own environment, so that it does not need `make setup`.
+PACKAGING := build/packaging
+DIST := dist
 SPREAD := -q -rfEs --dist loadgroup
 
 .DEFAULT_GOAL := help
 # The tests start hundreds of processes, which should share cached bytecode instead of recompiling the sources.
 unexport PYTHONDONTWRITEBYTECODE
-.PHONY: help setup test test-more test-all check check-python check-fastpath check-lane rules demo recommender kafka-example clean
+.PHONY: help setup wheel image test test-more test-all check check-python check-fastpath check-lane rules demo recommender kafka-example clean
 
 help: ## Show this list
 	@sed -n 's/^\([a-z-]*\):.*## /  make \1\t/p' $(MAKEFILE_LIST)
 
 setup: $(INSTALLED) ## Create .venv and install the package with its development dependencies
 
-$(INSTALLED): pyproject.toml corfu/fastpath/Cargo.toml $(shell find corfu/fastpath/src -name "*.rs")
+$(INSTALLED): pyproject.toml setup.py corfu/fastpath/Cargo.toml $(shell find corfu/fastpath/src -name "*.rs")
 	@test -n "$(PYTHON)" || { echo "make: no python3 found: install Python 3.11 or newer" >&2; exit 1; }
 	@"$(PYTHON)" -c 'import sys; sys.exit(sys.version_info < (3, 11))' || { \
 		echo "make: $(PYTHON) is $$("$(PYTHON)" -V 2>&1), Python 3.11 or newer is needed:" \
@@ -29,6 +32,24 @@ $(INSTALLED): pyproject.toml corfu/fastpath/Cargo.toml $(shell find corfu/fastpa
 	@command -v cargo >/dev/null || echo "cargo not found: the Rust fast path is not built; everything works, but more slowly (see README.md)" >&2
 	$(BIN)/python -m pip install -qq --disable-pip-version-check -e '.[dev]'
 	@touch $@
+
+$(PACKAGING)/.installed: deploy/packaging/requirements.txt
+	"$(PYTHON)" -m venv $(PACKAGING)
+	$(PACKAGING)/bin/pip install -qq --disable-pip-version-check -r $<
+	@touch $@
+
+wheel: export PATH := $(CURDIR)/$(PACKAGING)/bin:$(PATH)
+wheel: $(PACKAGING)/.installed ## Build a manylinux wheel with the fast path into dist/; needs cargo
+	@command -v cargo >/dev/null || { echo "make: cargo not found: install Rust 1.88 or newer (https://rustup.rs)" >&2; exit 1; }
+	@rm -rf build/wheel
+	@echo "Compiling the fast path, which takes a few minutes the first time."
+	unset MAKEFLAGS MFLAGS; CORFU_REQUIRE_FAST_PATH=1 pip wheel -q --disable-pip-version-check --no-deps --wheel-dir build/wheel .
+	python deploy/packaging/check_wheel.py build/wheel/*.whl
+	auditwheel repair --wheel-dir "$(DIST)" build/wheel/*.whl
+
+image: $(PACKAGING)/.installed ## Build the container image corfu-log; DOCKER=podman selects another builder
+	version=$$($(PACKAGING)/bin/python deploy/packaging/versioning.py) && \
+		$(or $(DOCKER),docker) build -f deploy/Dockerfile --build-arg VERSION="$$version" -t corfu-log $(IMAGE_OPTIONS) .
 
 check: $(INSTALLED) ## Check formatting, lint and types
 	@$(MAKE) --no-print-directory --jobs=2 --output-sync check-python \

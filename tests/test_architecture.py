@@ -374,7 +374,7 @@ def _source_copy(tmp_path: Path) -> Path:
     """Copy what a build needs, so that it leaves nothing in the checkout."""
     copy = tmp_path / "source"
     copy.mkdir()
-    for name in ("pyproject.toml", "README.md", "LICENSE"):
+    for name in ("pyproject.toml", "setup.py", "README.md", "LICENSE"):
         shutil.copy(ROOT / name, copy / name)
     for folder in ("corfu", "deploy", *FOLDERS):
         shutil.copytree(

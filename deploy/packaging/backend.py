@@ -11,13 +11,13 @@ from __future__ import annotations
 import base64
 import hashlib
 import os
+import shutil
 import zipfile
 from pathlib import Path
 
 from setuptools import build_meta
 from setuptools.build_meta import (
     build_sdist,
-    build_wheel,
     get_requires_for_build_editable,
     get_requires_for_build_sdist,
     get_requires_for_build_wheel,
@@ -26,6 +26,22 @@ from setuptools.build_meta import (
 )
 
 _FOLDER = Path("build/editable")
+
+
+def build_wheel(
+    wheel_directory: str,
+    config_settings: dict[str, str | list[str] | None] | None = None,
+    metadata_directory: str | None = None,
+) -> str:
+    """Build a wheel without the files of earlier builds.
+
+    setuptools packs everything in its staging folders, including modules that have since been
+    deleted, and an outdated compiled module if the current one cannot be built.
+    """
+    for staging in (*Path("build").glob("lib*"), *Path("build").glob("bdist.*")):
+        shutil.rmtree(staging)
+    name: str = build_meta.build_wheel(wheel_directory, config_settings, metadata_directory)
+    return name
 
 
 def build_editable(
