@@ -6,13 +6,16 @@
 //! - `link`: sockets, encryption, frames and message encodings.
 //! - `client`, `sequencer`, `unit`: the `FastPathHandler` of each kind of process, and its state.
 //! - `entry`, `labels`, `batches`: the formats of entries and of Kafka record batches.
+//! - `columns`, `json`: records as Arrow buffers and as JSON text.
 //! - `python`: the PyO3 bindings. No other module knows about Python.
 //!
 //! The protocol logic uses no clock, randomness or system call, so the simulator can run it.
 
 pub mod batches;
 pub mod client;
+pub mod columns;
 pub mod entry;
+pub mod json;
 pub mod labels;
 pub mod link;
 pub mod planted;

@@ -47,8 +47,12 @@ impl Records {
 
     /// Returns the record at `index`, which must be in range.
     pub fn record<'py>(&self, py: Python<'py>, index: usize) -> Bound<'py, PyBytes> {
-        let (start, end) = (self.places[index] as usize, self.places[index + 1] as usize);
-        PyBytes::new(py, &self.entry.bind(py).as_bytes()[start..end])
+        PyBytes::new(py, self.bytes(py, index))
+    }
+
+    /// Borrows the record at `index`, which must be in range.
+    pub fn bytes(&self, py: Python<'_>, index: usize) -> &[u8] {
+        &self.entry.as_bytes(py)[self.places[index] as usize..self.places[index + 1] as usize]
     }
 
     /// Returns the length of the record at `index`, which must be in range.
