@@ -6,31 +6,47 @@ import asyncio
 import sys
 import threading
 import time
-from collections.abc import AsyncIterator, Callable, Iterator, Sequence
-from contextlib import contextmanager
+from collections import deque
+from collections.abc import AsyncIterator, Callable, Iterator, Sequence, Sized
+from contextlib import AbstractAsyncContextManager, contextmanager, suppress
 from dataclasses import dataclass
-from functools import partial
-from itertools import repeat
-from typing import BinaryIO
+from typing import BinaryIO, Generic, TypeVar
 
 import click
 
 import corfu
-from corfu.compression import Compression
-from corfu.errors import AppendError, CorfuError, UsageError
+from corfu.client.packing import Submitted
+from corfu.errors import AccessError, CorfuError, UsageError
 from corfu.runtime.standard_streams import read_blocking
 from corfu.types import Position
 
 from .failure import CommandError, Status, status_of
 from .position_json import position_fields
-from .splitting import Lines, Splitter
+from .record_writers import RecordWriter
 from .tables import counted
 
-CALLS_MAX = 8
-"""Append calls in flight: enough that the client always has the next entry ready."""
+BATCHES_MAX = 4
+"""Unacknowledged batches: enough that the client always has the next entry ready."""
 
-CHUNK_BYTES = 256 << 10
+CHUNK_BYTES = 128 << 10
+"""Most bytes per read of the input, and so about the largest batch."""
+
 PROGRESS_S = 0.1
+
+Item = TypeVar("Item", bound=Sized)
+"""A line or JSON object of the input, which becomes one record."""
+
+Parser = Callable[[Iterator[bytes]], Iterator[list[Item]]]
+"""A function that turns chunks of input into batches of items."""
+
+
+@dataclass(frozen=True, slots=True)
+class InputFormat(Generic[Item]):
+    """The conversion of input to records. `noun` names an item in error messages."""
+
+    parse: Parser[Item]
+    writer: Callable[[corfu.Log], RecordWriter[Item]]
+    noun: str
 
 
 @dataclass(slots=True)
@@ -43,14 +59,12 @@ class Totals:
     last: Position | None = None
     seconds: float = 0.0
 
-    def count(self, lines: Lines, positions: Sequence[Position]) -> None:
-        """Count the first `len(positions)` of `lines`, which were appended at `positions`."""
-        if not positions:
-            return
-        self.records += len(positions)
-        self.bytes += sum(map(len, lines[: len(positions)]))
-        self.first = self.first or positions[0]
-        self.last = positions[-1]
+    def count(self, items: Sequence[Sized], first: Position, last: Position) -> None:
+        """Count `items`, which were appended at the positions from `first` to `last`."""
+        self.records += len(items)
+        self.bytes += sum(map(len, items))
+        self.first = self.first or first
+        self.last = last
 
     def as_json(self) -> dict[str, object]:
         """Return what `-o json` prints."""
@@ -64,57 +78,35 @@ class Totals:
 
 
 async def append_records(
-    cluster: str,
-    source: BinaryIO,
-    timeout_s: float,
-    compression: Compression,
-    splitter: Splitter,
-    *,
-    stream: str | None = None,
-    key_separator: bytes | None = None,
-    large: bool = False,
+    opener: AbstractAsyncContextManager[corfu.Log], source: BinaryIO, form: InputFormat[Item]
 ) -> Totals:
-    """Append each record that `splitter` finds in `source`, in order.
-
-    With a `stream`, the bytes before the first `key_separator` are the record key, and `large`
-    allows large appends.
+    """Open an ordered log, and append each record that `form` finds in `source`.
 
     Raises:
-        UsageError: A library that `compression` needs is missing.
         CommandError: An append failed. The message states how many records were acknowledged.
     """
     totals = Totals()
     started_at = time.monotonic()
-    # `ordered` keeps the input order in the log, even across a leader failure.
-    async with corfu.connect(
-        cluster, ordered=True, large=large, timeout=timeout_s, compression=compression
-    ) as log:
-        make_records = (
-            None if stream is None else partial(keyed_records, log.stream(stream), key_separator)
-        )
+    async with opener as log:
+        pipeline = AppendPipeline(form.writer(log), totals, form.noun)
         with _terminal_hint() if source.isatty() else _progress(totals, started_at):
             try:
-                await append_batches(log, batches(source, splitter), totals, make_records)
+                await pipeline.append_all(batches(source, form.parse))
             except CorfuError as error:
                 raise CommandError(f"{error}; {appended_text(totals)}", status_of(error)) from error
             except CommandError as error:
                 raise CommandError(f"{error}; {appended_text(totals)}", error.status) from error
             except asyncio.CancelledError:
-                click.echo(f"interrupted; {appended_text(totals)}", err=True)
+                # Closing waits for the submitted records, so that the totals include them.
+                try:
+                    await log.close()
+                    with suppress(CorfuError):
+                        await pipeline.confirm_all()
+                finally:
+                    click.echo(f"interrupted; {appended_text(totals)}", err=True)
                 raise
     totals.seconds = time.monotonic() - started_at
     return totals
-
-
-def keyed_records(
-    stream: corfu.Stream, key_separator: bytes | None, lines: Lines
-) -> list[corfu.NewRecord]:
-    """Convert lines to stream records. A line without `key_separator` has no key."""
-    record = stream.record
-    if key_separator is None:
-        return list(map(record, lines))
-    parts = map(bytes.partition, lines, repeat(key_separator))
-    return [record(rest, key=first) if found else record(first) for first, found, rest in parts]
 
 
 def appended_text(totals: Totals) -> str:
@@ -124,61 +116,114 @@ def appended_text(totals: Totals) -> str:
     return f"{counted(totals.records, 'record')} {verb} certainly in the log{last}"
 
 
-async def append_batches(
-    log: corfu.Log,
-    batches: AsyncIterator[Lines],
-    totals: Totals,
-    make_records: Callable[[Lines], list[corfu.NewRecord]] | None = None,
-) -> None:
-    """Append each batch with one call, several in flight, and count the results in `totals`.
+class AppendPipeline(Generic[Item]):
+    """Submits batches of items to an ordered log, and counts those that are acknowledged.
 
-    `make_records` converts lines to stream records. An error from it or from `batches` is raised
-    after the earlier calls have finished.
-
-    Raises:
-        CorfuError: The error of the first failed call. Later calls were cancelled.
+    In an ordered log, a failed append fails all records that are queued behind it. The pipeline
+    submits nothing after a failure, so the log always holds a prefix of the input.
     """
-    capacity = asyncio.Semaphore(CALLS_MAX)
-    input_error: CommandError | None = None
-    seen = 0
 
-    async def append(lines: Lines, records: Sequence[bytes | corfu.NewRecord]) -> None:
+    def __init__(self, writer: RecordWriter[Item], totals: Totals, noun: str = "line") -> None:
+        """`noun` names an item in error messages."""
+        self._writer = writer
+        self._totals = totals
+        self._noun = noun
+        self._pending: deque[tuple[list[Item], list[Submitted]]] = deque()
+
+    async def append_all(self, batches: AsyncIterator[list[Item]]) -> None:
+        """Append all items.
+
+        Raises:
+            CorfuError: The error of the first append that failed.
+            CommandError: The input is invalid. All earlier items have been appended.
+        """
         try:
-            totals.count(lines, await log.append_many(records))
-        except AppendError as error:
-            totals.count(lines, error.appended)
+            while (items := await self._next_batch(batches)) is not None:
+                await self._submit(items)
+        except CommandError:
+            await self.confirm_all()
             raise
+        await self.confirm_all()
+
+    async def confirm_all(self) -> None:
+        """Wait for all submitted items and count them. Raises the error of the first failure."""
+        while self._pending:
+            await self._confirm_oldest()
+
+    async def _next_batch(self, batches: AsyncIterator[list[Item]]) -> list[Item] | None:
+        """Return the next batch when there is room for it. Meanwhile, confirm earlier ones."""
+        reading = asyncio.ensure_future(anext(batches, None))
+        try:
+            await asyncio.sleep(0)
+            while self._pending and (len(self._pending) >= BATCHES_MAX or not reading.done()):
+                await self._confirm_oldest()
+            return await reading
         finally:
-            capacity.release()
+            if not reading.cancel() and not reading.cancelled():
+                # If an append and the input have both failed, only the append is reported.
+                reading.exception()
 
-    try:
-        async with asyncio.TaskGroup() as calls:
-            try:
-                async for lines in batches:
-                    await capacity.acquire()
-                    # Tasks start in creation order, so the calls reach the log in line order.
-                    calls.create_task(
-                        append(lines, lines if make_records is None else make_records(lines))
-                    )
-                    seen += len(lines)
-            except UsageError as error:
-                # An oversized line is always alone in its batch, so this is its number.
-                input_error = CommandError(f"line {seen + 1:,}: {error}", Status.USAGE)
-            except CommandError as error:
-                input_error = error
-    except ExceptionGroup as failures:
-        raise failures.exceptions[0] from failures
-    if input_error is not None:
-        raise input_error
+    async def _submit(self, items: list[Item]) -> None:
+        # Nothing may suspend between this check for a failure and the next `submit`.
+        if self._pending and self._pending[-1][1][-1].done():
+            await self.confirm_all()
+        while items := items[self._submit_some(items) :]:
+            await self.confirm_all()
+            await self._append_alone(items[0])
+            items = items[1:]
+
+    def _submit_some(self, items: list[Item]) -> int:
+        """Submit items up to the first one that is refused, and return their number."""
+        submitted: list[Submitted] = []
+        # The refused item may be a large record. If not, `_append_alone` raises the error again.
+        with suppress(UsageError):
+            submitted += map(self._writer.submit, items)
+        if submitted:
+            self._pending.append((items[: len(submitted)], submitted))
+        return len(submitted)
+
+    async def _append_alone(self, item: Item) -> None:
+        try:
+            position = await self._writer.append(item)
+        except AccessError:
+            raise
+        except UsageError as error:
+            advice = "; use --large" if "large=True" in str(error) else ""
+            text = f"{self._noun} {self._totals.records + 1:,}: {error}{advice}"
+            raise CommandError(text, Status.USAGE) from error
+        self._totals.count((item,), position, position)
+
+    async def _confirm_oldest(self) -> None:
+        items, submitted = self._pending[0]
+        try:
+            last = await submitted[-1]
+        except CorfuError as error:
+            raise await self._first_failure() or error from None
+        self._totals.count(items, await submitted[0], last)
+        self._pending.popleft()
+
+    async def _first_failure(self) -> CorfuError | None:
+        """Count the items before the first one that failed, and return its error."""
+        failure = None
+        while self._pending:
+            # Await every record, because asyncio logs a failure that nobody retrieves.
+            for item, submitted in zip(*self._pending.popleft(), strict=True):
+                try:
+                    position = await submitted
+                except CorfuError as error:
+                    failure = failure or error
+                else:
+                    self._totals.count((item,), position, position)
+        return failure
 
 
-async def batches(source: BinaryIO, splitter: Splitter) -> AsyncIterator[Lines]:
-    """Yield the records of `source` in batches, as soon as they can be read."""
+async def batches(source: BinaryIO, parse: Parser[Item]) -> AsyncIterator[list[Item]]:
+    """Yield the items of `source` in batches, as soon as they can be read."""
     loop = asyncio.get_running_loop()
-    queue: asyncio.Queue[Lines | CommandError | None] = asyncio.Queue()
-    capacity = threading.Semaphore(CALLS_MAX)
+    queue: asyncio.Queue[list[Item] | CommandError | None] = asyncio.Queue()
+    capacity = threading.Semaphore(BATCHES_MAX)
 
-    def enqueue(item: Lines | CommandError | None) -> bool:
+    def enqueue(item: list[Item] | CommandError | None) -> bool:
         capacity.acquire()
         try:
             loop.call_soon_threadsafe(queue.put_nowait, item)
@@ -189,7 +234,7 @@ async def batches(source: BinaryIO, splitter: Splitter) -> AsyncIterator[Lines]:
 
     # A daemon thread: a read from a terminal or pipe cannot be interrupted, and must not block
     # exit.
-    threading.Thread(target=_read_source, args=(source, splitter, enqueue), daemon=True).start()
+    threading.Thread(target=_read_source, args=(source, parse, enqueue), daemon=True).start()
     while (item := await queue.get()) is not None:
         capacity.release()
         if isinstance(item, CommandError):
@@ -198,7 +243,9 @@ async def batches(source: BinaryIO, splitter: Splitter) -> AsyncIterator[Lines]:
 
 
 def _read_source(
-    source: BinaryIO, splitter: Splitter, enqueue: Callable[[Lines | CommandError | None], bool]
+    source: BinaryIO,
+    parse: Parser[Item],
+    enqueue: Callable[[list[Item] | CommandError | None], bool],
 ) -> None:
     """Pass the batches of `source` to `enqueue` while it returns True, then None or an error."""
     try:
@@ -206,8 +253,8 @@ def _read_source(
         # while this thread is blocked there.
         descriptor = source.fileno()
         chunks = iter(lambda: read_blocking(descriptor, CHUNK_BYTES), b"")
-        for lines in splitter(chunks):
-            if not enqueue(lines):
+        for items in parse(chunks):
+            if not enqueue(items):
                 return
     except CommandError as error:
         enqueue(error)

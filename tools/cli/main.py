@@ -21,7 +21,7 @@ from .failure import STATUS_HELP, CommandError, SilentExit, Status, status_of, t
 
 SECTIONS: dict[str, dict[str, str]] = {
     "Records": {
-        "append": "corfu.tools.cli.records:append",
+        "append": "corfu.tools.cli.append_command:append",
         "read": "corfu.tools.cli.records:read",
         "tail": "corfu.tools.cli.records:tail",
         "trim": "corfu.tools.cli.trim:trim",

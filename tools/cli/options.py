@@ -9,6 +9,7 @@ from typing import TypeVar
 
 import click
 
+from corfu.errors import UsageError
 from corfu.keys import AccessKey, Role
 from corfu.runtime.key_files import KEY_VARIABLE, KeyFile, find_key
 
@@ -57,6 +58,19 @@ def use_key(file: KeyFile | None) -> None:
 def own_key() -> AccessKey | None:
     """Return the command's access key, if any. Raises UsageError if the key file is invalid."""
     return find_key(warn=warn)
+
+
+def own_key_explained(advice: str) -> AccessKey | None:
+    """Like `own_key`, for commands in which `--key` is easily mistaken for a record key."""
+    try:
+        return own_key()
+    except UsageError as error:
+        source = click.get_current_context().get_parameter_source("key")
+        if source is not click.ParameterSource.COMMANDLINE:
+            raise
+        raise UsageError(
+            f"{error}; --key names the file of an access key, not a record key: {advice}"
+        ) from None
 
 
 def require_role(role: Role, operation: str) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import re
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
@@ -72,12 +73,23 @@ def unescape(text: str) -> bytes:
     found = b""
     for part in re.findall(r"\\.?|[^\\]+", text, re.DOTALL):
         if part[0] != "\\":
-            found += part.encode()
+            found += os.fsencode(part)
         elif part[1:] in _ESCAPES:
             found += _ESCAPES[part[1:]]
         else:
             raise UsageError(rf"unknown escape {part}: use \n, \t, \r, \0 or \\")
     return found
+
+
+def key_separator_of(key_sep: str | None, *, has_stream: bool) -> bytes | None:
+    """Return the value of `--key-sep` as bytes. Raises UsageError if it is invalid."""
+    if key_sep is None:
+        return None
+    if not has_stream:
+        raise UsageError("only the records of a stream have keys: add --stream")
+    if not key_sep:
+        raise UsageError("--key-sep must not be empty")
+    return unescape(key_sep)
 
 
 def template(text: str, *, of_streams: bool = False) -> RecordEncoder:

@@ -1,144 +1,22 @@
-"""The commands `corfu append`, `read`, `tail` and `fill`."""
+"""The commands `corfu read`, `tail` and `fill`."""
 
 from __future__ import annotations
 
 import json
-from functools import partial
-from typing import BinaryIO
 
 import click
 
 import corfu
 from corfu.client.directory import checked_name
-from corfu.entry import RECORD_BYTES_MAX
-from corfu.large import LARGE_BYTES_MAX, LARGE_LABEL_BYTES_MAX
 from corfu.places import OnLost
 from corfu.types import Offset
 
-from .appending import Totals, append_records, appended_text
-from .arguments import OFFSET, InputFile, OffsetCommand, PlaceArgument, PlaceType, TimeType
-from .compression_options import compression_of_options, compression_options, dictionary_option
-from .failure import CommandError, Status, text_of
+from .arguments import OFFSET, OffsetCommand, PlaceArgument, PlaceType, TimeType
+from .compression_options import dictionary_option
 from .options import cluster_option, output_option, timeout_option
 from .reading import ReadOptions, read_records
-from .record_formats import record_format, unescape
+from .record_formats import key_separator_of, record_format
 from .runner import run
-from .splitting import Splitter, lines, split, split_frames
-from .tables import counted
-
-
-@click.command(
-    epilog="""\
-\b
-Examples:
-  corfu append access.log
-  tail -f access.log | corfu append
-  echo hello | corfu append -o json
-  corfu append --compression zstd access.log
-  corfu append --stream clicks --key-sep '\\t' clicks.tsv
-  corfu append --stream scans --large --frames scans.bin
-  find . -print0 | corfu append --delimiter '\\0'
-  corfu read -o frames --cluster A | corfu append --frames --cluster B
-
-Each line becomes one record, without its line ending, in input order and exactly once. If the
-command fails, it reports on stderr how many records are certainly in the log.
-"""
-)
-@click.argument("file", type=InputFile("rb"), default="-")
-@click.option("--stream", metavar="NAME", help="Append to this stream, creating it if necessary.")
-@click.option(
-    "--key-sep",
-    metavar="S",
-    help="Use the text before the first S as the key. A line without S has no key.",
-)
-@click.option(
-    "--delimiter", metavar="D", help=r"Split records at D, such as \0.  [default: newline]"
-)
-@click.option("--frames", is_flag=True, help="Read the output of `corfu read -o frames`.")
-@click.option("--large", is_flag=True, help="Allow records of up to 16 MiB. Needs --stream.")
-@compression_options
-@dictionary_option
-@cluster_option
-@timeout_option
-@output_option
-def append(
-    file: BinaryIO,
-    stream: str | None,
-    key_sep: str | None,
-    delimiter: str | None,
-    frames: bool,
-    large: bool,
-    compression: str,
-    level: int | None,
-    dictionaries: tuple[bytes, ...],
-    cluster: str,
-    timeout: float,
-    output: str,
-) -> None:
-    """Append each line of FILE, or of standard input, as a record."""
-    chosen = compression_of_options(compression, level, dictionaries)
-    if large and stream is None:
-        raise click.UsageError("only the records of a stream can be large: add --stream")
-    # A line may hold a key too. The client checks the key and the data separately.
-    bytes_max = (
-        LARGE_BYTES_MAX + LARGE_LABEL_BYTES_MAX * bool(key_sep) if large else RECORD_BYTES_MAX
-    )
-    splitter = _splitter(delimiter, bytes_max, frames=frames)
-    stream = None if stream is None else checked_name(stream)
-    key_separator = _key_separator(key_sep, has_stream=stream is not None)
-    totals = run(
-        append_records(
-            cluster,
-            file,
-            timeout,
-            chosen,
-            splitter,
-            stream=stream,
-            key_separator=key_separator,
-            large=large,
-        )
-    )
-    try:
-        click.echo(json.dumps(totals.as_json()) if output == "json" else _summary(totals))
-    except BrokenPipeError:
-        raise
-    except OSError as error:
-        # Report the totals, so that the user does not append the records again.
-        raise CommandError(f"{text_of(error)}; {appended_text(totals)}", Status.LOCAL) from error
-
-
-def _key_separator(key_sep: str | None, *, has_stream: bool) -> bytes | None:
-    """Validate `--key-sep` and return it as bytes."""
-    if key_sep is None:
-        return None
-    if not has_stream:
-        raise click.UsageError("only the records of a stream have keys: add --stream")
-    if not key_sep:
-        raise click.UsageError("--key-sep must not be empty")
-    return unescape(key_sep)
-
-
-def _splitter(delimiter: str | None, bytes_max: int, *, frames: bool) -> Splitter:
-    """Return the splitter that the options select."""
-    if frames:
-        if delimiter is not None:
-            raise click.UsageError("--delimiter and --frames cannot be combined")
-        return partial(split_frames, bytes_max=bytes_max)
-    if delimiter is None:
-        return partial(lines, bytes_max=bytes_max)
-    end = unescape(delimiter)
-    if not end:
-        raise click.UsageError("--delimiter must not be empty")
-    return partial(split, delimiter=end, bytes_max=bytes_max)
-
-
-def _summary(totals: Totals) -> str:
-    if totals.first is None:
-        return "appended nothing"
-    return (
-        f"appended {counted(totals.records, 'record')} ({counted(totals.bytes, 'byte')}) "
-        f"at {totals.first} to {totals.last} in {totals.seconds:.3f} s"
-    )
 
 
 @click.command(
@@ -265,7 +143,7 @@ def read(
         raise click.UsageError("--raw prints the whole log, and cannot be combined with --stream")
     on_lost: OnLost = "skip" if skip_lost else "raise"
     streams = tuple(map(checked_name, streams))
-    key_separator = _key_separator(key_sep, has_stream=bool(streams))
+    key_separator = key_separator_of(key_sep, has_stream=bool(streams))
     form = record_format(
         output, template, delimiter, of_streams=bool(streams), key_separator=key_separator
     )

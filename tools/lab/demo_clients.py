@@ -13,11 +13,13 @@ import sysconfig
 import time
 from collections.abc import AsyncIterator, Iterator
 from contextlib import aclosing
+from itertools import islice
 from pathlib import Path
 
 import corfu
-from corfu.tools.cli.appending import Totals, append_batches
-from corfu.tools.cli.splitting import Lines, groups
+from corfu.tools.cli.appending import AppendPipeline, Totals
+from corfu.tools.cli.record_writers import line_writer
+from corfu.tools.cli.splitting import BATCH_LINES, Lines
 
 from .demo_records import OrderChecker, ProducerSummary, numbered_records
 
@@ -57,10 +59,9 @@ async def produce(cluster: str, number: int, producers: int) -> None:
     summary, totals, stalls = ProducerSummary(), Totals(), _StallTimer()
 
     async def batches() -> AsyncIterator[Lines]:
-        for group in groups(
-            numbered_records(number, lines_of(sources()[number::producers]), summary)
-        ):
-            yield group
+        records = numbered_records(number, lines_of(sources()[number::producers]), summary)
+        while batch := list(islice(records, BATCH_LINES // 4)):
+            yield batch
 
     async def report() -> None:
         reported = 0.0
@@ -74,7 +75,7 @@ async def produce(cluster: str, number: int, producers: int) -> None:
     async with corfu.connect(cluster, ordered=True, timeout=APPEND_S_MAX) as log:
         reporting = asyncio.create_task(report())
         try:
-            await append_batches(log, batches(), totals)
+            await AppendPipeline(line_writer(log), totals).append_all(batches())
         finally:
             reporting.cancel()
     _send_report(

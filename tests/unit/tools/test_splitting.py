@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 from corfu.entry import RECORD_BYTES_MAX
 from corfu.tools.cli.appending import batches
 from corfu.tools.cli.failure import CommandError, Status
-from corfu.tools.cli.splitting import BATCH_BYTES, BATCH_LINES, groups, reject_wide_text, split
+from corfu.tools.cli.splitting import BATCH_LINES, split
 
 
 @given(st.lists(st.binary(max_size=20)), st.booleans())
@@ -53,34 +53,9 @@ def test_split_of_a_line_as_long_as_a_record_can_be_gives_it() -> None:
     assert list(split(iter([longest, b"\n", longest]))) == [[longest], [longest]]
 
 
-def test_groups_stay_within_their_bounds() -> None:
-    found = list(groups([b"x" * 1000] * 100 + [b"y" * (2 * BATCH_BYTES)] + [b""] * 5000))
-    assert sum(map(len, found)) == 5101
-    for group in found:
-        assert len(group) <= BATCH_LINES
-        assert len(group) == 1 or sum(map(len, group)) <= BATCH_BYTES
-
-
-@pytest.mark.parametrize("encoding", ["UTF-16", "UTF-32"])
-@pytest.mark.parametrize("text", ["a\n", "Ελλάδα\n日本\n"])
-def test_wide_text_is_rejected_with_a_remedy(encoding: str, text: str) -> None:
-    with pytest.raises(CommandError, match=f"iconv -f {encoding} -t UTF-8") as refused:
-        list(reject_wide_text(iter([text.encode(encoding), b"more"])))
-    assert refused.value.status is Status.USAGE
-
-
-@pytest.mark.parametrize(
-    "chunks",
-    [
-        [],
-        [b"a\n", b"\xff\xfe\n\0"],
-        ["\ufeffa\n".encode()],
-        # Bytes that only begin as such text.
-        [b"\xff\xfe\x00\xd8\n\x00"],
-    ],
-)
-def test_other_bytes_pass_through_unchanged(chunks: list[bytes]) -> None:
-    assert b"".join(reject_wide_text(iter(chunks))) == b"".join(chunks)
+def test_split_of_many_short_lines_gives_bounded_batches() -> None:
+    found = split(iter([b"\n" * (2 * BATCH_LINES + 1)]))
+    assert list(map(len, found)) == [BATCH_LINES, BATCH_LINES, 1]
 
 
 async def test_batches_of_a_source_that_cannot_be_read_name_it(tmp_path: Path) -> None:
