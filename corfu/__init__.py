@@ -7,7 +7,18 @@ used by one process. `corfu.sync` offers the same API for programs without an ev
 from __future__ import annotations
 
 import importlib
+import sys
 from typing import TYPE_CHECKING
+
+if sys.platform == "win32":
+    raise ImportError(
+        "corfu-log runs on Linux and macOS, not on Windows: install it in WSL 2 "
+        "(https://learn.microsoft.com/windows/wsl/install) or use its container image. Windows "
+        "programs can reach a cluster with any Kafka client, through the gateway"
+    )
+
+__version__: str
+"""The version of the installed package. It is looked up when it is first used."""
 
 if TYPE_CHECKING:
     from corfu import sync
@@ -133,6 +144,8 @@ if not TYPE_CHECKING:  # a type checker would accept any attribute name if it sa
 
     def __getattr__(name):
         """Import a public name; see PEP 562."""
+        if name == "__version__":
+            return importlib.import_module("corfu.version").installed_version()
         home = _HOMES.get(name)
         if home is None:
             raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
@@ -144,4 +157,4 @@ if not TYPE_CHECKING:  # a type checker would accept any attribute name if it sa
 
 def __dir__() -> list[str]:
     """Return the public names, including those that have not been imported yet."""
-    return sorted({*globals(), *__all__})
+    return sorted({*globals(), *__all__, "__version__"})

@@ -8,7 +8,6 @@ import gc
 import logging
 import os
 import random
-import resource
 import signal
 import socket
 import ssl
@@ -19,16 +18,20 @@ import corfu
 from corfu.client.log_client import LogClient
 from corfu.errors import CorfuError, UsageError
 from corfu.gateway.core.broker import Broker
-from corfu.gateway.core.tasks import LOG, run_until_first
+from corfu.gateway.core.tasks import LOG, retry_until_available, run_until_first
+from corfu.gateway.core.version_report import report_version
 from corfu.gateway.kafka.connection import CLIENT_TIMEOUT_S
 from corfu.gateway.kafka.handlers.config_defs import TopicDefaults
 from corfu.gateway.kafka.handlers.sasl import SaslSettings
 from corfu.gateway.kafka.router import RequestRouter
 from corfu.gateway.state.listeners import Listener
 from corfu.keys import Role
+from corfu.runtime.fast_path_notice import warn_if_fast_path_is_missing
+from corfu.runtime.portability import enable_keepalive, raise_open_files_limit
 from corfu.runtime.server_log import LogHandler, ServerLog
 from corfu.runtime.serving import new_loop
 from corfu.types import Address
+from corfu.version import installed_version
 
 STOP_S_MAX = 5.0
 """Longest wait for a graceful handover. By then the other gateways take over anyway."""
@@ -141,8 +144,7 @@ def serve(options: GatewayOptions) -> None:
         CorfuError: The cluster does not answer at the start, or the gateway cannot go on.
     """
     # Each connection is an open file, and the usual soft limit is 1024.
-    _, most = resource.getrlimit(resource.RLIMIT_NOFILE)
-    resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))
+    raise_open_files_limit()
     with (
         contextlib.ExitStack() as sockets,
         ServerLog() as lines,
@@ -157,6 +159,7 @@ def serve(options: GatewayOptions) -> None:
         handler.setLevel(logging.INFO)
         LOG.setLevel(logging.INFO)
         logging.basicConfig(handlers=[handler], format="%(message)s")
+        warn_if_fast_path_is_missing(lines.write_line)
         runner.run(_Server(options, bound, lines).run())
 
 
@@ -170,8 +173,7 @@ def _bind(address: Address) -> socket.socket:
         bound.close()
         raise ListenError(f"cannot listen at {address}: {error.strerror}") from error
     # Accepted connections inherit these options. Keepalive detects clients whose host is gone.
-    bound.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-    bound.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, _KEEPALIVE_S)
+    enable_keepalive(bound, _KEEPALIVE_S)
     bound.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
     return bound
 
@@ -192,6 +194,7 @@ class _Server:
         self._bound = bound
         self._lines = lines
         self._address = bound[0].address
+        self._version = installed_version()
         self._serving: Broker | None = None
 
     async def run(self) -> None:
@@ -253,4 +256,14 @@ class _Server:
                 f"ready: gateway {broker.node} of cluster {broker.log.cluster} "
                 f"since {self._lines.now()} at {self._address}"
             )
+            await self._report_version(broker)
             await asyncio.Future()
+
+    async def _report_version(self, broker: Broker) -> None:
+        log = broker.log
+        try:
+            await retry_until_available(
+                log, lambda: report_version(log, broker.label, self._version)
+            )
+        except CorfuError as error:
+            LOG.warning("corfu status cannot show this gateway's version: %s", error)

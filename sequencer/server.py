@@ -27,6 +27,7 @@ from corfu.ports import DeniedError, Disk, UnansweredError
 from corfu.runtime.disk import FileDisk
 from corfu.runtime.disk_worker import ThreadDiskWorker
 from corfu.runtime.endpoint import client_driver
+from corfu.runtime.fast_path_notice import warn_if_fast_path_is_missing
 from corfu.runtime.key_files import find_cluster_keys
 from corfu.runtime.key_manager import check_cluster
 from corfu.runtime.server_log import ServerLog, report_error, run_logged
@@ -510,6 +511,7 @@ def _locked(folder: Path) -> Iterator[None]:
 def _start(options: argparse.Namespace, log: ServerLog) -> int:
     options.keys = find_cluster_keys(options.key, log.write_line)
     with _locked(options.folder), asyncio.Runner(loop_factory=new_loop) as runner:
+        warn_if_fast_path_is_missing(log.write_line)
         return runner.run(_serve(options, log))
 
 

@@ -25,6 +25,7 @@ from corfu.runtime.disk import FileDisk
 from corfu.runtime.disk_worker import ThreadDiskWorker
 from corfu.runtime.event_loop import EventLoopCheck, until_loop_ends
 from corfu.runtime.loggers import log_opened
+from corfu.runtime.portability import sync_file
 from corfu.runtime.program import UnclosedLogGuard, process_id
 from corfu.storage_units.index import FILE_BYTES_MAX
 
@@ -163,6 +164,6 @@ def _make_folder(path: Path) -> None:
         folder.mkdir(exist_ok=True)
         above = os.open(folder.parent, os.O_RDONLY | os.O_DIRECTORY)
         try:
-            os.fsync(above)
+            sync_file(above)
         finally:
             os.close(above)

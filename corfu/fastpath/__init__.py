@@ -11,13 +11,18 @@ from functools import cache
 from types import ModuleType
 
 
-@cache
-def native() -> ModuleType | None:
-    """Return the extension module, or None if it was not built or `CORFU_FAST_PATH` is `off`.
+def is_disabled() -> bool:
+    """Return True if `CORFU_FAST_PATH` is `off`.
 
     `CORFU_LANE`, the older name of the variable, applies if `CORFU_FAST_PATH` is unset or empty.
     """
-    if (os.environ.get("CORFU_FAST_PATH") or os.environ.get("CORFU_LANE")) == "off":
+    return (os.environ.get("CORFU_FAST_PATH") or os.environ.get("CORFU_LANE")) == "off"
+
+
+@cache
+def native() -> ModuleType | None:
+    """Return the extension module, or None if it was not built or is disabled."""
+    if is_disabled():
         return None
     try:
         from corfu.fastpath import _native

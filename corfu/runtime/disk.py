@@ -10,6 +10,8 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import TypeVar
 
+from corfu.runtime.portability import sync_data, sync_file
+
 _ZEROS = bytes(1024 * 1024)
 
 
@@ -93,7 +95,7 @@ class FileDisk:
             # so that a concurrent commit waits for one chunk instead of the whole file.
             for position in range(0, length, len(_ZEROS)):
                 _write_all(descriptor, position, _ZEROS[: length - position])
-                os.fdatasync(descriptor)
+                sync_data(descriptor)
         except OSError as error:
             os.unlink(name, dir_fd=self._folder)
             # Python sets the file name only on errors from calls that take a path.
@@ -108,13 +110,13 @@ class FileDisk:
         return self._open_with_eviction(lambda: os.dup(file.descriptor))
 
     def sync(self, name: str) -> None:
-        """See `Disk`. `fdatasync` also makes the file's length durable."""
+        """See `Disk`. This also makes the file's length durable."""
         file = self._file(name, os.O_RDWR)
-        os.fdatasync(file.descriptor)
+        sync_data(file.descriptor)
 
     def sync_folder(self) -> None:
         """See `Disk`."""
-        os.fsync(self._folder)
+        sync_file(self._folder)
 
     def rename(self, old: str, new: str) -> None:
         """See `Disk`."""

@@ -11,7 +11,7 @@ import asyncio
 import math
 from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
-from functools import cache, partial
+from functools import partial
 from itertools import accumulate
 from typing import TYPE_CHECKING, Any, assert_never
 
@@ -62,6 +62,7 @@ from corfu.runtime.load import GRACE_S, LoopDelay, TimeoutGrace
 from corfu.runtime.resolver import Resolver, system_resolver
 from corfu.runtime.sockets import family_of
 from corfu.types import Address, RequestId
+from corfu.version import VERSION_COUNTER_PREFIX, installed_version
 
 if TYPE_CHECKING:
     from corfu.fastpath._native import DiskThread, Endpoint, FastPathHandler
@@ -87,17 +88,6 @@ _DENIAL_LOG_INTERVAL_S = 60.0
 
 _RESOLVE_POLL_S = 0.02
 """Interval at which a request polls for the result of a host name lookup."""
-
-
-@cache
-def _installed_version() -> str:
-    # Imported here so that clients do not load it.
-    from importlib.metadata import PackageNotFoundError, version
-
-    try:
-        return version("corfu-log")
-    except PackageNotFoundError:
-        return "unknown"
 
 
 class _MultipartReply:
@@ -190,7 +180,7 @@ class Driver:
         self._cluster_unknown = link.cluster is None
         self._core = core
         # Read now, because an upgrade may replace the files while this process is running.
-        self._version = "" if core is None else _installed_version()
+        self._version = "" if core is None else installed_version()
         self._fetching_core = core if isinstance(core, FetchingCore) else None
         self._scheduling_core = core if isinstance(core, SchedulingCore) else None
         self._work_handle: asyncio.Handle | None = None
@@ -754,7 +744,7 @@ class Driver:
         drops: Counter[str] = totals.pop("drops")
         totals |= {f"dropped_{reason}": count for reason, count in sorted(drops.items())}
         totals["sends_dropped"] = self.sends_dropped
-        totals[f"version_{self._version}"] = 1
+        totals[VERSION_COUNTER_PREFIX + self._version] = 1
         totals["loop_delay_us"] = round(1e6 * self._loop_delay.recent_s(self._loop.time()))
         totals["compiled"] = int(self._fast_path is not None)
         if self._core is not None and self._core.journal is not None:

@@ -25,6 +25,7 @@ from corfu.link import KeyPolicy, Link
 from corfu.ports import Datagrams, DiskWorker
 from corfu.runtime.cores import Core
 from corfu.runtime.driver import Driver
+from corfu.runtime.portability import is_linux
 from corfu.runtime.resolver import Resolver, resolve_host
 from corfu.runtime.udp import BoundDatagrams, bind_udp
 from corfu.types import Address, ClusterId, Incarnation
@@ -137,7 +138,12 @@ def _create_handshaker(
 def _attach_filter(
     handshaker: Handshaker | None, datagrams: Datagrams, log: Callable[[str], None] | None
 ) -> SocketFilter | None:
-    """Attach a filter if this is the real socket of a server with keys."""
+    """Attach a filter if this is the real socket of a server with keys, on Linux.
+
+    Elsewhere the server drops invalid datagrams itself, which costs it more time.
+    """
+    if not is_linux():
+        return None
     if handshaker is None or handshaker.policy is None or not isinstance(datagrams, BoundDatagrams):
         return None
     from corfu.runtime.socket_filter import SocketFilter

@@ -10,6 +10,7 @@ from pathlib import Path
 
 from corfu.errors import UsageError
 from corfu.keys import TEXT_PREFIX, AccessKey, ClusterKey, parse_key, parse_keys
+from corfu.runtime.portability import sync_file
 
 KEY_VARIABLE = "CORFU_KEY"
 CREDENTIAL = "corfu.key"
@@ -67,7 +68,7 @@ def write_key_file(path: KeyFile, *keys: AccessKey | ClusterKey, append: bool = 
         try:
             while rest:
                 rest = rest[file.write(rest) :]
-            os.fsync(file)
+            sync_file(file.fileno())
         except OSError:
             if append:
                 file.truncate(len(before))
@@ -76,7 +77,7 @@ def write_key_file(path: KeyFile, *keys: AccessKey | ClusterKey, append: bool = 
             raise
     folder = os.open(Path(path).parent, os.O_RDONLY)
     try:
-        os.fsync(folder)
+        sync_file(folder)
     finally:
         os.close(folder)
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import errno
 import select
+import selectors
 import socket
 import struct
 from asyncio.trsock import TransportSocket
@@ -13,11 +14,15 @@ from pathlib import Path
 
 from msgspec import Struct
 
+from corfu.runtime.portability import is_linux
 from corfu.runtime.segmentation import enable_gro
 from corfu.types import Address
 
 BUFFER_BYTES = 4 << 20
 """Buffer size requested for each direction. The default holds 92 datagrams of 1,200 bytes."""
+
+_BUFFER_BYTES_MIN = 1 << 16
+"""Holds the largest datagram. macOS cannot send a datagram that exceeds the send buffer."""
 
 _ICMP_WAIT_S = 0.1
 """How long to wait for a host to report a closed port."""
@@ -70,7 +75,7 @@ async def bound_socket(
             # Otherwise an IPv4 peer would also have an IPv4-mapped address.
             sock.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 1)
         for option in (socket.SO_RCVBUF, socket.SO_SNDBUF):
-            sock.setsockopt(socket.SOL_SOCKET, option, BUFFER_BYTES)
+            _enlarge_buffer(sock, option)
         enable_gro(sock)
         try:
             sock.bind(target)
@@ -79,13 +84,27 @@ async def bound_socket(
     except BaseException:
         sock.close()
         raise
-    # The kernel reports twice the granted size; the other half is for its own overhead.
-    if warn is not None and recv_buffer_bytes(sock) < BUFFER_BYTES:
+    # Linux reports twice the granted size; the other half is for its own overhead.
+    granted = recv_buffer_bytes(sock) // (2 if is_linux() else 1)
+    if warn is not None and granted < BUFFER_BYTES // 2:
+        limit = "net.core.rmem_max" if is_linux() else "kern.ipc.maxsockbuf"
         warn(
-            f"the receive buffer has {recv_buffer_bytes(sock) // 2} bytes where {BUFFER_BYTES} "
-            "were asked for: bursts will be lost; raise net.core.rmem_max"
+            f"the receive buffer has {granted} bytes where {BUFFER_BYTES} were asked for: "
+            f"bursts will be lost; raise {limit}"
         )
     return sock, Address(*sock.getsockname()[:2])
+
+
+def _enlarge_buffer(sock: socket.socket, option: int) -> None:
+    """Request `BUFFER_BYTES`. Linux reduces a size above its limit, but macOS refuses it."""
+    size = BUFFER_BYTES
+    while True:
+        try:
+            return sock.setsockopt(socket.SOL_SOCKET, option, size)
+        except OSError as error:
+            if error.errno != errno.ENOBUFS or size <= _BUFFER_BYTES_MIN:
+                raise
+            size //= 2
 
 
 def family_of(address: Address) -> socket.AddressFamily:
@@ -111,13 +130,22 @@ def recv_buffer_bytes(sock: AnySocket) -> int:
 
 
 def drops(sock: AnySocket) -> int:
-    """Return the number of datagrams that the kernel dropped: buffer full, or filtered."""
+    """Return the number of datagrams that the kernel dropped: buffer full, or filtered.
+
+    Only Linux counts them per socket. Elsewhere the result is 0.
+    """
+    if not is_linux():
+        return 0
     meminfo = sock.getsockopt(socket.SOL_SOCKET, _SO_MEMINFO, _MEMINFO.size)
     return int(_MEMINFO.unpack(meminfo)[-1])
 
 
 def is_readable(sock: socket.socket) -> bool:
     """Return True if the socket has unread datagrams."""
+    if not hasattr(select, "poll"):  # some builds of Python for macOS
+        with selectors.DefaultSelector() as selector:
+            selector.register(sock, selectors.EVENT_READ)
+            return bool(selector.select(0))
     # Not `select`, which fails for descriptors above 1,023.
     poll = select.poll()
     poll.register(sock, select.POLLIN)

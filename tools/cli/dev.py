@@ -17,6 +17,7 @@ from pathlib import Path
 import click
 
 from corfu.display import timestamp_text
+from corfu.runtime.fast_path_notice import warn_if_fast_path_is_missing
 from corfu.types import SyncMode
 
 from .failure import CommandError, Status
@@ -255,6 +256,7 @@ def _announce(cluster: LocalCluster, *, quiet: bool) -> None:
         f"sync {shape.sync}, data in {cluster.folder}",
         err=quiet,
     )
+    warn_if_fast_path_is_missing(lambda text: click.echo(f"note: {text}", err=True))
     if not quiet:
         click.echo(f"export CORFU_CLUSTER={cluster.cluster}")
         if cluster.key is not None:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import os
 import sys
 from collections.abc import AsyncGenerator, Iterable
 from contextlib import aclosing
@@ -23,6 +22,7 @@ from corfu.compression import (
     dictionary_id,
 )
 from corfu.errors import UsageError
+from corfu.runtime.portability import sync_file
 
 from .appending import CHUNK_BYTES
 from .arguments import InputFile, PlaceArgument, PlaceType
@@ -225,7 +225,7 @@ def _write(target: Path, dictionary: bytes) -> None:
         with target.open("xb") as file:
             file.write(dictionary)
             file.flush()
-            os.fsync(file.fileno())
+            sync_file(file.fileno())
     except FileExistsError as error:
         raise CommandError(_exists_message(target), Status.LOCAL) from error
 

@@ -54,13 +54,16 @@ def with_gateways(health: Health, gateways: Sequence[MemberStatus]) -> Health:
     return replace(health, problems=(*health.problems, *found), remarks=(*health.remarks, *remarks))
 
 
-def gateways_json(gateways: Sequence[MemberStatus]) -> list[dict[str, object]]:
-    """Return the address and listeners of each gateway that the leader has heard from."""
+def gateways_json(
+    gateways: Sequence[MemberStatus], versions: Mapping[str, str | None]
+) -> list[dict[str, object]]:
+    """Return the address, listeners and version of each gateway that the leader has heard from."""
     return [
         {
             "address": parse_label(each.label)[0],
             "listeners": list(listeners_in_label(each.label)),
             "standby": _is_on_standby(each),
+            "version": versions.get(parse_label(each.label)[0]),
         }
         for each in gateways
         if each.label

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING
 import click
 
 from corfu.addresses import parse_addresses
+from corfu.client.gateway_level import gateway_level
 from corfu.departures import Departure, departure_text, departures
 from corfu.goals import GoalStatus
 from corfu.health import Health, is_up, with_disk_usage, with_overload, with_refused, with_slow
@@ -23,10 +24,11 @@ from .failure import Status
 from .gateway_status import gateway_lines, gateways_json, read_gateways, with_gateways
 from .goal_text import goal_as_json
 from .key_status import key_lines, keys_json
-from .level_status import read_level, with_level
+from .level_status import read_cells, with_level
 from .options import STATUS_TIMEOUT_S, cluster_option, output_option, own_key, timeout_option
 from .runner import run
 from .tables import gigabytes, place_text, plain_table, table_console
+from .version_status import Versions, find_versions, version_lines
 
 if TYPE_CHECKING:
     from rich.table import Table
@@ -53,6 +55,7 @@ class StatusReport:
     commit_s: Mapping[Address, float]
     left: tuple[DepartedUnit, ...]
     keys: KeysAre | None
+    versions: Versions
     gateway_level: int | None = None
     gateways: tuple[MemberStatus, ...] = ()
 
@@ -73,7 +76,7 @@ unit is down, or there is no leader), 2 invalid usage or key, 3 no replica respo
 @timeout_option
 @output_option
 def status(cluster: str, timeout: float, output: str) -> None:
-    """Show the leader, the chains, the tail, and what needs attention."""
+    """Show the leader, the chains, the tail, the versions and any problems."""
     budget_s = min(timeout, STATUS_TIMEOUT_S)
     report = run(
         with_any_key(parse_addresses(cluster), lambda client: _collect(client, cluster, budget_s))
@@ -103,11 +106,13 @@ async def _collect(client: AdminClient, cluster: str, budget_s: float) -> Status
     health = with_slow(with_refused(health, refused), answer_s, commit_s)
     gateways = await read_gateways(client, health, counts)
     health = with_gateways(health, gateways)
-    level = await read_level(client, health, counts)
+    cells = await read_cells(client, health, counts)
+    level = None if cells is None else gateway_level(cells)
+    versions = find_versions(counts, gateways, cells or ())
     health = await client.with_trim_holds(with_level(health, level), counts)
     if client.key is None and own_key() is not None:
         health = replace(health, remarks=(*health.remarks, _UNAUTHENTICATED_NOTE))
-    return StatusReport(health, compiled, answer_s, commit_s, left, keys, level, gateways)
+    return StatusReport(health, compiled, answer_s, commit_s, left, keys, versions, level, gateways)
 
 
 async def missing_units(
@@ -146,6 +151,7 @@ def as_json(report: StatusReport) -> dict[str, object]:
                 "overloaded": replica.address in health.overloaded,
                 "applied": None if replica.answer is None else replica.answer.applied,
                 "compiled": compiled.get(replica.address),
+                "version": report.versions.servers.get(replica.address),
             }
             for replica in health.replicas
         ],
@@ -160,6 +166,7 @@ def as_json(report: StatusReport) -> dict[str, object]:
                 "local_tail": unit.local_tail,
                 "free_bytes": unit.free_bytes,
                 "compiled": compiled.get(unit.address),
+                "version": report.versions.servers.get(unit.address),
                 "answer_s": report.answer_s.get(unit.address),
                 "commit_s": report.commit_s.get(unit.address),
             }
@@ -195,7 +202,7 @@ def as_json(report: StatusReport) -> dict[str, object]:
         "drained": list(best.drained),
         "keys": None if report.keys is None else keys_json(report.keys),
         "gateway_level": report.gateway_level,
-        "gateways": gateways_json(report.gateways),
+        "gateways": gateways_json(report.gateways, report.versions.gateways),
     }
 
 
@@ -211,6 +218,8 @@ def _print(report: StatusReport) -> None:
     )
     console.print(_replica_table(health, compiled))
     console.print(_unit_table(health, compiled))
+    for line in version_lines(health, report.versions):
+        console.print(line, soft_wrap=True, emoji=False, markup=False)
     for line in () if report.keys is None else key_lines(report.keys):
         console.print(f"keys: {line}", soft_wrap=True, emoji=False)
     if report.gateway_level is not None:

@@ -10,13 +10,13 @@ import asyncio
 import contextlib
 import json
 import os
-import resource
 import sys
 import threading
 from collections.abc import AsyncIterator, Mapping
 from dataclasses import dataclass
 
 import corfu
+from corfu.runtime.portability import raise_open_files_limit
 from corfu.tools.cli.failure import CommandError, Status
 from corfu.tools.cli.processes import terminate_with_parent
 
@@ -172,8 +172,7 @@ def _run_kafka_consumers(started: threading.Event, counts: list[int]) -> None:
 
 
 def _main(kind: str, clients: int) -> None:
-    _, most = resource.getrlimit(resource.RLIMIT_NOFILE)
-    resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))
+    raise_open_files_limit()
     started, counts = threading.Event(), [0] * clients
     if kind == "kafka":
         _run_kafka_consumers(started, counts)

@@ -13,6 +13,7 @@ from corfu.effects import Send
 from corfu.runtime.committer import Committer
 from corfu.runtime.disk import FileDisk
 from corfu.runtime.disk_worker import ThreadDiskWorker
+from corfu.runtime.portability import sync_data
 from corfu.storage_units.process import UnsyncedWorker
 from corfu.storage_units.settings import UnitSettings
 from corfu.tools.lab.bench.stats.meter import Meter
@@ -94,7 +95,7 @@ class DiskWriteJob:
             written = os.pwrite(descriptor, group, position)
             assert written == len(group)
             if self._spec.sync:
-                os.fdatasync(descriptor)
+                sync_data(descriptor)
             add_sample(time.monotonic_ns() - started)
 
 

@@ -1,0 +1,50 @@
+"""The package version of each gateway, which `corfu status` shows.
+
+The versions are stored in a directory cell, because a member label has no room for one.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Container, Iterable
+from typing import Annotated
+
+import msgspec
+
+from corfu.messages import CELL_BYTES_MAX, Cell
+
+from .levels import FIRST_LEVEL, parse_label
+
+VERSIONS_CELL = "gateway-versions"
+
+_FIRST_LEVEL_VERSION = "0.1.0"
+"""The version of all releases that support only the first gateway level. They report none."""
+
+_Version = Annotated[str, msgspec.Meta(pattern=r"^[0-9A-Za-z.+!]+\Z")]
+
+
+def stored_versions(cells: Iterable[Cell]) -> dict[str, str]:
+    """Return the reported versions by gateway name, oldest report first."""
+    value = next((cell.value for cell in cells if cell.name == VERSIONS_CELL), b"{}")
+    try:
+        return msgspec.json.decode(value, type=dict[str, _Version])
+    except (msgspec.DecodeError, UnicodeDecodeError):
+        # Any writer can store a cell. The next gateway to start replaces an invalid value.
+        return {}
+
+
+def gateway_version(label: str, versions: dict[str, str]) -> str | None:
+    """Return the version of the gateway with this member label, or None if it is unknown."""
+    name, level = parse_label(label)
+    return _FIRST_LEVEL_VERSION if level == FIRST_LEVEL else versions.get(name)
+
+
+def encode_versions(versions: dict[str, str], live: Container[str]) -> bytes:
+    """Return the cell's value, without the oldest reports if they do not fit.
+
+    The reports of stopped gateways are removed before those of live ones.
+    """
+    kept = dict(versions)
+    removable = iter(sorted(versions, key=lambda name: name in live))
+    while len(value := msgspec.json.encode(kept)) > CELL_BYTES_MAX:
+        del kept[next(removable)]
+    return value
