@@ -16,6 +16,7 @@ from typing import Any, NoReturn
 import click
 
 from corfu.errors import CorfuError
+from corfu.version import installed_version
 
 from .failure import STATUS_HELP, CommandError, SilentExit, Status, status_of, text_of
 
@@ -129,13 +130,7 @@ class Commands(LazyGroup):
 def _show_version(context: click.Context, _option: click.Parameter, wanted: bool) -> None:
     if not wanted:
         return
-    # Imported here because the import takes longer than most commands do.
-    from importlib.metadata import PackageNotFoundError, version
-
-    try:
-        click.echo(f"corfu-log {version('corfu-log')}")
-    except PackageNotFoundError:
-        click.echo("corfu-log (not installed)")
+    click.echo(f"corfu-log {installed_version()}")
     context.exit()
 
 
