@@ -19,6 +19,7 @@ from pathlib import Path
 from corfu.addresses import parse_reachable, parse_server_address
 from corfu.errors import CorfuError, CorruptionError, UsageError
 from corfu.fastpath import native
+from corfu.placement import checked_name
 from corfu.runtime.disk import FileDisk
 from corfu.runtime.disk_worker import ThreadDiskWorker
 from corfu.runtime.key_files import find_cluster_keys
@@ -170,6 +171,20 @@ def _add_start(command: argparse.ArgumentParser) -> None:
         help="register with these replicas until a layout lists the current ones",
     )
     command.add_argument(
+        "--zone",
+        type=_location_name,
+        metavar="NAME",
+        help="name the unit's availability zone or rack; the cluster spreads each chain over "
+        "zones, and then over machines",
+    )
+    command.add_argument(
+        "--machine",
+        type=_location_name,
+        metavar="NAME",
+        help="name the unit's machine, if units on one machine have different IP addresses, as "
+        "containers do (default: the unit's IP address)",
+    )
+    command.add_argument(
         "--datagram-bytes",
         type=int,
         default=None,
@@ -213,6 +228,8 @@ def _settings(options: argparse.Namespace, bound: Address) -> UnitSettings:
         journal_file_bytes=options.journal_mb << 20,
         sequencers=options.sequencers,
         advertise=options.advertise,
+        zone=options.zone,
+        machine=options.machine,
         link=link_settings(bound, options.datagram_bytes),
         parallel_persist=options.parallel_persist,
         scrub_bytes_s=rate,
@@ -228,6 +245,13 @@ def _rate(text: str) -> float:
     if not 0 < rate < math.inf:
         raise argparse.ArgumentTypeError(f"invalid rate {text!r}: expected a finite number above 0")
     return rate
+
+
+def _location_name(text: str) -> str:
+    try:
+        return checked_name(text)
+    except ValueError as error:
+        raise argparse.ArgumentTypeError(str(error)) from None
 
 
 def _unit_id(text: str) -> UnitId:

@@ -115,6 +115,12 @@ class UnitSettings(Struct, frozen=True, kw_only=True):
     advertise: Address | None = None
     """Address at which others reach the unit, if it differs from the listen address."""
 
+    zone: str | None = None
+    """Availability zone or rack of the unit. The leader spreads each chain over zones."""
+
+    machine: str | None = None
+    """Name of the unit's machine, if the host of its address does not identify it."""
+
     link: LinkSettings = field(default_factory=LinkSettings)
 
     def __post_init__(self) -> None:

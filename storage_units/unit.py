@@ -54,6 +54,7 @@ from corfu.messages import (
     Write,
     WrongEpoch,
 )
+from corfu.placement import location_counters
 from corfu.ports import DiskOperation
 from corfu.scheduler import Scheduler, WorkKind, WorkLimits
 from corfu.timers import Timers
@@ -217,9 +218,10 @@ class StorageUnit:
         return None if self._fast_path is None else self._fast_path.fast_handler
 
     def counts(self, now: float) -> dict[str, int]:
-        """Return the unit's part of the reply to `GetCounts`: disk usage and read queues."""
+        """Return the unit's part of the reply to `GetCounts`: location, disk usage, read queues."""
         files = len(self.journal.live) + 1
         return {
+            **location_counters(self._context.settings.zone, self._context.settings.machine),
             "disk_bytes": self.disk_bytes,
             "disk_free_bytes": self.free_bytes,
             "journal_bytes": files * self._context.settings.journal_file_bytes,
