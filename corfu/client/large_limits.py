@@ -11,7 +11,7 @@ from corfu.errors import UsageError
 from corfu.labels import HEADERS_BYTES_MAX, RUNS_MAX, NewRecord, frame_bytes
 from corfu.large import LARGE_BYTES_MAX, LARGE_LABEL_BYTES_MAX, LARGE_RECORDS_MAX
 
-_ONLY_LARGE = "only `append` and `append_many` after connect(large=True) accept this record"
+ONLY_LARGE = "only `append` and `append_many` after connect(large=True) accept this record"
 
 _HEADER_NAME_BYTES_MAX = 2**16 - 1
 
@@ -24,13 +24,13 @@ def check_record_size(record: NewRecord, *, large: bool) -> None:
     most = HEADERS_BYTES_MAX - frame_bytes(record.columns, 1, 1)
     if record.label_bytes > most:
         raise UsageError(
-            f"{_ONLY_LARGE}: its key and headers of {record.label_bytes} bytes exceed the limit "
+            f"{ONLY_LARGE}: its key and headers of {record.label_bytes} bytes exceed the limit "
             f"of {most}"
         )
     size, over = len(record.data or b""), EntrySize((record,)).entry_bytes - ENTRY_BYTES_MAX
     if over > 0:
         raise UsageError(
-            f"{_ONLY_LARGE}: with its key and headers, a record of {size} bytes exceeds the limit "
+            f"{ONLY_LARGE}: with its key and headers, a record of {size} bytes exceeds the limit "
             f"of {size - over}"
         )
 

@@ -17,6 +17,7 @@ from datetime import UTC, datetime
 from types import TracebackType
 from typing import Self
 
+from corfu.escaping import escape_text
 from corfu.runtime.standard_streams import write_blocking, write_fully
 
 LINES_MAX = 1000
@@ -89,7 +90,7 @@ class ServerLog:
 
     def _put(self, stream: int, line: str) -> None:
         if self._lines.qsize() < LINES_MAX:
-            self._lines.put((stream, line.encode(errors="backslashreplace") + b"\n"))
+            self._lines.put((stream, escape_text(line).encode() + b"\n"))
         else:
             self._dropped += 1
 
@@ -138,7 +139,7 @@ def report_error(line: str, log: ServerLog | None) -> None:
         return
     # If this write fails, the exit status still shows the failure.
     with contextlib.suppress(OSError):
-        write_fully(_ERRORS, f"{line}\n".encode())
+        write_fully(_ERRORS, f"{escape_text(line)}\n".encode())
 
 
 def _loss_message(count: int) -> str:

@@ -8,6 +8,8 @@ import select
 import sys
 from typing import TYPE_CHECKING, TextIO
 
+from corfu.escaping import escape_text
+
 if TYPE_CHECKING:
     from _typeshed import ReadableBuffer
 
@@ -33,7 +35,7 @@ def open_standard_streams() -> None:
     """Replace the `sys` streams with ones that exist and write everything or raise.
 
     Python sets a closed stream to None. With PYTHONUNBUFFERED or a non-blocking descriptor, it also
-    loses the remainder of a partial write.
+    loses the remainder of a partial write. A stream to a terminal escapes control characters.
     """
     occupy_standard_streams()
     if sys.stdin is None:
@@ -45,13 +47,35 @@ def open_standard_streams() -> None:
 def _writer(number: int, before: TextIO | None) -> TextIO:
     if before is not None:
         before.flush()
-    raw = _FullWriteFile(number, "w", closefd=False)
-    return io.TextIOWrapper(
-        io.BufferedWriter(raw),
+    is_terminal = os.isatty(number)
+    plain = io.TextIOWrapper(
+        _buffer(number),
         encoding=None if before is None else before.encoding,
         errors=None if before is None else before.errors,
-        line_buffering=number == 2 or raw.isatty() or bool(os.environ.get("PYTHONUNBUFFERED")),
+        line_buffering=number == 2 or is_terminal or bool(os.environ.get("PYTHONUNBUFFERED")),
     )
+    return TerminalWriter(plain) if is_terminal else plain
+
+
+def _buffer(number: int) -> io.BufferedWriter:
+    return io.BufferedWriter(_FullWriteFile(number, "w", closefd=False))
+
+
+class TerminalWriter(io.TextIOWrapper):
+    """A text stream that escapes control characters, so that the terminal does not execute them.
+
+    `unescaped` is a second stream to the same terminal, for the program's own control codes.
+    """
+
+    def __init__(self, unescaped: TextIO) -> None:
+        buffer = _buffer(unescaped.fileno())
+        super().__init__(buffer, unescaped.encoding, "backslashreplace", line_buffering=True)
+        self.unescaped = unescaped
+
+    def write(self, text: str, /) -> int:
+        """Write `text` with its control characters escaped."""
+        super().write(escape_text(text))
+        return len(text)
 
 
 class _FullWriteFile(io.FileIO):

@@ -15,6 +15,7 @@ from typing import BinaryIO, Generic, TypeVar
 import click
 
 import corfu
+from corfu.client.large_limits import ONLY_LARGE
 from corfu.client.packing import Submitted
 from corfu.errors import AccessError, CorfuError, UsageError
 from corfu.runtime.standard_streams import read_blocking
@@ -23,7 +24,7 @@ from corfu.types import Position
 from .failure import CommandError, Status, status_of
 from .position_json import position_fields
 from .record_writers import RecordWriter
-from .tables import counted
+from .tables import counted, new_console
 
 BATCHES_MAX = 4
 """Unacknowledged batches: enough that the client always has the next entry ready."""
@@ -188,8 +189,10 @@ class AppendPipeline(Generic[Item]):
         except AccessError:
             raise
         except UsageError as error:
-            advice = "; use --large" if "large=True" in str(error) else ""
-            text = f"{self._noun} {self._totals.records + 1:,}: {error}{advice}"
+            problem = str(error)
+            if problem.startswith(ONLY_LARGE):
+                problem = problem.removeprefix(f"{ONLY_LARGE}: ") + " without --large"
+            text = f"{self._noun} {self._totals.records + 1:,}: {problem}"
             raise CommandError(text, Status.USAGE) from error
         self._totals.count((item,), position, position)
 
@@ -278,9 +281,7 @@ def _progress(totals: Totals, started_at: float) -> Iterator[None]:
     if not sys.stderr.isatty():
         yield
         return
-    from rich.console import Console
-
-    console = Console(stderr=True)
+    console = new_console(stderr=True)
     with console.status("appending") as spinner:
 
         async def update() -> None:

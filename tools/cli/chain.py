@@ -9,7 +9,6 @@ import time
 from dataclasses import dataclass
 
 import click
-from rich.console import Console
 from rich.progress import Progress
 
 from corfu.addresses import parse_addresses
@@ -31,6 +30,7 @@ from .tables import (
     chain_text,
     counted,
     gigabytes,
+    new_console,
     offsets_text,
     place_text,
     plain_table,
@@ -298,7 +298,7 @@ async def _check(
         first = max(status.trim_mark, newest if start is None else start)
         span = Range(first, max(first, last))
         with Progress(
-            console=Console(stderr=True), transient=True, disable=not sys.stderr.isatty()
+            console=new_console(stderr=True), transient=True, disable=not sys.stderr.isatty()
         ) as progress:
             task = progress.add_task("querying the units", total=span.end - span.start)
             found, silent = await compare(

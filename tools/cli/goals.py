@@ -11,7 +11,6 @@ from dataclasses import dataclass
 from typing import TypeVar
 
 import click
-from rich.console import Console
 
 from corfu.addresses import parse_addresses
 from corfu.client.cluster import Cluster
@@ -26,6 +25,7 @@ from .goal_client import newest_status, set_goal, watch
 from .goal_text import goal_as_json, outcome_text, progress
 from .options import cluster_option, output_option, timeout_option
 from .runner import run
+from .tables import new_console
 
 Command = TypeVar("Command", bound=Callable[..., object])
 
@@ -148,7 +148,7 @@ def _submit(goal: Goal, options: GoalOptions) -> GoalIs:
 
 
 def _wait(record: GoalRecord, options: GoalOptions) -> GoalRecord:
-    console = Console(stderr=True)
+    console = new_console(stderr=True)
     spinner = console.status("...") if console.is_terminal and not options.json else None
 
     def on_status(status: StatusIs) -> None:

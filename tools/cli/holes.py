@@ -9,7 +9,6 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 import click
-from rich.console import Console
 from rich.progress import Progress
 
 from corfu.addresses import parse_addresses
@@ -23,7 +22,15 @@ from .failure import CommandError, Status
 from .hole_search import Age, HoleRun, HoleSearch, HoleState
 from .options import STATUS_TIMEOUT_S, cluster_option, output_option, timeout_option
 from .runner import run
-from .tables import chain_text, counted, offset_range_text, offsets_text, plain_table, table_console
+from .tables import (
+    chain_text,
+    counted,
+    new_console,
+    offset_range_text,
+    offsets_text,
+    plain_table,
+    table_console,
+)
 
 SEARCH_OFFSETS_MAX = 1 << 18
 """Most offsets that one command searches, which takes a few seconds."""
@@ -113,7 +120,7 @@ async def _search(
         search = HoleSearch(client, layout, leader_view.samples, older_than_ms)
         # Show progress only on a terminal, so that it does not clutter logs.
         with Progress(
-            console=Console(stderr=True), transient=True, disable=not sys.stderr.isatty()
+            console=new_console(stderr=True), transient=True, disable=not sys.stderr.isatty()
         ) as progress:
             task = progress.add_task("querying the units", total=span.end - span.start)
             runs = await search.run(span, lambda seen: progress.advance(task, seen))

@@ -10,7 +10,6 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 import click
-from rich.console import Console
 from rich.live import Live
 from rich.progress_bar import ProgressBar
 from rich.table import Table
@@ -24,7 +23,7 @@ from .admin_client import AdminClient, connect_admin
 from .failure import CommandError, Status
 from .options import cluster_option, output_option, timeout_option
 from .runner import run
-from .tables import offset_range_text
+from .tables import new_console, offset_range_text
 
 _POLL_S = 0.25
 _REQUEST_TIMEOUT_S = 2.0
@@ -163,7 +162,7 @@ async def _best_status(client: AdminClient, replicas: tuple[Address, ...]) -> St
 
 async def _watch(client: AdminClient, trackers: list[ScrubProgress]) -> None:
     """Poll all units until they finish, and show the progress on stderr."""
-    console = Console(stderr=True, highlight=False)
+    console = new_console(stderr=True, highlight=False)
     with Live(console=console, transient=True, auto_refresh=False) as live:
         line_at = time.monotonic() + _TEXT_LINE_S
         while left := [
@@ -233,7 +232,7 @@ def _counts(tracker: ScrubProgress) -> dict[str, object]:
 
 
 def _print(trackers: Sequence[ScrubProgress], lost: Sequence[Range], *, begun: bool) -> None:
-    console = Console(highlight=False)
+    console = new_console(highlight=False)
     table = Table(box=None, pad_edge=False)
     for heading in ("unit", "checked", "damaged", "repaired", "still damaged"):
         table.add_column(heading)

@@ -2,26 +2,42 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Sequence
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
+from corfu.escaping import escape_name
 from corfu.types import Incarnation, Offset, UnitId
 
 if TYPE_CHECKING:
     # Import rich only when a table is printed: it takes a fifth of a command's startup time.
     from rich.console import Console
     from rich.table import Table
+    from rich.text import Text
 
 WIDTH_IN_FILES = 160
 """Table width when stdout is not a terminal. Rich would use 80 columns and truncate."""
 
 
+def new_console(*, stderr: bool = False, **options: Any) -> Console:
+    """Return a rich console. A plain one would have its colors escaped by `TerminalWriter`."""
+    from .escaping_console import EscapingConsole
+
+    terminal = getattr(sys.stderr if stderr else sys.stdout, "unescaped", None)
+    return EscapingConsole(file=terminal, stderr=stderr, **options)
+
+
 def table_console() -> Console:
     """Return the console that prints tables to standard output."""
-    from rich.console import Console
+    plain = new_console(highlight=False)
+    return plain if plain.is_terminal else new_console(highlight=False, width=WIDTH_IN_FILES)
 
-    plain = Console(highlight=False)
-    return plain if plain.is_terminal else Console(highlight=False, width=WIDTH_IN_FILES)
+
+def name_cell(name: str) -> Text:
+    """Return a name that a client has chosen as a table cell: one line, without markup."""
+    from rich.text import Text
+
+    return Text(escape_name(name))
 
 
 def counted(count: int, noun: str) -> str:

@@ -46,7 +46,15 @@ from .polling import (
 )
 from .runner import run
 from .snapshot_json import snapshot_json
-from .tables import chain_text, counted, gigabytes, plain_table, table_console
+from .tables import (
+    chain_text,
+    counted,
+    gigabytes,
+    name_cell,
+    new_console,
+    plain_table,
+    table_console,
+)
 from .unit import state_of
 
 if TYPE_CHECKING:
@@ -286,7 +294,7 @@ def _kafka_tables(kafka: GatewaySnapshot) -> tuple[Table, ...]:
         named = ", ".join(f"{title} {address}" for title, address in each.listeners.items())
         address = named if len(each.listeners) > 1 else each.address
         gateways.add_row(
-            str(each.id), _escaped(address), state, f"{each.partitions:,}", f"{each.groups:,}"
+            str(each.id), name_cell(address), state, f"{each.partitions:,}", f"{each.groups:,}"
         )
     heading = "topic" if len(kafka.topics) <= _KAFKA_ROWS else "busiest topics"
     topics = _table(heading, "partitions>", "offsets>", "records/s>")
@@ -299,13 +307,8 @@ def _kafka_tables(kafka: GatewaySnapshot) -> tuple[Table, ...]:
         lag = sum(group.lag.values())
         worst = "{} {}".format(*max(group.lag, key=group.lag.__getitem__)) if lag else ""
         members, behind = f"{len(group.members):,}", f"{lag:,}" if group.lag else ""
-        groups.add_row(_escaped(group.name), group.state, members, behind, worst)
+        groups.add_row(name_cell(group.name[:249]), group.state, members, behind, worst)
     return gateways, topics, groups
-
-
-def _escaped(name: str) -> Text:
-    """Return a client-chosen name as text with no markup and no terminal control characters."""
-    return Text("".join(each if each.isprintable() else repr(each)[1:-1] for each in name[:249]))
 
 
 @click.command(
@@ -391,7 +394,7 @@ async def _watch(
 
 def _full_screen(layout: Layout) -> Live:
     """Return a full-screen display that is redrawn only on an explicit refresh."""
-    return Live(layout, console=Console(highlight=False), screen=True, auto_refresh=False)
+    return Live(layout, console=new_console(highlight=False), screen=True, auto_refresh=False)
 
 
 async def _draw(

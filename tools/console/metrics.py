@@ -13,6 +13,7 @@ from itertools import islice
 from math import isinf
 from typing import TYPE_CHECKING
 
+from corfu.escaping import escape_label
 from corfu.health import is_retired, is_up
 from corfu.messages import GroupSummary, KeysAre, RebuildStatus
 from corfu.tools.cli.chain import chain_units
@@ -427,9 +428,5 @@ def _family(name: str, help_text: str, samples: Iterable[Sample], *, kind: str) 
 
 
 def _line(name: str, labels: Mapping[str, str], value: float) -> str:
-    inside = ",".join(f'{key}="{_escaped(text)}"' for key, text in labels.items())
+    inside = ",".join(f'{key}="{escape_label(text)}"' for key, text in labels.items())
     return f"{name}{{{inside}}} {value:.17g}" if inside else f"{name} {value:.17g}"
-
-
-def _escaped(text: str) -> str:
-    return text.replace("\\", r"\\").replace('"', r"\"").replace("\n", r"\n")

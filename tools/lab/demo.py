@@ -38,6 +38,7 @@ from corfu.tools.cli.failure import CommandError, Status
 from corfu.tools.cli.local_cluster import LocalCluster, Shape, free_base_port, open_cluster
 from corfu.tools.cli.options import use_key
 from corfu.tools.cli.processes import Process, last_line, terminate_with_parent
+from corfu.tools.cli.tables import new_console
 
 from .demo_clients import follow, lines_of, produce, sources
 from .demo_records import MismatchError
@@ -273,7 +274,7 @@ def run_demo() -> None:
     """Run the demo in a temporary folder, remove the folder and exit with the demo's status."""
     # Treat SIGTERM like Ctrl-C, so that the clean-up below runs.
     signal.signal(signal.SIGTERM, signal.default_int_handler)
-    console = Console(highlight=False)
+    console = new_console(highlight=False)
     folder = Path(tempfile.mkdtemp(prefix="corfu-demo-"))
     try:
         status = _with_cluster(folder, lambda cluster: asyncio.run(_demo(console, cluster)))

@@ -11,7 +11,6 @@ from typing import Any, TypeVar
 
 import click
 import msgspec
-from rich.console import Console
 from rich.table import Table
 
 from corfu.client.directory import checked_name
@@ -21,7 +20,7 @@ from corfu.tools.cli.failure import STATUS_HELP, CommandError, Status
 from corfu.tools.cli.main import LazyGroup
 from corfu.tools.cli.options import key_option
 from corfu.tools.cli.runner import run
-from corfu.tools.cli.tables import table_console
+from corfu.tools.cli.tables import new_console, table_console
 from corfu.types import SyncMode
 
 from .benchmark import StatusCallback
@@ -270,7 +269,7 @@ def run_and_exit(
     if plot is not None:
         # # Fail on an unwritable path now, not after a long run.
         plot.open("w").close()
-    with Console(stderr=True).status("", refresh_per_second=4) as status:
+    with new_console(stderr=True).status("", refresh_per_second=4) as status:
         result = run(run_benchmark(status.update))
     if output == "json":
         click.echo(json.dumps(result.as_json(), indent=2))

@@ -11,10 +11,10 @@ from dataclasses import replace
 from pathlib import Path
 
 import click
-from rich.console import Console
 
 from corfu.tools.cli.failure import STATUS_HELP, CommandError, Status
 from corfu.tools.cli.options import output_option
+from corfu.tools.cli.tables import new_console
 
 from .checker import check
 from .generator import generate_history
@@ -118,7 +118,7 @@ def check_files(
         CommandError: A file cannot be read or checked.
     """
     recording = Recording()
-    console = Console(stderr=True)
+    console = new_console(stderr=True)
     with console.status("reading") as status:
         recording.read(files, lambda count: status.update(f"reading: {count:,} operations"))
         if needs_final and recording.final is None:
@@ -143,7 +143,7 @@ def check_files(
         }
         click.echo(json.dumps(found, indent=2))
         return Status.NO if violations else Status.OK
-    shown = Console(highlight=False, width=TABLE_COLUMNS)
+    shown = new_console(highlight=False, width=TABLE_COLUMNS)
     shown.print(summary_table(summary), soft_wrap=True)
     for violation in violations:
         for line in describe_violation(violation, recording.history, recording.where):
@@ -157,9 +157,9 @@ def check_files(
 
 def _benchmark(count: int, output: str) -> Status:
     """Time the check of a synthetic history of `count` operations."""
-    with Console(stderr=True).status(f"generating {count:,} operations"):
+    with new_console(stderr=True).status(f"generating {count:,} operations"):
         history, final = generate_history(random.Random(1), count)  # noqa: S311
-    with Console(stderr=True).status(f"checking {len(history):,} operations"):
+    with new_console(stderr=True).status(f"checking {len(history):,} operations"):
         wall, cpu = time.perf_counter(), time.process_time()
         violations = check(history, final)
         wall_s, cpu_s = time.perf_counter() - wall, time.process_time() - cpu

@@ -14,7 +14,6 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 
 import click
-from rich.console import Console
 
 from corfu.tools.cli.failure import STATUS_HELP, CommandError, SilentExit, Status
 from corfu.tools.cli.local_cluster import (
@@ -26,6 +25,7 @@ from corfu.tools.cli.local_cluster import (
 )
 from corfu.tools.cli.options import output_option, use_key
 from corfu.tools.cli.runner import run
+from corfu.tools.cli.tables import new_console
 from corfu.tools.lab.history.check_command import check_files
 from corfu.tools.lab.history.files import encode_history
 from corfu.tools.lab.history.operations import FinalLog, Operation
@@ -343,7 +343,7 @@ def _show(report: NemesisReport, options: NemesisOptions) -> None:
     if options.output == "json":
         click.echo(json.dumps(as_json(report), indent=2))
         return
-    console = Console(highlight=False)
+    console = new_console(highlight=False)
     if report.faults:
         console.print(delay_table(report.faults), soft_wrap=True)
     if report.totals is not None:

@@ -17,12 +17,12 @@ from dataclasses import dataclass, field, replace
 from functools import partial
 
 import click
-from rich.console import Console
 from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeRemainingColumn
 
 from corfu.tools.cli.failure import STATUS_HELP, CommandError, Status
 from corfu.tools.cli.gateway import require_extra
 from corfu.tools.cli.processes import interrupts_deferred, pool_initializer
+from corfu.tools.cli.tables import new_console
 
 from .draw import draw, draw_with_gateways
 from .options import Options
@@ -214,7 +214,7 @@ def _run_all(
     totals: Totals,
     trace: bool,
 ) -> None:
-    console = Console(stderr=True)
+    console = new_console(stderr=True)
     columns = (TextColumn("{task.description}"), BarColumn(), MofNCompleteColumn())
     with (
         Progress(*columns, TimeRemainingColumn(), console=console, transient=True) as progress,
@@ -234,7 +234,7 @@ def _run_all(
 
 def _shrink(seed: int, choices: SeedChoices) -> None:
     """Shrink a failing seed and print the result. Raise CommandError if it does not fail."""
-    console = Console(stderr=True)
+    console = new_console(stderr=True)
     with console.status(f"shrinking seed {seed}") as status:
 
         def show_progress(runs: int, faults: int) -> None:

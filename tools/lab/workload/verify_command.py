@@ -10,7 +10,6 @@ import tempfile
 from pathlib import Path
 
 import click
-from rich.console import Console
 
 from corfu.compression import LEVELS_MAX
 from corfu.keys import Role
@@ -18,6 +17,7 @@ from corfu.tools.cli.compression_options import compression_of_options, dictiona
 from corfu.tools.cli.failure import STATUS_HELP, Status
 from corfu.tools.cli.options import cluster_option, output_option, require_role
 from corfu.tools.cli.runner import run
+from corfu.tools.cli.tables import new_console
 from corfu.tools.lab.history.recording import write_recording
 from corfu.tools.lab.history.summary import (
     NO_VIOLATIONS,
@@ -159,7 +159,7 @@ def verify(
     )
     folder = Path(tempfile.mkdtemp(prefix="corfu-verify-"))
     try:
-        with Console(stderr=True).status("") as status:
+        with new_console(stderr=True).status("") as status:
             verification = VerifyRun(request, folder, status.update)
             run(verification.run())
     finally:
@@ -176,7 +176,7 @@ def verify(
 
 
 def _show(verification: VerifyRun) -> None:
-    console = Console(highlight=False, width=TABLE_COLUMNS)
+    console = new_console(highlight=False, width=TABLE_COLUMNS)
     summary = summary_of(verification.history)
     console.print(summary_table(summary), soft_wrap=True)
     for problem in verification.problems:

@@ -13,14 +13,13 @@ from pathlib import Path
 from typing import Any, BinaryIO
 
 import click
-from rich.console import Console
 
 import corfu
 from corfu.tools.cli.failure import STATUS_HELP, CommandError, Status
 from corfu.tools.cli.options import output_option
 from corfu.tools.cli.processes import terminate_with_parent
 from corfu.tools.cli.runner import run
-from corfu.tools.cli.tables import plain_table
+from corfu.tools.cli.tables import new_console, plain_table
 from corfu.tools.lab.bench.bench_command import (
     number_option,
     pop_cluster_spec,
@@ -105,7 +104,7 @@ def cli(output: str, **options: Any) -> None:
     cluster_spec = pop_cluster_spec(options)
 
     async def measure(source: Path) -> list[dict[str, float]]:
-        with Console(stderr=True).status("", refresh_per_second=4) as status:
+        with new_console(stderr=True).status("", refresh_per_second=4) as status:
             async with target(cluster_spec, status.update) as found:
                 status.update("appending and reading")
                 count, rounds = options["lines"], range(options["rounds"])

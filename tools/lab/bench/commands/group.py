@@ -15,14 +15,13 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 import click
-from rich.console import Console
 
 import corfu
 from corfu.tools.cli.failure import STATUS_HELP, CommandError, Status
 from corfu.tools.cli.options import output_option
 from corfu.tools.cli.processes import terminate_with_parent
 from corfu.tools.cli.runner import run
-from corfu.tools.cli.tables import plain_table
+from corfu.tools.cli.tables import new_console, plain_table
 from corfu.tools.lab.bench.bench_command import (
     option,
     parse_names,
@@ -279,7 +278,7 @@ def group(case: str, output: str, **options: Any) -> None:
             return await _rebalance(trial, options["rate"], kill=name == "kill")
 
     async def measure_all() -> None:
-        with Console(stderr=True).status("", refresh_per_second=4) as status:
+        with new_console(stderr=True).status("", refresh_per_second=4) as status:
             async with target(cluster_spec, status.update) as found:
                 for name in cases:
                     status.update(name)

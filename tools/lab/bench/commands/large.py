@@ -12,7 +12,6 @@ import time
 from typing import Any
 
 import click
-from rich.console import Console
 
 import corfu
 from corfu.large import LARGE_BYTES_MAX
@@ -20,7 +19,7 @@ from corfu.tools.cli.failure import STATUS_HELP, CommandError, Status
 from corfu.tools.cli.options import output_option
 from corfu.tools.cli.processes import terminate_with_parent
 from corfu.tools.cli.runner import run
-from corfu.tools.cli.tables import plain_table
+from corfu.tools.cli.tables import new_console, plain_table
 from corfu.tools.lab.bench.bench_command import (
     option,
     pop_cluster_spec,
@@ -133,7 +132,7 @@ def large(output: str, **options: Any) -> None:
     results: dict[int, dict[str, float]] = {}
 
     async def measure_all() -> None:
-        with Console(stderr=True).status("", refresh_per_second=4) as status:
+        with new_console(stderr=True).status("", refresh_per_second=4) as status:
             async with target(cluster_spec, status.update) as found:
                 for writers in sorted({1, options["writers"]}):
                     status.update(f"writers: {writers}")

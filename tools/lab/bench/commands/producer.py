@@ -14,7 +14,6 @@ from itertools import cycle, islice, product
 from typing import Any, TypeVar
 
 import click
-from rich.console import Console
 
 import corfu
 import corfu.sync
@@ -26,7 +25,7 @@ from corfu.tools.cli.failure import STATUS_HELP, CommandError, Status
 from corfu.tools.cli.local_cluster import LocalCluster
 from corfu.tools.cli.options import output_option, own_key
 from corfu.tools.cli.runner import run
-from corfu.tools.cli.tables import plain_table, table_console
+from corfu.tools.cli.tables import new_console, plain_table, table_console
 from corfu.tools.lab.bench.bench_command import number_option, pop_cluster_spec, target_options
 from corfu.tools.lab.bench.peers.meters import EVENT_HEADERS, RecordPool
 from corfu.tools.lab.bench.stats.machine import machine
@@ -241,7 +240,7 @@ def producer(output: str, **options: Any) -> None:
 
     async def measure() -> dict[Combination, Cost]:
         rounds: dict[Combination, list[Cost]] = {}
-        with Console(stderr=True).status("", refresh_per_second=1) as status:
+        with new_console(stderr=True).status("", refresh_per_second=1) as status:
             async with target(cluster_spec, status.update) as found:
                 for each in combinations(every=options["every"]) * options["rounds"]:
                     status.update(str(each))

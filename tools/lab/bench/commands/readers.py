@@ -11,7 +11,6 @@ from statistics import median
 from typing import Any
 
 import click
-from rich.console import Console
 from rich.table import Table
 
 import corfu
@@ -21,7 +20,7 @@ from corfu.tools.cli.admin_client import ask_health
 from corfu.tools.cli.failure import STATUS_HELP, CommandError, Status
 from corfu.tools.cli.options import output_option
 from corfu.tools.cli.runner import run
-from corfu.tools.cli.tables import plain_table
+from corfu.tools.cli.tables import new_console, plain_table
 from corfu.tools.lab.bench.bench_command import (
     number_option,
     option,
@@ -116,7 +115,7 @@ def readers(kind: str, counts: str, output: str, **options: Any) -> None:
     default = _CACHES * spec.chains * UnitSettings().cache_bytes_max // 10**6
     options["megabytes"] = options["megabytes"] or default
     plan = [(each, number) for each in kinds for number in numbers]
-    with Console(stderr=True).status("", refresh_per_second=4) as status:
+    with new_console(stderr=True).status("", refresh_per_second=4) as status:
         trials = run(_measure(spec, plan, options, status.update))
     settings = {
         **options,
