@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import re
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
 from typing import cast
@@ -58,7 +58,7 @@ class RecordFormat:
     whole output.
     """
 
-    write: Callable[[Iterable[AnyRecord]], bytes]
+    write: Callable[[Sequence[AnyRecord]], bytes]
     begin: bytes = b""
     between: bytes = b""
     end: bytes = b""
@@ -151,11 +151,9 @@ def record_format(
         return _each(template(text, of_streams=of_streams))
     match output:
         case "json":
-            return RecordFormat(
-                lambda records: ",\n".join(json_objects(records)).encode(), b"[", b",\n", b"]\n"
-            )
+            return RecordFormat(partial(json_objects, separator=b",\n"), b"[", b",\n", b"]\n")
         case "jsonl":
-            return RecordFormat(lambda records: "\n".join(json_objects(records)).encode() + b"\n")
+            return RecordFormat(lambda records: json_objects(records, b"\n") + b"\n")
         case "frames":
             return _each(frame)
         case _:

@@ -1,17 +1,20 @@
 """Records as JSON objects, for `corfu read -o json` and `-o jsonl`.
 
-The text is that of `json.dumps` with `ensure_ascii=False`. It is formatted directly, and what
-consecutive records share is formatted once, which is several times as fast.
+The text is that of `json.dumps` with `ensure_ascii=False`, except that all control characters are
+escaped, so that a record cannot act on a terminal. The fast path has the same formatter. The Python
+fallback formats what consecutive records share once, and is several times as fast as `json.dumps`.
 """
 
 from __future__ import annotations
 
 import base64
 import math
-from collections.abc import Iterable
+import re
+from collections.abc import Iterable, Sequence
 from datetime import UTC, datetime
 from json.encoder import encode_basestring
 
+from corfu.fastpath import native
 from corfu.labels import Headers
 from corfu.streams import StreamRecord
 from corfu.types import Record
@@ -19,6 +22,9 @@ from corfu.types import Record
 _NUMBERS_COUNT = 2048
 _NUMBERS = [str(number) for number in range(_NUMBERS_COUNT)]
 """The text of all hash slots and most record indexes."""
+
+_CONTROLS = re.compile(r"[\x7f-\x9f\u061c\u200e\u200f\u2028-\u202e\u2066-\u2069]")
+"""The control characters that `json` does not escape: DEL, C1, separators and bidi controls."""
 
 
 def time_text(seconds: float) -> str:
@@ -30,8 +36,26 @@ def time_text(seconds: float) -> str:
     return moment.isoformat("T", "microseconds")[:-6] + "Z"
 
 
-def json_objects(records: Iterable[Record | StreamRecord]) -> list[str]:
-    """Return each record as a JSON object. Bytes that are not UTF-8 are encoded in base64."""
+def json_objects(records: Sequence[Record | StreamRecord], separator: bytes) -> bytes:
+    """Return the records as JSON objects, joined by `separator`, in UTF-8.
+
+    Values that are not UTF-8 are encoded in base64.
+    """
+    module = native()
+    # The fast path leaves times before 1970 to Python.
+    found: bytes | None = None if module is None else module.json_objects(records, separator)
+    return python_json_objects(records, separator) if found is None else found
+
+
+def python_json_objects(records: Iterable[Record | StreamRecord], separator: bytes) -> bytes:
+    """The Python fallback of `json_objects`."""
+    text = separator.decode().join(_objects(records))
+    if not text.isascii() or "\x7f" in text:
+        text = _CONTROLS.sub(lambda control: f"\\u{ord(control[0]):04x}", text)
+    return text.encode()
+
+
+def _objects(records: Iterable[Record | StreamRecord]) -> list[str]:
     objects = []
     offset, time, stream = -1, math.nan, ""
     headers: Headers = ()

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import base64
 import json
+import unicodedata
 from datetime import UTC, datetime
 
 import pytest
@@ -15,6 +16,7 @@ from corfu.errors import UsageError
 from corfu.streams import StreamRecord
 from corfu.tools.cli.failure import CommandError
 from corfu.tools.cli.record_formats import frame, record_format, template, unescape
+from corfu.tools.cli.record_json import json_objects, python_json_objects
 from corfu.tools.cli.splitting import split_frames
 from corfu.types import Offset, Position, Record
 
@@ -75,7 +77,8 @@ def _dumped(record):
         headers = [{"name": name, **_field("value", value)} for name, value in record.headers]
         key = _field("key", record.key, "key_base64")
         fields |= {"stream": record.stream, **key, "slot": record.slot, "headers": headers}
-    return json.dumps(fields | _field("data", record.data), ensure_ascii=False).encode()
+    text = json.dumps(fields | _field("data", record.data), ensure_ascii=False)
+    return text.replace("\x7f", r"\u007f").replace("\u2028", r"\u2028").encode()
 
 
 _TEXT = st.sampled_from(["", "a", 'é"\\/', "\n\t\0\x1f\x7f", "\u2028😀"])
@@ -93,6 +96,26 @@ def test_json_is_byte_for_byte_that_of_the_json_module(records):
     expected = [_dumped(record) for record in records]
     assert record_format("jsonl", None, "").write(records) == b"\n".join(expected) + b"\n"
     assert record_format("json", None, "").write(records) == b",\n".join(expected)
+
+
+@pytest.mark.parametrize("encode", [json_objects, python_json_objects])
+@pytest.mark.parametrize("end", [0x80, 0x2100])
+def test_json_escapes_every_control_character(encode, end):
+    bidi_classes = ["LRE", "RLE", "LRO", "RLO", "PDF", "LRI", "RLI", "FSI", "PDI"]
+    characters = [chr(number) for number in range(end)]
+    controls = {"\u061c", "\u200e", "\u200f"} | {
+        each
+        for each in characters
+        if unicodedata.category(each) in ("Cc", "Zl", "Zp")
+        or unicodedata.bidirectional(each) in bidi_classes
+    }
+    text = "".join(characters)
+    data = text.encode()
+    record = StreamRecord("a", RECORD.position, data, data, ((text, data),), AT)
+    printed = encode([record], b"\n").decode()
+    assert set(text) - set(printed) == controls & set(text)
+    found = json.loads(printed)
+    assert [found["data"], found["key"], *found["headers"][0].values()] == [text] * 4
 
 
 @given(st.lists(st.binary(max_size=50)), st.integers(1, 30))

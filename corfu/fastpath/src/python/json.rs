@@ -2,12 +2,12 @@
 
 use pyo3::intern;
 use pyo3::prelude::*;
-use pyo3::sync::PyOnceLock;
-use pyo3::types::{PyBytes, PyString, PyTuple, PyType};
+use pyo3::types::{PyBytes, PyString, PyTuple};
 
 use crate::json::{push_field, push_number, push_string, push_time};
 
-static STREAM_RECORD: PyOnceLock<Py<PyType>> = PyOnceLock::new();
+/// The initial size of the output, which avoids most reallocations.
+const OUTPUT_BYTES: usize = 64 << 10;
 
 /// Returns the JSON objects of records, joined by `separator`. Returns None if a record's time is
 /// outside the years 1970 to 9999.
@@ -17,8 +17,8 @@ pub fn json_objects<'py>(
     separator: &[u8],
 ) -> PyResult<Option<Bound<'py, PyBytes>>> {
     let py = records.py();
-    let stream_record = STREAM_RECORD.import(py, "corfu.stream_records", "StreamRecord")?;
-    let (mut out, mut time, mut time_text) = (Vec::new(), f64::NAN, Vec::new());
+    let (mut out, mut time, mut time_text) =
+        (Vec::with_capacity(OUTPUT_BYTES), f64::NAN, Vec::new());
     for record in records.try_iter()? {
         let record = record?;
         let own_time: f64 = record.getattr(intern!(py, "time"))?.extract()?;
@@ -45,7 +45,8 @@ pub fn json_objects<'py>(
         out.extend_from_slice(b", \"time\": \"");
         out.extend_from_slice(&time_text);
         out.extend_from_slice(b"\", ");
-        if record.get_type().is_subclass(stream_record)? {
+        // A `Record` is a tuple, and a `StreamRecord` is not.
+        if !record.is_instance_of::<PyTuple>() {
             push_label(&mut out, &record)?;
         }
         push_field(&mut out, "data", "base64", record.getattr(intern!(py, "data"))?.extract()?);
