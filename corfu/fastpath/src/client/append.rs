@@ -14,6 +14,7 @@ use crate::client::relay::{PendingRelay, RelayProgress, RelayRoute};
 use crate::client::write_statistics::WriteStatistics;
 use crate::link::data_messages::{STORED, WRITE, WRITTEN};
 use crate::link::frame::{Head, Request};
+use crate::link::gather::Piece;
 use crate::link::handler::{FastPathHandler, Message};
 use crate::link::outbox::Outbox;
 use crate::link::peer::{LinkSettings, Peer};
@@ -597,9 +598,10 @@ impl<C> Client<C> {
                 let request = Request { client: self.session, sequence };
                 let (epoch, offset) = (pending.epoch, token.offset);
                 let head = Head { kind: WRITE, request, epoch, offset, ..Head::default() };
-                let [entry_head, lengths, data] = entry.parts();
+                let [entry_head, lengths, data] = entry.pieces();
                 let window_end = token.window_end.to_be_bytes();
-                out.send(*to, &head, &[&entry.id, &window_end, entry_head, lengths, data]);
+                let fixed: [Piece<'_>; 2] = [entry.id[..].into(), window_end[..].into()];
+                out.send_pieces(*to, &head, &[fixed[0], fixed[1], entry_head, lengths, data]);
                 pending.number = peer.on_send(entry.size());
                 let intervals = (1 + entry.size() / INTERVAL_BYTES) as f64;
                 pending.sent_at = now;
@@ -943,7 +945,8 @@ mod tests {
         fn sent(&mut self) -> Vec<SentRequest> {
             let mut sent_requests = Vec::new();
             for datagram in self.out.take() {
-                let mut rest = &datagram.data[..];
+                let data = datagram.to_vec();
+                let mut rest = &data[..];
                 while !rest.is_empty() {
                     let (Frame { head, payload, .. }, after) = frame::take(rest).unwrap();
                     sent_requests.push(SentRequest {
@@ -958,7 +961,7 @@ mod tests {
         }
 
         fn take(&mut self, answer: &Answer) -> bool {
-            let message = Message { head: &answer.head, body: &answer.body, sender: address(12) };
+            let message = Message::new(&answer.head, &answer.body, address(12));
             self.client.handle(&message, self.now, &mut self.out)
         }
 

@@ -5,8 +5,11 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
+use bytes::Bytes;
+
 use crate::labels::{Label, Labels, Stream, frame_bytes, slot_of};
 use crate::link::frame::Fields;
+use crate::link::gather::Piece;
 
 /// Size of an entry's fixed header.
 pub const ENTRY_HEAD_BYTES: usize = 20;
@@ -229,7 +232,7 @@ enum Encoding {
     /// The fixed header and the entry headers, which the entry's `records` follow.
     Head(Vec<u8>),
     /// All bytes.
-    Whole(Vec<u8>),
+    Whole(Bytes),
 }
 
 impl<C> Entry<C> {
@@ -265,14 +268,14 @@ impl<C> Entry<C> {
     }
 
     /// Wraps an entry that is already encoded, as the only `call`.
-    pub fn ready(body: Vec<u8>, id: [u8; 16], call: Packed<C>, record_bytes: usize) -> Self {
+    pub fn ready(body: Bytes, id: [u8; 16], call: Packed<C>, record_bytes: usize) -> Self {
         let (records, encoding) = (Records::default(), Encoding::Whole(body));
         Self { id, calls: vec![call], record_bytes, records, encoding }
     }
 
     /// Replaces the entry's bytes with their compressed form. It must not have been sent, because
     /// one id must never have two digests.
-    pub fn set_compressed(&mut self, body: Vec<u8>) {
+    pub fn set_compressed(&mut self, body: Bytes) {
         self.encoding = Encoding::Whole(body);
     }
 
@@ -287,6 +290,12 @@ impl<C> Entry<C> {
             Encoding::Head(head) => [head, &self.records.lengths, &self.records.data],
             Encoding::Whole(body) => [body, &[], &[]],
         }
+    }
+
+    /// Like `parts`, with the owner of an entry that is already encoded.
+    pub fn pieces(&self) -> [Piece<'_>; 3] {
+        let owner = if let Encoding::Whole(body) = &self.encoding { Some(body) } else { None };
+        self.parts().map(|part| Piece::new(part, owner))
     }
 
     /// Returns the size of the encoded entry.

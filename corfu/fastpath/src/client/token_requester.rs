@@ -134,7 +134,8 @@ mod tests {
     fn pending(out: &mut Outbox) -> Vec<(u64, u64)> {
         let mut found = Vec::new();
         for datagram in out.take() {
-            let mut rest = &datagram.data[..];
+            let data = datagram.to_vec();
+            let mut rest = &data[..];
             while !rest.is_empty() {
                 let (frame, after) = frame::take(rest).unwrap();
                 let pending = GetToken::read(&frame.head, frame.payload).unwrap();
@@ -150,9 +151,9 @@ mod tests {
         let request = Request { client: [7; 16], sequence };
         let mut sent = Outbox::new([0; 8], 1200);
         Grant { request, epoch: 3, ..Grant::default() }.send(leader(), &mut sent);
-        let data = sent.take().remove(0).data;
+        let data = sent.take().remove(0).to_vec();
         let frame = frame::take(&data).unwrap().0;
-        let message = Message { head: &frame.head, body: frame.payload, sender: leader() };
+        let message = Message::new(&frame.head, frame.payload, leader());
         assert!(requester.handle(&message, 0.0, out));
     }
 

@@ -325,7 +325,8 @@ impl DatagramCipher {
         // The salt is drawn after the content is fixed, so clones of this process either encrypt
         // the same bytes or use different nonces.
         let salt = self.keys.random_bytes();
-        for Datagram { to, mut data, .. } in datagrams {
+        for Datagram { to, data, .. } in datagrams {
+            let mut data = data.into_vec();
             while !data.is_empty() {
                 let (name, end) = self.first_run(&data);
                 let rest = data.split_off(end);
@@ -373,7 +374,7 @@ impl DatagramCipher {
             Some(session) => session,
             None => self.reply_sessions.put(name, self.keys.new_session(TO_CLIENT, name)),
         };
-        run.envelope = Some(self.keys.encrypt(session, 0, salt, &mut run.data));
+        run.envelope = Some(self.keys.encrypt(session, 0, salt, run.data.make_contiguous()));
         Some(run)
     }
 
@@ -383,10 +384,14 @@ impl DatagramCipher {
                 route.renew_at = now + 1.0;
                 self.reports.emit(EventKind::Renew, run.to, &[], &[]);
             }
-            run.envelope =
-                Some(self.keys.encrypt(&mut route.session, route.cookie, salt, &mut run.data));
+            run.envelope = Some(self.keys.encrypt(
+                &mut route.session,
+                route.cookie,
+                salt,
+                run.data.make_contiguous(),
+            ));
         } else if self.required {
-            self.reports.emit(EventKind::NoCookie, run.to, &[], &run.data);
+            self.reports.emit(EventKind::NoCookie, run.to, &[], run.data.make_contiguous());
             return None;
         }
         Some(run)

@@ -3,7 +3,10 @@
 
 use std::net::{IpAddr, SocketAddr};
 
+use bytes::Bytes;
+
 use crate::link::frame::{Fields, Head, Request};
+use crate::link::gather::Piece;
 use crate::link::handler::Message;
 use crate::link::outbox::Outbox;
 use crate::unit::recent_streams::Filter;
@@ -184,11 +187,13 @@ impl<'a> Forward<'a> {
         (durable <= 1).then_some(Self { entry_id, durable_above: durable == 1, client, entry })
     }
 
-    /// Sends this message with the request id, epoch and offset of `head`.
-    pub fn send(&self, to: SocketAddr, head: &Head, out: &mut Outbox) {
+    /// Sends this message with the request id, epoch and offset of `head`. `owner` is the buffer
+    /// that contains the entry.
+    pub fn send(&self, to: SocketAddr, head: &Head, owner: Option<&Bytes>, out: &mut Outbox) {
         let (durable, client) = ([self.durable_above.into()], pack_address(self.client));
-        let parts = [&self.entry_id[..], &durable, &client, self.entry];
-        out.send(to, &Head { kind: FORWARD, ..*head }, &parts);
+        let [id, durable, client] = [&self.entry_id[..], &durable, &client].map(Piece::from);
+        let parts = [id, durable, client, Piece::new(self.entry, owner)];
+        out.send_pieces(to, &Head { kind: FORWARD, ..*head }, &parts);
     }
 }
 
@@ -237,13 +242,13 @@ mod tests {
     fn sent(send: impl FnOnce(&mut Outbox)) -> (Head, Vec<u8>) {
         let mut out = Outbox::new([1; 8], 1200);
         send(&mut out);
-        let datagram = out.take().remove(0);
-        let (frame, _) = frame::take(&datagram.data).unwrap();
+        let datagram = out.take().remove(0).to_vec();
+        let (frame, _) = frame::take(&datagram).unwrap();
         (frame.head, frame.payload.to_vec())
     }
 
     fn message<'a>((head, body): &'a (Head, Vec<u8>)) -> Message<'a> {
-        Message { head, body, sender: peer("10.0.0.1:1") }
+        Message::new(head, body, peer("10.0.0.1:1"))
     }
 
     fn peer(address: &str) -> SocketAddr {
@@ -261,7 +266,7 @@ mod tests {
             };
             let to = peer("10.0.0.2:2");
             let mut sent =
-                sent(|out| forward.send(to, &Head { offset: 9, ..Head::default() }, out));
+                sent(|out| forward.send(to, &Head { offset: 9, ..Head::default() }, None, out));
             assert_eq!((sent.0.kind, sent.0.offset), (FORWARD, 9));
             assert_eq!(Forward::read(&message(&sent)), Some(forward));
             sent.1[16] = 2;

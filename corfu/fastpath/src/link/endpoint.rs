@@ -9,6 +9,8 @@ use std::collections::VecDeque;
 use std::net::SocketAddr;
 use std::ops::Range;
 
+use bytes::{Bytes, BytesMut};
+
 use crate::link::cipher::DatagramCipher;
 use crate::link::frame::{self, Head};
 use crate::link::gaps::{self, FRAGMENT_ACK};
@@ -27,11 +29,13 @@ const SPARE_MAX: usize = 64;
 /// Size of a receive buffer. It fits any datagram, or several that the kernel has coalesced.
 pub const BUFFER_BYTES: usize = 65_536;
 
+/// A handler may keep the receive buffer of a body of at least this size, instead of a copy.
+const KEPT_BYTES_MIN: usize = BUFFER_BYTES / 8 * 7;
+
+/// A received buffer, and the frames in it that have not been processed.
 struct Received {
-    data: Vec<u8>,
-    length: usize,
-    position: usize,
-    is_new: bool,
+    data: Bytes,
+    remaining: Range<usize>,
     sender: SocketAddr,
 }
 
@@ -40,7 +44,7 @@ struct Received {
 pub struct Unhandled {
     /// One or more frames as received, or the remainder of a datagram from an invalid frame on. For
     /// a reassembled message, only its body.
-    data: Vec<u8>,
+    data: Bytes,
     /// The header of the last frame, if this is one complete and verified message.
     pub head: Option<Head>,
     /// The sender's address.
@@ -54,16 +58,11 @@ impl Unhandled {
         self.head.map(|head| (head, &self.data[start(head)..]))
     }
 
-    /// Returns the storage, for `Endpoint::recycle`.
-    pub fn into_buffer(self) -> Vec<u8> {
-        self.data
-    }
-
     /// Returns the frames. A reassembled body is encoded as a single frame.
     pub fn frames(&self) -> Cow<'_, [u8]> {
         match self.head.filter(|head| head.fragments > 1) {
             Some(head) => single_frame(&head, &self.data).into(),
-            None => Cow::from(&self.data),
+            None => Cow::from(&self.data[..]),
         }
     }
 }
@@ -93,10 +92,11 @@ pub struct Endpoint {
     pub reassembler: Reassembler,
     /// Decrypts all received datagrams; None if this process has no key.
     pub cipher: Option<Shared<DatagramCipher>>,
-    inbox: VecDeque<Received>,
-    /// The ranges of decrypted frames that remain in the first buffer of `inbox`.
+    inbox: VecDeque<(BytesMut, SocketAddr)>,
+    current: Option<Received>,
+    /// The ranges of decrypted frames that remain in the `current` buffer.
     decrypted: VecDeque<Range<usize>>,
-    spare: Vec<Vec<u8>>,
+    spare: Vec<BytesMut>,
 }
 
 impl Endpoint {
@@ -113,6 +113,7 @@ impl Endpoint {
             reassembler,
             cipher: None,
             inbox: VecDeque::new(),
+            current: None,
             decrypted: VecDeque::new(),
             spare: Vec::new(),
         }
@@ -121,27 +122,26 @@ impl Endpoint {
     /// Queues a copy of a received datagram for `next`.
     pub fn receive(&mut self, datagram: &[u8], sender: SocketAddr) {
         let mut data = self.buffer();
-        let length = datagram.len().min(data.len());
-        data[..length].copy_from_slice(&datagram[..length]);
-        self.receive_buffer(data, length, sender);
+        data.extend_from_slice(&datagram[..datagram.len().min(BUFFER_BYTES)]);
+        self.receive_buffer(data, sender);
     }
 
-    /// Returns a buffer to receive into.
-    pub fn buffer(&mut self) -> Vec<u8> {
-        self.spare.pop().unwrap_or_else(|| vec![0; BUFFER_BYTES])
+    /// Returns an empty buffer to receive into, with a capacity of `BUFFER_BYTES`.
+    pub fn buffer(&mut self) -> BytesMut {
+        self.spare.pop().unwrap_or_else(|| BytesMut::with_capacity(BUFFER_BYTES))
     }
 
-    /// Queues a buffer that holds a received datagram of `length` bytes.
-    pub fn receive_buffer(&mut self, data: Vec<u8>, length: usize, sender: SocketAddr) {
+    /// Queues a buffer that holds a received datagram.
+    pub fn receive_buffer(&mut self, data: BytesMut, sender: SocketAddr) {
         self.counters.datagrams += 1;
-        self.counters.bytes += length as u64;
-        self.inbox.push_back(Received { data, length, position: 0, is_new: true, sender });
+        self.counters.bytes += data.len() as u64;
+        self.inbox.push_back((data, sender));
     }
 
-    /// Returns a buffer to the pool, if it has the size of a receive buffer.
-    pub fn recycle(&mut self, mut data: Vec<u8>) {
+    /// Returns a receive buffer to the pool.
+    pub fn recycle(&mut self, mut data: BytesMut) {
         if self.spare.len() < SPARE_MAX && data.capacity() == BUFFER_BYTES {
-            data.resize(BUFFER_BYTES, 0);
+            data.clear();
             self.spare.push(data);
         }
     }
@@ -149,6 +149,7 @@ impl Endpoint {
     /// Discards all queued datagrams.
     pub fn clear(&mut self) {
         self.inbox.clear();
+        self.current = None;
         self.decrypted.clear();
     }
 
@@ -167,32 +168,22 @@ impl Endpoint {
         now: f64,
     ) -> Option<Unhandled> {
         self.reassembler.expire(now);
-        while let Some(received) = self.inbox.front_mut() {
-            let sender = received.sender;
-            if let Some(cipher) = self.cipher.as_ref().filter(|_| received.is_new) {
-                let data = &mut received.data[..received.length];
-                cipher.with(|cipher| cipher.decrypt(data, sender, now, &mut self.decrypted));
-                (received.is_new, received.position) = (false, received.length);
-            }
-            let remaining = &received.data[received.position..received.length];
-            if remaining.is_empty() {
-                if let Some(frames) = self.decrypted.pop_front() {
-                    (received.position, received.length) = (frames.start, frames.end);
-                    continue;
-                }
-                let done = self.inbox.pop_front()?;
-                self.recycle(done.data);
+        loop {
+            let Some(received) = self.current.as_mut().filter(|it| !it.remaining.is_empty()) else {
+                self.advance(now)?;
                 continue;
-            }
+            };
+            let (data, sender) = (&received.data, received.sender);
+            let remaining = &data[received.remaining.clone()];
             let frame = match frame::take(remaining) {
                 Ok((frame, _)) if self.cluster == Some(frame.head.cluster) => frame,
                 // Python diagnoses and counts the invalid frame.
                 _ => {
-                    received.position = received.length;
-                    return Some(Unhandled { data: remaining.to_vec(), head: None, sender });
+                    received.remaining = 0..0;
+                    return Some(Unhandled { data: data.slice_ref(remaining), head: None, sender });
                 }
             };
-            received.position += frame.bytes.len();
+            received.remaining.start += frame.bytes.len();
             if let Some((head, payload)) = self.reassembler.superseded(&frame.head, sender) {
                 self.outbox.send(sender, &head, &[&payload]);
             }
@@ -208,12 +199,13 @@ impl Endpoint {
                 continue;
             }
             if frame.head.flags != 0 || frame.head.kind >= LINK_KINDS_MIN {
-                return Some(Unhandled { data: frame.bytes.to_vec(), head: None, sender });
+                return Some(Unhandled { data: data.slice_ref(frame.bytes), head: None, sender });
             }
             if frame.head.fragments > 1 {
                 self.counters.frames += 1;
-                if let Some(body) = self.reassembler.add(&frame, sender, now) {
-                    let message = Message { head: &frame.head, body: &body, sender };
+                if let Some(body) = self.reassembler.add(&frame, sender, now).map(Bytes::from) {
+                    let (head, owner) = (&frame.head, Some(&body));
+                    let message = Message { head, body: &body, sender, owner };
                     if !dispatch(
                         &mut handler,
                         self.cipher.as_ref(),
@@ -230,22 +222,37 @@ impl Endpoint {
                 }
                 continue;
             }
-            let message = Message { head: &frame.head, body: frame.payload, sender };
+            let owner = (frame.payload.len() >= KEPT_BYTES_MIN).then_some(data);
+            let message = Message { head: &frame.head, body: frame.payload, sender, owner };
             if !dispatch(&mut handler, self.cipher.as_ref(), &message, now, &mut self.outbox) {
                 let head = Some(frame.head);
-                let length = frame.bytes.len();
-                if length < received.length || length < BUFFER_BYTES / 2 || self.cipher.is_some() {
-                    return Some(Unhandled { data: frame.bytes.to_vec(), head, sender });
-                }
-                // The frame is the whole datagram, so the buffer is passed on instead of a copy.
-                let mut data = self.inbox.pop_front()?.data;
-                data.truncate(length);
-                return Some(Unhandled { data, head, sender });
+                return Some(Unhandled { data: data.slice_ref(frame.bytes), head, sender });
             }
             self.counters.frames += 1;
             self.counters.messages += 1;
         }
-        None
+    }
+
+    /// Moves on to the next decrypted frames, or to the next buffer. Returns None if there is none.
+    fn advance(&mut self, now: f64) -> Option<()> {
+        if let Some(current) = &mut self.current
+            && let Some(frames) = self.decrypted.pop_front()
+        {
+            current.remaining = frames;
+            return Some(());
+        }
+        // This fails if a handler has kept the buffer.
+        if let Some(Ok(done)) = self.current.take().map(|done| done.data.try_into_mut()) {
+            self.recycle(done);
+        }
+        let (mut data, sender) = self.inbox.pop_front()?;
+        let mut remaining = 0..data.len();
+        if let Some(cipher) = &self.cipher {
+            cipher.with(|cipher| cipher.decrypt(&mut data, sender, now, &mut self.decrypted));
+            remaining = 0..0;
+        }
+        self.current = Some(Received { data: data.freeze(), remaining, sender });
+        Some(())
     }
 }
 
@@ -263,9 +270,7 @@ fn dispatch(
 }
 
 fn single_frame(head: &Head, body: &[u8]) -> Vec<u8> {
-    let mut data = Vec::new();
-    frame::put(&mut data, &Head { fragment: 0, fragments: 1, ..*head }, &[body]);
-    data
+    frame::encode(&Head { fragment: 0, fragments: 1, ..*head }, &[body])
 }
 
 #[cfg(test)]
@@ -301,7 +306,7 @@ mod tests {
         for kind in kinds {
             outbox.send(peer(), &Head { kind: *kind, ..Head::default() }, &[body]);
         }
-        outbox.take().into_iter().map(|each| each.data).collect()
+        outbox.take().into_iter().map(|each| each.to_vec()).collect()
     }
 
     fn answered(endpoint: &mut Endpoint) -> usize {
@@ -344,7 +349,7 @@ mod tests {
             outbox.send(peer(), &Head { kind, ..head }, &[b"abc"]);
         }
         let encrypted = reader.encrypt(outbox.take(), 0.0);
-        let joined: Vec<_> = encrypted.iter().flat_map(|each| each.parts().concat()).collect();
+        let joined: Vec<_> = encrypted.iter().flat_map(|each| each.to_vec()).collect();
         let mut endpoint = Endpoint { cipher: Some(Shared::new(server)), ..endpoint() };
         for datagram in [&joined, &joined, &sent(&[1], 1000, b"abc")[0]] {
             endpoint.receive(datagram, peer());
@@ -353,6 +358,25 @@ mod tests {
         assert_eq!(endpoint.next(Some(&mut All), 0.0), None);
         assert_eq!(endpoint.counters.messages, 2);
         assert!(endpoint.has_cipher_events());
+    }
+
+    #[test]
+    fn receive_buffer_is_reused_unless_a_handler_keeps_it() {
+        struct Keeper(Vec<Bytes>);
+        impl FastPathHandler for Keeper {
+            fn handle(&mut self, message: &Message<'_>, _: f64, _: &mut Outbox) -> bool {
+                self.0.push(message.keep(message.body));
+                true
+            }
+        }
+        let (mut endpoint, mut keeper) = (endpoint(), Keeper(Vec::new()));
+        let bodies = [vec![1; KEPT_BYTES_MIN - 1], vec![2; KEPT_BYTES_MIN], vec![3; 5]];
+        for (body, spares) in bodies.iter().zip([1, 0, 1]) {
+            endpoint.receive(&sent(&[1], 65_000, body)[0], peer());
+            assert_eq!(endpoint.next(Some(&mut keeper), 0.0), None);
+            assert_eq!(endpoint.spare.len(), spares);
+        }
+        assert_eq!(keeper.0, bodies);
     }
 
     #[test]
@@ -388,16 +412,16 @@ mod tests {
         sender.outbox.send(peer(), &Head { kind: 1, ..Head::default() }, &[&body]);
         for (number, datagram) in sender.outbox.take().iter().enumerate() {
             if number != 2 {
-                receiver.receive(&datagram.data, peer());
+                receiver.receive(&datagram.to_vec(), peer());
             }
         }
         assert_eq!(receiver.next(Some(&mut Echo), 0.0), None);
         for datagram in receiver.outbox.take() {
-            sender.receive(&datagram.data, peer());
+            sender.receive(&datagram.to_vec(), peer());
         }
         assert_eq!(sender.next(None, 0.0), None);
         for datagram in sender.outbox.take() {
-            receiver.receive(&datagram.data, peer());
+            receiver.receive(&datagram.to_vec(), peer());
         }
         assert_eq!(receiver.next(Some(&mut Echo), 0.0), None);
         assert_eq!(receiver.counters.messages, 1);
@@ -412,7 +436,10 @@ mod tests {
         foreign.cluster = Some([5; 8]);
         for (mut endpoint, sent) in [(endpoint(), damaged), (foreign, datagram)] {
             endpoint.receive(&sent, peer());
-            assert_eq!(endpoint.next(Some(&mut Echo), 0.0).map(|rest| rest.data), Some(sent));
+            assert_eq!(
+                endpoint.next(Some(&mut Echo), 0.0).map(|rest| rest.data),
+                Some(sent.into())
+            );
             assert_eq!(endpoint.next(Some(&mut Echo), 0.0), None);
         }
     }

@@ -1,6 +1,10 @@
 //! Frames: a fixed header, a digest and a payload. Mirrors `corfu/codec.py`.
 
+use std::hash::Hasher;
+
 use twox_hash::XxHash3_64;
+
+use crate::link::gather::{GatherBuffer, Piece};
 
 /// The first two bytes of every frame.
 pub const MAGIC: u16 = 0xC0F0;
@@ -116,10 +120,13 @@ pub fn take(datagram: &[u8]) -> Result<(Frame<'_>, &[u8]), Fault> {
 }
 
 /// Appends a frame whose payload consists of `parts`.
-pub fn put(out: &mut Vec<u8>, head: &Head, parts: &[&[u8]]) {
-    let length: usize = parts.iter().map(|part| part.len()).sum();
+pub fn put<'a>(buffer: &mut GatherBuffer, head: &Head, parts: &[impl Into<Piece<'a>> + Copy]) {
+    let parts = parts.iter().map(|part| (*part).into());
+    let length: usize = parts.clone().map(|part| part.len()).sum();
+    let shared: usize = parts.clone().filter(|part| part.is_shared()).map(|part| part.len()).sum();
+    let out = buffer.copied();
     let start = out.len();
-    out.reserve(HEADER_BYTES + length);
+    out.reserve(HEADER_BYTES + length - shared);
     out.extend_from_slice(&MAGIC.to_be_bytes());
     out.extend_from_slice(&[VERSION, head.kind]);
     for field in [head.flags, head.fragment, head.fragments, 0] {
@@ -132,17 +139,30 @@ pub fn put(out: &mut Vec<u8>, head: &Head, parts: &[&[u8]]) {
     for field in [head.request.sequence, head.epoch, head.offset, 0] {
         out.extend_from_slice(&field.to_be_bytes());
     }
-    for part in parts {
-        out.extend_from_slice(part);
-    }
-    let (header, payload) = out[start..].split_at_mut(HEADER_BYTES);
+    parts.clone().for_each(|part| buffer.push(part));
+    let (header, payload) = buffer.copied()[start..].split_at_mut(HEADER_BYTES);
     let (fields, last) = header.split_at_mut(HEAD_BYTES);
-    last.copy_from_slice(&digest(fields, payload).to_be_bytes());
+    let digest = if shared == 0 { digest(fields, payload) } else { digest_of_parts(fields, parts) };
+    last.copy_from_slice(&digest.to_be_bytes());
+}
+
+/// Returns a frame as a contiguous string.
+pub fn encode(head: &Head, parts: &[&[u8]]) -> Vec<u8> {
+    let mut buffer = GatherBuffer::default();
+    put(&mut buffer, head, parts);
+    buffer.into_vec()
 }
 
 /// Hashes the payload with the header's hash as the seed, which covers both without a copy.
 fn digest(head: &[u8], payload: &[u8]) -> u64 {
     XxHash3_64::oneshot_with_seed(XxHash3_64::oneshot(head), payload)
+}
+
+/// Like `digest`, for a payload that is not contiguous.
+fn digest_of_parts<'a>(head: &[u8], parts: impl Iterator<Item = Piece<'a>>) -> u64 {
+    let mut hasher = XxHash3_64::with_seed(XxHash3_64::oneshot(head));
+    parts.for_each(|part| hasher.write(&part));
+    hasher.finish()
 }
 
 /// A cursor that reads big-endian fields. It panics past the end, so check the length first.
@@ -197,9 +217,8 @@ mod tests {
 
     #[test]
     fn frame_is_read_as_it_was_written() {
-        let mut datagram = Vec::new();
-        put(&mut datagram, &example(), &[b"ab", b"cde"]);
-        put(&mut datagram, &Head { total: 0, ..example() }, &[]);
+        let empty = encode(&Head { total: 0, ..example() }, &[]);
+        let datagram = [encode(&example(), &[b"ab", b"cde"]), empty].concat();
         let (first, rest) = take(&datagram).unwrap();
         assert_eq!((first.head, first.payload), (example(), &b"abcde"[..]));
         let (second, rest) = take(rest).unwrap();
@@ -208,8 +227,7 @@ mod tests {
 
     #[test]
     fn every_flipped_bit_and_every_cut_is_found() {
-        let mut datagram = Vec::new();
-        put(&mut datagram, &example(), &[b"abcde"]);
+        let mut datagram = encode(&example(), &[b"abcde"]);
         for bit in 0..datagram.len() * 8 {
             datagram[bit / 8] ^= 1 << (bit % 8);
             assert!(take(&datagram).is_err(), "bit {bit}");

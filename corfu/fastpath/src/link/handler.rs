@@ -3,7 +3,10 @@
 use std::io;
 use std::net::SocketAddr;
 
+use bytes::Bytes;
+
 use crate::link::frame::{Head, Request};
+use crate::link::gather::Piece;
 use crate::link::outbox::Outbox;
 
 /// A complete message for this cluster, with its digest verified and its fragments reassembled.
@@ -15,6 +18,20 @@ pub struct Message<'a> {
     pub body: &'a [u8],
     /// The sender's address.
     pub sender: SocketAddr,
+    /// The buffer that contains the body, if keeping it wastes little memory.
+    pub owner: Option<&'a Bytes>,
+}
+
+impl<'a> Message<'a> {
+    /// Creates a message whose body has no owner.
+    pub fn new(head: &'a Head, body: &'a [u8], sender: SocketAddr) -> Self {
+        Self { head, body, sender, owner: None }
+    }
+
+    /// Returns a part of the body as an owned value, without copying it if possible.
+    pub fn keep(&self, part: &[u8]) -> Bytes {
+        Piece::new(part, self.owner).to_bytes()
+    }
 }
 
 /// Handles the common messages of one kind of process without Python.

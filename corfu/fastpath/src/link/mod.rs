@@ -5,6 +5,7 @@ pub mod data_messages;
 pub mod endpoint;
 pub mod frame;
 pub mod gaps;
+pub mod gather;
 pub mod handler;
 pub mod outbox;
 pub mod peer;

@@ -6,6 +6,7 @@ use std::net::SocketAddr;
 use crate::link::data_messages::BURST_BYTES_MAX;
 use crate::link::frame::{self, HEADER_BYTES, Head};
 use crate::link::gaps::Gaps;
+use crate::link::gather::{GatherBuffer, Piece};
 use crate::link::proven::ProvenAddresses;
 use crate::link::sessions::Envelope;
 
@@ -21,7 +22,7 @@ const RETAINED_BYTES_MAX: usize = 4 << 20;
 struct RetainedBurst {
     to: SocketAddr,
     head: Head,
-    body: Vec<u8>,
+    body: GatherBuffer,
     retransmits_left: u16,
 }
 
@@ -31,28 +32,34 @@ pub struct Datagram {
     /// The destination.
     pub to: SocketAddr,
     /// One or more frames.
-    pub data: Vec<u8>,
+    pub data: GatherBuffer,
     /// The cipher header and tag, once the frames are encrypted.
     pub envelope: Option<Envelope>,
 }
 
 impl Datagram {
     /// Creates an unencrypted datagram.
-    pub fn new(to: SocketAddr, data: Vec<u8>) -> Self {
-        Self { to, data, envelope: None }
+    pub fn new(to: SocketAddr, data: impl Into<GatherBuffer>) -> Self {
+        Self { to, data: data.into(), envelope: None }
     }
 
-    /// Returns the parts of the datagram in wire order.
-    pub fn parts(&self) -> [&[u8]; 3] {
-        match &self.envelope {
-            Some((head, tag)) => [head, &self.data, tag],
-            None => [&[], &self.data, &[]],
-        }
+    /// Returns the non-empty parts of the datagram in wire order.
+    pub fn parts(&self) -> impl Iterator<Item = Piece<'_>> {
+        let head = self.envelope.iter().map(|(head, _)| head[..].into());
+        let tag = self.envelope.iter().map(|(_, tag)| tag[..].into());
+        head.chain(self.data.pieces()).chain(tag)
     }
 
     /// Returns the size on the wire.
     pub fn size(&self) -> usize {
-        self.parts().iter().map(|part| part.len()).sum()
+        self.data.len() + self.envelope.as_ref().map_or(0, |(head, tag)| head.len() + tag.len())
+    }
+
+    /// Returns the datagram as a contiguous string.
+    pub fn to_vec(&self) -> Vec<u8> {
+        let mut all = Vec::with_capacity(self.size());
+        self.parts().for_each(|part| all.extend_from_slice(&part));
+        all
     }
 }
 
@@ -98,7 +105,18 @@ impl Outbox {
     /// Queues a message, fragmented if it exceeds one datagram. Only the kind, request id, epoch
     /// and offset of `head` are used.
     pub fn send(&mut self, to: SocketAddr, head: &Head, parts: &[&[u8]]) {
-        let total: usize = parts.iter().map(|part| part.len()).sum();
+        self.send_pieces(to, head, parts);
+    }
+
+    /// Like `send`. Long pieces that have an owner are not copied.
+    pub fn send_pieces<'a>(
+        &mut self,
+        to: SocketAddr,
+        head: &Head,
+        parts: &[impl Into<Piece<'a>> + Copy],
+    ) {
+        let pieces = parts.iter().map(|part| (*part).into());
+        let total: usize = pieces.clone().map(|piece| piece.len()).sum();
         let mut head = Head {
             total: total as u32,
             cluster: self.cluster,
@@ -111,29 +129,15 @@ impl Outbox {
             self.put(to, &head, parts, total);
             return;
         }
-        let chunk = self.datagram_bytes_max - HEADER_BYTES;
-        head.fragments = total.div_ceil(chunk) as u16;
-        let (mut slices, mut length) = (Vec::new(), 0);
-        for mut part in parts.iter().copied() {
-            while let Some((slice, rest)) = part.split_at_checked(chunk - length) {
-                slices.push(slice);
-                self.put(to, &head, &slices, chunk);
-                head.fragment += 1;
-                slices.clear();
-                (part, length) = (rest, 0);
-            }
-            slices.push(part);
-            length += part.len();
-        }
-        if length > 0 {
-            self.put(to, &head, &slices, length);
-        }
+        head.fragments = total.div_ceil(self.datagram_bytes_max - HEADER_BYTES) as u16;
+        self.put_fragments(to, head, pieces.clone(), |_| true);
         // On loopback only a full socket buffer causes loss, and a long burst is then resent as a
-        // transfer. Retaining it is not worth the copy.
+        // transfer. Retaining it would only delay the reuse of its memory.
         if total > BURST_BYTES_MAX && to.ip().is_loopback() {
             return;
         }
-        let body = parts.concat();
+        let mut body = GatherBuffer::default();
+        pieces.for_each(|piece| body.push(piece));
         self.retained_bytes += total;
         self.retained.push_back(RetainedBurst { to, head, body, retransmits_left: head.fragments });
         while self.retained_bytes > RETAINED_BYTES_MAX {
@@ -152,16 +156,12 @@ impl Outbox {
         let at = self.retained.iter().rposition(matches)?;
         let (head, retransmits_left) = (self.retained[at].head, self.retained[at].retransmits_left);
         let body = std::mem::take(&mut self.retained[at].body);
-        let (chunk, mut size) = (self.datagram_bytes_max - HEADER_BYTES, 0);
         let missing = gaps.missing.iter().filter(|number| **number < head.fragments);
-        for number in missing.take(retransmits_left.into()) {
-            let start = usize::from(*number) * chunk;
-            let slice = &body[start..body.len().min(start + chunk)];
-            self.put(to, &Head { fragment: *number, ..head }, &[slice], slice.len());
-            self.retained[at].retransmits_left -= 1;
-            self.retransmits += 1;
-            size += HEADER_BYTES + slice.len();
-        }
+        let missing: Vec<u16> = missing.take(retransmits_left.into()).copied().collect();
+        let is_missing = |number| missing.binary_search(&number).is_ok();
+        let size = self.put_fragments(to, head, body.pieces(), is_missing);
+        self.retained[at].retransmits_left -= missing.len() as u16;
+        self.retransmits += missing.len() as u64;
         self.retained[at].body = body;
         Some(size)
     }
@@ -183,7 +183,47 @@ impl Outbox {
         self.queued.is_empty()
     }
 
-    fn put(&mut self, to: SocketAddr, head: &Head, parts: &[&[u8]], length: usize) {
+    /// Queues the fragments of a body that `is_wanted` selects. Returns the size of their frames.
+    fn put_fragments<'a>(
+        &mut self,
+        to: SocketAddr,
+        head: Head,
+        body: impl Iterator<Item = Piece<'a>>,
+        is_wanted: impl Fn(u16) -> bool,
+    ) -> usize {
+        let chunk = self.datagram_bytes_max - HEADER_BYTES;
+        let (mut fragment, mut size) = (0, 0);
+        let mut put = |slices: &[Piece<'a>], length| {
+            if is_wanted(fragment) {
+                self.put(to, &Head { fragment, ..head }, slices, length);
+                size += HEADER_BYTES + length;
+            }
+            fragment += 1;
+        };
+        let (mut slices, mut length) = (Vec::new(), 0);
+        for mut piece in body {
+            while let Some((slice, rest)) = piece.split_at(chunk - length) {
+                slices.push(slice);
+                put(&slices, chunk);
+                slices.clear();
+                (piece, length) = (rest, 0);
+            }
+            slices.push(piece);
+            length += piece.len();
+        }
+        if length > 0 {
+            put(&slices, length);
+        }
+        size
+    }
+
+    fn put<'a>(
+        &mut self,
+        to: SocketAddr,
+        head: &Head,
+        parts: &[impl Into<Piece<'a>> + Copy],
+        length: usize,
+    ) {
         self.frames += 1;
         let last = self.queued.iter_mut().rev().take(LOOK_BACK).find(|datagram| datagram.to == to);
         match last {
@@ -191,7 +231,7 @@ impl Outbox {
                 frame::put(&mut last.data, head, parts);
             }
             _ => {
-                let mut data = Vec::new();
+                let mut data = GatherBuffer::default();
                 frame::put(&mut data, head, parts);
                 self.queued.push(Datagram::new(to, data));
             }
@@ -215,7 +255,8 @@ mod tests {
         }
         let datagrams = outbox.take();
         assert_eq!(datagrams.iter().map(|each| each.to.port()).collect::<Vec<_>>(), [1, 2]);
-        let (first, rest) = frame::take(&datagrams[0].data).unwrap();
+        let datagram = datagrams[0].to_vec();
+        let (first, rest) = frame::take(&datagram).unwrap();
         let (second, _) = frame::take(rest).unwrap();
         assert_eq!((first.payload, second.payload), (&b"a"[..], &b"c"[..]));
         assert!(outbox.is_empty());
@@ -225,9 +266,8 @@ mod tests {
     fn long_message_is_split_into_fragments_of_equal_length() {
         let mut outbox = Outbox::new([1; 8], HEADER_BYTES + 10);
         outbox.send(peer(1), &Head::default(), &[&[5; 12], &[6; 11]]);
-        let datagrams = outbox.take();
-        let frames: Vec<_> =
-            datagrams.iter().map(|each| frame::take(&each.data).unwrap().0).collect();
+        let datagrams: Vec<_> = outbox.take().iter().map(Datagram::to_vec).collect();
+        let frames: Vec<_> = datagrams.iter().map(|each| frame::take(each).unwrap().0).collect();
         let lengths: Vec<_> = frames.iter().map(|each| each.payload.len()).collect();
         assert_eq!(lengths, [10, 10, 3]);
         let places: Vec<_> = frames
@@ -256,6 +296,22 @@ mod tests {
     }
 
     #[test]
+    fn shared_pieces_make_the_same_datagrams_as_copied_ones() {
+        let long = bytes::Bytes::from((0..50_001).map(|n| (n % 251) as u8).collect::<Vec<_>>());
+        let gaps = Gaps { kind: 0, missing: vec![0, 2] };
+        for datagram_bytes_max in [1200, 9000, 20_000, 65_000] {
+            let sent = |long: Piece<'_>| {
+                let mut outbox = Outbox::new([1; 8], datagram_bytes_max);
+                outbox.send_pieces(peer(1), &Head::default(), &[b"ab"[..].into(), long]);
+                outbox.send_missing(peer(1), &Head::default(), &gaps);
+                outbox.send(peer(1), &Head::default(), &[b"next"]);
+                outbox.take().iter().map(Datagram::to_vec).collect::<Vec<_>>()
+            };
+            assert_eq!(sent((&long).into()), sent(long[..].into()));
+        }
+    }
+
+    #[test]
     fn newest_bursts_are_kept() {
         let mut outbox = Outbox::new([1; 8], 1200);
         let gaps = Gaps { kind: 0, missing: vec![0] };
@@ -272,7 +328,7 @@ mod tests {
         let sent = |parts: &[&[u8]]| {
             let mut outbox = Outbox::new([0; 8], HEADER_BYTES + 4);
             outbox.send(SocketAddr::from(([127, 0, 0, 1], 1)), &Head::default(), parts);
-            let payload = |each: &Datagram| frame::take(&each.data).unwrap().0.payload.to_vec();
+            let payload = |each: &Datagram| frame::take(&each.to_vec()).unwrap().0.payload.to_vec();
             outbox.take().iter().map(payload).collect::<Vec<_>>()
         };
         for body in [&b"abcdefghijkl"[..], b"abcdefghijklm"] {

@@ -266,7 +266,7 @@ mod tests {
         let mut outbox = Outbox::new([1; 8], HEADER_BYTES + 10);
         let request = Request { client: [1; 16], sequence };
         outbox.send(peer(1), &Head { request, ..Head::default() }, &[body]);
-        outbox.take().into_iter().map(|each| each.data).collect()
+        outbox.take().into_iter().map(|each| each.to_vec()).collect()
     }
 
     fn add(reassembler: &mut Reassembler, datagram: &[u8], now: f64) -> Option<Vec<u8>> {

@@ -10,7 +10,10 @@ use std::mem;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, SocketAddrV4, SocketAddrV6};
 use std::os::fd::RawFd;
 
+use bytes::BytesMut;
+
 use crate::link::endpoint::{BUFFER_BYTES, Endpoint};
+use crate::link::gather::SHARED_BYTES_MIN;
 use crate::link::outbox::Datagram;
 
 /// The segment count that every kernel with UDP_SEGMENT accepts (UDP_MAX_SEGMENTS before Linux
@@ -18,6 +21,10 @@ use crate::link::outbox::Datagram;
 const GSO_DATAGRAMS_MAX: usize = 64;
 const GSO_BYTES_MAX: usize = 65_000;
 const DATAGRAM_BYTES_MAX: usize = 65_507;
+
+/// An encrypted datagram has three parts. Each shared piece of a plain one adds up to two.
+const SEND_PARTS_MAX: usize =
+    3 * GSO_DATAGRAMS_MAX + 2 * DATAGRAM_BYTES_MAX.div_ceil(SHARED_BYTES_MIN);
 
 /// After segmentation fails for an address, this many datagrams are sent singly before it is tried
 /// again, since the path MTU may grow.
@@ -105,10 +112,10 @@ impl Socket {
         let mut sender_length = size_of::<libc::sockaddr_storage>() as libc::socklen_t;
         // SAFETY: the buffer and the address storage have the lengths that are passed.
         let got = unsafe {
-            let at = data.as_mut_ptr().cast();
+            let at = data.spare_capacity_mut().as_mut_ptr().cast();
             let from = (&raw mut sender).cast();
             let flags = libc::MSG_DONTWAIT;
-            libc::recvfrom(self.descriptor, at, data.len(), flags, from, &raw mut sender_length)
+            libc::recvfrom(self.descriptor, at, BUFFER_BYTES, flags, from, &raw mut sender_length)
         };
         if got < 0 && Error::last_os_error().kind() != ErrorKind::WouldBlock {
             self.counters.errors_in += 1;
@@ -116,16 +123,18 @@ impl Socket {
         match address(&sender) {
             Some(sender) if got >= 0 => {
                 self.counters.received += 1;
-                endpoint.receive_buffer(data, got as usize, sender);
+                // SAFETY: the kernel has written this many bytes.
+                unsafe { data.set_len((got as usize).min(BUFFER_BYTES)) };
+                endpoint.receive_buffer(data, sender);
             }
             _ => endpoint.recycle(data),
         }
     }
 
     fn receive_some(&mut self, endpoint: &mut Endpoint) -> (usize, usize) {
-        let mut data: [Vec<u8>; CALL_BUFFERS] = std::array::from_fn(|_| endpoint.buffer());
+        let mut data: [BytesMut; CALL_BUFFERS] = std::array::from_fn(|_| endpoint.buffer());
         let mut iovecs: [libc::iovec; CALL_BUFFERS] = std::array::from_fn(|index| libc::iovec {
-            iov_base: data[index].as_mut_ptr().cast(),
+            iov_base: data[index].spare_capacity_mut().as_mut_ptr().cast(),
             iov_len: BUFFER_BYTES,
         });
         // SAFETY: all zeros is a valid value of these C structs.
@@ -148,13 +157,15 @@ impl Socket {
             self.counters.errors_in += 1;
         }
         let (count, mut bytes) = (got.max(0) as usize, 0);
-        for (index, data) in data.into_iter().enumerate() {
+        for (index, mut data) in data.into_iter().enumerate() {
             match address(&senders[index]) {
                 Some(sender) if index < count => {
                     let length = (messages[index].msg_len as usize).min(BUFFER_BYTES);
                     bytes += length;
                     self.counters.received += 1;
-                    endpoint.receive_buffer(data, length, sender);
+                    // SAFETY: the kernel has written this many bytes.
+                    unsafe { data.set_len(length) };
+                    endpoint.receive_buffer(data, sender);
                 }
                 _ => endpoint.recycle(data),
             }
@@ -246,10 +257,9 @@ fn run(datagrams: &[Datagram]) -> usize {
 struct Control([u8; 32]);
 
 fn send_message(descriptor: RawFd, run: &[Datagram]) -> Result<(), Error> {
-    let mut iovecs =
-        [libc::iovec { iov_base: std::ptr::null_mut(), iov_len: 0 }; 3 * GSO_DATAGRAMS_MAX];
+    let mut iovecs = [libc::iovec { iov_base: std::ptr::null_mut(), iov_len: 0 }; SEND_PARTS_MAX];
     let mut count = 0;
-    for part in run.iter().flat_map(Datagram::parts).filter(|part| !part.is_empty()) {
+    for part in run.iter().flat_map(Datagram::parts) {
         iovecs[count].iov_base = part.as_ptr().cast_mut().cast();
         iovecs[count].iov_len = part.len();
         count += 1;

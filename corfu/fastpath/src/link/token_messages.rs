@@ -115,7 +115,7 @@ mod tests {
     fn sent(send: impl FnOnce(SocketAddr, &mut Outbox)) -> Vec<u8> {
         let mut out = Outbox::new([1; 8], 1200);
         send(SocketAddr::from(([127, 0, 0, 1], 1)), &mut out);
-        out.take().remove(0).data
+        out.take().remove(0).to_vec()
     }
 
     #[test]

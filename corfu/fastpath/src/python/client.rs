@@ -8,9 +8,11 @@ use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU32, AtomicUsize, Ordering::Relaxed};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
+use bytes::Bytes;
 use pyo3::exceptions::{PyRuntimeError, PyValueError};
 use pyo3::intern;
 use pyo3::prelude::*;
+use pyo3::pybacked::PyBackedBytes;
 use pyo3::types::{IntoPyDict, PyBytes, PyDict, PyFloat, PyInt, PyList};
 use pyo3::{PyTraverseError, PyVisit};
 
@@ -341,14 +343,16 @@ impl Client {
         &self,
         py: Python<'_>,
         id: [u8; 16],
-        body: &[u8],
+        body: PyBackedBytes,
         contents: (usize, usize),
         deadline: f64,
         future: Py<PyAny>,
     ) -> PyResult<()> {
         let caller = self.waiting(py, future, self.now(py)?);
         let call = Packed { caller, deadline, count: contents.0 };
-        self.with(|appender| appender.put_entry(Entry::ready(body.into(), id, call, contents.1)))
+        self.with(|appender| {
+            appender.put_entry(Entry::ready(Bytes::from_owner(body), id, call, contents.1))
+        })
     }
 
     /// Removes the call with this future, if it is not in an entry yet.
@@ -675,7 +679,7 @@ impl Client {
     fn compress(&self, py: Python<'_>, entry: &mut Entry<Waiting>) -> PyResult<()> {
         let Some(compress) = &self.compress else { return Ok(()) };
         let compressed = compress.bind(py).call1((body_of(py, entry)?,))?;
-        entry.set_compressed(compressed.cast::<PyBytes>()?.as_bytes().into());
+        entry.set_compressed(Bytes::from_owner(compressed.extract::<PyBackedBytes>()?));
         Ok(())
     }
 

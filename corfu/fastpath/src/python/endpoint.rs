@@ -2,8 +2,10 @@
 
 use std::sync::{Mutex, MutexGuard};
 
+use bytes::Bytes;
 use pyo3::exceptions::PyRuntimeError;
 use pyo3::prelude::*;
+use pyo3::pybacked::PyBackedBytes;
 use pyo3::types::{PyBytes, PyList};
 use pyo3::{PyTraverseError, PyVisit};
 
@@ -46,7 +48,7 @@ pub type OutgoingDatagram<'py> = (Bound<'py, PyBytes>, Bound<'py, PyAny>);
 
 /// Converts datagrams to Python.
 pub fn sent<'py>(py: Python<'py>, datagrams: &[Datagram]) -> PyResult<Vec<OutgoingDatagram<'py>>> {
-    let whole = |each: &Datagram| PyBytes::new(py, &each.parts().concat());
+    let whole = |each: &Datagram| PyBytes::new(py, &each.to_vec());
     datagrams.iter().map(|each| Ok((whole(each), address::to_python(py, each.to)?))).collect()
 }
 
@@ -184,10 +186,9 @@ impl Endpoint {
             if !continues {
                 return Ok(None);
             }
-            let buffer = unhandled.into_buffer();
+            let size = unhandled.message().map_or(0, |(_, body)| body.len());
             parts += 1;
-            expects_more = reply.is_some() && buffer.len() >= LARGE_PART_BYTES && parts < PARTS_MAX;
-            slf.borrow_mut().endpoint.recycle(buffer);
+            expects_more = reply.is_some() && size >= LARGE_PART_BYTES && parts < PARTS_MAX;
         }
     }
 
@@ -213,15 +214,16 @@ impl Endpoint {
     fn send_reply(
         &mut self,
         to: &Bound<'_, PyAny>,
-        wire: (u8, Request, u64, u64, Vec<Bound<'_, PyBytes>>, usize),
+        wire: (u8, Request, u64, u64, Vec<PyBackedBytes>, usize),
         now: f64,
     ) -> PyResult<bool> {
         let (outbox, (kind, request, epoch, offset, parts, _)) = (&mut self.endpoint.outbox, wire);
         let Some(to) = address::from_python(to)?.filter(|to| outbox.proven.has(*to, now)) else {
             return Ok(false);
         };
-        let parts: Vec<_> = parts.iter().map(|part| part.as_bytes()).collect();
-        outbox.send(to, &Head { kind, request, epoch, offset, ..Head::default() }, &parts);
+        let parts: Vec<_> = parts.into_iter().map(Bytes::from_owner).collect();
+        let head = Head { kind, request, epoch, offset, ..Head::default() };
+        outbox.send_pieces(to, &head, &parts.iter().collect::<Vec<_>>());
         Ok(true)
     }
 

@@ -1,7 +1,8 @@
 //! Python bindings of `Selection` and of the reply that it yields.
 
-use std::sync::Arc;
+use std::io::Write;
 
+use bytes::Bytes;
 use pyo3::prelude::*;
 use pyo3::pybacked::PyBackedBytes;
 use pyo3::sync::PyOnceLock;
@@ -12,12 +13,12 @@ use super::tuples::named;
 use crate::link::data_messages::{ENTRIES, Read};
 use crate::shared::Shared;
 use crate::unit::handler::Unit;
-use crate::unit::reads::{FileBytes, Part};
+use crate::unit::reads::Part;
 use crate::unit::selection;
 
 static ENCODED: PyOnceLock<Py<PyType>> = PyOnceLock::new();
 
-/// The parts of a reply. They refer to the entries, which are copied only when they are sent.
+/// The parts of a reply. They refer to the entries, without copying them.
 #[pyclass(frozen, module = "corfu.fastpath._native")]
 pub struct EncodedReply {
     pub(super) read: Read,
@@ -35,7 +36,11 @@ impl EncodedReply {
     fn messages<'py>(&self, py: Python<'py>) -> PyResult<Vec<Bound<'py, PyAny>>> {
         let (class, read) = (ENCODED.import(py, "corfu.codec", "Encoded")?, &self.read);
         let message = |part: &Part| {
-            let body = part.with_body(self.trim_mark, |body| PyBytes::new(py, &body.concat()));
+            let body = part.with_body(self.trim_mark, |pieces| {
+                PyBytes::new_with(py, part.size(), |mut body| {
+                    Ok(pieces.iter().try_for_each(|piece| body.write_all(piece))?)
+                })
+            })?;
             named(class, (ENTRIES, read.request, read.epoch, part.start, (body,), part.size()))
         };
         self.parts.iter().map(message).collect()
@@ -77,7 +82,7 @@ impl Selection {
         trim_mark: u64,
         files: Vec<(PyBackedBytes, u64)>,
     ) -> PyResult<Option<EncodedReply>> {
-        let shared = |(data, seed)| (Arc::new(data) as FileBytes, seed);
+        let shared = |(data, seed)| (Bytes::from_owner(data), seed);
         let files: Vec<_> = files.into_iter().map(shared).collect();
         caught(|| {
             let parts = self.unit.with(|unit| self.selection.parts(&unit.store, &read, &files))?;

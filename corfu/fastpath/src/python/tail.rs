@@ -85,14 +85,15 @@ impl JournalTail {
         let entry_id = entry_id.as_bytes().try_into()?;
         let body = body.as_bytes();
         let body_digest = digest.unwrap_or_else(|| tail::body_digest(body));
-        let record = tail::Record { kind, flags, offset, epoch, entry_id, body, body_digest };
+        let record =
+            tail::Record { kind, flags, offset, epoch, entry_id, body: body.into(), body_digest };
         Ok(self.0.with(|tail| tail.put(&record, opening)))
     }
 
     #[pyo3(signature = (*, clean = false))]
     fn take<'py>(&self, py: Python<'py>, clean: bool) -> (u64, Bound<'py, PyBytes>) {
         let (position, data) = self.0.with(|tail| tail.take(clean));
-        (position, PyBytes::new(py, &data))
+        (position, PyBytes::new(py, &data.into_vec()))
     }
 
     fn begin_commit(&self) -> PyResult<()> {

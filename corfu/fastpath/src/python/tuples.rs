@@ -1,7 +1,6 @@
 //! Conversions to and from the named tuples that the Python code uses.
 
-use std::sync::Arc;
-
+use bytes::Bytes;
 use pyo3::prelude::*;
 use pyo3::sync::PyOnceLock;
 use pyo3::types::{PyBytes, PyTuple, PyType};
@@ -73,7 +72,7 @@ impl<'py> FromPyObject<'_, 'py> for StoredEntry {
 
     fn extract(stored: Borrowed<'_, 'py, PyAny>) -> PyResult<Self> {
         let (name, entry): (EntryName, Bound<'py, PyBytes>) = stored.extract()?;
-        Ok(Self { name, entry: Arc::from(entry.as_bytes()) })
+        Ok(Self { name, entry: Bytes::copy_from_slice(entry.as_bytes()) })
     }
 }
 

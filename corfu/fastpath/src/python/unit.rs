@@ -2,7 +2,6 @@
 
 use std::fs::File;
 use std::os::fd::{FromRawFd, OwnedFd};
-use std::os::unix::fs::FileExt;
 use std::sync::Arc;
 
 use pyo3::prelude::*;
@@ -21,7 +20,7 @@ use super::tail::JournalTail;
 use super::tentative::TentativeEntries;
 use crate::shared::Shared;
 use crate::unit::chain_position::ChainPosition;
-use crate::unit::disk_thread::Batch;
+use crate::unit::disk_thread::{Batch, write_all_at};
 use crate::unit::handler::{self, BeginCommit, CommitProgress, JournalFile, Settings};
 use crate::unit::recent_streams::Filter;
 use crate::unit::selection::{self, Limits};
@@ -161,7 +160,7 @@ impl Unit {
         let begin: BeginCommit = match (file, thread) {
             (None, _) => Box::new(|_, data| Ok(CommitProgress::Delegated(data))),
             (Some(file), None) => Box::new(move |position, data| {
-                file.write_all_at(&data, position).map(|()| CommitProgress::Done)
+                write_all_at(&file, &data, position).map(|()| CommitProgress::Done)
             }),
             (Some(file), Some(thread)) => {
                 let (file, batches) = (Arc::new(file), thread.batches());
@@ -178,7 +177,7 @@ impl Unit {
     /// file's serial, the position and the bytes.
     fn take_batch<'py>(&self, py: Python<'py>) -> Option<(u64, u64, Bound<'py, PyBytes>)> {
         let batch = self.0.with(|unit| unit.python_batch.take());
-        batch.map(|(serial, position, data)| (serial, position, PyBytes::new(py, &data)))
+        batch.map(|(serial, position, data)| (serial, position, PyBytes::new(py, &data.into_vec())))
     }
 
     /// Disables the fast path. Messages that wait for a commit are still sent.

@@ -383,15 +383,15 @@ mod tests {
     fn ask(at: &mut Grants, token_request: GetToken, now: f64) -> Option<Grant> {
         let (peer, mut out) = (SocketAddr::from(([127, 0, 0, 1], 1)), Outbox::new([1; 8], 1200));
         token_request.send(peer, &mut out);
-        let data = out.take().remove(0).data;
+        let data = out.take().remove(0).to_vec();
         let frame = frame::take(&data).unwrap().0;
-        let message = Message { head: &frame.head, body: frame.payload, sender: peer };
+        let message = Message::new(&frame.head, frame.payload, peer);
         let before = format!("{at:?}");
         if !at.handle(&message, now, &mut out) {
             assert!(out.is_empty() && format!("{at:?}") == before, "refused, and yet changed");
             return None;
         }
-        let data = out.take().remove(0).data;
+        let data = out.take().remove(0).to_vec();
         let frame = frame::take(&data).unwrap().0;
         Grant::read(&frame.head, frame.payload)
     }

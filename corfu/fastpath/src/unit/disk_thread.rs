@@ -2,7 +2,7 @@
 //! completed batch through a socket that the event loop watches.
 
 use std::fs::File;
-use std::io::{self, ErrorKind, Read, Write};
+use std::io::{self, ErrorKind, IoSlice, Read, Write};
 use std::os::fd::{AsRawFd, RawFd};
 use std::os::unix::fs::FileExt;
 use std::os::unix::net::UnixStream;
@@ -12,6 +12,8 @@ use std::sync::{Arc, Mutex};
 use std::thread::{self, JoinHandle};
 use std::time::Instant;
 
+use crate::link::gather::GatherBuffer;
+
 /// Data to write and sync.
 pub struct Batch {
     /// The file to write to.
@@ -19,7 +21,34 @@ pub struct Batch {
     /// The position in the file.
     pub position: u64,
     /// The bytes to write.
-    pub data: Vec<u8>,
+    pub data: GatherBuffer,
+}
+
+/// The most elements in one vectored write (`IOV_MAX`).
+const WRITE_PARTS_MAX: usize = 1024;
+
+/// Writes a whole buffer at a position of a file.
+pub fn write_all_at(file: &File, data: &GatherBuffer, mut position: u64) -> io::Result<()> {
+    let pieces: Vec<_> = data.pieces().collect();
+    let mut slices: Vec<_> = pieces.iter().map(|piece| IoSlice::new(piece)).collect();
+    let mut rest = &mut slices[..];
+    while rest.len() > 1 {
+        let count = rest.len().min(WRITE_PARTS_MAX) as libc::c_int;
+        // SAFETY: an `IoSlice` has the layout of an `iovec`, and the slices outlive the call.
+        let written = unsafe {
+            libc::pwritev(file.as_raw_fd(), rest.as_ptr().cast(), count, position as libc::off_t)
+        };
+        match usize::try_from(written).map_err(|_| io::Error::last_os_error()) {
+            Ok(0) => return Err(ErrorKind::WriteZero.into()),
+            Ok(written) => {
+                IoSlice::advance_slices(&mut rest, written);
+                position += written as u64;
+            }
+            Err(error) if error.kind() == ErrorKind::Interrupted => (),
+            Err(error) => return Err(error),
+        }
+    }
+    rest.first().map_or(Ok(()), |last| file.write_all_at(last, position))
 }
 
 /// Inclusive upper bounds of the commit latency histogram, in microseconds. A last bucket counts
@@ -147,7 +176,7 @@ fn work(
 ) {
     while let Ok(Some(batch)) = batches.recv() {
         let began = Instant::now();
-        let written = batch.file.write_all_at(&batch.data, batch.position);
+        let written = write_all_at(&batch.file, &batch.data, batch.position);
         if let Err(error) = written.and_then(|()| batch.file.sync_data()) {
             *failure.lock().expect("no thread panics while holding this lock") = Some(error);
             return;
@@ -179,7 +208,7 @@ mod tests {
         assert!(!thread.ended().unwrap());
         assert_eq!(thread.took_us(), 0);
         for (position, data) in [(0, b"abcd"), (2, b"efgh")] {
-            let batch = Batch { file: Arc::clone(&file), position, data: data.to_vec() };
+            let batch = Batch { file: Arc::clone(&file), position, data: data.to_vec().into() };
             thread.batches.submit(batch).unwrap();
         }
         wait(&thread).unwrap();
@@ -190,6 +219,19 @@ mod tests {
         std::fs::remove_file(&path).unwrap();
         thread.close();
         thread.close();
+    }
+
+    #[test]
+    fn buffer_with_more_pieces_than_one_call_takes_is_written_whole() {
+        let path = std::env::temp_dir().join(format!("corfu-pieces-{}", std::process::id()));
+        let (long, mut data) = (bytes::Bytes::from(vec![7; 9000]), GatherBuffer::default());
+        for number in 0..WRITE_PARTS_MAX as u32 {
+            data.push(&number.to_be_bytes()[..]);
+            data.push(&long);
+        }
+        write_all_at(&File::create(&path).unwrap(), &data, 3).unwrap();
+        assert!(std::fs::read(&path).unwrap()[3..] == data.into_vec());
+        std::fs::remove_file(&path).unwrap();
     }
 
     #[test]
@@ -207,7 +249,7 @@ mod tests {
     fn after_a_failure_nothing_is_written_any_more() {
         let thread = DiskThread::start().unwrap();
         let file = Arc::new(OpenOptions::new().read(true).open("/dev/null").unwrap());
-        let batch = || Batch { file: Arc::clone(&file), position: 0, data: vec![1] };
+        let batch = || Batch { file: Arc::clone(&file), position: 0, data: vec![1].into() };
         thread.batches.submit(batch()).unwrap();
         let error = wait(&thread).unwrap_err();
         assert!(error.raw_os_error().is_some());

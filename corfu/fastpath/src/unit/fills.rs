@@ -159,13 +159,13 @@ mod tests {
             &Head { offset, ..Head::default() },
             &mut out,
         );
-        let datagram = out.take().remove(0);
-        let (frame, _) = frame::take(&datagram.data).unwrap();
+        let datagram = out.take().remove(0).to_vec();
+        let (frame, _) = frame::take(&datagram).unwrap();
         (frame.head, frame.payload.to_vec())
     }
 
     fn read(unit: &(OffsetIndex, EntryCache), (head, body): &(Head, Vec<u8>)) -> Option<FillList> {
-        let message = Message { head, body, sender: client() };
+        let message = Message::new(head, body, client());
         FillList::read_same(&unit.0, &unit.1, &message, |offset| offset % 3 == 1)
     }
 

@@ -12,6 +12,7 @@ use crate::link::data_messages::{
     send_written,
 };
 use crate::link::frame::{Head, Request};
+use crate::link::gather::GatherBuffer;
 use crate::link::handler::{FastPathHandler, Message};
 use crate::link::outbox::Outbox;
 use crate::planted::planted;
@@ -77,15 +78,20 @@ impl IncomingEntry {
     /// its size: rule `long-burst-first`.
     fn admit(
         chain_position: &ChainPosition,
-        head: &Head,
+        message: &Message<'_>,
         client: SocketAddr,
         entry_id: [u8; 16],
         entry: &[u8],
     ) -> Option<Self> {
+        let head = message.head;
         let in_chain =
             chain_position.holds(head.offset) && head.offset >= chain_position.first_offset;
         let eligible = in_chain && entry_id != JUNK_ID && entry.len() <= ENTRY_BYTES_MAX;
-        eligible.then(|| Self { head: *head, client, stored: stored(entry_id, entry) })
+        eligible.then(|| Self {
+            head: *head,
+            client,
+            stored: stored(entry_id, message.keep(entry)),
+        })
     }
 
     fn confirm_to(&self, chain_position: &ChainPosition) -> ConfirmTo {
@@ -99,7 +105,12 @@ impl IncomingEntry {
             None => send_written(client, &self.head, &entry_id, out),
             Some(next) => {
                 let entry = &self.stored.entry;
-                Forward { entry_id, durable_above, client, entry }.send(next, &self.head, out);
+                Forward { entry_id, durable_above, client, entry }.send(
+                    next,
+                    &self.head,
+                    Some(entry),
+                    out,
+                );
             }
         }
     }
@@ -114,7 +125,7 @@ pub struct JournalFile {
 }
 
 /// Starts to write and sync a batch at a position.
-pub type BeginCommit = Box<dyn FnMut(u64, Vec<u8>) -> io::Result<CommitProgress> + Send>;
+pub type BeginCommit = Box<dyn FnMut(u64, GatherBuffer) -> io::Result<CommitProgress> + Send>;
 
 /// The state of a batch when `BeginCommit` returns.
 pub enum CommitProgress {
@@ -123,7 +134,7 @@ pub enum CommitProgress {
     /// The batch is being written, and `committed` will be called when it is durable.
     InFlight,
     /// Python must write the batch.
-    Delegated(Vec<u8>),
+    Delegated(GatherBuffer),
 }
 
 /// A message for the next unit or a client, which may have to wait for a commit.
@@ -174,7 +185,7 @@ pub struct Unit {
     pub file: Option<JournalFile>,
     /// A batch whose commit has started and that Python must write: file serial, position and
     /// bytes.
-    pub python_batch: Option<(u64, u64, Vec<u8>)>,
+    pub python_batch: Option<(u64, u64, GatherBuffer)>,
     /// Scans wait in Python's queue, so new ones must queue too.
     pub scans_queued: bool,
     /// Woken Reads remain only because the budget ran out; the next turn continues with them.
@@ -329,7 +340,7 @@ impl Unit {
     ) -> Option<(IncomingEntry, u64)> {
         let write = Write::read(message)?;
         let Write { client, entry_id, entry, .. } = write;
-        let incoming = IncomingEntry::admit(chain_position, message.head, client, entry_id, entry)?;
+        let incoming = IncomingEntry::admit(chain_position, message, client, entry_id, entry)?;
         let window_end = self.advanced_window_end(write.window_end);
         (message.head.offset < window_end).then_some((incoming, window_end))
     }
@@ -452,13 +463,8 @@ impl Unit {
     ) -> Option<()> {
         let forward = Forward::read(message)?;
         let (offset, client) = (message.head.offset, forward.client);
-        let incoming = IncomingEntry::admit(
-            chain_position,
-            message.head,
-            client,
-            forward.entry_id,
-            forward.entry,
-        )?;
+        let incoming =
+            IncomingEntry::admit(chain_position, message, client, forward.entry_id, forward.entry)?;
         let window_end = self.advanced_window_end(offset + 1);
         // Rule `forwarded-only`.
         if chain_position.previous != Some(message.sender) || offset >= window_end {

@@ -4,17 +4,16 @@
 //! that does not fit in one burst.
 
 use std::net::SocketAddr;
-use std::ops::{Deref, Range};
-use std::sync::Arc;
 
 use crate::entry::ENTRY_BYTES_MAX;
 use crate::link::data_messages::{BURST_BYTES_MAX, ENTRIES, OFFSET_MAX, Read};
 use crate::link::frame::{Head, Request};
+use crate::link::gather::Piece;
 use crate::link::outbox::Outbox;
 use crate::planted::planted;
 use crate::unit::chain_position::ChainPosition;
 use crate::unit::index::{DATA, JUNK, OffsetIndex, STATE_MASK, TENTATIVE};
-use crate::unit::recent::{EntryCache, EntryName, StoredEntry};
+use crate::unit::recent::{EntryCache, StoredEntry};
 use crate::unit::recent_streams::Filter;
 use crate::unit::store::{self, Store};
 
@@ -39,57 +38,13 @@ pub const HEAD_BYTES: usize = 20;
 /// Size of one row of an `Entries` message: offset, state, id, digest and length.
 pub const ROW_BYTES: usize = 37;
 
-/// Bytes that were read from a journal file.
-pub type FileBytes = Arc<dyn AsRef<[u8]> + Send + Sync>;
-
-/// The bytes of an entry in a reply. They are first copied when the reply is sent.
-#[derive(Clone)]
-pub enum EntryBytes {
-    /// An entry of the cache, or the head of an entry.
-    Shared(Arc<[u8]>),
-    /// A range of bytes that were read from a file.
-    File(FileBytes, Range<usize>),
-}
-
-impl Deref for EntryBytes {
-    type Target = [u8];
-
-    fn deref(&self) -> &[u8] {
-        match self {
-            Self::Shared(entry) => entry,
-            Self::File(file, range) => &(**file).as_ref()[range.clone()],
-        }
-    }
-}
-
-impl std::fmt::Debug for EntryBytes {
-    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        (**self).fmt(formatter)
-    }
-}
-
-/// An entry in a reply.
-#[derive(Clone, Debug)]
-pub struct ListedEntry {
-    /// Its id, digest and length.
-    pub name: EntryName,
-    /// Its bytes.
-    pub entry: EntryBytes,
-}
-
-impl From<StoredEntry> for ListedEntry {
-    fn from(stored: StoredEntry) -> Self {
-        Self { name: stored.name, entry: EntryBytes::Shared(stored.entry) }
-    }
-}
-
 /// One offset in a reply. It is junk if it has no entry.
 #[derive(Clone, Debug)]
 pub struct Listed {
     /// The offset.
     pub offset: u64,
     /// Its entry.
-    pub stored: Option<ListedEntry>,
+    pub stored: Option<StoredEntry>,
 }
 
 impl Listed {
@@ -99,9 +54,9 @@ impl Listed {
 }
 
 /// Returns an entry, or only its head if the filter needs no more.
-pub fn as_needed(whole: ListedEntry, only: Option<&Filter>) -> ListedEntry {
+pub fn as_needed(whole: StoredEntry, only: Option<&Filter>) -> StoredEntry {
     match only.and_then(|only| only.head_of(&whole.entry)) {
-        Some(head) => store::stored(whole.name.entry_id, &head).into(),
+        Some(head) => store::stored(whole.name.entry_id, head.into()),
         None => whole,
     }
 }
@@ -219,7 +174,7 @@ impl Found {
             let stored = match index.get(offset) & STATE_MASK {
                 // Rule `tentative-hidden`.
                 0 | TENTATIVE if offset >= chain_position.closed_until => continue,
-                DATA => Some(as_needed(memory.entry(offset)?.clone().into(), only)),
+                DATA => Some(as_needed(memory.entry(offset)?.clone(), only)),
                 JUNK => None,
                 _ => return None,
             };
@@ -324,7 +279,7 @@ impl Part {
     }
 
     /// Calls `take` with the pieces of the encoded body.
-    pub fn with_body<T>(&self, trim_mark: u64, take: impl FnOnce(&[&[u8]]) -> T) -> T {
+    pub fn with_body<T>(&self, trim_mark: u64, take: impl FnOnce(&[Piece<'_>]) -> T) -> T {
         let mut rows = Vec::with_capacity(HEAD_BYTES + self.listed.len() * ROW_BYTES);
         rows.extend_from_slice(&self.end.to_be_bytes());
         rows.extend_from_slice(&trim_mark.to_be_bytes());
@@ -339,8 +294,8 @@ impl Part {
             rows.extend_from_slice(&(name.length as u32).to_be_bytes());
         }
         let entries = self.listed.iter().filter_map(|listed| listed.stored.as_ref());
-        let mut body: Vec<&[u8]> = vec![&rows];
-        body.extend(entries.map(|stored| &stored.entry[..]));
+        let mut body: Vec<Piece<'_>> = vec![rows[..].into()];
+        body.extend(entries.map(|stored| Piece::from(&stored.entry)));
         take(&body)
     }
 
@@ -348,7 +303,7 @@ impl Part {
     pub fn send(&self, to: SocketAddr, of: (Request, u64), trim_mark: u64, out: &mut Outbox) {
         let (request, epoch) = of;
         let head = Head { kind: ENTRIES, request, epoch, offset: self.start, ..Head::default() };
-        self.with_body(trim_mark, |body| out.send(to, &head, body));
+        self.with_body(trim_mark, |body| out.send_pieces(to, &head, body));
     }
 }
 

@@ -2,7 +2,8 @@
 //! `storage_units/entry_cache.py`.
 
 use std::collections::VecDeque;
-use std::sync::Arc;
+
+use bytes::Bytes;
 
 use crate::unit::ordered_map::{OffsetMap, OrderedMap};
 
@@ -26,7 +27,7 @@ pub struct StoredEntry {
     /// The entry's identity.
     pub name: EntryName,
     /// The encoded entry.
-    pub entry: Arc<[u8]>,
+    pub entry: Bytes,
 }
 
 /// Caches recent entries up to a byte limit, all names at or above `closed_until`, and some older

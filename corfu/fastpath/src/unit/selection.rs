@@ -4,11 +4,10 @@
 //! Python's scheduler decides when a selection is made, and its disk thread reads the extents.
 //! Anything unusual, such as a damaged record, yields None, and Python serves the Read instead.
 
+use bytes::Bytes;
+
 use super::index::{DATA, JUNK, Place, STATE_MASK, TENTATIVE, cell_place};
-use super::reads::{
-    ENTRY_OVERHEAD_BYTES, EntryBytes, FileBytes, Found, LISTED_MAX, Listed, ListedEntry, Part,
-    as_needed,
-};
+use super::reads::{ENTRY_OVERHEAD_BYTES, Found, LISTED_MAX, Listed, Part, as_needed};
 use super::recent::{EntryName, StoredEntry};
 use super::recent_streams::Filter;
 use super::store::Store;
@@ -169,12 +168,7 @@ impl Selection {
     /// Returns the parts of the reply, given the bytes of each extent and the seed of its file.
     ///
     /// Returns None if a record fails a digest, or an offset has changed since it was selected.
-    pub fn parts(
-        &self,
-        store: &Store,
-        read: &Read,
-        files: &[(FileBytes, u64)],
-    ) -> Option<Vec<Part>> {
+    pub fn parts(&self, store: &Store, read: &Read, files: &[(Bytes, u64)]) -> Option<Vec<Part>> {
         let unchanged = store
             .index
             .with(|index| self.selected.iter().all(|each| index.get(each.offset) == each.cell));
@@ -188,24 +182,22 @@ impl Selection {
             let stored = match source {
                 Source::Junk => None,
                 Source::Cache(stored) if passes(&stored.entry) => {
-                    Some(as_needed(stored.clone().into(), only))
+                    Some(as_needed(stored.clone(), only))
                 }
                 Source::Cache(_) => continue,
                 Source::File(extent) => {
                     let (position, (file, seed)) = (cell_place(*cell).position, &files[*extent]);
                     let at = (position - self.extents[*extent].position) as usize;
-                    let record = Record::parse((**file).as_ref().get(at..)?, *seed, position)?;
+                    let record = Record::parse(file.get(at..)?, *seed, position)?;
                     if record.offset != *offset {
                         return None;
                     }
-                    if !passes(record.body) {
+                    if !passes(&record.body) {
                         continue;
                     }
                     let Record { entry_id, body_digest: digest, body, .. } = record;
                     let name = EntryName { entry_id, digest, length: body.len() as u64 };
-                    let at = at + RECORD_HEADER_BYTES;
-                    let entry = EntryBytes::File(file.clone(), at..at + body.len());
-                    Some(as_needed(ListedEntry { name, entry }, only))
+                    Some(as_needed(StoredEntry { name, entry: file.slice_ref(&body) }, only))
                 }
             };
             listed.push(Listed { offset: *offset, stored });

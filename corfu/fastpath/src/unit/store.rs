@@ -5,6 +5,9 @@
 
 use std::collections::BTreeSet;
 
+use bytes::Bytes;
+
+use crate::link::gather::Piece;
 use crate::shared::Shared;
 use crate::unit::index::{DATA, OffsetIndex, Place, STATE_MASK, TENTATIVE, pack_cell};
 use crate::unit::recent::{EntryCache, EntryName, StoredEntry};
@@ -96,7 +99,7 @@ impl Store {
             offset,
             epoch,
             entry_id: name.entry_id,
-            body: &stored.entry,
+            body: (&stored.entry).into(),
             body_digest: name.digest,
         };
         let (serial, position, commit) =
@@ -154,7 +157,7 @@ impl Store {
                         offset: start,
                         epoch,
                         entry_id: run,
-                        body: &[],
+                        body: Piece::default(),
                         body_digest: tail::body_digest(&[]),
                     };
                     tail.put(&record, false);
@@ -169,8 +172,9 @@ impl Store {
     }
 }
 
-/// Returns a copy of an entry with its computed name.
-pub fn stored(entry_id: [u8; 16], entry: &[u8]) -> StoredEntry {
-    let name = EntryName { entry_id, digest: tail::body_digest(entry), length: entry.len() as u64 };
-    StoredEntry { name, entry: entry.into() }
+/// Returns an entry with its computed name.
+pub fn stored(entry_id: [u8; 16], entry: Bytes) -> StoredEntry {
+    let name =
+        EntryName { entry_id, digest: tail::body_digest(&entry), length: entry.len() as u64 };
+    StoredEntry { name, entry }
 }

@@ -5,7 +5,10 @@ use std::mem::replace;
 
 use twox_hash::XxHash3_64;
 
+use crate::link::gather::{GatherBuffer, Piece};
+
 const SECTOR_BYTES: usize = 512;
+const PADDING: [u8; SECTOR_BYTES] = [0; SECTOR_BYTES];
 const BATCH_MAGIC: [u8; 4] = *b"\xb7CJB";
 const BATCH_HEADER_BYTES: usize = 40;
 const FLAG_CLEAN: u16 = 1;
@@ -29,7 +32,7 @@ pub struct Record<'a> {
     /// An entry id, or another value that the kind defines.
     pub entry_id: [u8; 16],
     /// The payload.
-    pub body: &'a [u8],
+    pub body: Piece<'a>,
     /// The unseeded digest of the body.
     pub body_digest: u64,
 }
@@ -50,10 +53,10 @@ impl<'a> Record<'a> {
             offset: number(16)?,
             epoch: number(24)?,
             entry_id: *header[32..].first_chunk()?,
-            body: rest.get(..u32::from_le_bytes(*header[8..].first_chunk()?) as usize)?,
+            body: rest.get(..u32::from_le_bytes(*header[8..].first_chunk()?) as usize)?.into(),
             body_digest: number(48)?,
         };
-        (body_digest(record.body) == record.body_digest).then_some(record)
+        (body_digest(&record.body) == record.body_digest).then_some(record)
     }
 }
 
@@ -85,7 +88,7 @@ pub struct JournalTail {
     /// The value of `commits_done` at which all appended records are durable.
     pub commits_needed: u64,
     /// The file header (in the first batch only), space for the batch header, and the records.
-    data: Vec<u8>,
+    data: GatherBuffer,
     head_bytes: usize,
 }
 
@@ -100,7 +103,7 @@ impl Default for JournalTail {
             commits_begun: 0,
             commits_done: 0,
             commits_needed: 0,
-            data: vec![0; BATCH_HEADER_BYTES],
+            data: vec![0; BATCH_HEADER_BYTES].into(),
             head_bytes: 0,
         }
     }
@@ -114,7 +117,7 @@ impl JournalTail {
         self.seed = seed;
         self.position = head.len() as u64;
         self.head_bytes = head.len();
-        self.data = [head, &[0; BATCH_HEADER_BYTES]].concat();
+        self.data = [head, &[0; BATCH_HEADER_BYTES]].concat().into();
     }
 
     /// Returns the position of the next record.
@@ -142,9 +145,9 @@ impl JournalTail {
         fields.put(record.epoch.to_le_bytes());
         fields.put(record.entry_id);
         fields.put(record.body_digest.to_le_bytes());
-        self.data.extend_from_slice(&with_digest(header, self.seed, position));
-        self.data.extend_from_slice(record.body);
-        self.data.resize(self.data.len() + record.body.len().wrapping_neg() % 8, 0);
+        self.data.push(&with_digest(header, self.seed, position)[..]);
+        self.data.push(record.body);
+        self.data.push(&PADDING[..record.body.len().wrapping_neg() % 8]);
         self.count += 1;
         self.commits_needed = self.commits_begun + 1;
         position
@@ -152,7 +155,7 @@ impl JournalTail {
 
     /// Finishes the pending batch and returns its position and bytes. `clean` marks it as the last
     /// batch before a clean shutdown.
-    pub fn take(&mut self, clean: bool) -> (u64, Vec<u8>) {
+    pub fn take(&mut self, clean: bool) -> (u64, GatherBuffer) {
         let length = self.data.len() - self.head_bytes;
         let flags = if clean { FLAG_CLEAN } else { 0 };
         let mut header = [0; BATCH_HEADER_BYTES];
@@ -166,12 +169,12 @@ impl JournalTail {
         fields.put(self.position.to_le_bytes());
         let header = with_digest(header, self.seed, self.position);
         // The next batch will have about the same size, and reserving avoids repeated copies.
-        let mut next = Vec::with_capacity(self.data.len() + SECTOR_BYTES);
+        let mut next = Vec::with_capacity(self.data.copied().len() + SECTOR_BYTES);
         next.resize(BATCH_HEADER_BYTES, 0);
-        let mut data = replace(&mut self.data, next);
-        data[self.head_bytes..][..BATCH_HEADER_BYTES].copy_from_slice(&header);
+        let mut data = replace(&mut self.data, next.into());
+        data.copied()[self.head_bytes..][..BATCH_HEADER_BYTES].copy_from_slice(&header);
         let padded = length.next_multiple_of(SECTOR_BYTES);
-        data.resize(self.head_bytes + padded, 0);
+        data.push(&PADDING[..padded - length]);
         let position = self.position - self.head_bytes as u64;
         self.position += padded as u64;
         self.count = 0;
