@@ -19,6 +19,7 @@ from corfu.large import LARGE_BYTES_MAX, LARGE_LABEL_BYTES_MAX
 
 from .appending import InputFormat, Totals, append_records, appended_text
 from .arguments import InputFile
+from .completion import complete_stream
 from .compression_options import compression_of_options, compression_options, dictionary_option
 from .failure import CommandError, Status, text_of
 from .json_input import JSON_EXPANSION_MAX, InputRecord, parse_json_lines
@@ -72,7 +73,12 @@ that are not UTF-8. With it, --stream replaces the stream of every record.
 """
 )
 @click.argument("file", type=InputFile("rb"), default="-")
-@click.option("--stream", metavar="NAME", help="Append to this stream, creating it if necessary.")
+@click.option(
+    "--stream",
+    metavar="NAME",
+    shell_complete=complete_stream,
+    help="Append to this stream, creating it if necessary.",
+)
 @click.option(
     "--key-sep",
     metavar="S",

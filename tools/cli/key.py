@@ -57,11 +57,11 @@ def _change_options(command: Command) -> Command:
     epilog="""\
 \b
 Examples:
-  corfu key init                             cluster.key for every server, admin.key for you
-  export CORFU_KEY=$PWD/admin.key            after restarting the servers with cluster.key
-  corfu key create writer shop > shop.key    one file for each program
-  corfu key require                          reject programs without a key from now on
-  corfu key revoke shop                      if that key file was lost
+  corfu key init                                  cluster.key for every server, admin.key for you
+  export CORFU_KEY=$PWD/admin.key                 after restarting the servers with cluster.key
+  corfu key create writer shop --file shop.key    one file for each program
+  corfu key require                               reject programs without a key from now on
+  corfu key revoke shop                           if that key file was lost
 
 corfu status shows the next step. On a server, cluster.key works in place of admin.key.
 """
@@ -113,7 +113,7 @@ def init(
     if not dry_run:
         folder.mkdir(0o700, parents=True, exist_ok=True)
         made = write_first_keys(folder, id_)
-    create = "corfu key create writer NAME > NAME.key, for each program"
+    create = "corfu key create writer NAME --file NAME.key, for each program"
     if id_ is None:
         target = "a new cluster (a running one would refuse them: name it with --cluster)"
         steps = [f"give --key {file} to bootstrap, format and start", _export(admin), create]
@@ -222,9 +222,8 @@ def _numbered(steps: Sequence[str]) -> str:
     epilog="""\
 \b
 Examples:
-  corfu key create writer shop > shop.key    then CORFU_KEY=shop.key, or connect(key="shop.key")
-  corfu key create reader reports            on a terminal: writes reports.key
-  corfu key create admin ops --file ops.key
+  corfu key create writer shop --file shop.key    then export CORFU_KEY=shop.key
+  corfu key create reader reports                 on a terminal: writes reports.key
 
 \b
 Roles:
@@ -232,7 +231,8 @@ Roles:
   writer    also appends, fills holes and creates streams
   admin     also trims, changes the cluster and manages keys
 
-A key is issued only once. Its file is readable only by its owner.
+A key is issued only once. --file makes a file that only its owner can read, and never overwrites
+one. Do not redirect the output instead: if the command is run twice, the shell empties the file.
 """
 )
 @click.argument("role", type=click.Choice(["reader", "writer", "admin"]))

@@ -50,6 +50,7 @@ SECTIONS: dict[str, dict[str, str]] = {
         "scrub": "corfu.tools.cli.scrub:scrub",
         "debug": "corfu.tools.cli.debug:debug",
     },
+    "Shell": {"completion": "corfu.tools.cli.completion:completion"},
 }
 """Commands by help section, each with its location as `module:attribute`."""
 

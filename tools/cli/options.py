@@ -8,6 +8,7 @@ from collections.abc import Callable
 from typing import TypeVar
 
 import click
+from click.shell_completion import CompletionItem
 
 from corfu.errors import UsageError
 from corfu.keys import AccessKey, Role
@@ -44,6 +45,7 @@ def key_option(command: Command) -> Command:
     return click.option(
         "--key",
         metavar="FILE",
+        shell_complete=lambda _context, _parameter, start: [CompletionItem(start, "file")],
         expose_value=False,
         callback=callback,
         help=f"Use this access key (see corfu key).  [env var: {KEY_VARIABLE}]",
