@@ -22,7 +22,9 @@ from corfu.fastpath import native
 from corfu.placement import checked_name
 from corfu.runtime.disk import FileDisk
 from corfu.runtime.disk_worker import ThreadDiskWorker
+from corfu.runtime.fast_path_notice import warn_if_fast_path_is_missing
 from corfu.runtime.key_files import find_cluster_keys
+from corfu.runtime.portability import read_boot_id
 from corfu.runtime.server_log import ServerLog, report_error, run_logged
 from corfu.runtime.serving import (
     add_key_argument,
@@ -50,7 +52,6 @@ STATUS_FOLDER = 3
 STATUS_LEFT = 4
 STATUS_DISK_FAILED = 75
 
-_BOOT_ID = Path("/proc/sys/kernel/random/boot_id")
 
 _EPILOG = f"""exit status:
   {STATUS_CLEAN}   success, or a clean shutdown (SIGTERM, SIGINT)
@@ -338,8 +339,9 @@ def _start(options: argparse.Namespace, log: ServerLog) -> int:
     if folder.is_dir() and not (folder / "identity").exists():
         raise FolderError("no storage unit was formatted in this folder")
     options.keys = find_cluster_keys(options.key, log.write_line)
-    boot_id = _BOOT_ID.read_text().strip() if _BOOT_ID.exists() else ""
+    boot_id = read_boot_id()
     with _locked(folder), asyncio.Runner(loop_factory=new_loop) as runner:
+        warn_if_fast_path_is_missing(log.write_line)
         # A unit that was dropped from the layout restarts in this process, as a new incarnation.
         while (status := runner.run(_serve(options, boot_id, log))) is None:
             pass

@@ -20,7 +20,9 @@ it. The alternatives in the stable ABI of 3.11 allocate memory for the arguments
 def problems(wheel: str) -> list[str]:
     """Return what is wrong with the wheel."""
     # abi3audit exits with 1 even for the allowed functions, so only its report counts.
-    audit = subprocess.run(["abi3audit", "--report", wheel], stdout=subprocess.PIPE, check=False)  # noqa: S603, S607
+    audit = subprocess.run(["abi3audit", "--report", wheel], capture_output=True, check=False)  # noqa: S603, S607
+    if not audit.stdout:
+        return [f"abi3audit failed: {audit.stderr.decode()}"]
     modules = [
         module["result"]
         for spec in json.loads(audit.stdout)["specs"].values()
