@@ -38,7 +38,9 @@ def completion(context: click.Context, shell: str) -> None:
     """Print the completion script for a shell."""
     kind = get_completion_class(shell)
     assert kind is not None
-    click.echo(kind(context.find_root().command, {}, "corfu", "_CORFU_COMPLETE").source())
+    script = kind(context.find_root().command, {}, "corfu", "_CORFU_COMPLETE").source()
+    # Click's script for fish would cut each description at its first comma.
+    click.echo(script.replace('string split ","', 'string split --max 1 ","'))
 
 
 def complete_stream(context: click.Context, _parameter: click.Parameter, start: str) -> list[str]:

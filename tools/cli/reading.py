@@ -8,14 +8,14 @@ import time
 from collections import deque
 from collections.abc import AsyncGenerator, Iterator, Sequence
 from contextlib import aclosing
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import islice
 
 import click
 
 import corfu
 from corfu.errors import CorfuError, TrimmedError, UnavailableError, UnwrittenError
-from corfu.places import Edge, OnLost, Place, end_of, offset_of
+from corfu.places import Edge, OnLost, Place, end_of, offset_of, time_us
 from corfu.types import Offset, Position
 
 from .failure import CommandError, Status
@@ -51,6 +51,7 @@ class ReadOptions:
     form: RecordFormat
     streams: tuple[str, ...] = ()
     raw: bool = False
+    until: float | None = None
 
 
 async def read_records(cluster: str, options: ReadOptions, timeout_s: float) -> None:
@@ -58,6 +59,8 @@ async def read_records(cluster: str, options: ReadOptions, timeout_s: float) -> 
     async with corfu.connect(cluster, timeout=timeout_s, dictionary=options.dictionaries) as log:
         began = time.monotonic()
         try:
+            if options.until is not None:
+                options = replace(options, end=await end_at_time(log, options.until))
             if options.follow:
                 await _follow(log, options)
             else:
@@ -94,6 +97,20 @@ async def _start_place(log: corfu.Log, options: ReadOptions) -> Place | Edge:
             log, options.last, options.on_lost, options.streams, raw=options.raw
         )
     return corfu.EARLIEST if options.start is None else options.start
+
+
+async def end_at_time(log: corfu.Log, until: float) -> Offset:
+    """Return the offset of the first entry that is not older than `until`, or else the tail."""
+    start = await log.seek(until)
+    end = max(start, await log.tail(linearizable=False))
+    # Near a long run of filled offsets, `seek` may return too early an offset. That is safe for
+    # the start of a range, but at its end it would omit records.
+    async with aclosing(log.scan_batches(start, end, on_lost="skip", raw=True)) as batches:
+        async for batch in batches:
+            for record in batch:
+                if time_us(record.time) >= time_us(until):
+                    return record.position.offset
+    return end
 
 
 _BACK_OFFSETS = 64

@@ -10,6 +10,7 @@ from functools import partial
 from typing import cast
 
 from corfu.errors import UsageError
+from corfu.escaping import escape_bytes
 from corfu.streams import StreamRecord
 from corfu.types import Record
 
@@ -22,6 +23,9 @@ AnyRecord = Record | StreamRecord
 
 RecordEncoder = Callable[[AnyRecord, float], bytes]
 """A function from a record and its Unix append time to the bytes to print."""
+
+Escape = Callable[[bytes], bytes]
+"""A function that makes bytes of a record safe to print on a terminal."""
 
 _ESCAPES = {"n": b"\n", "t": b"\t", "r": b"\r", "0": b"\0", "\\": b"\\"}
 
@@ -92,7 +96,7 @@ def key_separator_of(key_sep: str | None, *, has_stream: bool) -> bytes | None:
     return unescape(key_sep)
 
 
-def template(text: str, *, of_streams: bool = False) -> RecordEncoder:
+def template(text: str, *, of_streams: bool = False, escape: Escape | None = None) -> RecordEncoder:
     r"""Return an encoder for a template such as `%o %t %s\n`.
 
     Raises:
@@ -104,15 +108,19 @@ def template(text: str, *, of_streams: bool = False) -> RecordEncoder:
             fixed = unescape(part)
             parts.append(lambda _, __, fixed=fixed: fixed)  # type: ignore[misc]
         elif part[1:] in _FIELDS:
-            parts.append(_FIELDS[part[1:]])
+            parts.append(_escaped(_FIELDS[part[1:]], escape))
         elif part[1:] in _STREAM_FIELDS:
             if not of_streams:
                 raise UsageError(f"only the records of a stream have {part}: add --stream")
-            parts.append(cast("RecordEncoder", _STREAM_FIELDS[part[1:]]))
+            parts.append(_escaped(cast("RecordEncoder", _STREAM_FIELDS[part[1:]]), escape))
         else:
             names = " ".join(f"%{name}" for name in (*_FIELDS, *_STREAM_FIELDS))
             raise UsageError(f"unknown field {part}: use one of {names}")
     return lambda record, time: b"".join([write(record, time) for write in parts])
+
+
+def _escaped(encode: RecordEncoder, escape: Escape | None) -> RecordEncoder:
+    return encode if escape is None else lambda record, time: escape(encode(record, time))
 
 
 def _each(encode: RecordEncoder) -> RecordFormat:
@@ -125,9 +133,13 @@ def frame(record: AnyRecord, _time: float) -> bytes:
     return len(data).to_bytes(FRAME_BYTES, "big") + data
 
 
-def _keyed_line(key_separator: bytes, end: bytes, record: AnyRecord, _time: float) -> bytes:
-    key = record.key if isinstance(record, StreamRecord) else None
-    return (b"" if key is None else key + key_separator) + (record.data or b"") + end
+def _line(
+    key_separator: bytes | None, end: bytes, escape: Escape, record: AnyRecord, _time: float
+) -> bytes:
+    line = escape(record.data or b"") + end
+    if key_separator is None or not isinstance(record, StreamRecord) or record.key is None:
+        return line
+    return escape(record.key) + key_separator + line
 
 
 def record_format(
@@ -137,25 +149,34 @@ def record_format(
     *,
     of_streams: bool = False,
     key_separator: bytes | None = None,
+    terminal_encoding: str | None = None,
 ) -> RecordFormat:
     """Return the format that the options of `corfu read` select.
+
+    With a `terminal_encoding`, the control characters in records are escaped. The user's own
+    template and separators are not.
 
     Raises:
         UsageError: The options conflict or are invalid.
     """
+    escape = (
+        None if terminal_encoding is None else partial(escape_bytes, encoding=terminal_encoding)
+    )
     if key_separator is not None:
         if text is not None or output != "text":
             raise UsageError("--key-sep applies only to text lines: omit it, or omit -o and -f")
-        return _each(partial(_keyed_line, key_separator, unescape(delimiter)))
+        return _each(partial(_line, key_separator, unescape(delimiter), escape or bytes))
     if text is not None:
-        return _each(template(text, of_streams=of_streams))
+        return _each(template(text, of_streams=of_streams, escape=escape))
     match output:
         case "json":
             return RecordFormat(partial(json_objects, separator=b",\n"), b"[", b",\n", b"]\n")
         case "jsonl":
             return RecordFormat(lambda records: json_objects(records, b"\n") + b"\n")
         case "frames":
-            return _each(frame)
+            return _each(_escaped(frame, escape))
+        case _ if escape is not None:
+            return _each(partial(_line, None, unescape(delimiter), escape))
         case _:
             end = unescape(delimiter)
             return RecordFormat(

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import sys
 
 import click
 
@@ -12,6 +13,7 @@ from corfu.places import OnLost
 from corfu.types import Offset
 
 from .arguments import OFFSET, OffsetCommand, PlaceArgument, PlaceType, TimeType
+from .completion import complete_stream
 from .compression_options import dictionary_option
 from .options import cluster_option, output_option, timeout_option
 from .reading import ReadOptions, read_records
@@ -27,15 +29,16 @@ Examples:
   corfu read --from 100 --to 200     entries 100 to 199
   corfu read --from 17.3 -n 1        one record
   corfu read --from-time -5m         records of the last five minutes
+  corfu read --to-time -1h           records older than an hour
   corfu read --last 10 --follow      the last ten, then new records, until Ctrl-C
   corfu read -o jsonl                objects with position, offset, index, time and data
   corfu read -f '%o %t %s\\n'         offset, time and data
   corfu read --stream clicks         one stream; with -o jsonl keys and headers, too
   corfu read --stream a --stream b   two streams, in the order of the log
 
---from and --to take an offset (17) or a position (17.3); --to is exclusive. Times are ISO 8601, in
-the local zone by default, or relative: -30s, -5m, -2h, -1d. They are compared with the timestamps
-of the appending clients, so the result is exact if those clocks agree.
+--from and --to take an offset (17) or a position (17.3); --to and --to-time are exclusive. Times
+are ISO 8601, in the local zone by default, or relative: -30s, -5m, -2h, -1d. They are compared with
+the append times, not event times, so the result is exact if the appending clients' clocks agree.
 
 \b
 Output (-o): text     the data, each record ended by --delimiter
@@ -47,6 +50,9 @@ Fields (-f): %s data  %S its length  %p position  %o offset  %i index in the ent
              with --stream: %n its name  %k key  %K its length  %h headers, as a=1,b=2
              a null value prints as nothing, and its length as -1
 
+On a terminal, control characters other than tab and newline are printed as escapes such as \\x1b.
+A pipe or file gets the exact bytes.
+
 If a majority of the replicas is down, everything that the units have is printed. If a whole chain
 is down, the records before its first entry are printed. In both cases, exit status 3 indicates that
 there may be more.
@@ -57,6 +63,7 @@ there may be more.
     "streams",
     multiple=True,
     metavar="NAME",
+    shell_complete=complete_stream,
     help="Read only this stream. Can be repeated.",
 )
 @click.option("--key-sep", metavar="S", help="Print the key and S before the data.")
@@ -83,6 +90,13 @@ there may be more.
     type=PlaceType(),
     metavar="P",
     help="Stop before this offset or position.  [default: the tail]",
+)
+@click.option(
+    "--to-time",
+    "until",
+    type=TimeType(),
+    metavar="T",
+    help="Stop before the first entry not older than T.",
 )
 @click.option("-n", "count", type=click.IntRange(0), metavar="N", help="Print at most N records.")
 @click.option("--follow", is_flag=True, help="Keep printing new records as they are appended.")
@@ -120,6 +134,7 @@ def read(
     since: float | None,
     last: int | None,
     end: PlaceArgument | None,
+    until: float | None,
     count: int | None,
     follow: bool,
     output: str,
@@ -133,8 +148,12 @@ def read(
     timeout: float,
 ) -> None:
     """Print records in log order, one per line."""
-    if follow and end is not None:
-        raise click.UsageError("--follow cannot be combined with --to")
+    if follow and (end is not None or until is not None):
+        raise click.UsageError("--follow cannot be combined with --to or --to-time")
+    if end is not None and until is not None:
+        raise click.UsageError("--to and --to-time cannot be combined")
+    if since is not None and until is not None and until < since:
+        raise click.UsageError("--to-time must not be earlier than --from-time")
     if sum(each is not None for each in (start, since, last)) > 1:
         raise click.UsageError("--from, --from-time and --last cannot be combined")
     if follow and output == "json" and count is None:
@@ -145,10 +164,27 @@ def read(
     streams = tuple(map(checked_name, streams))
     key_separator = key_separator_of(key_sep, has_stream=bool(streams))
     form = record_format(
-        output, template, delimiter, of_streams=bool(streams), key_separator=key_separator
+        output,
+        template,
+        delimiter,
+        of_streams=bool(streams),
+        key_separator=key_separator,
+        terminal_encoding=sys.stdout.encoding if sys.stdout.isatty() else None,
     )
     options = ReadOptions(
-        start, since, last, end, count, follow, on_lost, verbose, dictionaries, form, streams, raw
+        start,
+        since,
+        last,
+        end,
+        count,
+        follow,
+        on_lost,
+        verbose,
+        dictionaries,
+        form,
+        streams,
+        raw,
+        until,
     )
     run(read_records(cluster, options, timeout))
 

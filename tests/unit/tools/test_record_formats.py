@@ -160,3 +160,23 @@ def test_record_of_a_stream_is_printed_with_its_key_and_headers() -> None:
     assert frame(record, AT) == bytes(4)
     with pytest.raises(UsageError, match="add --stream"):
         template("%k")
+
+
+@pytest.mark.parametrize(
+    ("options", "printed"),
+    [
+        (("text", None, r"\0", None), b"\\x1b\\xff\xc3\xa9\t\0"),
+        (("text", None, r"\r", b"\0"), b"\\u202e\0\\x1b\\xff\xc3\xa9\t\r"),
+        (("text", "\x1b[1m%k %K %h", "", None), b"\x1b[1m\\u202e 3 \\x07=\\x0d"),
+        (("frames", None, "", None), b"\\x00\\x00\\x00\\x05\\x1b\\xff\xc3\xa9\t"),
+    ],
+)
+def test_terminal_gets_escaped_records_and_the_exact_separators(options, printed) -> None:
+    record = StreamRecord(
+        "s", RECORD.position, b"\x1b\xff\xc3\xa9\t", "\u202e".encode(), (("\a", b"\r"),)
+    )
+    *given, separator = options
+    form = record_format(
+        *given, of_streams=True, key_separator=separator, terminal_encoding="utf-8"
+    )
+    assert form.write([record]) == printed
