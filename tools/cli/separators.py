@@ -24,6 +24,7 @@ def check_key_separator(
     seen, first = 0, b""
     for lines in batches:
         if any(separator in line for line in lines):
+            _check_quotes(lines[0], separator, report)
             yield lines
             yield from batches
             return
@@ -40,6 +41,15 @@ def check_key_separator(
             f"have no key{advice}"
         )
     yield from batches
+
+
+def _check_quotes(line: bytes, separator: bytes, report: Report) -> None:
+    """Warn if a line looks like CSV with a quoted first field."""
+    if separator in (b",", b";") and line.startswith(b'"'):
+        report(
+            "warning: --key-sep does not interpret CSV quoting, so the quotes are stored as part "
+            "of the keys"
+        )
 
 
 def check_delimiter(chunks: Iterator[bytes], delimiter: bytes, report: Report) -> Iterator[bytes]:

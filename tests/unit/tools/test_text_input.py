@@ -81,6 +81,7 @@ def test_bom_before_an_explicit_delimiter_is_kept_with_a_warning():
     ("batches", "expected"),
     [
         ([], None),
+        ([[b'"a","b"']], "CSV quoting"),
         ([[b"a"], [b"b,c"], [b"d"]], None),
         ([[b"", b"a;b"], [b"c;d"]], "no line contains the key separator ',', .* --key-sep ';'"),
         ([[b"a"] * LINES_CHECKED, [b"b,c"]], "none of the first 1,000 lines"),
