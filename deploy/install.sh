@@ -1,6 +1,9 @@
 #!/bin/sh
-# Installs and starts this machine's servers of a cluster. Run it once, as root, in the folder that
-# `corfu deploy init` created for this machine.
+# Formats, installs and starts this machine's servers of a cluster. Run it as root, in the folder
+# that `corfu deploy init` created for this machine. A second run keeps all data, keys and options.
+#
+#   sh install.sh                       for the first installation, and after adding gateway.key
+#   sh install.sh --replace SERVER...   after the disk of these servers was lost, such as storage-3
 #
 #   CORFU   where corfu-log is installed (/opt/corfu)
 set -eu
@@ -12,37 +15,94 @@ refuse() {
     exit 1
 }
 
+[ -e install.env ] || refuse "install.env not found: run this in a folder that corfu deploy init wrote"
+# shellcheck source=/dev/null
+. ./install.env
+
+replaced=
+if [ $# -gt 0 ]; then
+    { [ "$1" = --replace ] && [ $# -gt 1 ]; } || refuse "usage: sh install.sh [--replace SERVER...]"
+    shift
+    for name in "$@"; do
+        case " $SERVERS" in
+        *" $name:/"*) replaced="$replaced $name" ;;
+        *) refuse "$name is not a replica or unit of this machine, which has: $SERVERS" ;;
+        esac
+    done
+fi
+
 [ "$(id -u)" = 0 ] || refuse "this script must be run as root"
 [ -x "$corfu/bin/corfu-storage" ] ||
-    refuse "corfu-log is not installed in $corfu: run python3 -m venv $corfu && $corfu/bin/pip install corfu-log"
+    refuse "corfu-log is not installed in $corfu: run python3 -m venv $corfu && $corfu/bin/pip install WHEEL, where WHEEL is the file that 'make wheel' builds in a checkout"
 command -v systemctl > /dev/null || refuse "systemctl not found: start the servers with another service manager"
-names=$(ls data)
-[ -n "$names" ] || refuse "this folder was installed already: data/ is empty"
-for name in $names; do
-    # A server's data must never be replaced, and a formatted folder must never be installed twice.
-    [ ! -e "/var/lib/corfu/$name" ] || refuse "/var/lib/corfu/$name already exists"
+[ ! -e services/corfu-gateway@.service ] || "$corfu/bin/python" -c 'import kio' 2> /dev/null ||
+    refuse "a gateway needs the kafka extra: run $corfu/bin/pip install 'WHEEL[kafka]'"
+
+CORFU_KEY=
+for key in cluster.key gateway.key; do
+    [ ! -e $key ] || [ ! -e /etc/corfu/$key ] || cmp -s $key /etc/corfu/$key ||
+        refuse "/etc/corfu/$key already exists and differs from $PWD/$key: remove the obsolete one"
 done
-[ ! -e /etc/corfu/cluster.key ] || cmp -s cluster.key /etc/corfu/cluster.key ||
-    refuse "/etc/corfu/cluster.key already exists and differs from this cluster's key"
+for file in /etc/corfu/cluster.key cluster.key; do
+    [ ! -e $file ] || CORFU_KEY=$file
+done
+export CORFU_KEY
+[ "$KEYS" = false ] || [ ! -e bootstrap.json ] || [ -n "$CORFU_KEY" ] ||
+    refuse "cluster.key not found: copy /etc/corfu/cluster.key from another server into $PWD"
+for server in $SERVERS; do
+    name=${server%%:*}
+    if [ -e "first-start/$name" ] && [ ! -e "${server#*:}/identity" ] && [ -e "/etc/corfu/$name.env" ]; then
+        cmp -s "etc/$name.env" "/etc/corfu/$name.env" ||
+            refuse "/etc/corfu/$name.env already exists with other options: remove it if it is obsolete"
+    fi
+done
 
 id corfu > /dev/null 2>&1 || useradd --system --home-dir /var/lib/corfu --shell /usr/sbin/nologin corfu
 install -d -o corfu -g corfu /var/lib/corfu
 install -d /etc/corfu /etc/sysctl.d
+for server in $SERVERS; do
+    name=${server%%:*} folder=${server#*:}
+    [ -n "$folder" ] || continue
+    set -- --first-start "first-start/$name" --journal-mb "$JOURNAL_MB"
+    case "$replaced " in *" $name "*) set -- "$@" --replace ;; esac
+    # The user corfu must be able to reach the folder, whatever root's umask is.
+    (umask 022 && "$corfu/bin/corfu" deploy format "$@" bootstrap.json "$name" "$folder")
+    chmod 750 "$folder"
+    chown -R corfu:corfu "$folder"
+done
+
 install -m 644 services/60-corfu.conf /etc/sysctl.d/
 sysctl --quiet --load /etc/sysctl.d/60-corfu.conf || echo "install: could not apply the kernel settings in 60-corfu.conf" >&2
-for service in services/*.service; do
-    sed "s|/opt/corfu/|$corfu/|" "$service" > "/etc/systemd/system/$(basename "$service")"
+for file in services/*.service services/*.service.d/*.conf; do
+    [ -e "$file" ] || continue
+    target=/etc/systemd/system/${file#services/}
+    mkdir -p "$(dirname "$target")"
+    sed "/^ExecStart=/s|=/opt/corfu/|=$corfu/|" "$file" > "$target"
 done
-install -m 644 etc/*.env /etc/corfu/
-[ ! -e cluster.key ] || install -m 600 cluster.key /etc/corfu/
+for key in cluster.key gateway.key; do
+    [ -e $key ] || continue
+    [ -e /etc/corfu/$key ] || install -m 600 $key /etc/corfu/
+    sync /etc/corfu/$key /etc/corfu
+    rm $key
+    echo "moved $key to /etc/corfu"
+done
+
 started=
-for name in $names; do
-    chown -R corfu:corfu "data/$name"
-    mv "data/$name" "/var/lib/corfu/$name"
-    started="$started corfu-${name%-*}@$name"
+for server in $SERVERS; do
+    name=${server%%:*}
+    # The operator may have edited the options since the first run.
+    [ -e "/etc/corfu/$name.env" ] || install -m 644 "etc/$name.env" /etc/corfu/
+    cmp -s "etc/$name.env" "/etc/corfu/$name.env" || echo "kept /etc/corfu/$name.env, which differs from etc/$name.env"
+    if [ "${name%-*}" = gateway ] && [ "$KEYS" = true ] && [ ! -e /etc/corfu/gateway.key ]; then
+        echo "$name needs a key: once the cluster runs, run corfu key create writer gateway --file gateway.key,"
+        echo "copy that file into $PWD, and run this script again"
+    else
+        started="$started corfu-${name%-*}@$name"
+    fi
 done
-rm -f cluster.key
 systemctl daemon-reload
-# shellcheck disable=SC2086 # word splitting is intended
-systemctl enable --now $started
-echo "started:$started"
+if [ -n "$started" ]; then
+    # shellcheck disable=SC2086 # word splitting is intended
+    systemctl enable --now $started
+    echo "started:$started"
+fi

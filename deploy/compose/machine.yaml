@@ -9,7 +9,11 @@
 # cluster.key is empty in a cluster without keys, and then anyone who can reach a server can read, append and
 # trim (docs/security.md).
 #
-# data/ belongs permanently to these servers. Never restore an old copy of it, or start servers on a copy.
+# A data folder belongs permanently to its server. Never restore an old copy of it, or start a server on a
+# copy. Each folder is formatted once, on the first start. If the disk of storage-3 is lost, run:
+#
+#   docker compose run --rm format-storage-3 --replace
+#   docker compose up --detach
 
 name: corfu
 
@@ -32,18 +36,27 @@ x-server: &server
     CORFU_CLUSTER: $cluster
     CREDENTIALS_DIRECTORY: /run/secrets
 
-secrets:
-  corfu.key: {file: ./cluster.key}
+# Formats a data folder on the server's first start, and later only checks that the folder is still there.
+x-format: &format
+  image: $image
+  user: "0:0"
+  restart: "no"
+  network_mode: host
+  secrets: [corfu.key]
+  environment: *cluster
+
+secrets: $secrets
 
 services:
-  # Changes the owner of the folders and the key to the user that the servers run as.
+  # Changes the owner of the folders and the keys to the user that the servers run as.
   owner:
     image: $image
-    command: [chown, -R, "10001:10001", /data, /cluster.key]
+    command: [chown, -R, "10001:10001", /owned]
     user: "0:0"
     restart: "no"
     network_mode: none
-    volumes: ["./data:/data", "./cluster.key:/cluster.key"]
+    depends_on: $formats
+    volumes: $owned
 
   client:
     image: $image

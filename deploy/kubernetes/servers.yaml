@@ -3,7 +3,7 @@
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
-  name: $set
+  name: $stateful_set
   namespace: $namespace
   labels: {app.kubernetes.io/name: corfu-log, app.kubernetes.io/instance: $name}
 spec:
@@ -14,7 +14,7 @@ spec:
   # No pod is ready until all are running. Upgrades still replace one pod at a time.
   podManagementPolicy: Parallel
   selector:
-    matchLabels: {corfu-log/set: $set}
+    matchLabels: $selector
   template:
     metadata:
       labels:
@@ -23,8 +23,8 @@ spec:
         app.kubernetes.io/component: $role
         corfu-log/server: "yes"
         corfu-log/set: $set
-    spec:
-      automountServiceAccountToken: false
+$zone_label    spec:
+$node_selector      automountServiceAccountToken: false
       # On SIGTERM a server makes accepted requests durable and answers them, in well under a second.
       terminationGracePeriodSeconds: 30
       affinity:
@@ -43,15 +43,21 @@ $apart          preferredDuringSchedulingIgnoredDuringExecution:
         fsGroupChangePolicy: OnRootMismatch
         seccompProfile: {type: RuntimeDefault}
       initContainers:
-        # Does nothing if the folder is already formatted.
+        # Does nothing if the folder is already formatted. After the cluster's first start, an empty
+        # volume replaces a lost one: a unit becomes a spare, and a replica needs a majority of the others.
         - name: format
           image: $image
-          command: [corfu, deploy, format, $keys_flag/etc/corfu/bootstrap.json, "$role-$$(ID)", /data/server]
+          command: [corfu, deploy, format, $keys_flag/etc/corfu/bootstrap.json, "$role-$$(ID)", /data/server,
+                    --replace, --journal-mb, "$journal_mb"]
           env: &environment
             - name: POD
               valueFrom: {fieldRef: {fieldPath: metadata.name}}
             - name: ID
               valueFrom: {fieldRef: {fieldPath: "metadata.labels['apps.kubernetes.io/pod-index']"}}
+            - name: NODE
+              valueFrom: {fieldRef: {fieldPath: spec.nodeName}}
+            - name: CORFU_FIRST_START_UNTIL
+              valueFrom: {configMapKeyRef: {name: $name-first-start, key: until, optional: true}}
             - {name: CORFU_CLUSTER, value: "$cluster"}
             - {name: CREDENTIALS_DIRECTORY, value: /run/corfu}
           volumeMounts:

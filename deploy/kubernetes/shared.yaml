@@ -1,7 +1,7 @@
 # The cluster "$name" for Kubernetes 1.32 or newer: kubectl apply -f FILE
 #
 # Keep this file: it names the servers and is used to format their folders. See docs/operations.md for
-# how to operate them. Keys are not in this file, but in the secrets $name-key and $name-console-key.
+# how to operate them. Keys are not in this file, but in the secrets whose names end in -key.
 # Without keys, anyone who can reach a server can read, append and trim (docs/security.md).
 
 # Gives each server its own DNS name, even while it is starting: POD.$name.$namespace.svc
@@ -30,6 +30,17 @@ immutable: true
 data:
   bootstrap.json: |
 $bootstrap
+---
+# Until this time, a server with an empty volume may found the cluster, unless a replica reports that it
+# has started. Delete this ConfigMap once the cluster is running. If it has never run, you may extend the time.
+apiVersion: v1
+kind: ConfigMap
+metadata:
+  name: $name-first-start
+  namespace: $namespace
+  labels: {app.kubernetes.io/name: corfu-log, app.kubernetes.io/instance: $name}
+data:
+  until: "$first_start_until"
 ---
 # Servers are ready only while the whole cluster is healthy. Draining a node therefore evicts one server
 # at a time, and none while a copy is missing.

@@ -15,6 +15,7 @@ import subprocess
 import sys
 import time
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
@@ -25,6 +26,8 @@ from tests.integration.running import DEADLINE_S, environment, remove_journals
 
 NETWORK = f"198.18.{os.getpid() % 250}."
 """From the range reserved for benchmarking (RFC 2544), to avoid conflicts with real networks."""
+
+INSTALL = "/var/lib/setup/install.sh"
 
 SYSTEMCTL = r"""#!/bin/sh
 # systemctl enable --now | start | stop | restart SERVICE...: as the service files say, but once.
@@ -39,8 +42,11 @@ for service in "$@"; do
         while kill -0 "$(cat "$pid")" 2> /dev/null; do sleep 0.05; done ;;
     esac
     case $verb in enable | start | restart)
+        if [ -e "$pid" ] && kill -0 "$(cat "$pid")" 2> /dev/null; then continue; fi
         CORFU_OPTIONS=$(sed -n 's/^CORFU_OPTIONS=//p' "/etc/corfu/$name.env")
-        command=$(sed -n "s|%i|$name|g; s|^ExecStart=||p" "$file")
+        export CORFU_CLUSTER="$(sed -n 's/^CORFU_CLUSTER=//p' "/etc/corfu/$name.env")"
+        drop_ins=$(ls "/etc/systemd/system/$service.service.d"/*.conf 2> /dev/null || true)
+        command=$(sed -n "s|%i|$name|g; s|^ExecStart=||p" "$file" $drop_ins | tail -n 1)
         export CREDENTIALS_DIRECTORY=/run/credentials/$service
         mkdir -p "$CREDENTIALS_DIRECTORY"
         load=$(sed -n 's/^LoadCredential=//p' "$file"); credential=${load%%:*}
@@ -247,8 +253,9 @@ def installed_site(folder, counts, *more, options=""):
             shutil.copytree(folder / "clicks" / machine.address, setup)
             for file in (setup / "etc").glob("sequencer-*.env"):
                 file.write_text(f"{file.read_text().rstrip()} {options}\n")
-            installed = machine.run("sh", "/var/lib/setup/install.sh")
-            assert installed.returncode == 0, installed.stderr.decode()
+        with ThreadPoolExecutor() as pool:
+            for installed in pool.map(lambda each: each.run("sh", INSTALL), others):
+                assert installed.returncode == 0, installed.stderr.decode()
         made = Site(operator, {machine.address: machine for machine in others})
         if (key := folder / "clicks" / "admin.key").exists():
             made = made.with_key(key)

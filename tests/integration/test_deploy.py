@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import os
-import re
 import secrets
 import shutil
 import signal
@@ -152,31 +151,49 @@ def test_bootstrap_never_formats_a_folder_that_may_hold_data(tmp_path: Path) -> 
     assert (tmp_path / "storage-1" / "unit" / "identity").read_bytes() == identity
 
 
-def test_folders_for_machines_make_a_cluster(tmp_path: Path) -> None:
-    """As systemd starts what `install.sh` hands it, with the options that it is given."""
+def _on_host(service: dict[str, Any], key: str, machine: Path) -> list[str]:
+    """Return a Compose service's command, with its volumes replaced by their paths on the host."""
+    mounts = {
+        target: machine / source
+        for source, target, *_ in (volume.split(":") for volume in service.get("volumes", ()))
+    }
+    program, *words = service[key]
+    for number, word in enumerate(words):
+        for target, source in mounts.items():
+            if f"{word}/".startswith(f"{target}/"):
+                words[number] = f"{source}{word.removeprefix(target)}"
+    return [str(Path(sys.executable).parent / program), *words]
+
+
+@pytest.mark.more
+def test_generated_compose_commands_make_a_cluster_with_a_gateway(tmp_path: Path) -> None:
     description = tmp_path / "clicks.toml"
-    machines = [f'"{NETWORK}{number}" = {{replica = true, units = 2}}' for number in (1, 2, 3)]
-    description.write_text("\n".join(["journal_mb = 4", "[machines]", *machines]))
-    said = corfu("deploy", "init", str(description))
-    assert said.returncode == 0, said.stderr
-    cluster = said.stdout.decode().split("CORFU_CLUSTER=")[1].strip()
-    folders = sorted((tmp_path / "clicks").glob("*/data/*"))
-    assert len(folders) == 9
+    description.write_text(
+        f'copies = 1\njournal_mb = 4\nreplica_port = 7700\ndata = "{tmp_path}/disk"\n[machines]\n'
+        f'"{NETWORK}1" = {{replica = true, units = 1, zone = "a", gateway = true}}'
+    )
+    command = ("deploy", "init", str(description), "--for", "compose")
+    cluster = corfu(*command).stdout.decode().split("CORFU_CLUSTER=")[1].strip()
+    assert cluster == f"{NETWORK}1:7700"
+    machine = tmp_path / "clicks" / f"{NETWORK}1"
+    services = yaml.safe_load((machine / "compose.yaml").read_text())["services"]
+    for name in services["owner"]["depends_on"]:
+        subprocess.run(_on_host(services[name], "entrypoint", machine), check=True)
     with ExitStack() as running:
-        for data in folders:
-            machine, role = data.parent.parent, data.name.split("-")[0]
-            service = (machine / "services" / f"corfu-{role}@.service").read_text()
-            (start,) = re.findall(r"^ExecStart=/opt/corfu/bin/(.*) \$CORFU_OPTIONS$", service, re.M)
-            options = (machine / "etc" / f"{data.name}.env").read_text().split("=", 1)[1]
-            command = start.replace("/var/lib/corfu/%i", str(data))
-            argv = [str(Path(sys.executable).parent / command), *options.split()]
-            words = " ".join(argv).split()
-            running.enter_context(_process(words, tmp_path / f"{data.name}.log"))
-        # It is healthy before its spares have registered.
+        for name in ("sequencer-1", "storage-1", "gateway-1"):
+            if name == "gateway-1":
+                _wait_until_healthy(cluster, tmp_path)
+            argv = _on_host(services[name], "command", machine)
+            running.enter_context(
+                _process(argv, tmp_path / f"{name}.log", services[name]["environment"])
+            )
+        check = [sys.executable, *services["gateway-1"]["healthcheck"]["test"][2:]]
         give_up = time.monotonic() + DEADLINE_S
-        while len(units := _wait_until_healthy(cluster, tmp_path)["units"]) != 6:
-            assert time.monotonic() < give_up, units
-    again = corfu("deploy", "init", str(description))
+        while subprocess.run(check, capture_output=True, check=False).returncode != 0:
+            assert time.monotonic() < give_up, (tmp_path / "gateway-1.log").read_text()
+            time.sleep(0.2)
+    assert (tmp_path / "disk" / "storage-1" / "identity").exists()
+    again = corfu(*command)
     assert (again.returncode, b"already exists" in again.stderr) == (5, True)
 
 
@@ -208,10 +225,11 @@ def test_deploy_reports_its_results_as_json(tmp_path: Path) -> None:
             assert json.loads(corfu(*words, "-o", "json").stdout) == {**where, **then}
 
 
+@pytest.mark.more
 @pytest.mark.skipif(
     os.geteuid() != 0 or shutil.which("unshare") is None, reason="needs root, and unshare"
 )
-def test_install_moves_what_a_machine_runs_and_never_replaces_anything(tmp_path: Path) -> None:
+def test_install_formats_once_and_refuses_a_folder_that_has_disappeared(tmp_path: Path) -> None:
     """On a machine whose /etc and /var/lib only this test sees, and whose systemd only notes."""
     description = tmp_path / "clicks.toml"
     description.write_text(
@@ -229,11 +247,14 @@ def test_install_moves_what_a_machine_runs_and_never_replaces_anything(tmp_path:
         mkdir upper work
         mount -t tmpfs none /var/lib
         mount -t overlay none -o lowerdir=/etc,upperdir=$PWD/upper,workdir=$PWD/work /etc
-        cp -r {machine} {tmp_path}/again
         sh {machine}/install.sh
         ls /var/lib/corfu /etc/corfu
         grep -h ^ExecStart= /etc/systemd/system/corfu-storage@.service
-        sh {machine}/install.sh || sh {tmp_path}/again/install.sh
+        echo '# edited' >> /etc/corfu/storage-1.env
+        rm -r /var/lib/corfu/storage-1
+        sh {machine}/install.sh || echo "refused with $?"
+        sh {machine}/install.sh --replace storage-1
+        tail -n 1 /etc/corfu/storage-1.env
     """
     done = subprocess.run(
         ["unshare", "--mount", "sh", "-c", script],
@@ -248,6 +269,8 @@ def test_install_moves_what_a_machine_runs_and_never_replaces_anything(tmp_path:
         "enable --now corfu-sequencer@sequencer-1 corfu-storage@storage-1"
         in (tmp_path / "noted").read_text()
     )
-    assert done.returncode == 1
-    assert "installed already" in done.stderr
-    assert "/var/lib/corfu/sequencer-1 already exists" in done.stderr
+    assert "storage-1 was formatted before" in done.stderr
+    assert "refused with 5" in done.stdout
+    assert done.stdout.count("sequencer-1 is formatted already") == 2
+    assert "a spare with a new incarnation" in done.stdout
+    assert done.stdout.endswith("# edited\n")

@@ -38,6 +38,8 @@ class Pod:
     spec: dict[str, Any]
     machine: Machine
     server: subprocess.Popen[bytes] | None = None
+    first_start_until: str = ""
+    """The value of the optional ConfigMap, or "" once it is deleted."""
 
     @property
     def data(self) -> Path:
@@ -50,7 +52,9 @@ class Pod:
             for each in self.spec["containers"][0]["env"]
             if "value" in each
         ]
+        variables.append(f"CORFU_FIRST_START_UNTIL={self.first_start_until}")
         known = {"$(POD)": self.name, "$(ID)": str(self.id), "/data/": "/var/lib/data/"}
+        known["$(NODE)"] = f"node-of-{self.name}"
         words = list(command)
         for name, value in known.items():
             words = [word.replace(name, value) for word in words]
@@ -86,7 +90,7 @@ def test_pods_make_a_cluster_and_one_that_lost_its_disk_comes_back(tmp_path, key
     made = corfu("deploy", "init", str(tmp_path / "clicks.toml"), "--for", "kubernetes")
     assert made.returncode == 0, made.stderr.decode()
     manifests = list(yaml.safe_load_all((tmp_path / "clicks" / "kubernetes.yaml").read_text()))
-    bootstrap = next(each for each in manifests if each["kind"] == "ConfigMap")["data"]
+    bootstrap, first_start = (each["data"] for each in manifests if each["kind"] == "ConfigMap")
     wanted = [
         (f"{each['metadata']['name']}-{id_}", id_, each["spec"]["template"]["spec"])
         for each in manifests
@@ -115,6 +119,7 @@ def test_pods_make_a_cluster_and_one_that_lost_its_disk_comes_back(tmp_path, key
             assert pod.machine.run("sh", "-euc", script).returncode == 0
         try:
             for pod in pods:
+                pod.first_start_until = first_start["until"]
                 pod.start()
             for pod in pods:
                 pod.until("startupProbe")

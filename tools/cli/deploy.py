@@ -3,22 +3,27 @@
 from __future__ import annotations
 
 import json
-import shlex
 import shutil
+import time
 from pathlib import Path
 
 import click
 
 from corfu.errors import UsageError
 from corfu.sequencer.state.model import decode_bootstrap
+from corfu.storage_units.settings import JOURNAL_MB, JOURNAL_MB_DEFAULT
 
-from .deploy_format import format_server
-from .deploy_kubernetes import pods, write_for_kubernetes
-from .deploy_machines import write_for_compose, write_for_systemd
-from .deploy_plan import ClusterPlan, Placement, parse_plan, place, placement_lines
+from .arguments import TimeType
+from .deploy_format import EmptyFolder, format_server, remove_durably
+from .deploy_hosts import check_hosts
+from .deploy_kubernetes import kubernetes_warnings, pods, write_for_kubernetes
+from .deploy_machines import check_for_systemd, write_for_compose, write_for_systemd
+from .deploy_plan import ClusterPlan, Placement, parse_plan, place, placement_lines, zone_warnings
+from .deploy_steps import files_to_delete, next_steps
+from .deploy_toml import PlanError, decode_text, line_of
 from .failure import CommandError, Status
-from .formatting import ADMIN_KEY_FILE, CLUSTER_KEY_FILE
-from .options import json_option, key_option, output_option
+from .formatting import ADMIN_KEY_FILE
+from .options import json_option, key_option, output_option, warn
 
 
 def _as_json(plan: ClusterPlan, placement: Placement, folder: Path | None) -> dict[str, object]:
@@ -31,6 +36,9 @@ def _as_json(plan: ClusterPlan, placement: Placement, folder: Path | None) -> di
         "units": [{"id": id_, "address": str(at)} for id_, at in placement.units.items()],
         "chains": placement.chains,
         "spares": placement.spares,
+        "gateways": [{"id": id_, "address": str(at)} for id_, at in placement.gateways.items()],
+        "zones": placement.zones,
+        "delete": [str(each) for each in files_to_delete(folder)] if folder else [],
     }
 
 
@@ -64,20 +72,33 @@ cluster.toml:
   copies = 3            # units per chain, on separate machines; all but one may fail
   keys = true           # require access keys; yours will be cluster/admin.key
   [machines]
-  "10.0.0.1" = {replica = true, units = 3}
-  "10.0.0.2" = {replica = true, units = 2}
-  "10.0.0.3" = {replica = true, units = 2}
+  "10.0.0.1" = {replica = true, units = 3, zone = "a", gateway = true}
+  "10.0.0.2" = {replica = true, units = 2, zone = "b", gateway = true}
+  "10.0.0.3" = {replica = true, units = 2, zone = "c"}
 
-Units that are in no chain are spares. Other settings: sync = "os", journal_mb, together = true
-(units of a chain may share a machine), image = "corfu-log" (the container image). Hosts are names
-or IP addresses that all other machines can reach. Replicas use UDP port 9700, and units 9710 and
-up.
+Hosts are names or IP addresses that all other machines can reach. Units that are in no chain are
+spares. Zones and Kafka gateways are optional.
 
 \b
-Then copy each folder to its machine, and run there:
+Other settings, above [machines]:
+  sync = "os"           # acknowledge entries without waiting for the disk
+  journal_mb = 32       # size of a unit's journal files
+  together = true       # units of a chain may share a machine
+  image = "corfu-log"   # the container image
+Above [machines], or for one machine:
+  replica_port = 9700   # UDP
+  unit_port = 9710      # UDP; a machine's further units use 9711 and up
+  gateway_port = 9092   # TCP
+  data = "/srv/corfu"   # holds a data folder for each server
+For one machine:
+  unit_data = ["/mnt/disk1", "/mnt/disk2"]     # in place of data, one for each unit
+  gateway_advertise = "kafka1.example:9092"    # if clients use another address
+
+\b
+Then copy each folder to its machine. These commands format its data folders and start it:
   systemd     sh install.sh                 as root, with corfu-log installed in /opt/corfu
   compose     docker compose up --detach    with the image that deploy/Dockerfile builds
-For Kubernetes, only the numbers of replicas and units in [machines] matter:
+For Kubernetes, only the numbers of servers and the zones in [machines] matter:
   kubectl apply -f cluster/kubernetes.yaml
   [kubernetes]          # in the file, after [machines]
   namespace = "default"
@@ -105,15 +126,11 @@ For Kubernetes, only the numbers of replicas and units in [machines] matter:
 def init(file: Path, how: str, output: Path | None, dry_run: bool, as_json: bool) -> None:
     """Validate a cluster description and write the files that each machine needs."""
     folder = output or file.with_suffix("")
-    try:
-        plan = parse_plan(file.read_text())
-        placement = place(plan)
-        if how == "kubernetes":
-            placement = pods(plan, folder.name)
-    except OSError as error:
-        raise CommandError(f"{file}: {error.strerror}", Status.LOCAL) from error
-    except (UsageError, UnicodeDecodeError) as error:
-        raise CommandError(f"{file}: {error}", Status.USAGE) from error
+    plan, placement = _load(file, how, folder.name)
+    for text in zone_warnings(placement) + (
+        kubernetes_warnings(plan) if how == "kubernetes" else []
+    ):
+        warn(text)
     if plan.keys is None:
         click.echo(
             "warning: anyone who can reach this cluster can read and delete its data: write "
@@ -137,31 +154,39 @@ def init(file: Path, how: str, output: Path | None, dry_run: bool, as_json: bool
     if as_json:
         click.echo(json.dumps(_as_json(plan, placement, folder)))
     else:
-        _print_next(plan, placement, how, folder)
+        click.echo("\n".join(next_steps(plan, placement, how, folder)))
 
 
-def _print_next(plan: ClusterPlan, placement: Placement, how: str, folder: Path) -> None:
-    click.echo(f"written to {folder}: {_NEXT_STEPS[how].format(folder)}")
-    if plan.keys and how == "kubernetes":
-        click.echo(
-            f"its pods wait for: kubectl -n {plan.kubernetes.namespace} create secret generic "
-            f"{folder.name}-key --from-file=corfu.key={shlex.quote(str(folder / CLUSTER_KEY_FILE))}"
+def _load(file: Path, how: str, name: str) -> tuple[ClusterPlan, Placement]:
+    """Read a cluster file and place its servers. Raises CommandError, naming the invalid line."""
+    text = ""
+    try:
+        text = decode_text(file.read_bytes())
+        plan = parse_plan(text)
+        if how == "kubernetes":
+            return plan, pods(plan, name)
+        check_hosts(
+            host
+            for host, each in plan.machines.items()
+            if each.replica or each.units or each.gateway
         )
-    if plan.keys:
-        click.echo(f"export CORFU_KEY={shlex.quote(str(folder.absolute() / ADMIN_KEY_FILE))}")
-    click.echo(f"export CORFU_CLUSTER={placement.cluster}")
+        if how == "systemd":
+            check_for_systemd(plan)
+        return plan, place(plan)
+    except OSError as error:
+        raise CommandError(f"{file}: {error.strerror}", Status.LOCAL) from error
+    except PlanError as error:
+        line = error.line or line_of(text, error.path)
+        where = f"{file}, line {line}" if line else file
+        raise CommandError(f"{where}: {error}", Status.USAGE) from error
+    except UsageError as error:
+        raise CommandError(f"{file}: {error}", Status.USAGE) from error
 
 
 _WRITERS = {
     "systemd": write_for_systemd,
     "compose": write_for_compose,
     "kubernetes": write_for_kubernetes,
-}
-
-_NEXT_STEPS = {
-    "systemd": "copy each folder to its machine, and run sh install.sh there",
-    "compose": "copy each folder to its machine, and run docker compose up --detach there",
-    "kubernetes": "kubectl apply -f {}/kubernetes.yaml",
 }
 
 
@@ -173,23 +198,72 @@ Examples:
   corfu deploy format bootstrap.json storage-3 /data/server
   corfu deploy format bootstrap.json sequencer-1 /data/server
   corfu deploy format -o json bootstrap.json storage-3 /data/server
+  corfu deploy format --replace bootstrap.json storage-3 /data/server    after its disk was lost
 
-The Kubernetes manifests run this before each server starts. A second run changes nothing. Units
-that the bootstrap does not list become spares, as do units whose disk is empty after the cluster
-has started.
+install.sh, the Compose files and the Kubernetes manifests run this before they start a server. A
+second run changes nothing. Units that the bootstrap does not list become spares.
+
+With --replace, or if a replica reports that the cluster has started, a unit gets a new incarnation
+and becomes a spare, and a replica is formatted only while a majority of the others run.
 """,
 )
 @click.argument("bootstrap", type=click.Path(dir_okay=False, path_type=Path), metavar="BOOTSTRAP")
 @click.argument("server", metavar="ROLE-ID")
 @click.argument("folder", type=click.Path(file_okay=False, path_type=Path), metavar="DIR")
 @click.option("--require-keys", is_flag=True, help="Make the server reject requests without a key.")
+@click.option(
+    "--first-start",
+    type=click.Path(dir_okay=False, path_type=Path),
+    metavar="FILE",
+    help="Format only if this file exists, or with --replace; then delete the file.",
+)
+@click.option("--replace", is_flag=True, help="Treat an empty folder as a lost disk.")
+@click.option(
+    "--first-start-until",
+    type=TimeType(),
+    envvar="CORFU_FIRST_START_UNTIL",
+    show_envvar=True,
+    help="Ignore --replace until this time, so that a new cluster can start.",
+)
+@click.option(
+    "--journal-mb",
+    type=click.Choice(JOURNAL_MB),
+    default=JOURNAL_MB_DEFAULT,
+    show_default=True,
+    help="Set the size of a unit's first journal file, in MiB.",
+)
 @key_option
 @output_option
-def format_(bootstrap: Path, server: str, folder: Path, require_keys: bool, output: str) -> None:
+def format_(
+    bootstrap: Path,
+    server: str,
+    folder: Path,
+    require_keys: bool,
+    first_start: Path | None,
+    replace: bool,
+    first_start_until: float | None,
+    journal_mb: int,
+    output: str,
+) -> None:
     """Format the data folder of one server from a bootstrap, unless already formatted."""
+    if replace and (first_start_until is None or time.time() >= first_start_until):
+        empty = EmptyFolder.LOST_DISK
+    elif first_start is None or first_start.exists():
+        empty = EmptyFolder.FIRST_START
+    else:
+        empty = EmptyFolder.UNEXPECTED
     found = format_server(
-        decode_bootstrap(bootstrap.read_text()), server, folder, required=require_keys
+        decode_bootstrap(bootstrap.read_text()),
+        server,
+        folder,
+        required=require_keys,
+        empty=empty,
+        journal_mb=journal_mb,
+        # Manifests of earlier releases pass neither option, and must keep starting their pods.
+        check_identity=replace or first_start is not None,
     )
+    if first_start is not None:
+        remove_durably(first_start)
     if output == "json":
         report = {"server": server, "folder": str(folder)}
         click.echo(json.dumps({**report, "formatted": found.done, "spare": found.spare}))

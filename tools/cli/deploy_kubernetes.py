@@ -6,8 +6,10 @@ import json
 import re
 import secrets
 import textwrap
+from collections import Counter
 from collections.abc import Iterator
 from dataclasses import dataclass
+from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
 from corfu.errors import UsageError
@@ -15,45 +17,81 @@ from corfu.sequencer.state.model import encode_bootstrap
 from corfu.types import Address
 
 from .deploy_machines import template
-from .deploy_plan import REPLICA_PORT, UNIT_PORT, ClusterPlan, Placement
+from .deploy_plan import ClusterPlan, Placement, place
 from .formatting import new_bootstrap, write_first_keys
 
-_PORTS = {"sequencer": REPLICA_PORT, "storage": UNIT_PORT}
+FIRST_START_HOURS = 24
+"""How long after they were generated the manifests can found a cluster."""
+
 _NAME = re.compile(r"[a-z]([a-z0-9-]{0,38}[a-z0-9])?")
+_SET_NAME_CHARACTERS_MAX = 52
+"""Kubernetes appends 11 characters to a StatefulSet's name to form a label of at most 63."""
+_UNUSED = ("data", "unit_data", "replica_port", "unit_port", "gateway_port", "gateway_advertise")
 
 
 @dataclass(frozen=True, slots=True)
 class _StatefulSet:
-    """Pods with consecutive ids: the replicas, one chain, or the spares."""
+    """Pods with consecutive ids in one zone.
+
+    Attributes:
+        group: The name that the sets of the replicas, of one chain or of the spares share.
+    """
 
     name: str
+    group: str
     role: str
     ids: range
+    zone: str | None
     about: str
 
 
 def pods(plan: ClusterPlan, name: str) -> Placement:
     """Return the placement of the servers of cluster `name` as pods.
 
-    Only the server counts in the description are used, because Kubernetes chooses the nodes.
+    Only the numbers of servers and their zones are used, because Kubernetes chooses the nodes.
 
     Raises:
-        UsageError: `name` is not a valid Kubernetes name.
+        UsageError: `name` is not a valid Kubernetes name, or the machines make no cluster.
     """
     if not _NAME.fullmatch(name):
         raise UsageError(
             f"{name!r} is not a valid Kubernetes name (up to 40 of a-z, 0-9 and -): "
             "choose another with -o"
         )
-    domain = _domain(plan, name)
     found: dict[str, dict[int, Address]] = {"sequencer": {}, "storage": {}}
+    zones: dict[str, str] = {}
     for group in _stateful_sets(plan, name):
-        port = _PORTS[group.role]
-        found[group.role] |= {
-            id_: Address(f"{group.name}-{id_}.{domain}", port) for id_ in group.ids
-        }
+        if len(group.name) > _SET_NAME_CHARACTERS_MAX:
+            raise UsageError(
+                f"the name {group.name} is too long for Kubernetes: choose a shorter one with -o"
+            )
+        for id_ in group.ids:
+            host = f"{group.name}-{id_}.{_domain(plan, name)}"
+            found[group.role][id_] = Address(host, _port(plan, group.role))
+            if group.zone:
+                zones[host] = group.zone
     chains = (range(1 + n * plan.copies, 1 + (n + 1) * plan.copies) for n in range(plan.chains))
-    return Placement(found["sequencer"], found["storage"], tuple(map(tuple, chains)))
+    domain = _domain(plan, f"{name}-gateway")
+    gateways = {
+        id_: Address(f"{name}-gateway-{id_}.{domain}", plan.gateway_port)
+        for id_ in range(1, 1 + sum(machine.gateway for machine in plan.machines.values()))
+    }
+    chain_ids = tuple(map(tuple, chains))
+    return Placement(found["sequencer"], found["storage"], chain_ids, gateways, zones)
+
+
+def kubernetes_warnings(plan: ClusterPlan) -> list[str]:
+    """Return a warning if the file has settings that pods cannot use."""
+    machines = plan.machines.values()
+    unused = [name for name in _UNUSED if any(getattr(machine, name) for machine in machines)]
+    if plan.data and "data" not in unused:
+        unused.append("data")
+    if not unused:
+        return []
+    return [
+        f"Kubernetes ignores {', '.join(unused)}: pods use the ports at the top of the file, and "
+        "volumes as set by disk and storage_class under [kubernetes]"
+    ]
 
 
 def write_for_kubernetes(plan: ClusterPlan, placement: Placement, folder: Path) -> None:
@@ -71,14 +109,18 @@ def write_for_kubernetes(plan: ClusterPlan, placement: Placement, folder: Path) 
         sync=plan.sync,
         key=key,
     )
+    bootstrap.check()
+    until = datetime.now(UTC) + timedelta(hours=FIRST_START_HOURS)
     values: dict[str, object] = {
         "name": folder.name,
         "namespace": plan.kubernetes.namespace,
         "image": plan.image,
         "cluster": placement.cluster,
-        "replica_port": REPLICA_PORT,
-        "unit_port": UNIT_PORT,
+        "replica_port": plan.replica_port,
+        "unit_port": plan.unit_port,
+        "journal_mb": plan.journal_mb,
         "bootstrap": textwrap.indent(encode_bootstrap(bootstrap), " " * 4),
+        "first_start_until": until.isoformat(timespec="seconds"),
         "token": secrets.token_urlsafe(24),
         "is_open": json.dumps(not plan.keys),
         "keys_flag": "--require-keys, " if plan.keys else "",
@@ -87,28 +129,53 @@ def write_for_kubernetes(plan: ClusterPlan, placement: Placement, folder: Path) 
     for group in _stateful_sets(plan, folder.name):
         own = _template_values(plan, placement, group, _domain(plan, folder.name))
         text += template("kubernetes/servers").substitute(values | own)
+    if placement.gateways:
+        text += template("kubernetes/gateways").substitute(
+            values, count=len(placement.gateways), port=plan.gateway_port
+        )
     (folder / "kubernetes.yaml").write_text(text)
 
 
 def _stateful_sets(plan: ClusterPlan, name: str) -> Iterator[_StatefulSet]:
-    replicas = sum(machine.replica for machine in plan.machines.values())
-    yield _StatefulSet(
-        f"{name}-sequencer", "sequencer", range(1, replicas + 1), "The sequencer replicas."
-    )
-    first = 1
-    for number in range(plan.chains):
-        ids = range(first, first + plan.copies)
+    """Return a set for the replicas, each chain and the spares, split by zone if there are any.
+
+    A pod cannot read its node's zone, so each set is bound to one zone and states it.
+    """
+    machines = place(plan)
+    zones: list[str | None] = [*dict.fromkeys(machines.zones.values())] or [None]
+    groups = [("sequencer", "The sequencer replicas.", list(machines.replicas.values()))]
+    for number, chain in enumerate(machines.chains):
         about = f"The storage units of chain {number} in the initial layout."
-        yield _StatefulSet(f"{name}-chain-{number}", "storage", ids, about)
-        first = ids.stop
-    ids = range(first, 1 + sum(machine.units for machine in plan.machines.values()))
+        groups.append((f"chain-{number}", about, [machines.units[id_] for id_ in chain]))
     about = "Spares, which replace failed units. To add more: kubectl scale --replicas"
-    yield _StatefulSet(f"{name}-spare", "storage", ids, about)
+    groups.append(("spare", about, [machines.units[id_] for id_ in machines.spares]))
+    next_id = {"sequencer": 1, "storage": 1}
+    for group, about, addresses in groups:
+        role = "sequencer" if group == "sequencer" else "storage"
+        counts = Counter(machines.zones.get(address.host) for address in addresses)
+        for zone in zones if group == "spare" else counts:
+            number = zones.index(zone) + 1
+            if zone and group == "spare":
+                # Each zone has its own range of ids, so that scaling one set reuses no other's.
+                next_id[role] = number * _spare_id_step(machines) + 1
+            ids = range(next_id[role], next_id[role] + counts[zone])
+            next_id[role] = ids.stop
+            suffix = f"-z{number}" if zone else ""
+            yield _StatefulSet(f"{name}-{group}{suffix}", f"{name}-{group}", role, ids, zone, about)
 
 
-def _domain(plan: ClusterPlan, name: str) -> str:
-    """Return the DNS domain of the pods, which also resolves from other namespaces."""
-    return f"{name}.{plan.kubernetes.namespace}.svc"
+def _spare_id_step(machines: Placement) -> int:
+    """Return a power of ten, at least 100, above the number of units."""
+    return int(10 ** max(2, len(str(len(machines.units)))))
+
+
+def _domain(plan: ClusterPlan, service: str) -> str:
+    """Return the DNS domain of a service's pods, which also resolves from other namespaces."""
+    return f"{service}.{plan.kubernetes.namespace}.svc"
+
+
+def _port(plan: ClusterPlan, role: str) -> int:
+    return plan.unit_port if role == "storage" else plan.replica_port
 
 
 def _template_values(
@@ -116,14 +183,25 @@ def _template_values(
 ) -> dict[str, object]:
     """Return the template values that differ between StatefulSets."""
     is_unit = group.role == "storage"
-    port = _PORTS[group.role]
+    port = _port(plan, group.role)
     command = [f"corfu-{group.role}", "start", "/data/server", "--listen", f"0.0.0.0:{port}"]
     command += ["--advertise", f"$(POD).{domain}:{port}"]
     if is_unit:
         command += ["--sequencers", placement.cluster, "--journal-mb", str(plan.journal_mb)]
+        command += ["--machine", "$(NODE)", *(("--zone", group.zone) if group.zone else ())]
     storage_class = plan.kubernetes.storage_class
+    selector = {"corfu-log/set": group.group}
+    zone_label = node_selector = ""
+    if group.zone:
+        selector["corfu-log/zone"] = group.zone
+        zone_label = f'        corfu-log/zone: "{group.zone}"\n'
+        node_selector = f'      nodeSelector: {{topology.kubernetes.io/zone: "{group.zone}"}}\n'
     return {
-        "set": group.name,
+        "stateful_set": group.name,
+        "set": group.group,
+        "selector": json.dumps(selector),
+        "zone_label": zone_label,
+        "node_selector": node_selector,
         "role": group.role,
         "about": group.about,
         "count": len(group.ids),
@@ -132,8 +210,8 @@ def _template_values(
         "command": _yaml_list(command, 12),
         # Spares store no data, so they may share a node.
         "apart": ""
-        if plan.together or group.name.endswith("-spare")
-        else _anti_affinity(group.name),
+        if plan.together or group.group.endswith("-spare")
+        else _anti_affinity(group.group),
         "cpu": "500m" if is_unit else "250m",
         "memory": "512Mi" if is_unit else "128Mi",
         "disk": plan.kubernetes.disk if is_unit else "2Gi",

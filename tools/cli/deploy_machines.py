@@ -6,73 +6,129 @@ import json
 from collections.abc import Iterator
 from importlib import resources
 from importlib.resources.abc import Traversable
-from pathlib import Path
+from pathlib import Path, PurePosixPath
 from string import Template
 from typing import NamedTuple
 
+from msgspec import structs
+
 from corfu.addresses import is_name
 from corfu.runtime.key_files import write_key_file
+from corfu.sequencer.state.model import encode_bootstrap
 from corfu.types import Address
 
+from .deploy_hosts import address_of
 from .deploy_plan import ClusterPlan, Placement
-from .formatting import CLUSTER_KEY_FILE, format_folders, write_first_keys
+from .deploy_toml import KeyPath, PlanError
+from .formatting import CLUSTER_KEY_FILE, new_bootstrap, write_first_keys
+
+GATEWAY_KEY_FILE = "gateway.key"
+FIRST_START_FOLDER = "first-start"
+"""Holds an empty file for each server that has not been formatted. Formatting deletes the file."""
 
 _FILES = resources.files("corfu.deploy")
+_SYSTEMD_DATA = "/var/lib/corfu"
+_HIDDEN_BY_SYSTEMD = ("/home", "/root", "/run/user", "/tmp", "/var/tmp", "/dev")  # noqa: S108
+"""Folders that the sandbox of the service files hides from the servers."""
 
 
 class _Server(NamedTuple):
-    """One server process. `options` are the options of its `start` command."""
+    """One process on a machine.
+
+    Attributes:
+        options: The options of the command that starts it.
+        local: The address at which its own machine reaches it.
+        data: The parent of its data folder. None for the platform's default, and for a gateway.
+    """
 
     role: str
     name: str
-    address: Address
     options: tuple[str, ...]
+    local: Address
+    data: str | None = None
 
-    @property
-    def local(self) -> Address:
-        """The address at which its own machine reaches the server."""
-        return Address("127.0.0.1", self.address.port) if is_name(self.address) else self.address
+    def folder(self, default: str) -> str:
+        """Return the path of its data folder."""
+        return f"{(self.data or default).rstrip('/')}/{self.name}"
+
+
+def check_for_systemd(plan: ClusterPlan) -> None:
+    """Raise PlanError for a data folder that the services could not access."""
+    folders: list[tuple[KeyPath, str | None]] = [(("data",), plan.data)]
+    for host, machine in plan.machines.items():
+        folders.append((("machines", host, "data"), machine.data))
+        folders += [(("machines", host, "unit_data"), each) for each in machine.unit_data or ()]
+    for path, folder in folders:
+        for hidden in _HIDDEN_BY_SYSTEMD:
+            if folder and PurePosixPath(folder).is_relative_to(hidden):
+                raise PlanError(
+                    f"systemd hides {hidden} from the servers, so they cannot use {folder}: "
+                    "choose a folder under /var/lib, /srv or /mnt",
+                    path,
+                )
 
 
 def write_for_systemd(plan: ClusterPlan, placement: Placement, folder: Path) -> None:
-    """Write a folder per machine: formatted data, options, systemd units and an install script.
+    """Write a folder per machine: the bootstrap, options, systemd units and an install script.
 
     Raises:
         OSError: `folder` already exists or cannot be written.
     """
-    _format(plan, placement, folder)
-    for server in _servers(plan, placement):
-        machine = folder / server.address.host
-        for part in ("etc", "services"):
-            (machine / part).mkdir(exist_ok=True)
-        options = f"CORFU_OPTIONS={' '.join(server.options)}\n"
-        (machine / "etc" / f"{server.name}.env").write_text(options)
-        _copy(_FILES / "systemd" / f"corfu-{server.role}@.service", machine / "services")
-        _copy(_FILES / "sysctl.d" / "60-corfu.conf", machine / "services")
+    for machine, servers in _write_common(plan, placement, folder).items():
+        services = machine / "services"
+        services.mkdir()
+        (machine / "etc").mkdir()
         _copy(_FILES / "install.sh", machine)
+        _copy(_FILES / "sysctl.d" / "60-corfu.conf", services)
+        lines = []
+        for server in servers:
+            _copy(_FILES / "systemd" / f"corfu-{server.role}@.service", services)
+            options = f"CORFU_OPTIONS={' '.join(server.options)}\n"
+            if server.role == "gateway":
+                options = f"CORFU_CLUSTER={placement.cluster}\n{options}"
+            (machine / "etc" / f"{server.name}.env").write_text(options)
+            data = "" if server.role == "gateway" else server.folder(_SYSTEMD_DATA)
+            lines.append(f"{server.name}:{data}")
+            if server.data:
+                drop_in = services / f"corfu-{server.role}@{server.name}.service.d"
+                drop_in.mkdir()
+                text = Template((_FILES / "systemd" / "data.conf").read_text())
+                (drop_in / "data.conf").write_text(text.substitute(role=server.role, folder=data))
+        (machine / "install.env").write_text(
+            "# Read by install.sh. SERVERS lists NAME:DATA-FOLDER.\n"
+            f"SERVERS='{' '.join(lines)}'\n"
+            f"JOURNAL_MB={plan.journal_mb}\n"
+            f"KEYS={json.dumps(bool(plan.keys))}\n"
+        )
 
 
 def write_for_compose(plan: ClusterPlan, placement: Placement, folder: Path) -> None:
-    """Write a folder per machine: formatted data and a Compose file.
+    """Write a folder per machine: the bootstrap and a Compose file.
 
     Raises:
         OSError: `folder` already exists or cannot be written.
     """
-    _format(plan, placement, folder)
-    values = {"image": plan.image, "cluster": placement.cluster}
-    for host in {server.address.host for server in _servers(plan, placement)}:
-        text = template("compose/machine").substitute(values)
-        (folder / host / "compose.yaml").write_text(text)
-        # Compose has no optional secrets, so the file must exist even without keys.
-        (folder / host / CLUSTER_KEY_FILE).touch(0o600)
-        _copy(_FILES / "sysctl.d" / "60-corfu.conf", folder / host)
-    for server in _servers(plan, placement):
-        command = [f"corfu-{server.role}", "start", "/data", *server.options]
-        service = template("compose/server").substitute(
-            server=server.name, command=json.dumps(command), probed=server.local
+    for machine, servers in _write_common(plan, placement, folder).items():
+        _copy(_FILES / "sysctl.d" / "60-corfu.conf", machine)
+        # Compose has no optional secrets, so the files must exist even without keys.
+        secrets = {"corfu.key": CLUSTER_KEY_FILE}
+        if any(server.role == "gateway" for server in servers):
+            secrets[GATEWAY_KEY_FILE] = GATEWAY_KEY_FILE
+        for name in secrets.values():
+            (machine / name).touch(0o600)
+        stateful = [server for server in servers if server.role != "gateway"]
+        owned = [f"./{name}:/owned/{name}" for name in secrets.values()]
+        owned += [f"{server.folder('./data')}:/owned/{server.name}" for server in stateful]
+        formatted = {"condition": "service_completed_successfully"}
+        text = template("compose/machine").substitute(
+            image=plan.image,
+            cluster=placement.cluster,
+            secrets=json.dumps({name: {"file": f"./{file}"} for name, file in secrets.items()}),
+            formats=json.dumps({f"format-{server.name}": formatted for server in stateful}),
+            owned=json.dumps(owned),
         )
-        with (folder / server.address.host / "compose.yaml").open("a") as file:
-            file.write(service)
+        text += "".join(_compose_service(plan, server) for server in servers)
+        (machine / "compose.yaml").write_text(text)
 
 
 def template(name: str) -> Template:
@@ -80,49 +136,94 @@ def template(name: str) -> Template:
     return Template((_FILES / f"{name}.yaml").read_text())
 
 
+def _compose_service(plan: ClusterPlan, server: _Server) -> str:
+    if server.role == "gateway":
+        return template("compose/gateway").substitute(
+            server=server.name,
+            command=json.dumps(["corfu", "gateway", "kafka", *server.options]),
+            host=server.local.host,
+            port=server.local.port,
+        )
+    return template("compose/server").substitute(
+        server=server.name,
+        command=json.dumps([f"corfu-{server.role}", "start", "/data", *server.options]),
+        probed=server.local,
+        data=server.data or "./data",
+        folder=server.folder("./data"),
+        journal_mb=plan.journal_mb,
+    )
+
+
 def _copy(source: Traversable, folder: Path) -> None:
     (folder / source.name).write_bytes(source.read_bytes())
 
 
-def _format(plan: ClusterPlan, placement: Placement, folder: Path) -> None:
-    """Format all data folders and move each into the folder of its machine."""
+def _write_common(
+    plan: ClusterPlan, placement: Placement, folder: Path
+) -> dict[Path, list[_Server]]:
+    """Write the keys and what each machine needs for formatting. Return the servers by folder."""
     folder.mkdir(parents=True)
-    formatted = folder / ".formatted"
-    formatted.mkdir()
     key = write_first_keys(folder) if plan.keys else None
-    format_folders(
-        formatted,
+    bootstrap = new_bootstrap(
         sequencers=placement.replicas,
         units=placement.units,
         chains=placement.chains,
         sync=plan.sync,
-        journal_mb=plan.journal_mb,
         key=key,
     )
-    for server in _servers(plan, placement):
-        data = folder / server.address.host / "data"
-        data.mkdir(parents=True, exist_ok=True)
-        (formatted / server.name).rename(data / server.name)
-    formatted.rmdir()
-    if key is not None:
-        for host in {server.address.host for server in _servers(plan, placement)}:
-            write_key_file(folder / host / CLUSTER_KEY_FILE, key)
+    bootstrap.check()
+    text = encode_bootstrap(structs.replace(bootstrap, keys=key is not None))
+    found: dict[Path, list[_Server]] = {}
+    for host in plan.machines:
+        machine, stateful = folder / host, list(_replicas_and_units(plan, placement, host))
+        servers = [*stateful, *_gateways(plan, placement, host)]
+        if not servers:
+            continue
+        machine.mkdir()
+        found[machine] = servers
+        # A machine with only a gateway gets neither the bootstrap nor the cluster key.
+        if stateful:
+            (machine / "bootstrap.json").write_text(f"{text}\n")
+            (machine / FIRST_START_FOLDER).mkdir()
+            for server in stateful:
+                (machine / FIRST_START_FOLDER / server.name).touch()
+            if key is not None:
+                write_key_file(machine / CLUSTER_KEY_FILE, key)
+    return found
 
 
-def _servers(plan: ClusterPlan, placement: Placement) -> Iterator[_Server]:
-    units = ("--sequencers", placement.cluster, "--journal-mb", str(plan.journal_mb))
-    for role, places, role_options in (
-        ("sequencer", placement.replicas, ()),
-        ("storage", placement.units, units),
-    ):
-        for id_, address in places.items():
-            address_options: tuple[str, ...] = ("--listen", str(address))
-            # A host name may later resolve to another address, so listen on all of them.
-            if is_name(address):
-                address_options = (
-                    "--listen",
-                    f"0.0.0.0:{address.port}",
-                    "--advertise",
-                    str(address),
-                )
-            yield _Server(role, f"{role}-{id_}", address, (*address_options, *role_options))
+def _replicas_and_units(plan: ClusterPlan, placement: Placement, host: str) -> Iterator[_Server]:
+    machine, own = plan.machines[host], address_of(host, 1).host
+    data = machine.data or plan.data
+    for id_, address in placement.replicas.items():
+        if address.host == own:
+            yield _Server("sequencer", f"sequencer-{id_}", *_listen(plan, address, address), data)
+    shared = ("--sequencers", placement.cluster, "--journal-mb", str(plan.journal_mb))
+    zone = ("--zone", machine.zone) if machine.zone else ()
+    units = [(id_, address) for id_, address in placement.units.items() if address.host == own]
+    for number, (id_, address) in enumerate(units):
+        options, local = _listen(plan, address, address)
+        parent = machine.unit_data[number] if machine.unit_data else data
+        yield _Server("storage", f"storage-{id_}", (*options, *shared, *zone), local, parent)
+
+
+def _gateways(plan: ClusterPlan, placement: Placement, host: str) -> Iterator[_Server]:
+    hosts = [each for each, machine in plan.machines.items() if machine.gateway]
+    if host in hosts:
+        id_ = hosts.index(host) + 1
+        address = address_of(host, plan.machines[host].gateway_port or plan.gateway_port)
+        yield _Server("gateway", f"gateway-{id_}", *_listen(plan, address, placement.gateways[id_]))
+
+
+def _listen(
+    plan: ClusterPlan, address: Address, advertised: Address
+) -> tuple[tuple[str, ...], Address]:
+    """Return a server's address options, and the address at which its own machine reaches it."""
+    if not is_name(address) and advertised == address:
+        return ("--listen", str(address)), address
+    # A name may later resolve to another address, and an advertised address may belong to another
+    # interface, so listen on all addresses of the cluster's IP version.
+    is_ipv6 = any(":" in host for host in plan.machines)
+    wildcard, loopback = ("::", "::1") if is_ipv6 else ("0.0.0.0", "127.0.0.1")  # noqa: S104
+    options = ("--listen", str(Address(wildcard, address.port)), "--advertise", str(advertised))
+    return options, Address(loopback, address.port)

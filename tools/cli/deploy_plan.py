@@ -2,30 +2,39 @@
 
 from __future__ import annotations
 
-import tomllib
 from collections import Counter
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 import msgspec
 
-from corfu.addresses import parse_address
-from corfu.errors import UsageError
-from corfu.storage_units.settings import JOURNAL_MB
+from corfu.addresses import parse_reachable
 from corfu.types import Address, SyncMode
 
+from .deploy_hosts import address_of
+from .deploy_settings import PORT_MAX, check_settings
+from .deploy_toml import KeyPath, PlanError, load_toml
 from .tables import counted
-
-REPLICA_PORT = 9700
-UNIT_PORT = 9710
-_UNITS_MAX = 100
 
 
 class Machine(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """The servers to run on one machine."""
+    """The servers to run on one machine. Ports and `data` default to those of the cluster.
+
+    Attributes:
+        unit_data: A folder for each unit, in place of `data`.
+        gateway_advertise: The gateway's address for clients, if it is not the machine's.
+    """
 
     replica: bool = False
     units: int = 0
+    gateway: bool = False
+    zone: str | None = None
+    replica_port: int | None = None
+    unit_port: int | None = None
+    gateway_port: int | None = None
+    data: str | None = None
+    unit_data: tuple[str, ...] | None = None
+    gateway_advertise: str | None = None
 
 
 class Kubernetes(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -43,6 +52,8 @@ class ClusterPlan(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         together: Whether units of one chain may share a machine.
         image: The container image.
         keys: Whether the cluster requires keys. None means no, and causes a warning.
+        unit_port: The port of a machine's first unit. Further units use the next ports.
+        data: The parent of the servers' data folders. None means the platform's default.
     """
 
     machines: dict[str, Machine]
@@ -53,16 +64,27 @@ class ClusterPlan(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     together: bool = False
     keys: bool | None = None
     image: str = "corfu-log"
+    replica_port: int = 9700
+    unit_port: int = 9710
+    gateway_port: int = 9092
+    data: str | None = None
     kubernetes: Kubernetes = Kubernetes()
 
 
 @dataclass(frozen=True, slots=True)
 class Placement:
-    """Address of each server by id, and the units of each chain, head first."""
+    """Address of each server by id, and the units of each chain, head first.
+
+    Attributes:
+        gateways: The addresses that Kafka clients connect to.
+        zones: The zone of each host that has one.
+    """
 
     replicas: Mapping[int, Address]
     units: Mapping[int, Address]
     chains: tuple[tuple[int, ...], ...]
+    gateways: Mapping[int, Address] = field(default_factory=dict)
+    zones: Mapping[str, str] = field(default_factory=dict)
 
     @property
     def cluster(self) -> str:
@@ -80,77 +102,183 @@ def parse_plan(text: str) -> ClusterPlan:
     """Parse and validate a cluster description.
 
     Raises:
-        UsageError: The description is invalid. The message says where.
+        PlanError: The description is invalid.
     """
-    try:
-        plan = msgspec.convert(tomllib.loads(text), ClusterPlan)
-    except (tomllib.TOMLDecodeError, msgspec.ValidationError) as error:
-        raise UsageError(str(error)) from error
-    if plan.journal_mb not in JOURNAL_MB:
-        raise UsageError(f"journal_mb must be one of {', '.join(map(str, JOURNAL_MB))}")
-    if plan.chains < 1 or plan.copies < 1:
-        raise UsageError("chains and copies must be 1 or more")
-    for host, machine in plan.machines.items():
-        parse_address(f"[{host}]:1" if ":" in host else f"{host}:1")
-        if not 0 <= machine.units <= _UNITS_MAX:
-            raise UsageError(f"machine {host}: units must be 0 to {_UNITS_MAX}")
+    table = load_toml(text)
+    check_settings(table)
+    plan = msgspec.convert(table, ClusterPlan)
+    for host in plan.machines:
+        address_of(host, plan.replica_port)
+        _check_ports(plan, host)
+        _check_machine(plan, host)
     return plan
+
+
+def _check_ports(plan: ClusterPlan, host: str) -> None:
+    machine = plan.machines[host]
+    first, replica = machine.unit_port or plan.unit_port, machine.replica_port or plan.replica_port
+    ports = range(first, first + machine.units)
+    if ports and ports[-1] > PORT_MAX:
+        raise PlanError(
+            f"the {machine.units} units of {host} need ports {first} to {ports[-1]}: set "
+            f"unit_port to {PORT_MAX + 1 - machine.units} or less",
+            ("machines", host, "unit_port") if machine.unit_port else ("unit_port",),
+        )
+    if machine.replica and replica in ports:
+        path: KeyPath = ("machines", host)
+        if not (machine.replica_port or machine.unit_port):
+            is_default = plan.replica_port == ClusterPlan({}).replica_port
+            path = ("unit_port" if is_default else "replica_port",)
+        raise PlanError(
+            f"the replica and a unit of {host} would both use port {replica}, because its units "
+            f"use {first} to {ports[-1]}: change replica_port or unit_port",
+            path,
+        )
+
+
+def _check_machine(plan: ClusterPlan, host: str) -> None:
+    """Check the settings of a machine that depend on other settings."""
+    machine, path = plan.machines[host], ("machines", host)
+    if machine.unit_data is not None and len(machine.unit_data) != machine.units:
+        raise PlanError(
+            f"{host} has {counted(machine.units, 'unit')}, but unit_data lists "
+            f"{counted(len(machine.unit_data), 'folder')}: list one folder for each unit",
+            (*path, "unit_data"),
+        )
+    for name in ("gateway_port", "gateway_advertise"):
+        if getattr(machine, name) and not machine.gateway:
+            text = f"{host} has {name} but no gateway: add gateway = true, or remove {name}"
+            raise PlanError(text, (*path, name))
+    zoned = next((other for other, each in plan.machines.items() if each.zone), None)
+    if zoned and not machine.zone and (machine.replica or machine.units):
+        raise PlanError(
+            f'{host} has no zone, but {zoned} has one: add zone = "NAME" to every machine with a '
+            "replica or units",
+            path,
+        )
 
 
 def place(plan: ClusterPlan) -> Placement:
     """Assign an id and an address to every server, and units to every chain.
 
-    Each unit of a chain comes from a different machine, preferring those with the most unassigned
-    units.
+    The units of a chain come from different machines and, as far as possible, different zones.
 
     Raises:
-        UsageError: There are too few machines or units.
+        PlanError: There are too few machines or units, or two gateways have the same address.
     """
     hosts = [host for host, machine in plan.machines.items() if machine.replica]
     if len(hosts) not in (1, 3, 5):
-        raise UsageError(
+        raise PlanError(
             f"{counted(len(hosts), 'replica')} configured: set replica = true on 3 or 5 machines "
-            "(1 for tests)"
+            "(1 for tests)",
+            ("machines", *hosts[-1:]),
         )
-    replicas = {id_: Address(host, REPLICA_PORT) for id_, host in enumerate(hosts, 1)}
+    replicas = {
+        id_: address_of(host, plan.machines[host].replica_port or plan.replica_port)
+        for id_, host in enumerate(hosts, 1)
+    }
     units: dict[int, Address] = {}
     for host, machine in plan.machines.items():
         for number in range(machine.units):
-            units[len(units) + 1] = Address(host, UNIT_PORT + number)
+            units[len(units) + 1] = address_of(host, (machine.unit_port or plan.unit_port) + number)
     if len(units) < plan.chains * plan.copies:
-        raise UsageError(
+        raise PlanError(
             f"too few units for {counted(plan.chains, 'chain')} of {counted(plan.copies, 'unit')}: "
-            f"{plan.chains * plan.copies} needed, {len(units)} configured"
+            f"{plan.chains * plan.copies} needed, {len(units)} configured; add units, or lower "
+            "chains or copies",
+            ("chains",) if plan.chains > 1 else ("machines",),
         )
-    left = dict(units)
+    zones = {
+        address_of(host, 1).host: machine.zone
+        for host, machine in plan.machines.items()
+        if machine.zone
+    }
+    # Separate machines are required and separate zones only preferred, so try again without zones.
+    chains = _chains(plan, units, zones) or _chains(plan, units, {})
+    if chains is None:
+        raise PlanError(
+            f"a chain of {plan.copies} units needs {plan.copies} machines with unassigned units, "
+            "so that a failure loses only one copy: add machines, or set together = true",
+            ("machines",),
+        )
+    return Placement(replicas, units, chains, _gateways(plan), zones)
+
+
+def _gateways(plan: ClusterPlan) -> dict[int, Address]:
+    found: dict[int, Address] = {}
+    for host, machine in plan.machines.items():
+        if not machine.gateway:
+            continue
+        address = address_of(host, machine.gateway_port or plan.gateway_port)
+        if machine.gateway_advertise:
+            address = parse_reachable(machine.gateway_advertise)
+        if address in found.values():
+            raise PlanError(
+                f"two gateways advertise {address}, but Kafka clients must reach each one "
+                "separately: give each its own gateway_advertise",
+                ("machines", host, "gateway_advertise"),
+            )
+        found[len(found) + 1] = address
+    return found
+
+
+def _chains(
+    plan: ClusterPlan, units: Mapping[int, Address], zones: Mapping[str, str]
+) -> tuple[tuple[int, ...], ...] | None:
+    """Return the units of each chain, or None if a chain would need one machine twice."""
+    left = {id_: address.host for id_, address in units.items()}
     chains: list[tuple[int, ...]] = []
     heads: Counter[str] = Counter()
     for _ in range(plan.chains):
         chain: list[int] = []
         for _ in range(plan.copies):
-            taken = {units[id_].host for id_ in chain}
-            others = {id_: at for id_, at in left.items() if at.host not in taken}
-            if not others and not plan.together:
-                raise UsageError(
-                    f"a chain of {plan.copies} units needs {plan.copies} machines with unassigned "
-                    "units, so that a failure loses only one copy: add machines, or set "
-                    "together = true"
-                )
+            taken = [units[id_].host for id_ in chain]
             # Spread the heads over machines: a head sends more than the other units.
-            best = _best_unit(others or left, left, Counter() if chain else heads)
+            best = _best_unit(left, taken, zones, Counter() if chain else heads)
+            if left.pop(best) in taken and not plan.together:
+                return None
             chain.append(best)
-            del left[best]
         heads[units[chain[0]].host] += 1
         chains.append(tuple(chain))
-    return Placement(replicas, units, tuple(chains))
+    return tuple(chains)
 
 
 def _best_unit(
-    choice: Mapping[int, Address], left: Mapping[int, Address], heads: Counter[str]
+    left: Mapping[int, str], taken: list[str], zones: Mapping[str, str], heads: Counter[str]
 ) -> int:
-    """Return a unit on the machine with the fewest heads, then the most unassigned units."""
-    free = Counter(address.host for address in left.values())
-    return min(choice, key=lambda id_: (heads[choice[id_].host], -free[choice[id_].host], id_))
+    """Choose the next unit of a chain that already has units on the hosts `taken`.
+
+    Prefers another machine, then the zone with the fewest copies, the machine with the fewest
+    heads, and the zone and machine with the most unassigned units.
+    """
+    copies = Counter(zones.get(host) for host in taken)
+    free_in_zone = Counter(zones.get(host) for host in left.values())
+    free = Counter(left.values())
+
+    def rank(id_: int) -> tuple[int, ...]:
+        host = left[id_]
+        zone = zones.get(host)
+        return (host in taken, copies[zone], heads[host], -free_in_zone[zone], -free[host], id_)
+
+    return min(left, key=rank)
+
+
+def zone_warnings(placement: Placement) -> list[str]:
+    """Return a warning for each zone whose failure would stop a cluster that spans zones."""
+    if len(set(placement.zones.values())) < 2:
+        return []
+    replicas = Counter(placement.zones[address.host] for address in placement.replicas.values())
+    found = [
+        f"appends stop if zone {zone} fails, because it has {count} of "
+        f"{counted(replicas.total(), 'replica')}: spread the replicas over three zones"
+        for zone, count in replicas.items()
+        if 2 * count > replicas.total()
+    ]
+    for number, chain in enumerate(placement.chains):
+        zone, *others = {placement.zones[placement.units[id_].host] for id_ in chain}
+        if len(chain) > 1 and not others:
+            found.append(f"all units of chain {number} are in zone {zone}: add units in others")
+    return found
 
 
 def placement_lines(placement: Placement) -> list[str]:
@@ -158,9 +286,13 @@ def placement_lines(placement: Placement) -> list[str]:
     servers: dict[str, list[str]] = {}
     for role, places in (("replica", placement.replicas), ("unit", placement.units)):
         for id_, address in places.items():
-            servers.setdefault(address.host, []).append(f"{role} {id_}")
+            zone = placement.zones.get(address.host)
+            machine = f"{address.host} (zone {zone})" if zone else address.host
+            servers.setdefault(machine, []).append(f"{role} {id_}")
     found = [f"{host}: {', '.join(names)}" for host, names in servers.items()]
     found += [f"chain {n}: {'-'.join(map(str, chain))}" for n, chain in enumerate(placement.chains)]
     if placement.spares:
         found.append(f"spares: {', '.join(map(str, placement.spares))}")
+    if placement.gateways:
+        found.append(f"Kafka bootstrap.servers: {','.join(map(str, placement.gateways.values()))}")
     return found

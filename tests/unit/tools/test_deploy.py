@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import re
+from pathlib import Path
 
 import click
 import pytest
 import yaml
+from click.testing import CliRunner
 
 from corfu.errors import UsageError
 from corfu.runtime.key_files import find_cluster_keys, find_key
@@ -14,11 +16,10 @@ from corfu.sequencer import server as sequencer
 from corfu.sequencer.state.model import decode_bootstrap
 from corfu.storage_units import server as storage
 from corfu.tools.cli.deploy import init
-from corfu.tools.cli.deploy_format import format_server
 from corfu.tools.cli.deploy_kubernetes import pods, write_for_kubernetes
-from corfu.tools.cli.deploy_machines import write_for_compose
-from corfu.tools.cli.deploy_plan import parse_plan, place
-from corfu.tools.cli.failure import CommandError
+from corfu.tools.cli.deploy_machines import write_for_compose, write_for_systemd
+from corfu.tools.cli.deploy_plan import parse_plan, place, zone_warnings
+from corfu.tools.cli.gateway import kafka
 
 THREE = """
 chains = 2
@@ -26,6 +27,22 @@ chains = 2
 "10.0.0.1" = {replica = true, units = 3}
 "10.0.0.2" = {replica = true, units = 2}
 "seq-3.example" = {replica = true, units = 2}
+"""
+
+FULL = """
+keys = true
+replica_port = 7000
+unit_port = 7010
+[machines."10.0.0.1"]
+replica = true
+units = 2
+zone = "a"
+gateway = true
+unit_data = ["/mnt/one", "/mnt/two"]
+[machines]
+"10.0.0.2" = {replica = true, units = 1, zone = "b", replica_port = 8000, data = "/srv/corfu"}
+"db3.example" = {replica = true, units = 2, zone = "c"}
+"10.0.0.9" = {gateway = true, gateway_port = 9093, gateway_advertise = "kafka.example:19092"}
 """
 
 
@@ -46,24 +63,23 @@ def test_units_may_share_a_machine_only_if_the_file_says_so() -> None:
     assert place(parse_plan(one.format("together = true"))).chains == ((1, 2),)
 
 
-@pytest.mark.parametrize(
-    ("old", "new", "text"),
-    [
-        ("chains = 2", "chains = 3", "9 needed, 7 configured"),
-        ("chains = 2", "chain = 2", "unknown field `chain`"),
-        ("chains = 2", "chains = 0", "1 or more"),
-        ("chains = 2", "journal_mb = 7", "journal_mb must be one of"),
-        ("chains = 2", "chains = ", "Invalid value"),
-        ("replica = true", "replica = false", "on 3 or 5 machines"),
-        ("units = 3", 'units = "3"', r"machines"),
-        ("10.0.0.1", "10.0.0 1", "10.0.0 1"),
-    ],
-)
-def test_description_that_makes_no_cluster_is_refused_with_the_reason(
-    old: str, new: str, text: str
-) -> None:
-    with pytest.raises(UsageError, match=re.escape(text) if " " in text else text):
-        place(parse_plan(THREE.replace(old, new, 1)))
+def test_chains_span_zones_even_if_one_zone_has_most_units():
+    zones = {1: "a", 2: "a", 3: "a", 4: "b", 5: "c"}
+    lines = [
+        f'"10.0.0.{n}" = {{replica = {str(n > 2).lower()}, units = 2, zone = "{zone}"}}'
+        for n, zone in zones.items()
+    ]
+    placement = place(parse_plan("\n".join(["chains = 2", "[machines]", *lines])))
+    for chain in placement.chains:
+        assert sorted(placement.zones[placement.units[id_].host] for id_ in chain) == [*"abc"]
+    assert zone_warnings(placement) == []
+
+
+def test_zone_with_most_replicas_or_a_whole_chain_causes_a_warning():
+    text = THREE.replace("}", ', zone = "a"}') + '"10.0.0.4" = {gateway = true, zone = "b"}'
+    replicas, first, _ = zone_warnings(place(parse_plan(text)))
+    assert "zone a fails, because it has 3 of 3 replicas" in replicas
+    assert "chain 0 are in zone a" in first
 
 
 def test_description_in_the_help_makes_a_cluster() -> None:
@@ -73,6 +89,13 @@ def test_description_in_the_help_makes_a_cluster() -> None:
     assert len(place(parse_plan(lines)).chains) == 2
 
 
+def test_descriptions_in_the_docs_make_clusters():
+    docs = Path(__file__).parents[3] / "docs"
+    for page in ("operations.md", "reference/cluster-file.md"):
+        text = re.findall(r"```toml\n(.*?)```", (docs / page).read_text(), re.DOTALL)[0]
+        assert len(place(parse_plan(text)).gateways) == 2
+
+
 def started(command):
     """Read the command line of a server as the server does."""
     parser = sequencer.parser() if command[0] == "corfu-sequencer" else storage._parser()
@@ -80,23 +103,69 @@ def started(command):
 
 
 def test_compose_files_start_what_the_plan_places(tmp_path):
-    plan = parse_plan("journal_mb = 4\n" + THREE)
+    plan = parse_plan(FULL)
     placement = place(plan)
     write_for_compose(plan, placement, tmp_path / "clicks")
-    found = {}
+    found, folders = {}, {}
     for file in (tmp_path / "clicks").glob("*/compose.yaml"):
         services = yaml.safe_load(file.read_text())["services"]
-        data = {path.name for path in (file.parent / "data").iterdir()}
-        assert set(services) - {"owner", "client"} == data
-        for name in data:
+        for name in (path.name for path in file.parent.glob("first-start/*")):
             service = services[name]
-            assert service["volumes"] == [f"./data/{name}:/data"]
+            (volume,) = service["volumes"]
+            folders[name] = volume.removesuffix(":/data")
+            parent = folders[name].removesuffix(f"/{name}")
+            assert f"{parent}:/data" in services[f"format-{name}"]["volumes"]
+            assert f"format-{name}" in services["owner"]["depends_on"]
+            assert f"{folders[name]}:/owned/{name}" in services["owner"]["volumes"]
             assert service["network_mode"] == "host"
             assert service["environment"]["CORFU_CLUSTER"] == placement.cluster
             options = started(service["command"])
             found[name] = options.advertise or options.listen
     wanted = {f"sequencer-{id_}": at for id_, at in placement.replicas.items()}
     assert found == wanted | {f"storage-{id_}": at for id_, at in placement.units.items()}
+    assert [folders[f"storage-{id_}"] for id_ in (2, 3, 4)] == [
+        *("/mnt/two/storage-2", "/srv/corfu/storage-3", "./data/storage-4")
+    ]
+
+
+def test_systemd_folders_have_the_ports_zones_and_data_folders_but_no_journals(tmp_path):
+    plan, folder = parse_plan(FULL), tmp_path / "clicks"
+    write_for_systemd(plan, place(plan), folder)
+    assert sum(path.stat().st_size for path in folder.rglob("*") if path.is_file()) < 100_000
+
+    def options(host, name):
+        return (folder / host / "etc" / f"{name}.env").read_text().split("OPTIONS=")[1].split()
+
+    unit = started(["corfu-storage", "start", "x", *options("10.0.0.1", "storage-2")])
+    assert (str(unit.listen), unit.zone) == ("10.0.0.1:7011", "a")
+    assert ",".join(map(str, unit.sequencers)) == "10.0.0.1:7000,10.0.0.2:8000,db3.example:7000"
+    drop_in = folder / "10.0.0.1/services/corfu-storage@storage-2.service.d/data.conf"
+    assert "corfu-storage start /mnt/two/storage-2 $CORFU_OPTIONS" in drop_in.read_text()
+    assert not list((folder / "db3.example").rglob("data.conf"))
+    assert options("10.0.0.1", "gateway-1") == ["--listen", "10.0.0.1:9092"]
+    assert options("10.0.0.9", "gateway-2") == [
+        *("--listen", "0.0.0.0:9093", "--advertise", "kafka.example:19092")
+    ]
+
+
+def test_named_machine_of_an_ipv6_cluster_listens_on_ipv6(tmp_path):
+    plan = parse_plan(THREE.replace("10.0.0.", "FD00:0::"))
+    write_for_systemd(plan, place(plan), tmp_path / "clicks")
+    options = (tmp_path / "clicks/seq-3.example/etc/storage-6.env").read_text()
+    assert "--listen [::]:9710 --advertise seq-3.example:9710 --sequencers [fd00::1]:" in options
+
+
+@pytest.mark.parametrize("how", ["systemd", "compose", "kubernetes"])
+def test_init_says_to_delete_every_copy_of_the_cluster_key(tmp_path, how):
+    (tmp_path / "clicks.toml").write_text(FULL)
+    result = CliRunner().invoke(init, [str(tmp_path / "clicks.toml"), "--for", how])
+    secret = (tmp_path / "clicks" / "cluster.key").read_text()
+    files = (path for path in tmp_path.rglob("*") if path.is_file())
+    copies = {str(path) for path in files if secret in path.read_text()}
+    (advice,) = re.findall(r"^  rm (/.*)$", result.stdout, re.MULTILINE)
+    assert set(advice.split()) == copies
+    # The machine that runs only a gateway gets no copy.
+    assert len(copies) == (1 if how == "kubernetes" else 4)
 
 
 @pytest.fixture(scope="module")
@@ -140,11 +209,46 @@ def test_pods_of_a_cluster_with_keys_wait_for_a_secret_that_is_in_no_manifest(tm
     assert text.count("format, --require-keys,") == 4
 
 
-def test_manifests_are_valid_for_kubernetes(manifests):
+@pytest.fixture(scope="module")
+def zoned_manifests(tmp_path_factory):
+    folder = tmp_path_factory.mktemp("pods") / "clicks"
+    plan = parse_plan(FULL)
+    write_for_kubernetes(plan, pods(plan, "clicks"), folder)
+    return list(yaml.safe_load_all((folder / "kubernetes.yaml").read_text()))
+
+
+def test_manifests_are_valid_for_kubernetes(manifests, zoned_manifests):
     validate = pytest.importorskip("kubernetes_validate", reason="in the extra 'all'").validate
     for version in ("1.32", "1.37"):
-        for manifest in manifests:
+        for manifest in (*manifests, *zoned_manifests):
             assert validate(manifest, version, strict=True)
+
+
+def test_units_run_in_the_zone_that_they_report_and_never_share_an_id(zoned_manifests):
+    sets = of_kind(zoned_manifests, "StatefulSet")
+    gateway = sets["clicks-gateway"]["spec"]
+    words = gateway["template"]["spec"]["containers"][0]["command"][3:]
+    given = kafka.make_context("kafka", [*words, "--cluster", "127.0.0.1:1"]).params
+    assert given["advertise"] == f"$(POD).{gateway['serviceName']}.default.svc:9092"
+    assert gateway["replicas"] == 2
+    units = {}
+    for name, each in sets.items():
+        spec, pod = each["spec"], each["spec"]["template"]
+        assert spec["selector"]["matchLabels"].items() <= pod["metadata"]["labels"].items()
+        if pod["metadata"]["labels"]["app.kubernetes.io/component"] == "storage":
+            command = pod["spec"]["containers"][0]["command"]
+            options = started([re.sub(r"\$\(\w+\)", "x", word) for word in command])
+            assert pod["spec"]["nodeSelector"] == {"topology.kubernetes.io/zone": options.zone}
+            assert options.listen.port == 7010
+            units[name] = (options.zone, spec["ordinals"]["start"], spec["replicas"])
+    assert units == {
+        "clicks-chain-0-z1": ("a", 1, 1),
+        "clicks-chain-0-z3": ("c", 2, 1),
+        "clicks-chain-0-z2": ("b", 3, 1),
+        "clicks-spare-z1": ("a", 101, 1),
+        "clicks-spare-z2": ("b", 201, 0),
+        "clicks-spare-z3": ("c", 301, 1),
+    }
 
 
 def test_each_pod_is_the_server_that_the_bootstrap_names(manifests):
@@ -159,6 +263,7 @@ def test_each_pod_is_the_server_that_the_bootstrap_names(manifests):
         server = spec["template"]["spec"]["containers"][0]
         for id_ in range(spec["ordinals"]["start"], spec["ordinals"]["start"] + spec["replicas"]):
             command = [word.replace("$(POD)", f"{name}-{id_}") for word in server["command"]]
+            command = [word.replace("$(NODE)", "node-1") for word in command]
             advertised.append(started(command).advertise)
     spare = advertised.pop()
     assert spare.host == "clicks-spare-7.clicks.logs.svc"
@@ -177,25 +282,6 @@ def test_pods_of_a_chain_are_apart_and_stop_one_at_a_time(manifests):
         budget = of_kind(manifests, "PodDisruptionBudget")["clicks"]["spec"]
         assert budget["maxUnavailable"] == 1
         assert budget["selector"]["matchLabels"].items() <= pod["metadata"]["labels"].items()
-
-
-def test_pod_formats_its_folder_once(manifests, tmp_path, monkeypatch):
-    text = of_kind(manifests, "ConfigMap")["clicks-bootstrap"]["data"]["bootstrap.json"]
-    bootstrap = decode_bootstrap(text)
-    # Names of pods lead nowhere here.
-    monkeypatch.setattr("corfu.tools.cli.deploy_format._STATUS_TIMEOUT_S", 0.01)
-    for server in ("sequencer-2", "storage-3", "storage-7"):
-        folder = tmp_path / server
-        (folder / "begun").mkdir(parents=True)
-        assert format_server(bootstrap, server, folder).done
-        identity = (folder / "identity").read_bytes()
-        assert "already" in format_server(bootstrap, server, folder).text
-        assert (folder / "identity").read_bytes() == identity
-    known = {unit.id: unit.incarnation for unit in bootstrap.units}
-    assert known[3] in (tmp_path / "storage-3" / "identity").read_bytes()
-    for wrong, text in (("sequencer-4", "no replica 4"), ("unit-1", "neither")):
-        with pytest.raises(CommandError, match=text):
-            format_server(bootstrap, wrong, tmp_path / "other")
 
 
 def test_cluster_name_must_be_valid_for_kubernetes():

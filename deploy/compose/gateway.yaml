@@ -1,0 +1,13 @@
+
+  # In a cluster with keys, the gateway exits and restarts until gateway.key holds a writer key.
+  $server:
+    <<: *server
+    command: $command
+    secrets: [{source: gateway.key, target: corfu.key}]
+    # A gateway starts listening only when it is ready to serve.
+    healthcheck:
+      test: [CMD, python, -c, "import socket; socket.create_connection(('$host', $port))"]
+      interval: 20s
+      timeout: 10s
+      retries: 3
+      start_period: 60s

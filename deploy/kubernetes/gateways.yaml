@@ -1,0 +1,93 @@
+---
+# Kafka clients bootstrap from $name-gateway.$namespace.svc:$port, and then connect to each pod by its name.
+apiVersion: v1
+kind: Service
+metadata:
+  name: $name-gateway
+  namespace: $namespace
+  labels: {app.kubernetes.io/name: corfu-log, app.kubernetes.io/instance: $name}
+spec:
+  clusterIP: None
+  # A gateway is assigned partitions before its readiness probe has run, so its name must already resolve.
+  publishNotReadyAddresses: true
+  selector: {corfu-log/set: $name-gateway}
+  ports:
+    - {name: kafka, port: $port}
+---
+apiVersion: policy/v1
+kind: PodDisruptionBudget
+metadata:
+  name: $name-gateway
+  namespace: $namespace
+  labels: {app.kubernetes.io/name: corfu-log, app.kubernetes.io/instance: $name}
+spec:
+  maxUnavailable: 1
+  selector:
+    matchLabels: {corfu-log/set: $name-gateway}
+---
+# The Kafka gateways. They keep their state in the log, and are a StatefulSet only to have stable names.
+apiVersion: apps/v1
+kind: StatefulSet
+metadata:
+  name: $name-gateway
+  namespace: $namespace
+  labels: {app.kubernetes.io/name: corfu-log, app.kubernetes.io/instance: $name}
+spec:
+  serviceName: $name-gateway
+  replicas: $count
+  ordinals: {start: 1}
+  podManagementPolicy: Parallel
+  selector:
+    matchLabels: {corfu-log/set: $name-gateway}
+  template:
+    metadata:
+      labels:
+        app.kubernetes.io/name: corfu-log
+        app.kubernetes.io/instance: $name
+        app.kubernetes.io/component: gateway
+        corfu-log/set: $name-gateway
+    spec:
+      automountServiceAccountToken: false
+      # On SIGTERM a gateway hands its partitions and groups over to the other gateways.
+      terminationGracePeriodSeconds: 30
+      topologySpreadConstraints:
+        - topologyKey: topology.kubernetes.io/zone
+          maxSkew: 1
+          whenUnsatisfiable: ScheduleAnyway
+          labelSelector: {matchLabels: {corfu-log/set: $name-gateway}}
+        - topologyKey: kubernetes.io/hostname
+          maxSkew: 1
+          whenUnsatisfiable: ScheduleAnyway
+          labelSelector: {matchLabels: {corfu-log/set: $name-gateway}}
+      securityContext:
+        runAsNonRoot: true
+        runAsUser: 10001
+        runAsGroup: 10001
+        fsGroup: 10001
+        seccompProfile: {type: RuntimeDefault}
+      containers:
+        - name: server
+          image: $image
+          command: [corfu, gateway, kafka, --listen, "0.0.0.0:$port",
+                    --advertise, "$$(POD).$name-gateway.$namespace.svc:$port"]
+          env:
+            - name: POD
+              valueFrom: {fieldRef: {fieldPath: metadata.name}}
+            - {name: CORFU_CLUSTER, value: "$cluster"}
+            - {name: CREDENTIALS_DIRECTORY, value: /run/corfu}
+          ports:
+            - {name: kafka, containerPort: $port}
+          # A gateway starts listening only when it is ready to serve.
+          readinessProbe: {tcpSocket: {port: kafka}, periodSeconds: 5}
+          resources:
+            requests: {cpu: 500m, memory: 512Mi}
+          volumeMounts:
+            - {name: key, mountPath: /run/corfu, readOnly: true}
+          securityContext:
+            allowPrivilegeEscalation: false
+            readOnlyRootFilesystem: true
+            capabilities: {drop: [ALL]}
+      volumes:
+        # A writer key, which can be created only once the cluster is running. The pods wait for it.
+        - name: key
+          secret: {secretName: $name-gateway-key, optional: $is_open, defaultMode: 0440}

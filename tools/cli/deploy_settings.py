@@ -1,0 +1,216 @@
+"""Names, types and ranges of the settings in the cluster file."""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Callable, Mapping
+from difflib import get_close_matches
+from typing import NamedTuple
+
+from corfu.addresses import parse_reachable
+from corfu.errors import UsageError
+from corfu.storage_units.settings import JOURNAL_MB
+from corfu.types import SyncMode
+
+from .deploy_toml import MACHINE_EXAMPLE, KeyPath, PlanError
+
+PORT_MAX = 65535
+_PORT_MIN = 1024
+"""The servers run without the privilege to bind lower ports."""
+_UNITS_MAX = 100
+
+
+class _Rule(NamedTuple):
+    """The valid values of a setting. `expected` completes the sentence "NAME must be"."""
+
+    accepts: Callable[[object], bool]
+    expected: str
+
+
+def _integer(low: int, high: int | None = None) -> _Rule:
+    return _Rule(
+        lambda value: type(value) is int and low <= value and (high is None or value <= high),
+        f"a whole number, {low} or more" if high is None else f"a whole number, {low} to {high}",
+    )
+
+
+def _one_of(*choices: int | str) -> _Rule:
+    return _Rule(
+        lambda value: type(value) is type(choices[0]) and value in choices,
+        f"one of {', '.join(map(json.dumps, choices))}",
+    )
+
+
+def _text(pattern: str, expected: str) -> _Rule:
+    return _Rule(
+        lambda value: isinstance(value, str) and re.fullmatch(pattern, value) is not None, expected
+    )
+
+
+def _is_address(value: object) -> bool:
+    if not isinstance(value, str):
+        return False
+    try:
+        parse_reachable(value)
+    except UsageError:
+        return False
+    return True
+
+
+_BOOLEAN = _Rule(lambda value: isinstance(value, bool), "true or false")
+_PORT = _integer(_PORT_MIN, PORT_MAX)
+# Other characters have a special meaning in unit files, Compose files or the shell.
+_FOLDER = _text(
+    r"(/(?!\.\.?(/|$))[A-Za-z0-9_.+-]+)+/?",
+    'an absolute path of letters, digits and _ . + -, such as "/mnt/disk1/corfu"',
+)
+
+_DEFAULTS = {"replica_port": _PORT, "unit_port": _PORT, "gateway_port": _PORT, "data": _FOLDER}
+"""Settings of the whole cluster that a machine can override."""
+
+_CLUSTER = {
+    "chains": _integer(1),
+    "copies": _integer(1),
+    "keys": _BOOLEAN,
+    "sync": _one_of(*(mode.value for mode in SyncMode)),
+    "journal_mb": _one_of(*JOURNAL_MB),
+    "together": _BOOLEAN,
+    "image": _text(r"\S+", 'the name of a container image, such as "corfu-log:1"'),
+    **_DEFAULTS,
+    "machines": _Rule(
+        lambda value: isinstance(value, dict),
+        f"the line [machines], followed by a line for each machine, such as {MACHINE_EXAMPLE}",
+    ),
+    "kubernetes": _Rule(
+        lambda value: isinstance(value, dict), "the line [kubernetes], followed by its settings"
+    ),
+}
+
+_MACHINE = {
+    "replica": _BOOLEAN,
+    "units": _integer(0, _UNITS_MAX),
+    "gateway": _BOOLEAN,
+    "zone": _text(
+        r"[A-Za-z0-9]([A-Za-z0-9_.-]{0,61}[A-Za-z0-9])?",
+        'a name of up to 63 letters, digits and _ . -, such as "eu-west-1a"',
+    ),
+    **_DEFAULTS,
+    "unit_data": _Rule(
+        lambda value: isinstance(value, list) and all(map(_FOLDER.accepts, value)),
+        f"a list with a folder for each unit, each {_FOLDER.expected}",
+    ),
+    "gateway_advertise": _Rule(
+        _is_address, 'the HOST:PORT that clients connect to, such as "kafka1.example:9092"'
+    ),
+}
+
+_KUBERNETES = {
+    "namespace": _text(
+        r"[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?", 'a name of a-z, 0-9 and -, such as "logs"'
+    ),
+    "disk": _text(
+        r"\d+(\.\d+)?([KMGTPE]i|[kMGTPE]|[eE]\d+)?", 'a Kubernetes quantity, such as "100Gi"'
+    ),
+    "storage_class": _text(r"[a-z0-9.-]*", 'a name of a-z, 0-9, . and -, such as "fast-ssd"'),
+}
+
+_SECTIONS = (
+    (_CLUSTER, "the whole cluster: move it to the top of the file, above every [section]"),
+    (_MACHINE, "a machine: move it between the braces of a line under [machines]"),
+    (_KUBERNETES, "Kubernetes: move it under the line [kubernetes]"),
+)
+
+_SYNONYMS = {
+    "replicas": "copies",
+    "replication_factor": "copies",
+    "sequencer": "replica",
+    "storage": "units",
+    "kafka": "gateway",
+    "rack": "zone",
+    "data_dir": "data",
+    "hosts": "machines",
+    "nodes": "machines",
+    "servers": "machines",
+}
+"""Names from other systems, which are too different for `get_close_matches` to find."""
+
+
+def check_settings(table: Mapping[str, object]) -> None:
+    """Check the name and value of each setting in a parsed cluster file.
+
+    Raises:
+        PlanError: A setting is unknown, misplaced or invalid, or there is no machine.
+    """
+    _check_table(table, _CLUSTER, ())
+    machines, kubernetes = table.get("machines"), table.get("kubernetes")
+    if isinstance(kubernetes, dict):
+        _check_table(kubernetes, _KUBERNETES, ("kubernetes",))
+    if not isinstance(machines, dict) or not machines:
+        raise PlanError(
+            f"there are no machines: list them under the line [machines], as in {MACHINE_EXAMPLE}",
+            ("machines",),
+        )
+    for host, machine in machines.items():
+        _check_machine(host, machine)
+
+
+def _check_machine(host: str, machine: object) -> None:
+    path = ("machines", host)
+    if not isinstance(machine, dict):
+        raise PlanError(
+            _misplaced(host)
+            or f'machine {host} needs its settings in braces: write "{host}" = {{units = 2}}',
+            path,
+        )
+    # TOML reads an unquoted 10.0.0.1 as four nested tables.
+    labels, inner = [host], machine
+    while label := next((key for key in inner if isinstance(inner[key], dict)), None):
+        if label in _MACHINE:
+            break
+        labels.append(label)
+        inner = inner[label]
+    if len(labels) > 1:
+        raise PlanError(
+            f'a host with dots needs quotes: write "{".".join(labels)}"', ("machines", *labels)
+        )
+    _check_table(machine, _MACHINE, path)
+
+
+def _check_table(table: Mapping[str, object], rules: Mapping[str, _Rule], path: KeyPath) -> None:
+    for name, value in table.items():
+        rule = rules.get(name)
+        if rule is None:
+            raise PlanError(_unknown(name, value, rules), (*path, name))
+        if not rule.accepts(value):
+            raise PlanError(_invalid(name, value, rule), (*path, name))
+
+
+def _misplaced(name: str) -> str | None:
+    """Return the message for a setting that is in the wrong section, or None if it is unknown."""
+    for rules, where in _SECTIONS:
+        if name in rules:
+            return f"{name} is a setting of {where}"
+    return None
+
+
+def _unknown(name: str, value: object, rules: Mapping[str, _Rule]) -> str:
+    if misplaced := _misplaced(name):
+        return misplaced
+    similar = [_SYNONYMS.get(name.lower(), ""), *get_close_matches(name.lower(), rules, cutoff=0.7)]
+    if choices := [each for each in similar if each in rules]:
+        return f"unknown setting {name!r}: did you mean {' or '.join(dict.fromkeys(choices))}?"
+    if isinstance(value, dict) and value.keys() & {"replica", "units", "gateway"}:
+        return f"machine {name} is outside [machines]: move it under the line [machines]"
+    return f"unknown setting {name!r}: remove it, or use one of {', '.join(rules)}"
+
+
+def _invalid(name: str, value: object, rule: _Rule) -> str:
+    if name in ("machines", "kubernetes"):
+        return f"{name} must be {rule.expected}"
+    text = f"{name} must be {rule.expected}, not {json.dumps(value, default=str)}"
+    if isinstance(value, str) and re.fullmatch("true|false|[1-9][0-9]{0,9}", value):
+        return f"{text}: remove the quotes" if rule.accepts(json.loads(value)) else text
+    if type(value) is int and rule.accepts(str(value)) and name != "disk":
+        return f"{text}: put it in quotes"
+    return text

@@ -1,0 +1,82 @@
+"""The instructions that `corfu deploy init` prints after it has written the files."""
+
+from __future__ import annotations
+
+import shlex
+from pathlib import Path
+
+from .deploy_kubernetes import FIRST_START_HOURS
+from .deploy_machines import FIRST_START_FOLDER, GATEWAY_KEY_FILE
+from .deploy_plan import ClusterPlan, Placement
+from .formatting import ADMIN_KEY_FILE, CLUSTER_KEY_FILE
+
+_START = {"systemd": "sh install.sh", "compose": "docker compose up --detach"}
+_FORBID_FIRST_START = "once all servers run, make sure that none is formatted as new again:"
+
+
+def next_steps(plan: ClusterPlan, placement: Placement, how: str, folder: Path) -> list[str]:
+    """Return the lines that tell the operator how to start the cluster and what to delete."""
+    if how == "kubernetes":
+        lines = _kubernetes_steps(plan, placement, folder)
+    else:
+        lines = _machine_steps(plan, placement, how, folder)
+    if plan.keys:
+        lines.append(f"keep {folder / ADMIN_KEY_FILE}: it is your key, and no server needs it")
+        lines.append(f"export CORFU_KEY={shlex.quote(str(folder.absolute() / ADMIN_KEY_FILE))}")
+    return [*lines, f"export CORFU_CLUSTER={placement.cluster}"]
+
+
+def files_to_delete(folder: Path) -> list[Path]:
+    """Return the copies of the cluster key, and the first-start folders, among the new files."""
+    keys = [*folder.glob(CLUSTER_KEY_FILE), *sorted(folder.glob(f"*/{CLUSTER_KEY_FILE}"))]
+    markers = sorted(folder.glob(f"*/{FIRST_START_FOLDER}"))
+    # An empty key file is a placeholder that Compose needs.
+    return [*(key for key in keys if key.stat().st_size), *markers]
+
+
+def _machine_steps(plan: ClusterPlan, placement: Placement, how: str, folder: Path) -> list[str]:
+    lines = [f"written to {folder}: copy each folder to its machine, and run {_START[how]} there"]
+    if plan.keys and placement.gateways:
+        hosts = ", ".join(host for host, machine in plan.machines.items() if machine.gateway)
+        lines += [
+            "once the cluster runs, give the gateways a key:",
+            f"  corfu key create writer gateway --file {GATEWAY_KEY_FILE}",
+            f"  copy it into the folder on {hosts}, run {_START[how]} again, and delete your copy",
+        ]
+    if plan.keys:
+        keys = [str(each) for each in files_to_delete(folder) if each.name == CLUSTER_KEY_FILE]
+        unless = " (except in a folder where Compose runs)" if how == "compose" else ""
+        lines += [
+            f"once corfu status exits with 0, delete your copies of the cluster key{unless}:",
+            f"  rm {shlex.join(keys)}",
+        ]
+    return [
+        *lines,
+        _FORBID_FIRST_START,
+        f"  rm -r {shlex.quote(str(folder))}/*/{FIRST_START_FOLDER}",
+        f"keep the rest of {folder}: you need it to replace a machine",
+    ]
+
+
+def _kubernetes_steps(plan: ClusterPlan, placement: Placement, folder: Path) -> list[str]:
+    kubectl, name = f"kubectl -n {plan.kubernetes.namespace}", folder.name
+    key = shlex.quote(str(folder / CLUSTER_KEY_FILE))
+    manifests = shlex.quote(str(folder / "kubernetes.yaml"))
+    lines = [
+        f"written to {folder}: kubectl apply -f {manifests}",
+        f"it can start a new cluster for {FIRST_START_HOURS} hours; after that, generate it again",
+    ]
+    secret = f"{kubectl} create secret generic"
+    if plan.keys:
+        lines.append(f"its pods wait for: {secret} {name}-key --from-file=corfu.key={key}")
+    if plan.keys and placement.gateways:
+        lines += [
+            "once the cluster runs, give the gateways a key:",
+            f"  (umask 077; set -C; {kubectl} exec {placement.replicas[1].host.split('.')[0]} "
+            f"-c server -- corfu key create writer gateway > {GATEWAY_KEY_FILE})",
+            f"  {secret} {name}-gateway-key --from-file=corfu.key={GATEWAY_KEY_FILE} "
+            f"&& rm {GATEWAY_KEY_FILE}",
+        ]
+    if plan.keys:
+        lines += ["once the secret exists, delete your copy of the cluster key:", f"  rm {key}"]
+    return [*lines, _FORBID_FIRST_START, f"  {kubectl} delete configmap {name}-first-start"]
