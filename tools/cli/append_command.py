@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import sys
 from collections.abc import Iterator
 from dataclasses import dataclass
 from functools import partial
@@ -221,7 +222,8 @@ def _json_format(options: _InputOptions) -> InputFormat[InputRecord]:
 
 
 def _report(message: str) -> None:
-    click.echo(message, err=True)
+    # Unlike `click.echo`, this lets the progress display print the line above itself.
+    sys.stderr.write(f"{message}\n")
 
 
 def _summary(totals: Totals) -> str:
