@@ -60,6 +60,7 @@ from corfu.messages import (
     UnitView,
     members_of,
 )
+from corfu.placement import REPAIR_COUNTER, SPACE_COUNTER
 from corfu.ports import DiskOperation
 from corfu.scheduler import Scheduler, WorkKind, WorkLimits
 from corfu.timers import Timers
@@ -72,6 +73,7 @@ from corfu.types import (
     ReplicaId,
     RequestId,
     Slot,
+    UnitId,
 )
 
 from .events import (
@@ -156,6 +158,8 @@ class ReplicaCore:
             dead_s_max=settings.second_dead_s,
             grace_s=settings.boot_grace_s,
         )
+        self.placement_bytes_needed: dict[UnitId, int] = {}
+        """The free disk space that units need before the leader can move copies to them."""
         self._settings = settings
         self._out = PendingEffects()
         self._scheduler = Scheduler(WorkLimits())
@@ -272,7 +276,7 @@ class ReplicaCore:
         return self._out.drain()
 
     def counts(self, now: float) -> dict[str, int]:
-        """Return the counters for `GetCounts`: load, retention, tokens and late units."""
+        """Return the counters for `GetCounts`: load, retention, tokens, placement, late units."""
         issued = self._issued_before + (
             0 if self._token_handler is None else self._token_handler.issued
         )
@@ -287,6 +291,8 @@ class ReplicaCore:
             "trim_held": int(bool(holds.descriptions(retention))),
             "tokens_issued": issued,
             "write_p50_us": self._median_latency.usual_us(now),
+            REPAIR_COUNTER: int(self._settings.repair_placement),
+            **{f"{SPACE_COUNTER}{id_}": size for id_, size in self.placement_bytes_needed.items()},
             **{
                 f"late_reply_us_{unit}": round(1e6 * seconds)
                 for unit, seconds in self.tracker.stalled_units(now).items()

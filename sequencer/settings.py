@@ -77,6 +77,12 @@ class SequencerSettings(Struct, frozen=True, kw_only=True):
     change_gap_s: float = 10.0
     """Minimum age of an epoch before a non-urgent change, such as a join or a merge."""
 
+    repair_placement: bool = True
+    """Whether copies are moved to other machines and zones. All replicas must enable it."""
+
+    placement_delay_s: float = 30.0
+    """How long the cluster must be healthy and unchanged before a copy is moved."""
+
     rebuild_bytes_s: float = 64e6
     """Maximum bytes per second that a rebuild copies."""
 
@@ -178,6 +184,8 @@ class SequencerSettings(Struct, frozen=True, kw_only=True):
             raise ValueError("snapshot_slots and window_offsets_min must be at least 1")
         if not 0.1 <= self.member_dead_s <= 3600:
             raise ValueError("member_dead_s must be in [0.1, 3600]")
+        if not self.placement_delay_s > 0:
+            raise ValueError("placement_delay_s must be above 0")
         if not self.sample_s > 0:
             raise ValueError("sample_s must be above 0")
         if self.clients_max < 1 or self.answers_max < 1:

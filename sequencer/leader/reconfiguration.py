@@ -15,6 +15,7 @@ from msgspec.structs import replace
 from corfu.config import WINDOW_OFFSETS_MAX
 from corfu.layout import Layout, Leader, Unit
 from corfu.messages import Install, Installed, Probed, Reason, Refused, Seal, Sealed
+from corfu.placement import Move
 from corfu.sequencer.state.machine import successor
 from corfu.sequencer.state.model import ActivateLayout, ProposeLayout, SealedUnit
 from corfu.sequencer.units.planner import UnitSurvey, plan
@@ -23,6 +24,7 @@ from corfu.types import Epoch, Incarnation, Offset, UnitId
 
 from .context import RetryBackoff, TermContext
 from .failure_detector import FailureDetector
+from .placement import PlacementRepair, with_move
 from .seal_check import seal_problems
 
 _PLAN_POLL_S = 0.02
@@ -37,7 +39,10 @@ _Attempt = Callable[[Unit], Awaitable[bool]]
 class Reconfigurator:
     """Creates the epochs of one leader term, one after another."""
 
-    def __init__(self, context: TermContext, detector: FailureDetector) -> None:
+    def __init__(
+        self, context: TermContext, detector: FailureDetector, placement: PlacementRepair
+    ) -> None:
+        self._placement = placement
         self._context = context
         self._detector = detector
         self._logged: set[str] = set()
@@ -47,6 +52,8 @@ class Reconfigurator:
         state, core = self._context.state, self._context.core
         survey = self.survey()
         proposal = plan(state, survey, Leader(core.identity.replica, core.ballot))
+        if (move := self._placement.update(survey, proposal)) is not None:
+            proposal = with_move(proposal, survey, move)
         return survey, self._with_current_addresses(proposal)
 
     def _with_current_addresses(self, proposal: ProposeLayout) -> ProposeLayout:
@@ -54,7 +61,12 @@ class Reconfigurator:
 
     def survey(self) -> UnitSurvey:
         """Return the current assessment of the units."""
-        return self._detector.survey()
+        return replace(self._detector.survey(), locations=self._placement.tracker.locations)
+
+    @property
+    def due_move(self) -> Move | None:
+        """The placement move that the latest plan contains, if any."""
+        return self._placement.move
 
     def has_droppable_unit(self) -> bool:
         """Return True if a dead unit may be dropped now."""

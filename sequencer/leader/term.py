@@ -41,6 +41,7 @@ from .credentials import KeyDistributor
 from .failure_detector import FailureDetector
 from .goals import GoalHandler
 from .group_scanner import GroupScanner
+from .placement import PlacementRepair
 from .reconfiguration import Reconfigurator, install
 from .repair import DoubtResolver, Rebuilder
 from .retention import RetentionManager
@@ -183,6 +184,8 @@ class EpochRunner:
         survey, proposal = self._reconfigurator.plan()
         if not changes(context.state, proposal):
             return None
+        if (move := self._reconfigurator.due_move) is not None:
+            return f"placement repair: {', '.join(map(str, move))}"
         stood = {id_ for s in self.layout.segments for chain in s.chains for id_ in chain}
         remaining = {id_ for s in proposal.chains_below for chain in s for id_ in chain}
         opened = {id_ for chain in self.layout.open_segment.chains for id_ in chain}
@@ -239,7 +242,9 @@ class LeaderTerm:
         self._runner: EpochRunner | None = None
         self._trims: dict[RequestId, asyncio.Task[None]] = {}
         self._trimmed: OrderedDict[RequestId, TrimReached] = OrderedDict()
-        self._reconfigurator = Reconfigurator(context, FailureDetector(context, keys.may_join))
+        placement = PlacementRepair(context, self._wakeup.set)
+        detector = FailureDetector(context, keys.may_join)
+        self._reconfigurator = Reconfigurator(context, detector, placement)
         self._goals = GoalHandler(context, self._reconfigurator.survey, keys)
         self._retention_manager = RetentionManager(context)
         self._group_scanner = GroupScanner(context)
@@ -279,6 +284,7 @@ class LeaderTerm:
         """Stop the tasks that must not outlive the term, even if `run` never started."""
         self._retention_manager.close()
         self._group_scanner.close()
+        self._context.core.placement_bytes_needed = {}
 
     def handle_event(self, event: TermEvent) -> None:
         """Handle an event from the replica core."""

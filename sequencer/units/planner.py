@@ -8,17 +8,24 @@ shared units form a *lineage*, whose newest chain is in the open segment. Rebuil
 chains of a lineage equal to the newest one, and segments with equal chains are then merged. A unit
 that is drained, or is not in the newest chain, leaves a closed segment only when the wanted number
 of other units hold all of its entries.
+
+After placement repair has exchanged units between two chains, a unit belongs to one chain in the
+open segment and to another in the closed ones. It copies its new chain while it still serves the
+old one, and then changes chains in one epoch, because it cannot be in two chains of a segment.
 """
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from functools import partial
 from typing import NamedTuple
 
 from msgspec import Struct
 
 from corfu.goals import Goal, GoalKind, GoalStatus
 from corfu.layout import Layout, Leader, Segment, Unit
+from corfu.placement import Chain, Location, Overlap, location_of, overlap_of
 from corfu.sequencer.state.machine import (
     abandoned_units,
     active_goals,
@@ -42,8 +49,6 @@ from corfu.types import Offset, Range, UnitId
 
 # The input of a plan: the health of the units, as the leader sees it.
 
-Chain = tuple[UnitId, ...]
-
 
 class UnitSurvey(Struct, frozen=True):
     """The leader's assessment of all storage units at one moment.
@@ -55,6 +60,7 @@ class UnitSurvey(Struct, frozen=True):
         answering: Units of the layout that have recently replied to this leader.
         doubtful: Units of the layout with unresolved damage or doubt.
         frozen: Units of the layout that saw a Conflict.
+        locations: The locations that units have reported. Others are known only by their address.
     """
 
     dead: frozenset[UnitId]
@@ -63,6 +69,7 @@ class UnitSurvey(Struct, frozen=True):
     answering: frozenset[UnitId] = frozenset()
     doubtful: frozenset[UnitId] = frozenset()
     frozen: frozenset[UnitId] = frozenset()
+    locations: Mapping[UnitId, Location] = {}
 
 
 # The chains of the next open segment, from T on: the surviving units of the old chains, plus
@@ -104,7 +111,9 @@ class OpenChainPlanner:
         self._named = frozenset(named)
         self._unused_spares = left
         units = (*state.active.units, *survey.spares)
-        self._hosts = {unit.id: unit.address.host for unit in units}
+        self._locations = {
+            unit.id: survey.locations.get(unit.id) or location_of(unit.address) for unit in units
+        }
         # A unit whose designated replacement is unavailable stays until that changes.
         self._staying = {old for old, new in self._replacements.items() if new not in left}
 
@@ -114,6 +123,7 @@ class OpenChainPlanner:
         self._gather_old_holders()
         self._fill()
         self._open_new(state.wanted_chains - len(self._opened) - self._dead_lineages())
+        self._fill_from_closed_segments()
         formed = [self._without_surplus_drained(chain) for chain in self._opened]
         chosen = tuple(chain for chain in formed if len(chain) >= state.active.min_replicas)
         return chosen, self._joined & {id_ for chain in chosen for id_ in chain}
@@ -134,9 +144,8 @@ class OpenChainPlanner:
                 if not rest:
                     continue
                 lineage = open_chain_indexes(state, chains, opened)[index]
-                if connected_units(state.active, chain).isdisjoint(
-                    id_ for c in opened for id_ in c
-                ) and (len(opened) < state.wanted_chains):
+                has_own = _distinct_open_chains(state.active, chains, opened)[index] is not None
+                if not has_own and len(opened) < state.wanted_chains:
                     at = index if len(chains) == state.wanted_chains else len(opened)
                     opened.insert(at, rest)
                 elif lineage is not None:
@@ -159,7 +168,12 @@ class OpenChainPlanner:
         while self._unused_spares and (lacking := [c for c in self._opened if self._shortfall(c)]):
             # A short chain takes priority over one whose drained units still serve.
             short = min(
-                lacking, key=lambda chain: (min(len(chain), wanted), -self._shortfall(chain))
+                lacking,
+                key=lambda chain: (
+                    min(len(chain), wanted),
+                    -self._shortfall(chain),
+                    self._added_overlap(chain, self._best_spare(chain)),
+                ),
             )
             preferred = (self._replacements.get(id_) for id_ in short)
             spare = next((id_ for id_ in preferred if id_ in self._unused_spares), None)
@@ -168,12 +182,38 @@ class OpenChainPlanner:
             self._unused_spares.remove(spare)
             short.append(spare)
 
+    def _fill_from_closed_segments(self) -> None:
+        """Complete the open chains with units of other lineages, if nothing else will.
+
+        Failures during an exchange can leave a unit in a closed chain that cannot release it until
+        another open chain is complete, while that chain has no other unit to take.
+        """
+        state, opened = self._state, self._opened
+        complete = len(opened) >= state.wanted_chains and not any(map(self._shortfall, opened))
+        if complete or self._survey.dead or active_goals(state, GoalKind.ABANDON_CHAIN):
+            return
+        listed = {id_ for chains in self._below for chain in chains for id_ in chain}
+        usable = set(filter(self._counts_as_copy, listed | self._joined))
+        if len(usable) < state.wanted_chains * state.wanted_replicas:
+            return
+        if any(task.reached < task.end for task in rebuilds(state)):
+            return
+        self._opened = [chain for chain in opened if len(chain) >= state.active.min_replicas]
+        self._unused_spares = sorted(usable.difference(*self._opened))
+        self._fill()
+        self._open_new(state.wanted_chains - len(self._opened))
+
     def _best_spare(self, chain: Sequence[UnitId]) -> UnitId:
-        """Return the best spare for a chain, preferring a host that has no copy yet."""
-        taken = {self._hosts[id_] for id_ in chain}
+        """Return the best spare for a chain, preferring a zone and a machine without a copy."""
         return min(
-            self._unused_spares, key=lambda id_: (id_ in self._named, self._hosts[id_] in taken)
+            self._unused_spares,
+            key=lambda id_: (id_ in self._named, self._added_overlap(chain, id_)),
         )
+
+    def _added_overlap(self, chain: Sequence[UnitId], spare: UnitId) -> Overlap:
+        # A drained unit is about to leave, so its machine is as good as any other.
+        pairs = ((id_, spare) for id_ in chain if self._counts_as_copy(id_))
+        return overlap_of(pairs, self._locations)
 
     def _open_new(self, count: int) -> None:
         """Create up to `count` new, empty chains from spares."""
@@ -227,15 +267,7 @@ def open_chain_indexes(
     state: ReplicaState, chains: Sequence[Chain], opened: Sequence[Sequence[UnitId]]
 ) -> list[int | None]:
     """Return, for each chain of a segment, the index of the open chain of its lineage."""
-    found: list[int | None] = []
-    for chain in chains:
-        places = (
-            number
-            for near in (set(chain), connected_units(state.active, chain))
-            for number, each in enumerate(opened)
-            if not near.isdisjoint(each)
-        )
-        found.append(next(places, None))
+    found = _distinct_open_chains(state.active, chains, opened)
     # A chain may no longer share any unit with its newest chain. It is then matched by its index,
     # or else with an open chain that no other chain of the segment matches.
     free = [number for number in range(len(opened)) if number not in found]
@@ -245,6 +277,29 @@ def open_chain_indexes(
             # While an open chain is missing, this chain may belong to the missing one.
             break
         found[index] = free.pop(free.index(index) if index in free else 0)
+    return found
+
+
+def _distinct_open_chains(
+    layout: Layout, chains: Sequence[Chain], opened: Sequence[Sequence[UnitId]]
+) -> list[int | None]:
+    """Match the chains of a segment with connected open chains, using each at most once.
+
+    After an exchange, a chain shares units with two open chains, so the most shared units decide.
+    """
+    found: list[int | None] = [None] * len(chains)
+    place = {id_: number for number, each in enumerate(opened) for id_ in each}
+    for widen in (set, partial(connected_units, layout)):
+        shared = Counter(
+            (index, place[id_])
+            for index, chain in enumerate(chains)
+            if found[index] is None
+            for id_ in widen(chain)
+            if id_ in place
+        )
+        for index, number in sorted(shared, key=lambda at: (-shared[at], at[0] != at[1], at)):
+            if found[index] is None and number not in found:
+                found[index] = number
     return found
 
 
@@ -337,17 +392,30 @@ def _with_rebuilt_units(
     # A spare has rebuilt nothing yet, although an earlier incarnation with its id may have.
     keys = {unit.id: (unit.id, unit.incarnation) for unit in state.active.units}
     changing = _chain_changes(state, segment.chains, opened)
-    grown: list[Chain] = []
-    for index, chain in enumerate(chains):
-        joining = tuple(
+    rebuilt = [
+        tuple(
             id_
-            for id_ in changing[index].joining
+            for id_ in change.joining
             if id_ not in spares and id_ in keys and is_rebuilt(state, keys[id_], segment, index)
         )
-        # An abandoned chain stays empty: no unit joins it.
-        leaving = changing[index].leaving
-        grown.append(_exchange_units(state, survey, chain, joining, leaving) if chain else ())
-    return tuple(grown)
+        for index, change in enumerate(changing)
+    ]
+    waiting: set[UnitId] = set()
+    while True:
+        grown: list[Chain] = []
+        for chain, ready, change in zip(chains, rebuilt, changing, strict=True):
+            joining = tuple(id_ for id_ in ready if id_ not in waiting)
+            # An abandoned chain stays empty: no unit joins it.
+            grown.append(
+                _exchange_units(state, survey, chain, joining, change.leaving) if chain else ()
+            )
+        # A unit that its old chain still needs cannot join its new one yet. That may keep another
+        # unit in the new chain, so repeat (rule `move-keeps-copies`).
+        places = Counter(id_ for chain in grown for id_ in chain)
+        twice = {id_ for id_, count in places.items() if count > 1}
+        if not twice:
+            return tuple(grown)
+        waiting |= twice
 
 
 def _exchange_units(
@@ -384,19 +452,23 @@ def _chain_changes(
     state: ReplicaState, chains: tuple[Chain, ...], opened: tuple[Chain, ...]
 ) -> list[_ChainChange]:
     """Return, for each old chain, the changes that make it equal to its newest chain."""
-    taken = {id_ for chain in chains for id_ in chain}
     drained = frozenset(state.drained)
+    lineages = [
+        () if at is None else opened[at] for at in open_chain_indexes(state, chains, opened)
+    ]
+    leaving = [
+        # A unit that is not in the newest chain is freed, as it may be needed elsewhere.
+        drained | (frozenset(chain) - frozenset(lineage))
+        if len({*lineage} - drained) >= state.wanted_replicas
+        else drained
+        for chain, lineage in zip(chains, lineages, strict=True)
+    ]
+    staying = {id_ for chain, gone in zip(chains, leaving, strict=True) for id_ in {*chain} - gone}
     found: list[_ChainChange] = []
-    for chain, number in zip(chains, open_chain_indexes(state, chains, opened), strict=True):
-        lineage: Chain = () if number is None else opened[number]
-        leaving = drained
-        if len({*lineage} - drained) >= state.wanted_replicas:
-            # A unit that is not in the newest chain is freed, as it may be needed as a spare.
-            leaving |= frozenset(chain) - frozenset(lineage)
-        joining = [id_ for id_ in lineage if id_ not in taken | drained] if chain else []
-        joining = joining[: max(0, state.wanted_replicas - len({*chain} - leaving))]
-        taken.update(joining)
-        found.append(_ChainChange(tuple(joining), leaving))
+    for chain, lineage, gone in zip(chains, lineages, leaving, strict=True):
+        joining = [id_ for id_ in lineage if id_ not in staying | drained] if chain else []
+        joining = joining[: max(0, state.wanted_replicas - len({*chain} - gone))]
+        found.append(_ChainChange(tuple(joining), gone))
     return found
 
 
