@@ -74,6 +74,9 @@ FAN_OUT_SHARE = 0.5
 SHARED_SHARE = 0.5
 """Fraction of the seeds in which replicas and units share hosts."""
 
+PLACEMENT_SHARE = 0.1
+"""Fraction of the eligible seeds in which units share machines."""
+
 PARALLEL_SHARE = 0.7
 """Fraction of the seeds in which units forward before their own fsync."""
 
@@ -90,8 +93,29 @@ KEYS_SHARES = (0.55, 0.1, 0.1, 0.25)
 def draw(seed: int) -> Options:
     """Return the random options of a seed, including its cluster shape and settings."""
     keys = random.Random(f"keys-{seed}").choices(KEYS, KEYS_SHARES)[0]  # noqa: S311
-    options = draw_without_keys(seed)
+    options = _with_machines(seed, draw_without_keys(seed))
     return _with_large(seed, options if keys == "off" else with_keys(options, seed, keys))
+
+
+def _with_machines(seed: int, options: Options) -> Options:
+    """Let the units of some seeds share machines, so that the leader has to move copies."""
+    rng = random.Random(f"machines-{seed}")  # noqa: S311
+    ineligible = options.units_per_chain == 1 or options.kinds in (RESTORE_KINDS, STORM_KINDS)
+    if ineligible or rng.random() >= PLACEMENT_SHARE:
+        return options
+    return with_machines(options, seed)
+
+
+def with_machines(options: Options, seed: int) -> Options:
+    """Return the options with shared machines, and moves that start while faults still occur."""
+    rng = random.Random(f"placement-{seed}")  # noqa: S311
+    return replace(
+        options,
+        machines=rng.randint(2, 4),
+        zones=rng.choice((0, 0, 2, 3)),
+        sequencer=structs.replace(options.sequencer, placement_delay_s=rng.choice((0.05, 0.5))),
+        seconds=max(options.seconds, rng.uniform(0, 2)),
+    )
 
 
 def _with_large(seed: int, options: Options) -> Options:

@@ -116,6 +116,12 @@ class Options:
     shared_hosts: bool = False
     """Whether each replica shares its IP address with a unit."""
 
+    machines: int = 0
+    """Number of machines over which the units are distributed; 0 gives each its own."""
+
+    zones: int = 0
+    """Number of zones over which those machines are distributed; 0 for no zones."""
+
     clients: int = 3
     appenders: int = 2
     """Number of concurrent appending tasks per client."""

@@ -36,6 +36,7 @@ from .loop import SimulationError
 from .nemesis import Fault, Nemesis
 from .operator import Operator
 from .options import Options
+from .placement import placement_problem
 from .world import Host, World
 
 if TYPE_CHECKING:
@@ -53,6 +54,9 @@ WORK_S_MIN = 0.25
 
 FIRST_OPERATION_S_MAX = 0.75
 """Maximum extra time to wait for the first operation. Some faults block all clients."""
+
+PLACEMENT_WATCH_S = 4.0
+"""Virtual seconds for which a converged placement must stay unchanged."""
 
 EVENTS_MAX = 5_000_000
 """Number of callbacks after which a run is considered to be in a livelock."""
@@ -176,6 +180,7 @@ async def _run(
                 await keys.lock_out()
             if options.minority_stops:
                 await _check_progress_without_minority(world, recorder, history)
+            await _check_placement_stays(world)
             final = await _final_log(world)
     except TimeoutError:
         # Prefer reporting a process failure, which is the likely cause of the timeout.
@@ -369,11 +374,23 @@ def _newest_state(world: World) -> ReplicaState:
 
 
 async def _wait_for_redundancy(world: World) -> None:
-    """Wait until every chain of every segment has its full width again."""
+    """Wait until every chain of every segment has its full width, and is well placed."""
     while (missing := _missing_redundancy(world)) is not None:
         await asyncio.sleep(0.25)
         world.check()
         world.loop.note("lacking", missing)
+
+
+async def _check_placement_stays(world: World) -> None:
+    """Check that the leader moves no more copies once the placement has converged."""
+    if not world.locations:
+        return
+    await _wait_for_redundancy(world)
+    before = _newest_state(world).active.open_segment.chains
+    await asyncio.sleep(PLACEMENT_WATCH_S)
+    after = _newest_state(world).active.open_segment.chains
+    if after != before:
+        raise RuleBroken(f"placement: the chains {before} became {after} without a fault")
 
 
 async def _wait_for_repair(bit_rot: BitRot) -> None:
@@ -407,7 +424,7 @@ def _missing_redundancy(world: World) -> str | None:
             # An abandoned chain stays empty. The history checker is given the lost ranges.
             if len(chain) < width and (chain or not world.options.goals):
                 return f"chain {chain} of the segment at {segment.start}"
-    return None
+    return placement_problem(state, world.locations)
 
 
 def _waiting_unit(world: World) -> str | None:

@@ -53,6 +53,7 @@ from .invariants import RuleBroken, reports_violation, unit_without_mark
 from .loop import ProcessTasks, VirtualLoop
 from .network import SimDatagrams, SimNetwork
 from .options import RELIABLE_NETWORK, Options
+from .placement import draw_locations
 
 
 class World:
@@ -90,6 +91,8 @@ class World:
         self.replicas = [self._replica_host(n) for n in range(1, options.replicas + 1)]
         count = options.chains * options.units_per_chain + options.spares
         self.units = [self._unit_host(n) for n in range(1, count + 1)]
+        self.locations = draw_locations(seed, options, count)
+        """The machine and zone of each unit; empty if every unit has its own machine."""
         self.checks_timers = True
         """Whether a timer that a core failed to update ends the run. Off when counting work."""
         self.client_addresses: list[Address] = []
@@ -305,6 +308,7 @@ class World:
                 servers=self.host_at,
                 on_wait=partial(self._check_wait, host),
             )
+        location = self.locations.get(UnitId(self.units.index(host) + 1))
         return UnitProcess(
             disk=host.disk,
             worker=worker,
@@ -313,7 +317,10 @@ class World:
             rng=self.rng,
             entropy=self.entropy,
             settings=replace(
-                self._unit_settings(), offers=self._fan_out_rng.random() >= self.options.older_share
+                self._unit_settings(),
+                offers=self._fan_out_rng.random() >= self.options.older_share,
+                machine=None if location is None else location.machine,
+                zone=None if location is None else location.zone,
             ),
             boot_id=f"{host.name}-boot-{host.boot}",
             log=host.on_log,
