@@ -23,6 +23,12 @@ A larger Read is answered in several parts. A separate request per part would co
 much as the data does, and a larger message would be a transfer, acknowledged every 16 KB.
 """
 
+RECEIVE_BUFFER_BYTES_MIN = 2 << 20
+"""The receive buffer size below which `corfu status` warns: half of what servers request."""
+
+RECEIVE_BUFFER_COUNTER = "receive_buffer_bytes"
+"""The name of the server counter with the receive buffer size that the kernel granted."""
+
 CIPHER_OVERHEAD_BYTES = 52
 """The bytes that encryption adds to a datagram: its header and authentication tag."""
 

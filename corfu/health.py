@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from statistics import median
 
+from corfu.config import RECEIVE_BUFFER_BYTES_MIN, RECEIVE_BUFFER_COUNTER
 from corfu.display import duration_text, retention_text, size_text
 from corfu.messages import RebuildStatus, ReplicaRole, StatusIs, UnitStatus
+from corfu.placement import Location
 from corfu.types import Address, Range, ReplicaId, UnitId
 
 SILENT_MS = 2000
@@ -40,6 +42,8 @@ class Health:
         lost: Descriptions of lost offsets. These problems last until the offsets are trimmed.
         overloaded: The servers that are alive but late; see `with_overload`.
         trim_holds: Descriptions of what holds back trims or retention. They are also remarks.
+        locations: The machine and zone of each unit that reported its counters.
+        misplaced: Descriptions of the chains that could be spread better. They are also problems.
     """
 
     best: StatusIs
@@ -50,6 +54,8 @@ class Health:
     lost: tuple[str, ...] = ()
     overloaded: frozenset[Address] = frozenset()
     trim_holds: tuple[str, ...] = ()
+    locations: Mapping[UnitId, Location] = field(default_factory=dict)
+    misplaced: tuple[str, ...] = ()
 
     @property
     def missing(self) -> tuple[str, ...]:
@@ -95,7 +101,7 @@ def assess(asked: Sequence[Address], answers: Sequence[StatusIs]) -> Health:
         *rebuild_problems(best),
     ]
     lost = (*(f"lost: {_range_text(each)}" for each in best.lost), *_abandoned(best))
-    remarks = (*_stale_addresses(asked, best), *_colocated_copies(best))
+    remarks = _stale_addresses(asked, best)
     return Health(best, leader, replicas, (*problems, *lost), remarks, lost)
 
 
@@ -258,6 +264,25 @@ def with_disk_usage(health: Health, counts: Mapping[Address, Mapping[str, int]])
     return replace(health, remarks=(*health.remarks, *found))
 
 
+def with_socket_buffers(health: Health, counts: Mapping[Address, Mapping[str, int]]) -> Health:
+    """Add a remark if servers have small receive buffers. `counts` has each server's counters."""
+    sizes = {
+        address: size
+        for address, counters in counts.items()
+        if (size := counters.get(RECEIVE_BUFFER_COUNTER, math.inf)) < RECEIVE_BUFFER_BYTES_MIN
+    }
+    if not sizes:
+        return health
+    hosts = ", ".join(sorted({address.host for address in sizes}))
+    remark = (
+        f"servers at {hosts} have socket buffers of only {size_text(int(min(sizes.values())))}, so "
+        "bursts of datagrams are lost: on those machines, run sysctl -w net.core.rmem_max=8388608 "
+        "net.core.wmem_max=8388608 (macOS: kern.ipc.maxsockbuf=8388608), keep the setting in "
+        "/etc/sysctl.d, and restart the servers one at a time"
+    )
+    return replace(health, remarks=(*health.remarks, remark))
+
+
 def is_up(unit: UnitStatus) -> bool:
     """Return True if the unit has recently responded to the replica's probes."""
     return unit.heard_ms is not None and unit.heard_ms <= SILENT_MS
@@ -289,27 +314,6 @@ def _spares(best: StatusIs) -> list[UnitStatus]:
         for each in best.units
         if each.unit not in listed and each.unit not in best.drained and is_up(each)
     ]
-
-
-def _colocated_copies(best: StatusIs) -> list[str]:
-    """Describe each chain that has two copies on one host while a spare is on another host.
-
-    This happens when a failed unit had to be replaced by a spare on the same host as another copy.
-    """
-    layout, spares = best.layout, _spares(best)
-    found = []
-    for number, chain in enumerate(layout.open_segment.chains):
-        hosts = [layout.unit(id_).address.host for id_ in chain]
-        better = next((each.unit for each in spares if each.address.host not in hosts), None)
-        for at, (id_, host) in enumerate(zip(chain, hosts, strict=True)):
-            if better is not None and host in hosts[:at]:
-                found.append(
-                    f"chain {number} has units {chain[hosts.index(host)]} and {id_} on one "
-                    f"machine, {host}: corfu unit replace {id_} {better}; then "
-                    f"corfu unit drain {id_} --undo, to have a spare again"
-                )
-                break
-    return found
 
 
 def is_retired(best: StatusIs, unit: UnitStatus) -> bool:

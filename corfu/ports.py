@@ -164,6 +164,16 @@ class Datagrams(Protocol):
         ...
 
 
+@runtime_checkable
+class BufferedDatagrams(Protocol):
+    """A socket of the operating system, whose receive buffer has a limited size."""
+
+    @property
+    def recv_buffer_bytes(self) -> int:
+        """The size of the receive buffer, as the kernel reports it."""
+        ...
+
+
 class DiskWorker(Protocol):
     """Executor that runs disk operations off the event loop, in submission order."""
 

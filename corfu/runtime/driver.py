@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any, assert_never
 from msgspec import structs
 
 from corfu.codec import Encoded, encode
-from corfu.config import BURST_BYTES_MAX
+from corfu.config import BURST_BYTES_MAX, RECEIVE_BUFFER_COUNTER
 from corfu.effects import Effect, Fetch, Notify, Persist, Send, SendEncoded
 from corfu.link import Link, LinkCounters
 from corfu.link.access import ROLE_BY_FIELDS, Denial, KeyPolicy
@@ -39,6 +39,7 @@ from corfu.messages import (
 )
 from corfu.name_cache import NameCache
 from corfu.ports import (
+    BufferedDatagrams,
     Datagrams,
     DeniedError,
     DiskOperation,
@@ -60,7 +61,7 @@ from corfu.runtime.cores import (
 from corfu.runtime.direct_udp import DirectDatagrams
 from corfu.runtime.load import GRACE_S, LoopDelay, TimeoutGrace
 from corfu.runtime.resolver import Resolver, system_resolver
-from corfu.runtime.sockets import family_of
+from corfu.runtime.sockets import family_of, granted_bytes
 from corfu.types import Address, RequestId
 from corfu.version import VERSION_COUNTER_PREFIX, installed_version
 
@@ -747,6 +748,8 @@ class Driver:
         totals[VERSION_COUNTER_PREFIX + self._version] = 1
         totals["loop_delay_us"] = round(1e6 * self._loop_delay.recent_s(self._loop.time()))
         totals["compiled"] = int(self._fast_path is not None)
+        if isinstance(self._datagrams, BufferedDatagrams):
+            totals[RECEIVE_BUFFER_COUNTER] = granted_bytes(self._datagrams.recv_buffer_bytes)
         if self._core is not None and self._core.journal is not None:
             totals["commits"] = self._core.journal.commits_done
             totals["commit_us"] = self._commit_us()

@@ -84,8 +84,7 @@ async def bound_socket(
     except BaseException:
         sock.close()
         raise
-    # Linux reports twice the granted size; the other half is for its own overhead.
-    granted = recv_buffer_bytes(sock) // (2 if is_linux() else 1)
+    granted = granted_bytes(recv_buffer_bytes(sock))
     if warn is not None and granted < BUFFER_BYTES // 2:
         limit = "net.core.rmem_max" if is_linux() else "kern.ipc.maxsockbuf"
         warn(
@@ -122,6 +121,11 @@ def source_towards(to: Address) -> str | None:
             return None
         host: str = sock.getsockname()[0]
         return host
+
+
+def granted_bytes(reported: int) -> int:
+    """Return the granted size of a buffer. Linux reports twice as much, to cover its overhead."""
+    return reported // (2 if is_linux() else 1)
 
 
 def recv_buffer_bytes(sock: AnySocket) -> int:

@@ -32,6 +32,11 @@ groups:
         for: 5m
         annotations:
           summary: The log is degraded (problem count {{ $value }}, see corfu status)
+      - alert: CorfuCopiesMisplaced
+        expr: corfu_misplaced_chains > 0
+        for: 15m
+        annotations:
+          summary: Copies share a machine or zone and have not been moved (chain count {{ $value }}, see corfu status)
       - alert: CorfuUnitDown
         expr: corfu_unit_up == 0
         for: 5m

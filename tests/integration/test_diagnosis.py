@@ -39,6 +39,8 @@ asyncio.run(take(os.environ["CORFU_CLUSTER"]))
 PATIENT = "--set unit_dead_s=6 --set host_dead_s=6 --set second_dead_s=12"
 """No unit leaves because this machine has too much to do for a second."""
 
+OPTIONS = f"{PATIENT} --set placement_delay_s=2"
+
 SHORT_STOPS = """
 while :; do kill -STOP $0; sleep 0.3; kill -CONT $0; sleep 0.03; done
 """
@@ -46,7 +48,7 @@ while :; do kill -STOP $0; sleep 0.3; kill -CONT $0; sleep 0.03; done
 
 @pytest.fixture(scope="module")
 def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
-    with installed_site(tmp_path_factory.mktemp("site"), (1, 1, 2), options=PATIENT) as made:
+    with installed_site(tmp_path_factory.mktemp("site"), (1, 1, 2), options=OPTIONS) as made:
         yield made
 
 
@@ -60,19 +62,16 @@ def test_dead_unit_is_reported_and_the_suggested_remedy_works(site: Site) -> Non
     leaders = [each.log(f"sequencer-{n}") for n, each in enumerate(site.machines.values(), 1)]
     assert f"units [{dead}] are dead" in "".join(leaders)
     assert machine.run("systemctl", "start", f"corfu-storage@storage-{dead}").returncode == 0
-    # The spare that took its place stands beside another copy, and this one is a spare now.
-    crowded = site.advised(r"on one machine, .*: (corfu unit replace \d+ \d+); then (.* --undo)")
-    for command in crowded.groups():
-        done = site.corfu(*command.split()[1:])
-        assert done.returncode == 0, done.stderr.decode()
+    # The spare that replaced it shares a machine with another copy, until the cluster moves it.
+    site.until(lambda: dead in site.chains()[0])
     site.healthy()
     hosts = {site.of(id_).address for id_ in site.chains()[0]}
     assert len(hosts) == 3
     # The replaced unit takes some seconds to notice that it left, and to come back as a spare.
     site.until(lambda: len(site.told("status")["units"]) == count)
-    # How full the disk is that the test runs on is none of its business.
-    lines = site.corfu("status").stdout.decode().splitlines()
-    assert [line for line in lines if "note:" in line and "% full" not in line] == []
+    # The disk usage and the socket buffers of the test machine are irrelevant here.
+    notes = [line for line in site.corfu("status").stdout.decode().splitlines() if "note:" in line]
+    assert [line for line in notes if "% full" not in line and "socket buffers" not in line] == []
 
 
 def test_entry_of_a_killed_client_is_shown_half_written_and_completed(site: Site) -> None:

@@ -14,7 +14,14 @@ import corfu
 from corfu.addresses import parse_addresses
 from corfu.client.log_client import LogClient
 from corfu.errors import CorfuError
-from corfu.health import Health, is_up, with_disk_usage, with_overload, with_refused
+from corfu.health import (
+    Health,
+    is_up,
+    with_disk_usage,
+    with_overload,
+    with_refused,
+    with_socket_buffers,
+)
 from corfu.keys import AccessKey
 from corfu.messages import CountsAre, GetCounts, GetHoles, GetTail, HolesAre, TailIs
 from corfu.types import Address, ClusterId, Offset, Range
@@ -23,6 +30,7 @@ from .admin_client import COMMIT_US, SERVER_TIMEOUT_S, AdminClient, connect_admi
 from .failure import CommandError
 from .hole_search import HoleRun, HoleSearch, age_of
 from .options import STATUS_TIMEOUT_S
+from .placement_status import with_placement
 from .status import DepartedUnit, missing_units
 
 if TYPE_CHECKING:
@@ -266,6 +274,7 @@ async def _take_snapshot(
     health = with_refused(health, refused)
     counts = {each.address: each.counts or {} for each in found}
     health = with_overload(with_disk_usage(health, counts), counts)
+    health = with_socket_buffers(with_placement(health, counts, client.driver.resolve), counts)
     health = await client.with_trim_holds(health, counts)
     return ClusterSnapshot(time.monotonic(), health, tail_reply, tuple(found), holes, left)
 

@@ -15,8 +15,17 @@ from corfu.addresses import parse_addresses
 from corfu.client.gateway_level import gateway_level
 from corfu.departures import Departure, departure_text, departures
 from corfu.goals import GoalStatus
-from corfu.health import Health, is_up, with_disk_usage, with_overload, with_refused, with_slow
+from corfu.health import (
+    Health,
+    is_up,
+    with_disk_usage,
+    with_overload,
+    with_refused,
+    with_slow,
+    with_socket_buffers,
+)
 from corfu.messages import KeysAre, MemberStatus
+from corfu.placement import Location
 from corfu.types import Address, UnitId
 
 from .admin_client import COMMIT_US, AdminClient, with_any_key
@@ -26,6 +35,7 @@ from .goal_text import goal_as_json
 from .key_status import key_lines, keys_json
 from .level_status import read_cells, with_level
 from .options import STATUS_TIMEOUT_S, cluster_option, output_option, own_key, timeout_option
+from .placement_status import with_placement, zone_lines
 from .runner import run
 from .tables import gigabytes, place_text, plain_table, table_console
 from .version_status import Versions, find_versions, version_lines
@@ -68,8 +78,9 @@ Examples:
   corfu status -o json | python -m json.tool
 
 Each "degraded" or "note" line ends with the remedy. The tail is as reported by the leader, and is
-not confirmed by a majority. Exit status: 0 healthy, possibly with notes, 1 degraded (a replica or
-unit is down, or there is no leader), 2 invalid usage or key, 3 no replica responds.
+not confirmed by a majority. Exit status: 0 healthy, possibly with notes, 1 degraded (a server is
+down, there is no leader, or copies could be spread better), 2 invalid usage or key, 3 no replica
+responds.
 """
 )
 @cluster_option
@@ -103,6 +114,7 @@ async def _collect(client: AdminClient, cluster: str, budget_s: float) -> Status
     )
     commit_s = {to: us / 1e6 for to in units if (us := counts.get(to, {}).get(COMMIT_US))}
     health = with_overload(with_disk_usage(health, counts), counts)
+    health = with_socket_buffers(with_placement(health, counts, client.driver.resolve), counts)
     health = with_slow(with_refused(health, refused), answer_s, commit_s)
     gateways = await read_gateways(client, health, counts)
     health = with_gateways(health, gateways)
@@ -161,6 +173,7 @@ def as_json(report: StatusReport) -> dict[str, object]:
                 "address": str(unit.address),
                 "up": is_up(unit),
                 "overloaded": unit.address in health.overloaded,
+                **_location_json(health.locations.get(unit.unit)),
                 "heard_ms": unit.heard_ms,
                 "epoch": unit.epoch,
                 "local_tail": unit.local_tail,
@@ -190,6 +203,7 @@ def as_json(report: StatusReport) -> dict[str, object]:
             }
             for segment in best.layout.segments
         ],
+        "misplaced": list(health.misplaced),
         "wanted": {"chains": best.wanted_chains, "replicas": best.wanted_replicas},
         "rebuilds": [
             {"unit": each.unit, "start": each.start, "end": each.end, "reached": each.reached}
@@ -206,6 +220,12 @@ def as_json(report: StatusReport) -> dict[str, object]:
     }
 
 
+def _location_json(location: Location | None) -> dict[str, str | None]:
+    if location is None:
+        return {"machine": None, "zone": None}
+    return {"machine": location.machine, "zone": location.zone}
+
+
 def _print(report: StatusReport) -> None:
     console, health, compiled = table_console(), report.health, report.compiled
     best = health.best
@@ -218,6 +238,8 @@ def _print(report: StatusReport) -> None:
     )
     console.print(_replica_table(health, compiled))
     console.print(_unit_table(health, compiled))
+    for line in zone_lines(health):
+        console.print(line, soft_wrap=True, emoji=False, markup=False)
     for line in version_lines(health, report.versions):
         console.print(line, soft_wrap=True, emoji=False, markup=False)
     for line in () if report.keys is None else key_lines(report.keys):

@@ -156,6 +156,11 @@ def _gauges(snapshot: ClusterSnapshot) -> list[tuple[str, str, list[Sample]]]:
             "Number of problems that `corfu status` reports as degraded.",
             [({}, len(health.problems))],
         ),
+        (
+            "corfu_misplaced_chains",
+            "Chains whose copies could be spread over more machines or zones.",
+            [({}, len(health.misplaced))],
+        ),
         ("corfu_trim_offset", "Trim mark: all lower offsets are deleted.", [({}, best.trim_mark)]),
         (
             "corfu_trim_held",

@@ -4,9 +4,20 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from corfu.health import assess, leader_of, with_disk_usage, with_overload, with_refused, with_slow
+from corfu.goals import Goal, GoalKind, GoalRecord, GoalStatus
+from corfu.health import (
+    assess,
+    leader_of,
+    with_disk_usage,
+    with_overload,
+    with_refused,
+    with_slow,
+    with_socket_buffers,
+)
 from corfu.layout import Layout, Leader, Replica, Segment, Unit
 from corfu.messages import RebuildStatus, ReplicaRole, StatusIs, UnitStatus
+from corfu.placement import location_counters
+from corfu.tools.cli.placement_status import with_placement, zone_lines
 from corfu.types import (
     NO_INCARNATION,
     Address,
@@ -213,19 +224,64 @@ def test_leader_of_two_that_say_so_is_the_newer_epochs() -> None:
     assert leader_of([_answer(3)]) is None
 
 
-def test_copies_on_one_machine_are_told_when_a_spare_elsewhere_could_take_one() -> None:
-    spare = Unit(UnitId(7), NO_INCARNATION, Address("127.0.0.9", 9107))
+SPARE = _unit(Unit(UnitId(7), NO_INCARNATION, Address("127.0.0.9", 9107)))
 
-    def told(*units: UnitStatus, **others: object) -> tuple[str, ...]:
-        answer = replace(HEALTHY[0], units=(*HEALTHY[0].units, *units), **others)
-        return assess(ASKED, [answer, *HEALTHY[1:]]).remarks
 
-    (remark,) = told(_unit(spare))
-    assert "chain 0 has units 1 and 2 on one machine, 127.0.0.1: corfu unit replace 2 7" in remark
-    assert told() == ()
-    assert told(replace(_unit(spare), heard_ms=9000)) == ()
-    assert told(_unit(spare), drained=(UnitId(7),)) == ()
-    assert told(replace(_unit(spare), address=Address("127.0.0.1", 9107))) == ()
+def _placed(*spares, repairs=None, zones=None, **others):
+    """Assess a chain on one machine with these spares. `repairs` is each replica's counters."""
+    answer = replace(HEALTHY[0], units=(*HEALTHY[0].units, *spares), **others)
+    counts = {each.address: repairs or {"placement_repair": 1} for each in REPLICAS}
+    for unit in answer.units:
+        zone = (zones or {}).get(unit.unit)
+        counts[unit.address] = {"compiled": 1, **location_counters(zone, None)}
+    return with_placement(assess(ASKED, [answer, *HEALTHY[1:]]), counts, lambda at: at)
+
+
+def test_copies_on_one_machine_are_a_problem_only_if_the_cluster_could_do_better():
+    health = _placed(SPARE)
+    (problem,) = health.problems
+    assert problem.startswith("chain 0 has units 1 and 2 on one machine, 127.0.0.1: the cluster")
+    assert health.misplaced == (problem,)
+    for health in (
+        _placed(),
+        _placed(replace(SPARE, heard_ms=9000)),
+        _placed(SPARE, drained=(UnitId(7),)),
+        _placed(replace(SPARE, address=Address("127.0.0.1", 9107))),
+    ):
+        assert (health.misplaced, health.remarks) == ((), ())
+
+
+def test_zones_are_listed_and_a_unit_without_one_is_reported():
+    health = _placed(SPARE, zones={1: "a", 2: "a"})
+    assert zone_lines(health) == ["zone a: units 1, 2"]
+    assert "start unit 7 with --zone" in health.remarks[0]
+
+
+def test_move_that_lacks_disk_space_names_the_unit():
+    counters = {"placement_repair": 1, "placement_bytes_needed_7": 5 * 10**9}
+    assert "no copy can move until unit 7 has 5" in _placed(SPARE, repairs=counters).problems[0]
+
+
+def test_placement_that_the_cluster_will_not_repair_is_only_a_remark():
+    added = GoalRecord(Goal(bytes(16), GoalKind.ADD_CHAIN, (1, 2)), GoalStatus.DONE, "")
+    for health, text in (
+        (_placed(SPARE, repairs={"compiled": 1}), "upgrade it, or run corfu unit replace 2 7"),
+        (_placed(SPARE, repairs={"placement_repair": 0}), "repair_placement=false"),
+        (_placed(SPARE, goals=(added,)), "an operator chose its units"),
+    ):
+        (remark,) = health.remarks
+        assert text in remark
+        assert health.problems == ()
+
+
+def test_small_socket_buffers_are_reported_once_with_the_remedy():
+    health = assess(ASKED, HEALTHY)
+    counts = {each.address: {"receive_buffer_bytes": 212_992} for each in UNITS}
+    (remark,) = with_socket_buffers(health, counts).remarks
+    assert "servers at 127.0.0.1 have" in remark
+    assert "net.core.rmem_max=8388608" in remark
+    counts = {UNITS[0].address: {"receive_buffer_bytes": 4 << 20}, UNITS[1].address: {}}
+    assert with_socket_buffers(health, counts).remarks == ()
 
 
 def test_drained_unit_that_was_switched_off_is_no_problem() -> None:
