@@ -17,6 +17,7 @@ from corfu.client.directory import checked_name
 from corfu.entry import RECORD_BYTES_MAX
 from corfu.labels import Headers
 from corfu.large import LARGE_BYTES_MAX, LARGE_LABEL_BYTES_MAX
+from corfu.runtime.serving import new_loop
 
 from .appending import InputFormat, Totals, append_records, appended_text
 from .arguments import InputFile
@@ -126,7 +127,8 @@ def append(
     opener = corfu.connect(
         cluster, key=key, ordered=True, large=options.large, timeout=timeout, compression=chosen
     )
-    totals = run(append_records(opener, file, form))
+    # Each `submit` reads the loop's clock, which is a Python function except in uvloop.
+    totals = run(append_records(opener, file, form), new_loop)
     try:
         click.echo(json.dumps(totals.as_json()) if output == "json" else _summary(totals))
     except BrokenPipeError:

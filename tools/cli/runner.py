@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import signal
-from collections.abc import Coroutine
+from collections.abc import Callable, Coroutine
 from typing import Any, TypeVar
 
 from .failure import SilentExit, Status
@@ -12,9 +12,13 @@ from .failure import SilentExit, Status
 Result = TypeVar("Result")
 
 
-def run(procedure: Coroutine[Any, Any, Result]) -> Result:
+def run(
+    procedure: Coroutine[Any, Any, Result],
+    loop_factory: Callable[[], asyncio.AbstractEventLoop] | None = None,
+) -> Result:
     """Run a command's coroutine. Ctrl-C and SIGTERM cancel it, and are raised after it ends."""
-    return asyncio.run(_terminable(procedure))
+    with asyncio.Runner(loop_factory=loop_factory) as runner:
+        return runner.run(_terminable(procedure))
 
 
 async def _terminable(procedure: Coroutine[Any, Any, Result]) -> Result:
