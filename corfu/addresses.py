@@ -4,13 +4,16 @@ from __future__ import annotations
 
 import ipaddress
 import re
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 
 from corfu.errors import UsageError
 from corfu.types import Address
 
 LOOPBACK_HOSTS = ("127.0.0.1", "::1", "localhost")
 """Host names that only the local machine can reach."""
+
+GivenAddresses = str | Sequence[str | tuple[str, int]]
+"""Addresses as callers pass them: "HOST:PORT,...", or a list of "HOST:PORT" or (host, port)."""
 
 _LABEL = re.compile(r"[a-z0-9_]([a-z0-9_-]{0,61}[a-z0-9_])?")
 _NAME_CHARACTERS_MAX = 253
@@ -43,14 +46,17 @@ def parse_address(text: str, *, port_min: int = 1) -> Address:
     return Address(str(parsed), int(port))
 
 
-def parse_addresses(text: str) -> tuple[Address, ...]:
-    """Parse "HOST:PORT,HOST:PORT,...", which must have at least one address and no duplicates.
+def parse_addresses(given: GivenAddresses) -> tuple[Address, ...]:
+    """Parse a list of addresses, which must have at least one address and no duplicates.
 
     Raises:
         UsageError: The list is empty, or an address is invalid or repeated.
     """
+    text = ",".join(map(_address_text, given)) if isinstance(given, list | tuple) else given
     if not isinstance(text, str):
-        raise UsageError(f"cluster must be a string of addresses, not {type(text).__name__}")
+        raise UsageError(
+            f"cluster must be a string or a list of addresses, not {type(text).__name__}"
+        )
     if not text.strip():
         raise UsageError("no address given: expected HOST:PORT,HOST:PORT,...")
     found = tuple(parse_address(part) for part in text.split(","))
@@ -58,6 +64,15 @@ def parse_addresses(text: str) -> tuple[Address, ...]:
         if address in found[:number]:
             raise UsageError(f"{text!r} names {address} twice")
     return found
+
+
+def _address_text(address: object) -> str:
+    match address:
+        case str():
+            return address
+        case (str(host), int(port)):
+            return str(Address(host, port))
+    raise UsageError(f'an address must be "HOST:PORT" or (host, port), not {address!r:.60}')
 
 
 def parse_server_address(text: str, *, port_min: int = 1) -> Address:

@@ -78,6 +78,10 @@ class Backend(abc.ABC):
         """Return the ids of streams. Create missing ones, or raise UnknownStreamError."""
 
     @abc.abstractmethod
+    async def list_streams(self, deadline: float) -> dict[StreamId, str]:
+        """Return the names of all streams by id, except the gateways' internal ones."""
+
+    @abc.abstractmethod
     async def append(self, records: tuple[AnyRecord, ...], deadline: float) -> tuple[Position, ...]:
         """Append records atomically. They fit in one entry, unless `allows_large`."""
 

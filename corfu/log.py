@@ -14,8 +14,9 @@ from collections.abc import AsyncGenerator, Callable, Collection, Iterable, Sequ
 from contextlib import aclosing, suppress
 from copy import copy
 from datetime import datetime
+from itertools import chain
 from types import TracebackType
-from typing import Self, TypeVar, assert_never, overload
+from typing import Self, assert_never, overload
 
 from corfu.backend import Backend, Edges
 from corfu.client.directory import checked_name
@@ -39,6 +40,7 @@ from corfu.errors import (
     UsageError,
 )
 from corfu.filters import ALL_SLOTS, Filter, slot_bits
+from corfu.iterators import ResumableIterator
 from corfu.labels import NewRecord
 from corfu.large import is_main, is_part
 from corfu.member import GroupOptions, Member, OnSlots
@@ -51,8 +53,8 @@ from corfu.places import (
     Place,
     begin_of,
     check_on_lost,
-    check_start,
     checked_offset,
+    checked_place,
     checked_record,
     checked_records,
     checked_timeout,
@@ -61,15 +63,14 @@ from corfu.places import (
     time_us,
     trim_end,
 )
-from corfu.read_batch import Batch
+from corfu.read_batch import Batch, EntrySlice
+from corfu.record_labels import DecodedLabels
 from corfu.seek import ReadRange, seek_time
 from corfu.stats import AppendStats, LogStats, ThroughputCounter, stats_of
 from corfu.stream_records import RecordSelector, StreamBatch, record_in_batch
 from corfu.streams import Stream, StreamRecord, checked_streams
 from corfu.types import Offset, Position, Record, State, StreamId
 from corfu.whole_log import BatchBuilder, check_not_raw, slice_from
-
-T = TypeVar("T")
 
 OTHER_LOOP = (
     "this log was opened in another event loop: open one in each (each asyncio.run() makes a new "
@@ -79,6 +80,9 @@ OTHER_LOOP = (
 
 _TRIM_MARK_WAIT_S = 1.0
 """Time to wait for the latest trim mark when nothing else is needed from the sequencer."""
+
+_CHUNK_BATCHES_MAX = 8
+"""Limit on the batches that a scan prepares at once. Kafka batches are expanded for them."""
 
 
 class Log:
@@ -147,6 +151,10 @@ class Log:
     def _new_stream(self, name: str) -> Stream:
         return Stream(self, name)
 
+    async def streams(self, *, timeout: float | None = None) -> list[str]:
+        """Return the sorted names of all streams that were created before this call."""
+        return sorted((await self._backend.list_streams(self._deadline(timeout))).values())
+
     async def append(self, data: bytes, *, timeout: float | None = None) -> Position:
         """Append one record, and return its position once it is durable on its whole chain.
 
@@ -211,9 +219,9 @@ class Log:
         """Queue one record for appending, and return immediately.
 
         This is the fastest way to append many records. Await the result, now or later, to get the
-        record's position. Awaiting raises the same errors as `append`. Unless an append fails,
-        records appear in the log in the order of the calls. The queue is unbounded, so call `drain`
-        for backpressure:
+        record's position, or use its `add_done_callback`. Awaiting raises the same errors as
+        `append`. Unless an append fails, records appear in the log in the order of the calls. The
+        queue is unbounded, so call `drain` for backpressure:
 
             for record in records:
                 submitted.append(log.submit(record))
@@ -246,6 +254,8 @@ class Log:
     ) -> Record | tuple[Record, ...]:
         """Return the record at a position, or all records of the entry at an offset.
 
+        A record has `position`, `data`, `time`, `key` and `headers`.
+
         If a Kafka producer wrote the entry, its records are raw Kafka record batches. To read a
         record inside such a batch, pass the position that a scan reported for it. A large append
         is read at the offset of its main entry, and its parts have no records of their own, unless
@@ -260,6 +270,7 @@ class Log:
             MissingCodecError: The entry is compressed, and the required library or dictionary is
                 missing.
         """
+        place = checked_place(place)
         offset, deadline = offset_of(place), self._deadline(timeout)
         value = await self._read_value(offset, deadline)
         if not raw and is_part(value.headers):
@@ -267,19 +278,22 @@ class Log:
         elif not raw:
             value = await self._joined(value, deadline)
         self._require_data(value)
+        part = slice_from(0, value, self._backend.codec)
         if not isinstance(place, Position):
-            batch = Batch([slice_from(0, value)])
-            self._count_read(batch)
+            batch = Batch([part])
+            self._count_read([batch])
             return tuple(batch)
         if place.index < len(value.records):
-            data = value.records[place.index]
+            record = part.record(place.index)
         elif (inner := record_in_batch(value, place.index)) is not None:
-            data = inner.data or b""
+            labels = DecodedLabels(place.index, [inner.key], [inner.headers])
+            data = [inner.data or b""]
+            record = EntrySlice(offset, place.index, data, value.timestamp_us, 0, labels).record(0)
         else:
             count = len(value.records)
             raise UnwrittenError(offset, f"its entry has {count} record{'' if count == 1 else 's'}")
-        self._read.add(self._now(), 1, 1, len(data))
-        return Record(place, data, time=value.timestamp_us / 1e6)
+        self._read.add(self._now(), 1, 1, len(record.data))
+        return record
 
     @overload
     def scan(
@@ -322,6 +336,9 @@ class Log:
         a whole chain does not respond, the scan yields the records before that chain's first offset
         and then raises UnavailableError.
 
+        A wait for the next record may be cancelled, for example by `asyncio.wait_for`. The next
+        call then continues with that record.
+
         Args:
             start: The position or offset to start at, or EARLIEST or LATEST.
             end: The position or offset to stop before. None and LATEST mean the tail.
@@ -344,14 +361,8 @@ class Log:
             MissingCodecError: An entry is compressed, and the required library or dictionary is
                 missing.
         """
-        if streams is None:
-            return _one_by_one(
-                self.scan_batches(start, end, on_lost=on_lost, raw=raw, timeout=timeout)
-            )
-        check_not_raw(raw)
-        return _one_by_one(
-            self.scan_batches(start, end, streams=streams, on_lost=on_lost, timeout=timeout)
-        )
+        chunks = self._chunks(start, end, streams, on_lost, timeout, raw=raw, follow=False)
+        return ResumableIterator(_flattened(chunks))
 
     @overload
     def scan_batches(
@@ -387,18 +398,8 @@ class Log:
         timeout: float | None = None,
     ) -> AsyncGenerator[Batch | list[StreamRecord], None]:
         """Like `scan`, but yield records in the batches they arrive in, which is faster."""
-        self._check()
-        check_start(start)
-        if end is not None:
-            check_start(end)
-        check_on_lost(on_lost)
-        timeout_s = self._timeout_seconds(timeout)
-        if streams is None:
-            return self._scan(start, end, on_lost, timeout_s, raw=raw)
-        check_not_raw(raw)
-        names = checked_streams(streams)
-        return _with_records(
-            self._read_streams(names, start, end, follow=False, on_lost=on_lost, timeout=timeout_s)
+        return ResumableIterator(
+            self._chunks(start, end, streams, on_lost, timeout, raw=raw, follow=False)
         )
 
     @overload
@@ -409,11 +410,17 @@ class Log:
         streams: None = None,
         on_lost: OnLost = ...,
         raw: bool = ...,
+        idle_timeout: float | None = ...,
     ) -> AsyncGenerator[Record, None]: ...
 
     @overload
     def follow(
-        self, start: Place | Edge = ..., *, streams: Iterable[str], on_lost: OnLost = ...
+        self,
+        start: Place | Edge = ...,
+        *,
+        streams: Iterable[str],
+        on_lost: OnLost = ...,
+        idle_timeout: float | None = ...,
     ) -> AsyncGenerator[StreamRecord, None]: ...
 
     def follow(
@@ -423,18 +430,21 @@ class Log:
         streams: Iterable[str] | None = None,
         on_lost: OnLost = "raise",
         raw: bool = False,
+        idle_timeout: float | None = None,
     ) -> AsyncGenerator[Record | StreamRecord, None]:
         """Iterate over the records from `start` in log order, waiting for new ones.
 
-        The iteration ends only when it is cancelled, or with UsageError when the log is closed.
-        While the cluster is unreachable, it waits. The arguments and errors are those of `scan`. It
-        raises UnwrittenError if `start` is above the tail, because the records appended below
+        While the cluster is unreachable, it waits. With `idle_timeout`, the loop ends when it has
+        waited that many seconds for a record, whatever the reason. After that, and after a
+        cancelled wait, the same iterator continues with the next record.
+
+        The other arguments and the errors are those of `scan`. It raises UsageError when the log is
+        closed, and UnwrittenError if `start` is above the tail, because the records appended below
         `start` would be missed.
         """
-        if streams is None:
-            return _one_by_one(self.follow_batches(start, on_lost=on_lost, raw=raw))
-        check_not_raw(raw)
-        return _one_by_one(self.follow_batches(start, streams=streams, on_lost=on_lost))
+        idle_s = checked_timeout(idle_timeout, name="idle_timeout")
+        chunks = self._chunks(start, None, streams, on_lost, None, raw=raw, follow=True)
+        return ResumableIterator(_flattened(chunks), idle_s)
 
     @overload
     def follow_batches(
@@ -444,11 +454,17 @@ class Log:
         streams: None = None,
         on_lost: OnLost = ...,
         raw: bool = ...,
+        idle_timeout: float | None = ...,
     ) -> AsyncGenerator[Batch, None]: ...
 
     @overload
     def follow_batches(
-        self, start: Place | Edge = ..., *, streams: Iterable[str], on_lost: OnLost = ...
+        self,
+        start: Place | Edge = ...,
+        *,
+        streams: Iterable[str],
+        on_lost: OnLost = ...,
+        idle_timeout: float | None = ...,
     ) -> AsyncGenerator[list[StreamRecord], None]: ...
 
     def follow_batches(
@@ -458,16 +474,12 @@ class Log:
         streams: Iterable[str] | None = None,
         on_lost: OnLost = "raise",
         raw: bool = False,
+        idle_timeout: float | None = None,
     ) -> AsyncGenerator[Batch | list[StreamRecord], None]:
         """Like `follow`, but yield records in the batches they arrive in, which is faster."""
-        self._check()
-        check_start(start)
-        check_on_lost(on_lost)
-        if streams is None:
-            return self._follow(start, on_lost, raw=raw)
-        check_not_raw(raw)
-        names = checked_streams(streams)
-        return _with_records(self._read_streams(names, start, follow=True, on_lost=on_lost))
+        idle_s = checked_timeout(idle_timeout, name="idle_timeout")
+        chunks = self._chunks(start, None, streams, on_lost, None, raw=raw, follow=True)
+        return ResumableIterator(chunks, idle_s)
 
     def group(
         self,
@@ -509,7 +521,7 @@ class Log:
         """
         self._check()
         if not isinstance(start, datetime):
-            check_start(start)
+            start = checked_place(start)
         check_on_lost(on_lost)
         if on_trimmed not in ("raise", "skip"):
             raise UsageError(f'on_trimmed must be "raise" or "skip", not {on_trimmed!r}')
@@ -746,6 +758,32 @@ class Log:
 
         return read_range
 
+    def _chunks(
+        self,
+        start: Place | Edge,
+        end: Place | Edge | None,
+        streams: Iterable[str] | None,
+        on_lost: OnLost,
+        timeout: float | None,
+        *,
+        raw: bool,
+        follow: bool,
+    ) -> AsyncGenerator[Sequence[Batch | list[StreamRecord]], None]:
+        """Validate a scan or follow, and return its batches, in chunks that arrive together."""
+        self._check()
+        start, end = checked_place(start), None if end is None else checked_place(end)
+        check_on_lost(on_lost)
+        timeout_s = self._timeout_seconds(timeout)
+        if streams is None and follow:
+            return self._follow(start, on_lost, raw=raw)
+        if streams is None:
+            return self._scan(start, end, on_lost, timeout_s, raw=raw)
+        check_not_raw(raw)
+        names = checked_streams(streams)
+        return _with_records(
+            self._read_streams(names, start, end, follow=follow, on_lost=on_lost, timeout=timeout_s)
+        )
+
     async def _scan(
         self,
         start: Place | Edge,
@@ -754,16 +792,16 @@ class Log:
         timeout_s: float,
         *,
         raw: bool,
-    ) -> AsyncGenerator[Batch, None]:
+    ) -> AsyncGenerator[list[Batch], None]:
         self._enter()
         begin, stop = await self._scan_range(start, end, timeout_s)
         if begin >= stop:
             return
         batches = self._batches(start, begin, stop, on_lost, timeout_s, raw=raw)
         async with aclosing(batches):
-            async for batch in batches:
-                kept = batch.before(end) if isinstance(end, Position) else batch
-                if kept:
+            async for chunk in batches:
+                cut = [each.before(end) for each in chunk] if isinstance(end, Position) else chunk
+                if kept := list(filter(None, cut)):
                     self._count_read(kept)
                     yield kept
 
@@ -800,14 +838,14 @@ class Log:
 
     async def _follow(
         self, start: Place | Edge, on_lost: OnLost, *, raw: bool
-    ) -> AsyncGenerator[Batch, None]:
+    ) -> AsyncGenerator[list[Batch], None]:
         self._enter()
         begin = await self._follow_begin(start)
         batches = self._batches(start, begin, None, on_lost, self._timeout_s, raw=raw)
         async with aclosing(batches):
-            async for batch in batches:
-                self._count_read(batch)
-                yield batch
+            async for chunk in batches:
+                self._count_read(chunk)
+                yield chunk
 
     async def _follow_begin(self, start: Place | Edge) -> Offset:
         if isinstance(start, Edge):
@@ -895,8 +933,9 @@ class Log:
                 if not waits or isinstance(error, OldReplicaError) or self._fatal_error:
                     raise
 
-    def _count_read(self, batch: Batch) -> None:
-        self._read.add(self._now(), batch.entries, len(batch), batch.bytes)
+    def _count_read(self, batches: list[Batch]) -> None:
+        for batch in batches:
+            self._read.add(self._now(), batch.entries, len(batch), batch.bytes)
 
     async def _check_granted(self, begin: Offset) -> None:
         """Raise UnwrittenError if `begin` is above the tail, as when the log was recreated."""
@@ -919,32 +958,37 @@ class Log:
         timeout_s: float,
         *,
         raw: bool,
-    ) -> AsyncGenerator[Batch, None]:
-        """Read the whole log from `start`, whose offset is `begin`. Never yields an empty batch."""
+    ) -> AsyncGenerator[list[Batch], None]:
+        """Read the whole log from `start`, whose offset is `begin`. Never yields an empty list."""
         values = self._backend.scan(begin, stop, timeout_s)
         if not raw:
             values = self._backend.without_internal(values)
             values = self._with_joined(values, timeout_s, waits=stop is None)
-        builder = BatchBuilder(start if isinstance(start, Position) else None, raw=raw)
+        first = start if isinstance(start, Position) else None
+        builder = BatchBuilder(first, self._backend.codec, raw=raw)
         # EARLIEST tracks the trim mark, even if that advances before the first record is read.
         may_skip_trimmed = start is EARLIEST
         async with aclosing(values):
             while (found := await self._next(values)) is not None:
+                chunk: list[Batch] = []
                 try:
                     for value in found:
                         if value.state is State.DATA and value.missing is None:
                             may_skip_trimmed = False
                             for full in builder.add(value):
-                                yield full
+                                chunk.append(full)
+                                if len(chunk) == _CHUNK_BATCHES_MAX:
+                                    yield chunk
+                                    chunk = []
                         elif not _is_skipped(value.state, on_lost, may_skip_trimmed):
                             self._require_data(value)
                 except CorfuError:
                     # Yield the valid records before the failing offset first.
-                    if batch := builder.take():
-                        yield batch
+                    if rest := list(filter(None, (*chunk, builder.take()))):
+                        yield rest
                     raise
-                if batch := builder.take():
-                    yield batch
+                if rest := list(filter(None, (*chunk, builder.take()))):
+                    yield rest
 
     def _require_data(self, value: Value) -> None:
         match value.state:
@@ -985,18 +1029,19 @@ def _is_skipped(state: State, on_lost: OnLost, may_skip_trimmed: bool) -> bool:
 
 async def _with_records(
     batches: AsyncGenerator[StreamBatch, None],
-) -> AsyncGenerator[list[StreamRecord], None]:
+) -> AsyncGenerator[tuple[list[StreamRecord]], None]:
     async with aclosing(batches):
         async for batch in batches:
             if batch.parts:
-                yield batch.records
+                yield (batch.records,)
 
 
-async def _one_by_one(batches: AsyncGenerator[Iterable[T], None]) -> AsyncGenerator[T, None]:
-    async with aclosing(batches):
-        async for batch in batches:
-            for record in batch:
-                yield record
+async def _flattened(
+    chunks: AsyncGenerator[Sequence[Batch | list[StreamRecord]], None],
+) -> AsyncGenerator[Iterable[Record | StreamRecord], None]:
+    async with aclosing(chunks):
+        async for chunk in chunks:
+            yield chain(*[iter(batch) for batch in chunk])
 
 
 __all__ = ["EARLIEST", "LATEST", "Edge", "Log", "LogStats", "OnLost", "Place", "checked_offset"]

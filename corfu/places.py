@@ -6,9 +6,12 @@ Each kind of argument has one rule, which all calls share. This module does no I
 from __future__ import annotations
 
 import enum
+import operator
 from collections.abc import Callable, Iterable
+from contextlib import suppress
 from datetime import datetime
-from typing import Literal
+from numbers import Real
+from typing import Any, Literal, TypeVar, cast
 
 from corfu.entry import RECORD_BYTES_MAX
 from corfu.errors import UsageError
@@ -17,6 +20,8 @@ from corfu.types import OFFSET_MAX, Offset, Position
 
 Place = Position | int
 """A record's position, or an offset, which stands for the first record of its entry."""
+
+_Place = TypeVar("_Place", bound="Place | Edge")
 
 OnLost = Literal["raise", "skip"]
 """What a reader does at an offset that has no intact copy left."""
@@ -68,7 +73,9 @@ def trim_end(offset: int | Edge, trim_mark: Offset, tail: Offset) -> Offset:
     return end
 
 
-def checked_timeout(timeout: float | None, *, at_once: bool = False) -> float | None:
+def checked_timeout(
+    timeout: float | None, *, at_once: bool = False, name: str = "timeout"
+) -> float | None:
     """Validate and return a timeout: a positive number of seconds, or None for the default.
 
     With `at_once`, zero and negative values are allowed too, for calls that need not wait.
@@ -78,11 +85,26 @@ def checked_timeout(timeout: float | None, *, at_once: bool = False) -> float | 
     """
     if timeout is None:
         return None
-    if isinstance(timeout, bool) or not isinstance(timeout, int | float):
-        raise UsageError(f"timeout must be a number of seconds, not {type(timeout).__name__}")
+    if type(timeout) not in (float, int):
+        timeout = _checked_float(timeout, f"{name} must be a number of seconds")
     if not timeout > 0 and not (at_once and timeout <= 0):
-        raise UsageError(f"timeout must be above 0, not {timeout!r}")
+        raise UsageError(f"{name} must be above 0, not {timeout!r}")
     return timeout
+
+
+def _checked_float(number: object, rule: str) -> float:
+    """Convert a real number of any type, such as NumPy's, to a float."""
+    if isinstance(number, bool) or not isinstance(number, Real):
+        raise UsageError(f"{rule}, not {type(number).__name__}")
+    return float(number)
+
+
+def checked_integer(number: Any, name: str) -> int:
+    """Convert an integer of any type, such as NumPy's, to an int. Raises UsageError otherwise."""
+    if not isinstance(number, bool):
+        with suppress(TypeError):
+            return operator.index(number)
+    raise UsageError(f"{name} must be an integer, not {type(number).__name__}")
 
 
 def check_on_lost(on_lost: OnLost) -> None:
@@ -124,18 +146,28 @@ def checked_records(
     return tuple([each if type(each) is NewRecord else check(each) for each in records])
 
 
-def check_start(start: Place | Edge) -> None:
-    """Raise UsageError unless `start` is a valid position, offset or `Edge`."""
-    if not isinstance(start, Edge):
-        offset_of(start)
+def checked_place(place: _Place) -> _Place:
+    """Validate a position, offset or `Edge`, and return it with Python's own integers.
+
+    Raises:
+        UsageError: It has another type, or is out of range.
+    """
+    checked: Place | Edge
+    if isinstance(place, Position):
+        index = checked_integer(place.index, "the index of a position")
+        if index < 0:
+            raise UsageError(f"the index of position {place} must not be negative")
+        checked = Position(checked_offset(place.offset), index)
+    elif isinstance(place, str):
+        raise UsageError("an offset must be an integer, not str: use corfu.Position.parse(text)")
+    else:
+        checked = place if isinstance(place, Edge) else checked_offset(place)
+    return cast("_Place", checked)
 
 
 def offset_of(place: Place) -> Offset:
     """Return the offset of a position or offset. Raises UsageError if it is invalid."""
-    offset = checked_offset(place.offset if isinstance(place, Position) else place)
-    if isinstance(place, Position) and place.index < 0:
-        raise UsageError(f"the index of position {place} must not be negative")
-    return offset
+    return checked_offset(place.offset if isinstance(place, Position) else place)
 
 
 def checked_offset(offset: int) -> Offset:
@@ -144,8 +176,8 @@ def checked_offset(offset: int) -> Offset:
     Raises:
         UsageError: The offset is not an integer, or is out of range.
     """
-    if not isinstance(offset, int) or isinstance(offset, bool):
-        raise UsageError(f"an offset must be an integer, not {type(offset).__name__}")
+    if type(offset) is not int:
+        offset = checked_integer(offset, "an offset")
     if not 0 <= offset <= OFFSET_MAX:
         raise UsageError(f"offset {offset} is not in [0, {OFFSET_MAX}]")
     return Offset(offset)
@@ -161,8 +193,8 @@ def time_us(time: float | datetime) -> int:
         if time.tzinfo is None:
             raise UsageError(f"datetime {time} has no time zone: set its tzinfo")
         time = time.timestamp()
-    if isinstance(time, bool) or not isinstance(time, int | float):
-        raise UsageError(f"a time must be Unix seconds or a datetime, not {type(time).__name__}")
+    if type(time) not in (float, int):
+        time = _checked_float(time, "a time must be Unix seconds or a datetime")
     if not abs(time) < 1e12:
         raise UsageError(f"timestamp {time} is out of range: expected Unix seconds")
     return round(time * 1e6)

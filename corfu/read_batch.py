@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
-from itertools import chain, repeat
-from typing import overload
+from collections.abc import Iterator, Sequence
+from itertools import chain, repeat, starmap, tee
+from operator import call, itemgetter
+from typing import Any, overload
 
 from msgspec import Struct
 
 from corfu.entry import RECORD_LENGTH_BYTES, packed_bytes
+from corfu.record_labels import DecodedLabels, EntryLabels
 from corfu.types import Offset, Position, Record, set_record_dict
 
 
@@ -23,12 +25,22 @@ class EntrySlice(Struct, frozen=True, gc=False):
     data: Sequence[bytes]
     timestamp_us: int = 0
     packed: int = 0
+    labels: EntryLabels | DecodedLabels | None = None
+
+    def record(self, index: int) -> Record:
+        """Return the record at `index` of this slice."""
+        position = Position(self.offset, self.first + index)
+        record = tuple.__new__(Record, (position, self.data[index]))
+        set_record_dict(record, {"time": self.timestamp_us / 1e6, "labels": self.labels})
+        return record
 
     def only(self, start: int, end: int | None = None) -> EntrySlice:
         """Return the records `[start, end)` of this slice."""
         data = self.data[start:end]
         packed = sum(map(packed_bytes, data))
-        return EntrySlice(self.offset, self.first + start, data, self.timestamp_us, packed)
+        return EntrySlice(
+            self.offset, self.first + start, data, self.timestamp_us, packed, self.labels
+        )
 
 
 class Batch(Sequence[Record]):
@@ -54,7 +66,10 @@ class Batch(Sequence[Record]):
         return self._length
 
     def __iter__(self) -> Iterator[Record]:
-        return chain.from_iterable(map(_records, self._parts, repeat(self._pool)))
+        # The iterator runs no Python code, in which a KeyboardInterrupt would end it early. Each
+        # part's iterator is created only when it is needed, because it takes the pool's objects.
+        calls = [_records_call(part, self._pool) for part in self._parts]
+        return chain.from_iterable(starmap(call, calls))
 
     @overload
     def __getitem__(self, index: int) -> Record: ...
@@ -70,8 +85,7 @@ class Batch(Sequence[Record]):
         left = index % self._length
         for part in self._parts:
             if left < len(part.data):
-                position = Position(part.offset, part.first + left)
-                return Record(position, part.data[left], time=part.timestamp_us / 1e6)
+                return part.record(left)
             left -= len(part.data)
         raise AssertionError("the length is the sum of all parts")
 
@@ -117,25 +131,17 @@ class Batch(Sequence[Record]):
         return Batch(kept, self._pool)
 
 
-_MakeRecords = Callable[[Offset, int, dict[str, float], object], Iterator[Record]]
-
-
-def _records(part: EntrySlice, pool: object) -> Iterator[Record]:
+def _records_call(part: EntrySlice, pool: object) -> tuple[Any, ...]:
+    """Return a function that creates an iterator of a part's records, and then its arguments."""
     offset, first, data = part.offset, part.first, part.data
     # All records of the entry share this dictionary.
-    details = {"time": part.timestamp_us / 1e6}
-    placed: _MakeRecords | None = getattr(data, "placed", None)
-    if placed is not None:
+    details: dict[str, object] = {"time": part.timestamp_us / 1e6, "labels": part.labels}
+    if (placed := getattr(data, "placed", None)) is not None:
         # The data comes from the fast path, which creates the records most cheaply.
-        return placed(offset, first, details, pool)
-    # All but the last step runs in C: 0.2 us per record, against 0.8 us with the constructors.
+        return placed, offset, first, details, pool
+    # These steps take 0.2 us per record, against 0.8 us with the constructors.
     places = zip(repeat(offset), range(first, first + len(data)), strict=False)
     positions = map(tuple.__new__, repeat(Position), places)
-    records = map(tuple.__new__, repeat(Record), zip(positions, data, strict=False))
-    return _with_time(records, details)
-
-
-def _with_time(records: Iterator[Record], details: dict[str, float]) -> Iterator[Record]:
-    for record in records:
-        set_record_dict(record, details)
-        yield record
+    records, same = tee(map(tuple.__new__, repeat(Record), zip(positions, data, strict=False)))
+    completed = zip(records, map(set_record_dict, same, repeat(details)), strict=False)
+    return map, itemgetter(0), completed

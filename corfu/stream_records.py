@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Container, Iterator
 from itertools import chain, repeat
 from operator import attrgetter
-from typing import TYPE_CHECKING, NamedTuple, TypeAlias
+from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias
 
 from msgspec import Struct
 
@@ -72,6 +72,22 @@ class StreamRecord(Struct, frozen=True, gc=False):
     time: float = 0.0
     slot: int = 0
     fence: int | None = None
+
+    def to_dict(self) -> dict[str, Any]:
+        """Return the fields as a dict, with the position as text and as `offset` and `index`."""
+        position = self.position
+        return {
+            "stream": self.stream,
+            "position": str(position),
+            "offset": position.offset,
+            "index": position.index,
+            "time": self.time,
+            "key": self.key,
+            "headers": self.headers,
+            "data": self.data,
+            "slot": self.slot,
+            "fence": self.fence,
+        }
 
 
 RecordSequence: TypeAlias = "list[StreamRecord] | tuple[StreamRecord, ...] | StreamRecords"

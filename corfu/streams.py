@@ -5,13 +5,14 @@
 from __future__ import annotations
 
 from collections.abc import AsyncGenerator, Iterable, Mapping, Sequence
+from contextlib import aclosing
 from datetime import datetime
 from typing import TYPE_CHECKING
 
 from corfu.client.directory import checked_name
 from corfu.client.large_limits import check_record_size
 from corfu.client.packing import Submitted
-from corfu.errors import UsageError
+from corfu.errors import UnwrittenError, UsageError
 from corfu.labels import (
     HEADERS_BYTES_MAX,
     Headers,
@@ -26,6 +27,7 @@ from corfu.places import (
     OnLost,
     Place,
     checked_data,
+    checked_place,
     checked_records,
     time_us,
 )
@@ -35,7 +37,7 @@ from corfu.types import Position
 if TYPE_CHECKING:
     from corfu.log import Log
 
-GivenHeaders = Iterable[tuple[str, bytes | None]] | Mapping[str, bytes | None] | None
+GivenHeaders = Iterable[tuple[str, bytes | str | None]] | Mapping[str, bytes | str | None] | None
 """Record headers as callers pass them: a mapping, or (name, value) pairs that may repeat a name."""
 
 _SMALL_BYTES = HEADERS_BYTES_MAX // 2
@@ -72,7 +74,7 @@ class Stream:
         self,
         data: bytes | None,
         *,
-        key: bytes | None = None,
+        key: bytes | str | None = None,
         headers: GivenHeaders = None,
         time: float | datetime | None = None,
     ) -> NewRecord:
@@ -81,9 +83,9 @@ class Stream:
         Args:
             data: The record's value. None is a null record, which differs from an empty one.
             key: The record key. A consumer group delivers all records of a key to one member, in
-                order.
-            headers: Names (str) with values (bytes or None). The key and headers together may have
-                about 64 KB, or 1 MiB if the log was opened with `large=True`.
+                order. A str is encoded as UTF-8, and readers get the bytes.
+            headers: Names (str) with values (bytes, str or None). The key and headers together may
+                have about 64 KB, or 1 MiB if the log was opened with `large=True`.
             time: The event time, as Unix seconds or a timezone-aware datetime. The default is the
                 append time. `Log.seek` always uses the append time.
 
@@ -99,7 +101,11 @@ class Stream:
         return record
 
     def _converted(
-        self, data: bytes | None, key: bytes | None, headers: GivenHeaders, time_us: int | None
+        self,
+        data: bytes | None,
+        key: bytes | str | None,
+        headers: GivenHeaders,
+        time_us: int | None,
     ) -> NewRecord:
         return new_record(
             self._name,
@@ -113,7 +119,7 @@ class Stream:
         self,
         data: bytes | None,
         *,
-        key: bytes | None = None,
+        key: bytes | str | None = None,
         headers: GivenHeaders = None,
         time: float | datetime | None = None,
         timeout: float | None = None,
@@ -145,7 +151,7 @@ class Stream:
         self,
         data: bytes | None,
         *,
-        key: bytes | None = None,
+        key: bytes | str | None = None,
         headers: GivenHeaders = None,
         time: float | datetime | None = None,
         timeout: float | None = None,
@@ -161,6 +167,21 @@ class Stream:
         if record.label_bytes + len(record.data or b"") > _SMALL_BYTES:
             check_record_size(record, large=False)
         return self._log._backend.submit(record, self._log._deadline(timeout))
+
+    async def read(self, position: Position, *, timeout: float | None = None) -> StreamRecord:
+        """Return this stream's record at a position.
+
+        Raises:
+            UnwrittenError: No record of this stream has that position. See `Log.scan` for others.
+        """
+        position = checked_place(position)
+        if not isinstance(position, Position):
+            raise UsageError(f"a stream reads at a Position, not at {type(position).__name__}")
+        end = Position(position.offset, position.index + 1)
+        async with aclosing(self.scan(position, end, timeout=timeout)) as records:
+            async for record in records:
+                return record
+        raise UnwrittenError(position.offset, f"{position} is not a record of {self._name!r}")
 
     def scan(
         self,
@@ -187,16 +208,28 @@ class Stream:
         )
 
     def follow(
-        self, start: Place | Edge = LATEST, *, on_lost: OnLost = "raise"
+        self,
+        start: Place | Edge = LATEST,
+        *,
+        on_lost: OnLost = "raise",
+        idle_timeout: float | None = None,
     ) -> AsyncGenerator[StreamRecord, None]:
         """Iterate over this stream's records, waiting for new ones. See `Log.follow`."""
-        return self._log.follow(start, streams=[self._name], on_lost=on_lost)
+        return self._log.follow(
+            start, streams=[self._name], on_lost=on_lost, idle_timeout=idle_timeout
+        )
 
     def follow_batches(
-        self, start: Place | Edge = LATEST, *, on_lost: OnLost = "raise"
+        self,
+        start: Place | Edge = LATEST,
+        *,
+        on_lost: OnLost = "raise",
+        idle_timeout: float | None = None,
     ) -> AsyncGenerator[list[StreamRecord], None]:
         """Like `follow`, but yield lists of records as they arrive."""
-        return self._log.follow_batches(start, streams=[self._name], on_lost=on_lost)
+        return self._log.follow_batches(
+            start, streams=[self._name], on_lost=on_lost, idle_timeout=idle_timeout
+        )
 
 
 # Argument validation.
@@ -212,11 +245,16 @@ def checked_streams(names: Iterable[str]) -> tuple[str, ...]:
     return found
 
 
-def _checked_bytes(value: bytes | None, what: str) -> bytes | None:
+def _checked_bytes(value: bytes | str | None, what: str) -> bytes | None:
     if value is None:
         return None
+    if isinstance(value, str):
+        try:
+            return value.encode()
+        except UnicodeEncodeError:
+            raise UsageError(f"{what} is not valid Unicode: {value!r:.60}") from None
     if not isinstance(value, bytes | bytearray | memoryview):
-        raise UsageError(f"{what} must be bytes or None, not {type(value).__name__}")
+        raise UsageError(f"{what} must be bytes, str or None, not {type(value).__name__}")
     return bytes(value)
 
 

@@ -270,6 +270,20 @@ class _Submitted:
         """See `Submitted`."""
         return self._submitted.done()
 
+    def result(self) -> Position:
+        """See `Submitted`."""
+        self._batch.awaited |= self.done()
+        return self._submitted.result()
+
+    def exception(self) -> CorfuError | None:
+        """See `Submitted`."""
+        self._batch.awaited |= self.done()
+        return self._submitted.exception()
+
+    def add_done_callback(self, callback: Callable[[_Submitted], object]) -> None:
+        """See `Submitted`."""
+        self._submitted.add_done_callback(lambda _: callback(self))
+
     def __await__(self) -> Generator[object, None, Position]:
         self._batch.awaited = True
         return self._submitted.__await__()

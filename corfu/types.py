@@ -125,6 +125,9 @@ class Range(NamedTuple):
     end: Offset
 
 
+_Headers = tuple[tuple[str, bytes | None], ...]
+
+
 class _RecordTuple(NamedTuple):
     position: Position
     data: bytes
@@ -134,10 +137,10 @@ class Record(_RecordTuple):
     """An appended value and its position. Unpack it as `position, data = record`.
 
     `time` is the append time in Unix seconds, by the clock of the appending client, or NaN if it is
-    unknown. It is not an item of the tuple, and comparisons ignore it.
+    unknown. Like `key` and `headers`, it is not an item of the tuple, and comparisons ignore it.
 
-    All records of an entry share one `__dict__`, which holds the time. A dictionary per record
-    would be the largest cost of a scan.
+    All records of an entry share one `__dict__`, which holds the time and, under "labels", the keys
+    and headers by index. A dictionary per record would be the largest cost of a scan.
     """
 
     time: float = math.nan
@@ -148,10 +151,46 @@ class Record(_RecordTuple):
         record.__dict__["time"] = time
         return record
 
+    @property
+    def key(self) -> bytes | None:
+        """The record key, or None if the record has none."""
+        return self._label()[0]
+
+    @property
+    def headers(self) -> _Headers:
+        """The record's (name, value) pairs, in the order in which they were given."""
+        return self._label()[1]
+
+    def to_dict(self) -> dict[str, Any]:
+        """Return the fields as a dict, with the position as text and as `offset` and `index`."""
+        position, (key, headers) = self.position, self._label()
+        return {
+            "position": str(position),
+            "offset": position.offset,
+            "index": position.index,
+            "time": self.time,
+            "key": key,
+            "headers": headers,
+            "data": self.data,
+        }
+
+    def _label(self) -> tuple[bytes | None, _Headers]:
+        labels = self.__dict__.get("labels")
+        return (None, ()) if labels is None else labels[self.position.index]
+
+    def _own_dict(self, position: Position) -> dict[str, object]:
+        """Return a `__dict__` for a copy at `position`, without the labels of other records."""
+        if self.__dict__.get("labels") is None:
+            return self.__dict__
+        return {"time": self.time, "labels": {position.index: self._label()}}
+
+    def __getstate__(self) -> dict[str, object]:
+        return self._own_dict(self.position)
+
     def _replace(self, **changes: Any) -> Self:
-        """Return a copy with some items replaced, keeping the time."""
+        """Return a copy with some items replaced, keeping the time, key and headers."""
         record = super()._replace(**changes)
-        set_record_dict(record, self.__dict__)
+        set_record_dict(record, self._own_dict(record.position))
         return record
 
     def __setattr__(self, name: str, value: object) -> None:
@@ -161,7 +200,7 @@ class Record(_RecordTuple):
         raise AttributeError(f"cannot delete {name!r}: a record cannot be changed")
 
 
-set_record_dict: Callable[[Record, dict[str, float]], None] = vars(Record)["__dict__"].__set__
+set_record_dict: Callable[[Record, dict[str, object]], None] = vars(Record)["__dict__"].__set__
 """Sets a record's `__dict__` to a `{"time": ...}` dictionary that other records may share."""
 
 

@@ -5,10 +5,12 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from corfu.client.value import Value
+from corfu.compression import EntryCodec
 from corfu.entry import ENTRY_HEAD_BYTES, RECORD_LENGTH_BYTES
 from corfu.errors import ConflictError, UsageError, WireError
 from corfu.labels import BatchLabel, batch_labels
 from corfu.read_batch import Batch, EntrySlice
+from corfu.record_labels import DecodedLabels, EntryLabels
 from corfu.stream_records import batches_in, expand_fields
 from corfu.types import Position
 
@@ -23,7 +25,8 @@ class BatchBuilder:
     transactions are skipped, because gateways append a copy of each one that is committed.
     """
 
-    def __init__(self, start: Position | None, *, raw: bool) -> None:
+    def __init__(self, start: Position | None, codec: EntryCodec, *, raw: bool) -> None:
+        self._codec = codec
         self._start = start
         self._raw = raw
         self._pool: object = None
@@ -42,7 +45,7 @@ class BatchBuilder:
         labels = None if self._raw or not value.headers else _readable_labels(value)
         if labels:
             return self._add_batches(value, labels, first)
-        self._slices.append(slice_from(first, value))
+        self._slices.append(slice_from(first, value, self._codec))
         self._bytes += value.size
         return _NO_BATCHES if self._bytes < _BATCH_BYTES else iter((self.take(),))
 
@@ -60,12 +63,15 @@ class BatchBuilder:
                     continue
                 if self._bytes >= _BATCH_BYTES:
                     yield self.take()
-                (_, values, _, _), size = expand_fields(value, batch, len(indexes))
+                (keys, values, headers, _), size = expand_fields(value, batch, len(indexes))
                 skipped = max(0, first - indexes.start)
                 data = [each or b"" for each in values[skipped:]]
                 packed = sum(map(len, data)) + RECORD_LENGTH_BYTES * len(data)
+                own = DecodedLabels(indexes.start, keys, headers)
                 self._slices.append(
-                    EntrySlice(value.offset, indexes[skipped], data, value.timestamp_us, packed)
+                    EntrySlice(
+                        value.offset, indexes[skipped], data, value.timestamp_us, packed, own
+                    )
                 )
                 self._bytes += size
         except WireError as error:
@@ -83,10 +89,12 @@ def check_not_raw(raw: bool) -> None:
         raise UsageError("raw=True reads the whole log, and cannot be combined with streams")
 
 
-def slice_from(first: int, value: Value) -> EntrySlice:
+def slice_from(first: int, value: Value, codec: EntryCodec) -> EntrySlice:
     """Return an entry's records as they are stored, from the index `first` on."""
-    packed = value.size - ENTRY_HEAD_BYTES - len(value.headers)
-    part = EntrySlice(value.offset, 0, value.records, value.timestamp_us, packed)
+    offset, records, headers = value.offset, value.records, value.headers
+    packed = value.size - ENTRY_HEAD_BYTES - len(headers)
+    labels = EntryLabels(offset, headers, len(records), codec) if headers else None
+    part = EntrySlice(offset, 0, records, value.timestamp_us, packed, labels)
     return part.only(first) if first else part
 
 

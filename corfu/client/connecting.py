@@ -15,7 +15,7 @@ from functools import partial
 
 from msgspec.structs import replace
 
-from corfu.addresses import is_loopback, is_name, parse_addresses
+from corfu.addresses import GivenAddresses, is_loopback, is_name, parse_addresses
 from corfu.client.cluster import Cluster
 from corfu.client.fast_path import FastPathBinding
 from corfu.client.heartbeat import (
@@ -29,7 +29,7 @@ from corfu.compression import CodecName, Compression, EntryCodec, compression_of
 from corfu.config import LOOPBACK_DATAGRAM_BYTES_MAX, LinkSettings
 from corfu.errors import UnavailableError, UsageError
 from corfu.fastpath import native
-from corfu.keys import AccessKey, Role
+from corfu.keys import TEXT_PREFIX, AccessKey, Role, parse_key
 from corfu.log import close_with_loop
 from corfu.opening import Dictionary, LogOpener, Trace, Tracing, dictionaries_of, trace_of
 from corfu.places import checked_timeout
@@ -222,7 +222,7 @@ CLUSTER_VARIABLE = "CORFU_CLUSTER"
 
 
 def connect(
-    cluster: str | None = None,
+    cluster: GivenAddresses | None = None,
     *,
     key: KeyFile | AccessKey | None = None,
     ordered: bool = False,
@@ -238,12 +238,12 @@ def connect(
     """Open the log of a running cluster.
 
     Args:
-        cluster: Addresses of the sequencer replicas: "HOST:PORT,HOST:PORT,...". A host is a name or
-            an IP address; a name is resolved again when its address stops replying. Defaults to the
-            environment variable CORFU_CLUSTER.
-        key: File with this program's access key (`corfu key create`). Defaults to the file named by
-            the environment variable CORFU_KEY, then to systemd's credential corfu.key, then to no
-            key.
+        cluster: Addresses of the sequencer replicas: "HOST:PORT,HOST:PORT,...", or a list of
+            "HOST:PORT" or (host, port). A host is a name or an IP address; a name is resolved again
+            when its address stops replying. Defaults to the environment variable CORFU_CLUSTER.
+        key: This program's access key (`corfu key create`), as the path of its file or as its text.
+            Defaults to the file named by the environment variable CORFU_KEY, then to systemd's
+            credential corfu.key, then to no key.
         ordered: Keep one entry in flight at a time, so that log order is call order even across
             failures. If an append fails, those queued behind it are not appended.
         large: Allow a record of a stream, or one call with records of several streams, to have up
@@ -296,4 +296,13 @@ def connect(
             # On loopback a slow reply means load, not distance, and fan-out would add load.
             settings = replace(settings, spread_path_s=math.inf)
     link = link or LinkSettings()
-    return ClusterLogOpener(sequencers, settings, link, trace_of(tracing), find_key(key))
+    return ClusterLogOpener(sequencers, settings, link, trace_of(tracing), _access_key(key))
+
+
+def _access_key(key: KeyFile | AccessKey | None) -> AccessKey | None:
+    """Return the access key that is given as text, or else look for its file."""
+    if isinstance(key, str) and not os.path.exists(key):
+        text = key.removeprefix("\ufeff")
+        if any(line.strip().startswith(TEXT_PREFIX) for line in text.splitlines()):
+            return parse_key(text, "the text of the access key")
+    return find_key(key)

@@ -152,6 +152,14 @@ class ClusterBackend(Backend):
         """See `Backend`."""
         return await self._run(self.directory.stream_ids(names, deadline, create=create))
 
+    async def list_streams(self, deadline: float) -> dict[StreamId, str]:
+        """See `Backend`."""
+        directory = self.directory
+        # The stream of a deleted Kafka topic may have been removed since it was cached.
+        if removable := [name for name in directory.known if name not in directory.permanent]:
+            await self._run(directory.refresh_shapes(deadline, removable))
+        return {id_: name for name, id_ in (await self._run(directory.streams(deadline))).items()}
+
     async def append(self, records: tuple[AnyRecord, ...], deadline: float) -> tuple[Position, ...]:
         """See `Backend`."""
         if self._read_only:
@@ -598,7 +606,7 @@ class _FastPathStream(Stream):
         self,
         data: bytes | None,
         *,
-        key: bytes | None = None,
+        key: bytes | str | None = None,
         headers: GivenHeaders = None,
         time: float | datetime | None = None,
         timeout: float | None = None,

@@ -21,7 +21,7 @@ from msgspec import Struct
 from corfu.compression import EntryCodec
 from corfu.config import ENTRY_BYTES_MAX
 from corfu.entry import ENTRY_HEAD_BYTES, encode_entry, packed_bytes
-from corfu.errors import AppendError, CorfuError
+from corfu.errors import AppendError, CorfuError, UsageError
 from corfu.labels import HEADERS_BYTES_MAX, NewRecord, encode_new_headers, frame_bytes, slot_of
 from corfu.layout import Layout
 from corfu.messages import Shape
@@ -193,8 +193,62 @@ class Submitted(Struct, eq=False):
         """Return True if the append has completed, so that awaiting will not block."""
         return self._call.future.done()
 
+    def result(self) -> Position:
+        """Return the record's position, or raise the error of its append.
+
+        Raises:
+            asyncio.InvalidStateError: The append has not completed.
+        """
+        return result_of(self)
+
+    def exception(self) -> CorfuError | None:
+        """Return the error of a completed append, or None if the record was appended."""
+        return exception_of(self)
+
+    def add_done_callback(self, callback: Callable[[Submitted], object]) -> None:
+        """Have the event loop call `callback` with this object once the append has completed."""
+        add_done_callback(self, callback, self._call.future)
+
     def __await__(self) -> Generator[object, None, Position]:
         return awaited(self._call.future, self._number)
+
+
+# The fast path's `Submitted` uses these functions too.
+
+
+def result_of(submitted: Submitted) -> Position:
+    """See `Submitted.result`."""
+    if not submitted.done():
+        raise asyncio.InvalidStateError("the append has not completed: await it first")
+    try:
+        next(submitted.__await__())
+    except StopIteration as end:
+        position: Position = end.value
+        return position
+    raise AssertionError("awaiting a completed append has suspended")
+
+
+def exception_of(submitted: Submitted) -> CorfuError | None:
+    """See `Submitted.exception`."""
+    try:
+        result_of(submitted)
+    except CorfuError as error:
+        return error
+    return None
+
+
+def add_done_callback(
+    submitted: Submitted,
+    callback: Callable[[Submitted], object],
+    future: asyncio.Future[Position] | None,
+) -> None:
+    """See `Submitted.add_done_callback`. `future` may be None if the append has completed."""
+    if not callable(callback):
+        raise UsageError(f"a callback must be a function, not {type(callback).__name__}")
+    if future is None:
+        asyncio.get_running_loop().call_soon(callback, submitted)
+    else:
+        future.add_done_callback(lambda _: callback(submitted))
 
 
 def awaited(future: asyncio.Future[Position], number: int) -> Generator[object, None, Position]:

@@ -170,6 +170,10 @@ class LocalBackend(Backend):
         """See `Backend`."""
         return await self._names.stream_ids(names, deadline, create=create)
 
+    async def list_streams(self, deadline: float) -> dict[StreamId, str]:
+        """See `Backend`."""
+        return {id_: name for name, id_ in self._names.known.items()}
+
     async def append(self, records: tuple[AnyRecord, ...], deadline: float) -> tuple[Position, ...]:
         """See `Backend`."""
         # A call that is cancelled while still queued is dropped from the queue.

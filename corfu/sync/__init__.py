@@ -21,6 +21,7 @@ from collections.abc import (
 
 import corfu.client.connecting
 import corfu.embedded.opening
+from corfu.addresses import GivenAddresses
 from corfu.client.settings import ClientSettings
 from corfu.compression import CodecName, Compression
 from corfu.config import LinkSettings
@@ -33,7 +34,7 @@ from corfu.sync.member import SyncMember
 
 
 def connect(
-    cluster: str | None = None,
+    cluster: GivenAddresses | None = None,
     *,
     key: KeyFile | AccessKey | None = None,
     ordered: bool = False,

@@ -15,7 +15,7 @@ from collections.abc import (
 )
 from datetime import datetime
 from types import TracebackType
-from typing import Self, TypeVar, overload
+from typing import Self, overload
 
 from corfu.errors import UsageError
 from corfu.fastpath import native
@@ -27,13 +27,12 @@ from corfu.read_batch import Batch
 from corfu.runtime.program import print_error
 from corfu.streams import GivenHeaders, Stream, StreamRecord
 from corfu.sync.futures import SubmittedBatch
+from corfu.sync.iterators import blocking
 from corfu.sync.member import SyncMember
 from corfu.sync.submitter import Submitter
 from corfu.sync.thread import LogThread
 from corfu.types import Offset, Position, Record, State
 from corfu.whole_log import check_not_raw
-
-T = TypeVar("T")
 
 _STOP_S = 1.0
 """Time to wait for a log's thread at program exit, after the log has been closed."""
@@ -76,6 +75,10 @@ class SyncLog:
         if name not in self._streams:
             self._streams[name] = SyncStream(self, stream)
         return self._streams[name]
+
+    def streams(self, *, timeout: float | None = None) -> list[str]:
+        """See `Log.streams`."""
+        return self._thread.call(self._log.streams(timeout=timeout))
 
     def append(self, data: bytes, *, timeout: float | None = None) -> Position:
         """See `Log.append`."""
@@ -164,13 +167,15 @@ class SyncLog:
         timeout: float | None = None,
     ) -> Generator[Record | StreamRecord, None, None]:
         """See `Log.scan`."""
+        self._thread.check()
         if streams is None:
-            return _one_by_one(
-                self.scan_batches(start, end, on_lost=on_lost, raw=raw, timeout=timeout)
+            return blocking(
+                self._thread, self._log.scan(start, end, on_lost=on_lost, raw=raw, timeout=timeout)
             )
         check_not_raw(raw)
-        return _one_by_one(
-            self.scan_batches(start, end, streams=streams, on_lost=on_lost, timeout=timeout)
+        return blocking(
+            self._thread,
+            self._log.scan(start, end, streams=streams, on_lost=on_lost, timeout=timeout),
         )
 
     @overload
@@ -208,12 +213,15 @@ class SyncLog:
     ) -> Generator[Batch | list[StreamRecord], None, None]:
         """See `Log.scan_batches`."""
         self._thread.check()
-        scan = self._log.scan_batches
         if streams is None:
-            return self._thread.iterate(scan(start, end, on_lost=on_lost, raw=raw, timeout=timeout))
+            return blocking(
+                self._thread,
+                self._log.scan_batches(start, end, on_lost=on_lost, raw=raw, timeout=timeout),
+            )
         check_not_raw(raw)
-        return self._thread.iterate(
-            scan(start, end, streams=streams, on_lost=on_lost, timeout=timeout)
+        return blocking(
+            self._thread,
+            self._log.scan_batches(start, end, streams=streams, on_lost=on_lost, timeout=timeout),
         )
 
     @overload
@@ -224,11 +232,17 @@ class SyncLog:
         streams: None = None,
         on_lost: OnLost = ...,
         raw: bool = ...,
+        idle_timeout: float | None = ...,
     ) -> Generator[Record, None, None]: ...
 
     @overload
     def follow(
-        self, start: Place | Edge = ..., *, streams: Iterable[str], on_lost: OnLost = ...
+        self,
+        start: Place | Edge = ...,
+        *,
+        streams: Iterable[str],
+        on_lost: OnLost = ...,
+        idle_timeout: float | None = ...,
     ) -> Generator[StreamRecord, None, None]: ...
 
     def follow(
@@ -238,12 +252,20 @@ class SyncLog:
         streams: Iterable[str] | None = None,
         on_lost: OnLost = "raise",
         raw: bool = False,
+        idle_timeout: float | None = None,
     ) -> Generator[Record | StreamRecord, None, None]:
         """See `Log.follow`. LATEST is resolved at the first call of `next`."""
+        self._thread.check()
         if streams is None:
-            return _one_by_one(self.follow_batches(start, on_lost=on_lost, raw=raw))
+            return blocking(
+                self._thread,
+                self._log.follow(start, on_lost=on_lost, raw=raw, idle_timeout=idle_timeout),
+            )
         check_not_raw(raw)
-        return _one_by_one(self.follow_batches(start, streams=streams, on_lost=on_lost))
+        return blocking(
+            self._thread,
+            self._log.follow(start, streams=streams, on_lost=on_lost, idle_timeout=idle_timeout),
+        )
 
     @overload
     def follow_batches(
@@ -253,11 +275,17 @@ class SyncLog:
         streams: None = None,
         on_lost: OnLost = ...,
         raw: bool = ...,
+        idle_timeout: float | None = ...,
     ) -> Generator[Batch, None, None]: ...
 
     @overload
     def follow_batches(
-        self, start: Place | Edge = ..., *, streams: Iterable[str], on_lost: OnLost = ...
+        self,
+        start: Place | Edge = ...,
+        *,
+        streams: Iterable[str],
+        on_lost: OnLost = ...,
+        idle_timeout: float | None = ...,
     ) -> Generator[list[StreamRecord], None, None]: ...
 
     def follow_batches(
@@ -267,14 +295,23 @@ class SyncLog:
         streams: Iterable[str] | None = None,
         on_lost: OnLost = "raise",
         raw: bool = False,
+        idle_timeout: float | None = None,
     ) -> Generator[Batch | list[StreamRecord], None, None]:
         """See `Log.follow_batches`."""
         self._thread.check()
         if streams is None:
-            return self._thread.iterate(self._log.follow_batches(start, on_lost=on_lost, raw=raw))
+            return blocking(
+                self._thread,
+                self._log.follow_batches(
+                    start, on_lost=on_lost, raw=raw, idle_timeout=idle_timeout
+                ),
+            )
         check_not_raw(raw)
-        return self._thread.iterate(
-            self._log.follow_batches(start, streams=streams, on_lost=on_lost)
+        return blocking(
+            self._thread,
+            self._log.follow_batches(
+                start, streams=streams, on_lost=on_lost, idle_timeout=idle_timeout
+            ),
         )
 
     def group(
@@ -412,7 +449,7 @@ class SyncStream:
         self,
         data: bytes | None,
         *,
-        key: bytes | None = None,
+        key: bytes | str | None = None,
         headers: GivenHeaders = None,
         time: float | datetime | None = None,
     ) -> NewRecord:
@@ -423,7 +460,7 @@ class SyncStream:
         self,
         data: bytes | None,
         *,
-        key: bytes | None = None,
+        key: bytes | str | None = None,
         headers: GivenHeaders = None,
         time: float | datetime | None = None,
         timeout: float | None = None,
@@ -443,7 +480,7 @@ class SyncStream:
         self,
         data: bytes | None,
         *,
-        key: bytes | None = None,
+        key: bytes | str | None = None,
         headers: GivenHeaders = None,
         time: float | datetime | None = None,
         timeout: float | None = None,
@@ -460,6 +497,10 @@ class SyncStream:
             )
         )
 
+    def read(self, position: Position, *, timeout: float | None = None) -> StreamRecord:
+        """See `Stream.read`."""
+        return self._log._thread.call(self._stream.read(position, timeout=timeout))
+
     def scan(
         self,
         start: Place | Edge = EARLIEST,
@@ -469,7 +510,7 @@ class SyncStream:
         timeout: float | None = None,
     ) -> Generator[StreamRecord, None, None]:
         """See `Stream.scan`."""
-        return _one_by_one(self.scan_batches(start, end, on_lost=on_lost, timeout=timeout))
+        return self._log.scan(start, end, streams=[self.name], on_lost=on_lost, timeout=timeout)
 
     def scan_batches(
         self,
@@ -485,16 +526,28 @@ class SyncStream:
         )
 
     def follow(
-        self, start: Place | Edge = LATEST, *, on_lost: OnLost = "raise"
+        self,
+        start: Place | Edge = LATEST,
+        *,
+        on_lost: OnLost = "raise",
+        idle_timeout: float | None = None,
     ) -> Generator[StreamRecord, None, None]:
         """See `Stream.follow`. LATEST is resolved at the first call of `next`."""
-        return _one_by_one(self.follow_batches(start, on_lost=on_lost))
+        return self._log.follow(
+            start, streams=[self.name], on_lost=on_lost, idle_timeout=idle_timeout
+        )
 
     def follow_batches(
-        self, start: Place | Edge = LATEST, *, on_lost: OnLost = "raise"
+        self,
+        start: Place | Edge = LATEST,
+        *,
+        on_lost: OnLost = "raise",
+        idle_timeout: float | None = None,
     ) -> Generator[list[StreamRecord], None, None]:
         """See `Stream.follow_batches`."""
-        return self._log.follow_batches(start, streams=[self.name], on_lost=on_lost)
+        return self._log.follow_batches(
+            start, streams=[self.name], on_lost=on_lost, idle_timeout=idle_timeout
+        )
 
 
 async def _awaited(open_log: Callable[[], Awaitable[Log]]) -> Log:
@@ -517,11 +570,3 @@ def _after_fork() -> None:
 
 
 os.register_at_fork(after_in_child=_after_fork)
-
-
-def _one_by_one(batches: Generator[Iterable[T], None, None]) -> Generator[T, None, None]:
-    try:
-        for batch in batches:
-            yield from batch
-    finally:
-        batches.close()

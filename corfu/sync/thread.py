@@ -6,12 +6,7 @@ import asyncio
 import concurrent.futures
 import threading
 import time
-from collections.abc import (
-    AsyncGenerator,
-    Callable,
-    Coroutine,
-    Generator,
-)
+from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from typing import Any, Generic, TypeVar
 
@@ -42,6 +37,11 @@ class LogThread:
     def is_forked(self) -> bool:
         """Whether this is a copy in a child process, in which the thread does not exist."""
         return process_id() != self._pid
+
+    @property
+    def is_current(self) -> bool:
+        """Whether the caller runs in this thread."""
+        return threading.current_thread() is self._thread
 
     def check(self) -> None:
         """Raise UsageError if the log is closed or belongs to another process."""
@@ -88,16 +88,6 @@ class LogThread:
     def _start(self, call: _Call[T]) -> None:
         self.before_call()
         call.start(self.loop)
-
-    def iterate(self, batches: AsyncGenerator[T, None]) -> Generator[T, None, None]:
-        """Iterate over an async generator that runs in the event loop."""
-        cursor = _Cursor(batches)
-        try:
-            while (batch := self.call(cursor.next())) is not None:
-                yield batch
-        finally:
-            if not self.closed and threading.current_thread() is not self._thread:
-                self.call(cursor.close())
 
     def _serve(self) -> None:
         asyncio.set_event_loop(self.loop)
@@ -188,22 +178,3 @@ def _new_loop() -> asyncio.AbstractEventLoop:
         time = staticmethod(time.monotonic)
 
     return PreciseLoop()
-
-
-class _Cursor(Generic[T]):
-    """Serializes the calls on an async iterator that runs in the event loop's thread.
-
-    A cancelled step may still be unwinding when the next step or the close arrives.
-    """
-
-    def __init__(self, batches: AsyncGenerator[T, None]) -> None:
-        self._batches = batches
-        self._lock = asyncio.Lock()
-
-    async def next(self) -> T | None:
-        async with self._lock:
-            return await anext(self._batches, None)
-
-    async def close(self) -> None:
-        async with self._lock:
-            await self._batches.aclose()

@@ -273,6 +273,7 @@ def test_follow_cancelled_ends_and_leaves_no_task() -> None:
         task.cancel()
         with pytest.raises(asyncio.CancelledError):
             await task
+        await asyncio.sleep(1e-6)
         assert len(asyncio.all_tasks()) == before
 
     run(test)

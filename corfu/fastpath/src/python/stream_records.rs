@@ -189,6 +189,17 @@ impl StreamRecords {
         self.record(py, index, None, &mut None)
     }
 
+    /// Returns the records `[first, end)`, each with the fence of its slot.
+    fn with_fences<'py>(
+        &self,
+        first: usize,
+        end: usize,
+        fences: &Bound<'py, PyList>,
+    ) -> PyResult<Vec<Bound<'py, PyAny>>> {
+        let indexes = first..end.min(self.rows.len());
+        indexes.map(|index| self.record(fences.py(), index, Some(fences), &mut None)).collect()
+    }
+
     fn __iter__<'py>(&self, py: Python<'py>) -> PyResult<Bound<'py, PyAny>> {
         let records = (0..self.rows.len()).map(|index| self.record(py, index, None, &mut None));
         Ok(PyList::new(py, records.collect::<PyResult<Vec<_>>>()?)?.try_iter()?.into_any())

@@ -4,7 +4,7 @@
 //! The class `Submitted` is built with the C API. A program creates, awaits and drops one instance
 //! per record, and PyO3's wrappers for these three steps cost more than packing the record.
 
-use std::ffi::c_void;
+use std::ffi::{CStr, c_void};
 use std::mem::{ManuallyDrop, take};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 
@@ -15,6 +15,8 @@ use pyo3::types::{PyBool, PyType};
 
 use super::objects::Objects;
 use super::ready::{allocate, new_class, ready};
+
+const PACKING: &str = "corfu.client.packing";
 
 /// The result of a call: the offset of its entry as a Python number, which all its positions share,
 /// and the index of its first record there.
@@ -139,14 +141,21 @@ impl Submitted {
     pub fn class(py: Python<'_>) -> PyResult<&Bound<'_, PyType>> {
         static CLASS: PyOnceLock<Py<PyType>> = PyOnceLock::new();
         let class = CLASS.get_or_try_init(py, || {
-            let done = PyMethodDef {
-                ml_name: c"done".as_ptr(),
-                ml_meth: PyMethodDefPointer { PyCFunction: done },
-                ml_flags: ffi::METH_NOARGS,
-                ml_doc: c"Return True if awaiting the result will not wait.".as_ptr(),
+            let method = |name: &CStr, function, ml_flags, doc: &CStr| PyMethodDef {
+                ml_name: name.as_ptr(),
+                ml_meth: PyMethodDefPointer { PyCFunction: function },
+                ml_flags,
+                ml_doc: doc.as_ptr(),
             };
+            let (none, one) = (ffi::METH_NOARGS, ffi::METH_O);
             // The class refers to its methods for as long as the process lives.
-            let methods = Box::leak(Box::new([done, PyMethodDef::zeroed()]));
+            let methods = Box::leak(Box::new([
+                method(c"done", done, none, c"Return True if awaiting the result will not wait."),
+                method(c"result", result, none, c"Return the position, or raise the error."),
+                method(c"exception", exception, none, c"Return the append's error, or None."),
+                method(c"add_done_callback", add_done_callback, one, c"Add a done-callback."),
+                PyMethodDef::zeroed(),
+            ]));
             let slots = [
                 (ffi::Py_tp_dealloc, dealloc as *mut c_void),
                 (ffi::Py_am_await, awaited as *mut c_void),
@@ -179,7 +188,7 @@ impl Submitted {
     /// Returns the iterator of `await` while the fast path has no result.
     fn wait<'py>(&self, py: Python<'py>) -> PyResult<Bound<'py, PyAny>> {
         static AWAITED: PyOnceLock<Py<PyAny>> = PyOnceLock::new();
-        let awaited = AWAITED.import(py, "corfu.client.packing", "awaited")?;
+        let awaited = AWAITED.import(py, PACKING, "awaited")?;
         awaited.call1((self.call_state.future(py)?, self.number))
     }
 }
@@ -218,6 +227,61 @@ unsafe extern "C" fn done(own: *mut PyObject, _arguments: *mut PyObject) -> *mut
     Python::attach(|py| {
         let is_done = own.is_done(py).map(|is_done| PyBool::new(py, is_done).to_owned().into_any());
         slot_result(py, is_done)
+    })
+}
+
+/// The method `result`.
+///
+/// # Safety
+///
+/// `own` must be a valid object.
+unsafe extern "C" fn result(own: *mut PyObject, _arguments: *mut PyObject) -> *mut PyObject {
+    static FUNCTION: PyOnceLock<Py<PyAny>> = PyOnceLock::new();
+    Python::attach(|py| {
+        // SAFETY: as above.
+        let own = unsafe { Bound::from_borrowed_ptr(py, own) };
+        let function = FUNCTION.import(py, PACKING, "result_of");
+        slot_result(py, function.and_then(|function| function.call1((own,))))
+    })
+}
+
+/// The method `exception`.
+///
+/// # Safety
+///
+/// `own` must be a valid object.
+unsafe extern "C" fn exception(own: *mut PyObject, _arguments: *mut PyObject) -> *mut PyObject {
+    static FUNCTION: PyOnceLock<Py<PyAny>> = PyOnceLock::new();
+    Python::attach(|py| {
+        // SAFETY: as above.
+        let own = unsafe { Bound::from_borrowed_ptr(py, own) };
+        let function = FUNCTION.import(py, PACKING, "exception_of");
+        slot_result(py, function.and_then(|function| function.call1((own,))))
+    })
+}
+
+/// The method `add_done_callback`.
+///
+/// # Safety
+///
+/// `own` must be an `Instance`, and `callback` a valid object.
+unsafe extern "C" fn add_done_callback(
+    own: *mut PyObject,
+    callback: *mut PyObject,
+) -> *mut PyObject {
+    static FUNCTION: PyOnceLock<Py<PyAny>> = PyOnceLock::new();
+    // SAFETY: as above.
+    let state = unsafe { &(*own.cast::<Instance>()).submitted }.call_state.as_ref();
+    Python::attach(|py| {
+        // SAFETY: as above.
+        let [own, callback] =
+            [own, callback].map(|each| unsafe { Bound::from_borrowed_ptr(py, each) });
+        let add = || {
+            // A future that is created after the outcome is known would never be resolved.
+            let future = state.outcome.get().is_none().then(|| state.future(py)).transpose()?;
+            FUNCTION.import(py, PACKING, "add_done_callback")?.call1((own, callback, future))
+        };
+        slot_result(py, add())
     })
 }
 

@@ -1,0 +1,88 @@
+"""The blocking iterators of scans and follows, which remain usable after an interrupted wait.
+
+An exception such as KeyboardInterrupt would end a generator. `itertools.chain` survives exceptions
+of its current iterator, so all Python code runs in one: the `_ChunkFetcher` between two chunks.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import AsyncGenerator, Generator, Iterable
+from itertools import chain
+from typing import Any, Generic, NoReturn, Self, TypeVar, cast
+
+from corfu.iterators import IdleTimeoutError, ResumableIterator, resumable
+from corfu.sync.thread import LogThread
+
+T = TypeVar("T")
+
+
+def blocking(thread: LogThread, items: AsyncGenerator[T, None]) -> Generator[T, None, None]:
+    """Return a blocking iterator over an async one that runs in the log's thread."""
+    source = items if isinstance(items, ResumableIterator) else resumable(items)
+    fetcher = _ChunkFetcher(thread, source)
+    kind = _Iterator if source.idle_timeout is None else _IdleTimeoutIterator
+    chunks = chain((fetcher,), iter(fetcher.queue.popleft, None))
+    iterator = cast("_Iterator[T]", kind.from_iterable(chunks))
+    iterator.fetcher = fetcher
+    return iterator
+
+
+class _ChunkFetcher(Generic[T]):
+    """An empty iterator that blocks until the queue has the next chunk, or None for the end."""
+
+    def __init__(self, thread: LogThread, source: ResumableIterator[T]) -> None:
+        self.queue: deque[Iterable[T] | None] = deque()
+        self._thread = thread
+        self._source = source
+
+    def __iter__(self) -> Self:
+        return self
+
+    def __next__(self) -> T:
+        while not self.queue:
+            self._thread.call(self._fetch())
+        raise StopIteration
+
+    async def _fetch(self) -> None:
+        # The log's thread fills the queue, so that no chunk is lost if the caller is interrupted.
+        if not self.queue:
+            chunk = await self._source.next_chunk()
+            self.queue.extend((None,) if chunk is None else (chunk, self))
+
+    def close(self) -> None:
+        thread = self._thread
+        if not (thread.closed or thread.is_forked or thread.is_current):
+            thread.call(self._source.aclose())
+        self.queue.clear()
+        self.queue.append(None)
+
+
+class _Iterator(chain[T], Generator[T, None, None]):
+    fetcher: _ChunkFetcher[T] | None
+
+    def send(self, _value: None) -> T:
+        return next(self)
+
+    def throw(self, error: Any, value: Any = None, _traceback: Any = None) -> NoReturn:
+        self.close()
+        raise value or error
+
+    def close(self) -> None:
+        fetcher, self.fetcher = self.fetcher, None
+        if fetcher is not None:
+            fetcher.close()
+            # Discard the rest of the current chunk.
+            deque(self, 0)
+
+    def __del__(self) -> None:
+        if self.fetcher is not None:
+            self.fetcher.close()
+
+
+class _IdleTimeoutIterator(_Iterator[T]):
+    def __next__(self) -> T:
+        try:
+            return super().__next__()
+        except IdleTimeoutError:
+            raise StopIteration from None
