@@ -14,7 +14,6 @@ from typing import NamedTuple
 from msgspec import Struct
 
 from corfu.addresses import LOOPBACK_HOSTS, is_unspecified
-from corfu.goals import GoalKind, GoalRecord, GoalStatus
 from corfu.types import Address, UnitId
 
 Chain = tuple[UnitId, ...]
@@ -24,6 +23,9 @@ REPAIR_COUNTER = "placement_repair"
 
 SPACE_COUNTER = "placement_bytes_needed_"
 """Prefix of the leader's counters for the free space that a unit needs before a move can start."""
+
+PINNED_COUNTER = "placement_pinned_"
+"""Prefix of a replica's counters for the units whose place an operator has chosen."""
 
 _ZONE_COUNTER, _MACHINE_COUNTER = "zone_", "machine_"
 _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,252}")
@@ -180,21 +182,3 @@ def _candidates(placement: Placement) -> Iterator[Move]:
                 continue
             for returned in (*placement.spares, outgoing):
                 yield first, Replacement(chain_of[incoming], incoming, returned)
-
-
-def pinned_units(goals: Iterable[GoalRecord], chains: Sequence[Chain]) -> frozenset[UnitId]:
-    """Return the units whose place an operator has chosen.
-
-    These are the incoming unit of a replacement that was not undone, and the units of an added
-    chain while they still form a chain.
-    """
-    pinned: set[UnitId] = set()
-    for record in goals:
-        goal = record.goal
-        if record.status is GoalStatus.CANCELLED:
-            continue
-        if goal.kind is GoalKind.REPLACE_UNIT:
-            pinned.add(goal.units[1])
-        elif goal.kind is GoalKind.ADD_CHAIN and any({*goal.units} <= {*each} for each in chains):
-            pinned.update(goal.units)
-    return frozenset(pinned)

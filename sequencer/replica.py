@@ -60,7 +60,7 @@ from corfu.messages import (
     UnitView,
     members_of,
 )
-from corfu.placement import REPAIR_COUNTER, SPACE_COUNTER
+from corfu.placement import PINNED_COUNTER, REPAIR_COUNTER, SPACE_COUNTER
 from corfu.ports import DiskOperation
 from corfu.scheduler import Scheduler, WorkKind, WorkLimits
 from corfu.timers import Timers
@@ -110,6 +110,7 @@ from .state.machine import find_replica
 from .state.model import ApplyResult, Command, RegisterUnit, ReplicaState, ReserveOffsets
 from .state.retention import OffsetAges, retention_of
 from .state.trim_holds import trim_holds_of
+from .units.pins import pinned_units
 from .units.planner import NO_OUTAGE, Outage, find_outage
 from .units.tracker import Prober, RegistrationProber, UnitLocator, UnitTracker, known_units
 
@@ -292,6 +293,7 @@ class ReplicaCore:
             "tokens_issued": issued,
             "write_p50_us": self._median_latency.usual_us(now),
             REPAIR_COUNTER: int(self._settings.repair_placement),
+            **{f"{PINNED_COUNTER}{id_}": 1 for id_ in sorted(pinned_units(self.state))},
             **{f"{SPACE_COUNTER}{id_}": size for id_, size in self.placement_bytes_needed.items()},
             **{
                 f"late_reply_us_{unit}": round(1e6 * seconds)

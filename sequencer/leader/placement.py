@@ -27,10 +27,10 @@ from corfu.placement import (
     after_move,
     improving_moves,
     location_of,
-    pinned_units,
 )
 from corfu.sequencer.state.machine import active_goals
 from corfu.sequencer.state.model import ProposeLayout, ReplicaState
+from corfu.sequencer.units.pins import pinned_units
 from corfu.sequencer.units.planner import UnitSurvey, changes, rebuilds
 from corfu.sequencer.units.tracker import known_units
 from corfu.types import Address, Epoch, Incarnation, UnitId
@@ -132,8 +132,7 @@ class PlacementRepair:
         if any(id_ not in known for id_ in (*members, *spares)):
             return None
         locations = {id_: known[id_] for id_ in (*members, *spares)}
-        pinned = pinned_units(state.goals, chains)
-        return state.active.epoch, Placement(chains, spares, locations, pinned)
+        return state.active.epoch, Placement(chains, spares, locations, pinned_units(state))
 
     async def _choose(self, observed: tuple[Epoch, Placement], moves: list[Move]) -> None:
         """Choose the best move that can start now, or else schedule another attempt."""

@@ -10,6 +10,7 @@ from msgspec import structs
 from corfu.display import size_text
 from corfu.health import Health, is_up
 from corfu.placement import (
+    PINNED_COUNTER,
     REPAIR_COUNTER,
     SPACE_COUNTER,
     Location,
@@ -17,7 +18,6 @@ from corfu.placement import (
     Placement,
     improving_moves,
     location_of,
-    pinned_units,
 )
 from corfu.types import Address, UnitId
 
@@ -40,7 +40,8 @@ def with_placement(
     }
     remarks = [*health.remarks, *_missing_zones(locations, health.best.drained)]
     health = replace(health, locations=locations)
-    placement = _placement(health)
+    leader = {} if health.leader_address is None else counts.get(health.leader_address, {})
+    placement = _placement(health, leader)
     if placement is None:
         return replace(health, remarks=tuple(remarks))
     moves = _best_per_chain(improving_moves(placement))
@@ -57,7 +58,7 @@ def with_placement(
             for move in moves.values()
         ]
         return replace(health, remarks=tuple(remarks))
-    remedy = _automatic_remedy(health, counts)
+    remedy = _automatic_remedy(leader)
     found = tuple(f"{_shared_text(placement, move)}: {remedy}" for move in moves.values())
     return replace(
         health, problems=(*health.problems, *found), remarks=tuple(remarks), misplaced=found
@@ -76,14 +77,16 @@ def zone_lines(health: Health) -> list[str]:
     ]
 
 
-def _placement(health: Health) -> Placement | None:
-    """Return the placement; None while a chain is short or one of its units does not respond."""
+def _placement(health: Health, leader: Mapping[str, int]) -> Placement | None:
+    """Return the placement; None while a chain is short, or the leader or a unit is silent."""
     best = health.best
     chains = best.layout.open_segment.chains
-    if not all(len({*chain} & health.locations.keys()) >= best.wanted_replicas for chain in chains):
+    if not leader or not all(
+        len({*chain} & health.locations.keys()) >= best.wanted_replicas for chain in chains
+    ):
         return None
     spares = health.locations.keys() - {unit.id for unit in best.layout.units} - {*best.drained}
-    pinned = pinned_units(best.goals, chains)
+    pinned = frozenset(id_ for id_ in health.locations if f"{PINNED_COUNTER}{id_}" in leader)
     return Placement(chains, tuple(sorted(spares)), health.locations, pinned)
 
 
@@ -128,8 +131,7 @@ def _manual_remedy(move: Move) -> str:
     )
 
 
-def _automatic_remedy(health: Health, counts: Counts) -> str:
-    leader = {} if health.leader_address is None else counts.get(health.leader_address, {})
+def _automatic_remedy(leader: Mapping[str, int]) -> str:
     needs = [
         f"unit {name.removeprefix(SPACE_COUNTER)} has {size_text(size)} of free disk"
         for name, size in leader.items()

@@ -228,7 +228,8 @@ def replace(
 ) -> None:
     """Replace the unit OLD with the spare NEW. This is `drain` with a spare of your choice.
 
-    If NEW is needed to replace a failed unit in the meantime, another spare is used.
+    If NEW is needed to replace a failed unit in the meantime, another spare is used. Placement
+    repair does not move NEW until it fails, or until you undo the replacement.
     """
     options = GoalOptions(cluster, timeout, dry_run, undo, no_wait, output)
     run_goal(new_goal(GoalKind.REPLACE_UNIT, old, new), options)

@@ -7,7 +7,6 @@ from itertools import permutations
 
 import pytest
 
-from corfu.goals import Goal, GoalKind, GoalRecord, GoalStatus
 from corfu.placement import (
     Location,
     Placement,
@@ -17,7 +16,6 @@ from corfu.placement import (
     location_counters,
     location_of,
     overlap_of,
-    pinned_units,
 )
 from corfu.types import Address
 from tests.size import some
@@ -104,15 +102,3 @@ def test_location_is_the_host_unless_the_unit_reports_one():
 def test_invalid_name_is_refused(name):
     with pytest.raises(ValueError, match="invalid name"):
         checked_name(name)
-
-
-@pytest.mark.rule("operator-pins-units")
-def test_units_that_an_operator_named_are_pinned_until_the_goal_no_longer_holds():
-    def pinned(kind, units, status=GoalStatus.DONE):
-        return pinned_units([GoalRecord(Goal(bytes(16), kind, units), status, "")], [(1, 2, 7)])
-
-    assert pinned(GoalKind.REPLACE_UNIT, (3, 7)) == {7}
-    assert pinned(GoalKind.REPLACE_UNIT, (3, 7), GoalStatus.CANCELLED) == set()
-    assert pinned(GoalKind.ADD_CHAIN, (1, 2, 7)) == {1, 2, 7}
-    assert pinned(GoalKind.ADD_CHAIN, (1, 2, 3)) == set()
-    assert pinned(GoalKind.DRAIN_UNIT, (3,)) == set()

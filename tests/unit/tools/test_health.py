@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from corfu.goals import Goal, GoalKind, GoalRecord, GoalStatus
 from corfu.health import (
     assess,
     leader_of,
@@ -263,11 +262,11 @@ def test_move_that_lacks_disk_space_names_the_unit():
 
 
 def test_placement_that_the_cluster_will_not_repair_is_only_a_remark():
-    added = GoalRecord(Goal(bytes(16), GoalKind.ADD_CHAIN, (1, 2)), GoalStatus.DONE, "")
+    pinned = {"placement_repair": 1, "placement_pinned_1": 1, "placement_pinned_2": 1}
     for health, text in (
         (_placed(SPARE, repairs={"compiled": 1}), "upgrade it, or run corfu unit replace 2 7"),
         (_placed(SPARE, repairs={"placement_repair": 0}), "repair_placement=false"),
-        (_placed(SPARE, goals=(added,)), "an operator chose its units"),
+        (_placed(SPARE, repairs=pinned), "an operator chose its units"),
     ):
         (remark,) = health.remarks
         assert text in remark

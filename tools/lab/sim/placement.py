@@ -10,8 +10,9 @@ import random
 from collections.abc import Mapping, Sequence
 from itertools import combinations
 
-from corfu.placement import Location, pinned_units
+from corfu.placement import Location
 from corfu.sequencer.state.model import ReplicaState
+from corfu.sequencer.units.pins import pinned_units
 from corfu.types import UnitId
 
 from .options import Options
@@ -47,18 +48,13 @@ def placement_problem(state: ReplicaState, locations: Mapping[UnitId, Location])
             if chain and frozenset(chain) not in newest:
                 return f"placement: chain {chain} of the segment at {segment.start} has not moved"
     # Units that have just left count too, because they return as spares.
-    movable = sorted(locations.keys() - {*state.drained} - _pinned_in_chains(state))
+    movable = sorted(locations.keys() - {*state.drained} - pinned_units(state))
     current = _shared_pairs(chains, locations)
     for one, other in combinations(movable, 2):
         swap = {one: other, other: one}
         if _shared_pairs([[swap.get(u, u) for u in c] for c in chains], locations) < current:
             return f"placement: units {one} and {other} should change places in {chains}"
     return None
-
-
-def _pinned_in_chains(state: ReplicaState) -> frozenset[UnitId]:
-    chains = state.active.open_segment.chains
-    return pinned_units(state.goals, chains) & {id_ for chain in chains for id_ in chain}
 
 
 def _shared_pairs(

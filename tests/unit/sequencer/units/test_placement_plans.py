@@ -7,10 +7,19 @@ import random
 import pytest
 from msgspec.structs import replace
 
+from corfu.goals import Goal, GoalKind
 from corfu.layout import Unit
 from corfu.placement import Location, Placement, Replacement, improving_moves
 from corfu.sequencer.leader.placement import is_stable, space_needed, with_move
-from corfu.sequencer.state.model import CloseUntil, RecordRebuilt, RegisterUnit, ReplicaState
+from corfu.sequencer.state.model import (
+    AddGoal,
+    CloseUntil,
+    EndGoal,
+    RecordRebuilt,
+    RegisterUnit,
+    ReplicaState,
+)
+from corfu.sequencer.units.pins import pinned_units
 from corfu.sequencer.units.planner import UnitSurvey, changes, plan, rebuilds
 from corfu.types import Incarnation, Offset
 from tests.size import some
@@ -86,6 +95,21 @@ def test_move_needs_space_for_the_chain_unless_the_unit_already_holds_it():
     state = step(state, survey(dead=(3,), spares=(7,)))
     assert space_needed(state, (Replacement(0, 7, 3),), counters(1 << 30)) == {}
     assert sorted(space_needed(state, (Replacement(1, 6, 3),), counters(1 << 30))) == [3]
+
+
+@pytest.mark.rule("operator-pins-units")
+def test_replacement_pins_its_unit_until_it_is_undone_or_the_unit_leaves():
+    goal = Goal(bytes(16), GoalKind.REPLACE_UNIT, (3, 7))
+    state = good(registered(activated(fresh(((1, 2, 3),))), 7), AddGoal(goal))
+    state = step(rebuild_all(step(state, survey(spares=(7,)))), survey())
+    state = good(state, EndGoal(goal.id, done=True, detail=""))
+    assert pinned_units(state) == {7}
+    assert pinned_units(good(state, EndGoal(goal.id, done=False, detail=""))) == set()
+    returned = replace(state.active.unit(7), incarnation=Incarnation(b"n" * 16))
+    state = good(step(state, survey(dead=(7,))), RegisterUnit(returned))
+    state = step(state, replace(survey(), spares=(returned,)))
+    assert state.active.open_segment.chains == chains((1, 2, 7))
+    assert pinned_units(state) == set()
 
 
 class Model:
