@@ -26,8 +26,19 @@ from .position_json import position_fields
 from .record_writers import RecordWriter
 from .tables import counted, new_console
 
-BATCHES_MAX = 4
-"""Unacknowledged batches: enough that the client always has the next entry ready."""
+PENDING_BYTES_MAX = 384 << 10
+"""Unacknowledged bytes at which input waits: enough that the next entry is always ready."""
+
+_ITEM_BYTES = 32
+"""Counted for each item beyond its length, so that the limit holds for empty lines too."""
+
+_SUBMIT_ITEMS = 128
+"""Items submitted per iteration of the event loop.
+
+An ordered log has one entry in flight, so the cluster is idle while a reply waits for the loop.
+"""
+
+_READ_AHEAD_BATCHES = 4
 
 CHUNK_BYTES = 128 << 10
 """Most bytes per read of the input, and so about the largest batch."""
@@ -130,6 +141,7 @@ class AppendPipeline(Generic[Item]):
         self._totals = totals
         self._noun = noun
         self._pending: deque[tuple[list[Item], list[Submitted]]] = deque()
+        self._pending_bytes = 0
 
     async def append_all(self, batches: AsyncIterator[list[Item]]) -> None:
         """Append all items.
@@ -140,7 +152,9 @@ class AppendPipeline(Generic[Item]):
         """
         try:
             while (items := await self._next_batch(batches)) is not None:
-                await self._submit(items)
+                for start in range(0, len(items), _SUBMIT_ITEMS):
+                    await self._submit(items[start : start + _SUBMIT_ITEMS])
+                    await asyncio.sleep(0)
         except CommandError:
             await self.confirm_all()
             raise
@@ -156,7 +170,9 @@ class AppendPipeline(Generic[Item]):
         reading = asyncio.ensure_future(anext(batches, None))
         try:
             await asyncio.sleep(0)
-            while self._pending and (len(self._pending) >= BATCHES_MAX or not reading.done()):
+            while self._pending and (
+                self._pending_bytes >= PENDING_BYTES_MAX or not reading.done()
+            ):
                 await self._confirm_oldest()
             return await reading
         finally:
@@ -180,7 +196,9 @@ class AppendPipeline(Generic[Item]):
         with suppress(UsageError):
             submitted += map(self._writer.submit, items)
         if submitted:
-            self._pending.append((items[: len(submitted)], submitted))
+            accepted = items[: len(submitted)]
+            self._pending.append((accepted, submitted))
+            self._pending_bytes += _bytes_of(accepted)
         return len(submitted)
 
     async def _append_alone(self, item: Item) -> None:
@@ -204,6 +222,7 @@ class AppendPipeline(Generic[Item]):
             raise await self._first_failure() or error from None
         self._totals.count(items, await submitted[0], last)
         self._pending.popleft()
+        self._pending_bytes -= _bytes_of(items)
 
     async def _first_failure(self) -> CorfuError | None:
         """Count the items before the first one that failed, and return its error."""
@@ -220,11 +239,15 @@ class AppendPipeline(Generic[Item]):
         return failure
 
 
+def _bytes_of(items: Sequence[Sized]) -> int:
+    return sum(map(len, items)) + _ITEM_BYTES * len(items)
+
+
 async def batches(source: BinaryIO, parse: Parser[Item]) -> AsyncIterator[list[Item]]:
     """Yield the items of `source` in batches, as soon as they can be read."""
     loop = asyncio.get_running_loop()
     queue: asyncio.Queue[list[Item] | CommandError | None] = asyncio.Queue()
-    capacity = threading.Semaphore(BATCHES_MAX)
+    capacity = threading.Semaphore(_READ_AHEAD_BATCHES)
 
     def enqueue(item: list[Item] | CommandError | None) -> bool:
         capacity.acquire()

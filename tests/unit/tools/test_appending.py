@@ -7,7 +7,7 @@ import asyncio
 import pytest
 
 from corfu import AppendUnknownError, NotAppendedError, Position, UsageError
-from corfu.tools.cli.appending import BATCHES_MAX, AppendPipeline, Totals
+from corfu.tools.cli.appending import PENDING_BYTES_MAX, AppendPipeline, Totals
 from corfu.tools.cli.failure import CommandError
 from corfu.tools.cli.record_writers import RecordWriter
 
@@ -56,11 +56,11 @@ async def _batches(items, size, then=None):
 
 
 async def test_items_are_appended_in_order_with_a_bounded_queue():
-    log, items = OrderedLog(), [b"large" if n in (50, 51) else b"%d" % n for n in range(200)]
+    log, items = OrderedLog(), [b"large" if n in (50, 51) else b"%10000d" % n for n in range(200)]
     await log.pipeline.append_all(_batches(items, 10))
     assert log.stored == items
     assert (log.totals.records, log.totals.first, log.totals.last) == (200, (0, 0), (199, 0))
-    assert 10 < log.queued_max <= 10 * BATCHES_MAX
+    assert 10 < log.queued_max <= 10 + PENDING_BYTES_MAX // 10_000
 
 
 @pytest.mark.parametrize("size", [1, 2, 5])
