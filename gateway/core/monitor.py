@@ -46,22 +46,27 @@ class KafkaGroupStatus(Struct, frozen=True):
     members: tuple[KafkaMember, ...]
     lag: dict[tuple[str, int], int]
     """Offsets from the committed one to the partition's end, by topic name and partition."""
+    offsets: dict[tuple[str, int], tuple[int, int]]
+    """The committed offset and the end offset of the same partitions."""
 
 
 def group_statuses(state: GatewayState) -> list[KafkaGroupStatus]:
     """Return the status of every group, sorted by name."""
     found = []
     for name, group in sorted(state.groups.named.items()):
-        lag = {}
+        offsets = {}
         for generation, commits in group.commits.items():
             topic = state.topics[generation]
             for number, partition in enumerate(topic.partitions):
                 if number in commits and commits[number].offset >= 0:
-                    lag[topic.name, number] = max(partition.end - commits[number].offset, 0)
+                    offsets[topic.name, number] = commits[number].offset, partition.end
+        lag = {key: max(end - committed, 0) for key, (committed, end) in offsets.items()}
         roster = group.roster
         members = tuple(roster.members.values())
         found.append(
-            KafkaGroupStatus(name, roster.kind, roster.protocol_type, roster.state, members, lag)
+            KafkaGroupStatus(
+                name, roster.kind, roster.protocol_type, roster.state, members, lag, offsets
+            )
         )
     return found
 

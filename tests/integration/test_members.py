@@ -72,7 +72,7 @@ async def test_replica_that_joins_fetches_a_directory_of_many_parts(tmp_path):
             for words in (("replace", "1", str(new.program.address)), ("transfer", "4")):
                 await asyncio.to_thread(_run, cluster, "sequencer", *words)
             listed = await asyncio.to_thread(_run, cluster, "stream", "ls")
-            assert listed == [{"name": name, "id": n} for n, name in enumerate(names, 1)]
+            assert [(each["id"], each["name"]) for each in listed] == list(enumerate(names, 1))
 
 
 async def test_replica_replaced_under_appends_counts_for_a_majority(tmp_path: Path) -> None:

@@ -6,16 +6,16 @@ import json
 from collections.abc import AsyncGenerator, Awaitable, Callable
 from contextlib import aclosing, suppress
 from dataclasses import dataclass
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import click
 
 import corfu
 from corfu.client.log_client import LogClient
 from corfu.display import duration_text
+from corfu.escaping import printable
 from corfu.messages import (
     GROUP_SLOTS,
-    NO_MEMBER,
     GroupIs,
     GroupSummary,
     MemberId,
@@ -26,11 +26,25 @@ from corfu.types import Offset, Position
 from .arguments import PlaceArgument, PlaceType, parse_place, parse_time
 from .failure import CommandError, Status
 from .group_client import GroupClient
-from .options import Command, cluster_option, output_option, timeout_option
+from .group_listing import (
+    KAFKA,
+    NATIVE,
+    GroupListing,
+    find_group,
+    group_json,
+    kafka_group_json,
+    kafka_lag_text,
+    kafka_summary_json,
+    list_groups,
+)
+from .options import Command, cluster_option, output_option, timeout_option, warn
 from .position_json import position_fields
 from .prompts import on_terminal, prompt
 from .runner import Result, run
 from .tables import counted, plain_table, table_console
+
+if TYPE_CHECKING:
+    from rich.table import Table
 
 
 @dataclass(frozen=True, slots=True)
@@ -92,26 +106,11 @@ Examples:
   corfu group skip recommender 1742.3
 
 A group is created by its first member: log.group(NAME, streams=[...]).
+ls and show also cover the groups of Kafka consumers.
 """
 )
 def group() -> None:
     """Show consumer groups and their lag, and move their cursors."""
-
-
-def summary_json(summary: GroupSummary, trim_mark: Offset) -> dict[str, Any]:
-    """Return a group's summary as JSON values."""
-    return {
-        "name": summary.name,
-        "id": summary.group,
-        "streams": list(summary.streams),
-        "member_count": summary.members,
-        "run_count": summary.ranges,
-        **position_fields(summary.cursor, "cursor"),
-        "lag_offsets": summary.lag_offsets,
-        "lag_s": summary.lag_ms / 1000,
-        "in_hand_s": summary.in_progress_ms / 1000,
-        "trimmed": summary.cursor.offset < trim_mark,
-    }
 
 
 def _lag_text(offsets: int, lag_ms: int) -> str:
@@ -126,82 +125,118 @@ def _warn_if_trimmed(summary: GroupSummary, trim_mark: Offset) -> None:
         )
 
 
-@group.command(epilog="\b\nExamples:\n  corfu group ls\n  corfu group ls -o json")
-@_query_options
-def ls(**given: Any) -> None:
-    """List the consumer groups with their lag.
+_kind_option = click.option(
+    "--kind", type=click.Choice([NATIVE, KAFKA]), help="Consider only groups of this kind."
+)
 
-    Lag is the distance from a group's oldest unprocessed record to the tail, in time and in offsets
-    of the whole log. Members report once a second, so a busy group lags by one or two seconds.
+
+@group.command(epilog="\b\nExamples:\n  corfu group ls\n  corfu group ls --kind kafka -o json")
+@_kind_option
+@_query_options
+def ls(kind: str | None, **given: Any) -> None:
+    """List the native and Kafka consumer groups with their lag.
+
+    A native group's lag is the distance from its oldest unprocessed record to the tail, in time and
+    in offsets of the whole log. Members report once a second, so a busy group lags by one or two
+    seconds.
+
+    A Kafka group's lag is the sum of the offsets from its commits to the ends of the partitions. It
+    is read from the log, so no gateway has to be running.
     """
     options = _Options(**given)
-
-    async def listed(groups: GroupClient) -> tuple[list[GroupSummary], Offset]:
-        return await groups.all(), groups.trim_mark
-
-    found, trim_mark = options.run(listed)
+    listing = options.run(lambda groups: list_groups(groups.log, kind))
     if options.output == "json":
-        click.echo(json.dumps([summary_json(each, trim_mark) for each in found]))
-    elif not found:
+        click.echo(json.dumps(listing.as_json()))
+    elif listing.native or listing.kafka:
+        _print_listing(listing)
+    elif kind == KAFKA and not listing.problem:
+        click.echo("there is no Kafka group yet: a consumer with a group.id creates one", err=True)
+    elif not listing.problem:
         click.echo("there is no group yet: log.group(NAME, streams=[...]) creates one", err=True)
-    else:
-        table = plain_table("group", "streams", "members", "cursor", "lag", "oldest in progress")
-        for each in found:
-            table.add_row(
-                *(each.name, ", ".join(each.streams), str(each.members), str(each.cursor)),
-                _lag_text(each.lag_offsets, each.lag_ms),
-                duration_text(each.in_progress_ms / 1000) if each.in_progress_ms >= 1000 else "",
-            )
-        table_console().print(table)
-        for each in found:
-            _warn_if_trimmed(each, trim_mark)
+    if listing.problem:
+        warn(listing.problem)
+
+
+def _print_listing(listing: GroupListing) -> None:
+    native = plain_table("group", "streams", "members", "cursor", "lag", "oldest in progress")
+    for each in listing.native:
+        native.add_row(
+            *(each.name, ", ".join(each.streams), str(each.members), str(each.cursor)),
+            _lag_text(each.lag_offsets, each.lag_ms),
+            duration_text(each.in_progress_ms / 1000) if each.in_progress_ms >= 1000 else "",
+        )
+    kafka = plain_table("Kafka group", "topics", "members", "state", "lag")
+    for one in map(kafka_summary_json, listing.kafka):
+        _add_text_row(
+            kafka,
+            *(one["name"], ", ".join(one["streams"]), str(one["member_count"]), one["state"]),
+            kafka_lag_text(one["lag_offsets"]),
+        )
+    console = table_console()
+    for number, table in enumerate(table for table in (native, kafka) if table.rows):
+        if number:
+            console.line()
+        console.print(table)
+    for each in listing.native:
+        _warn_if_trimmed(each, listing.trim_mark)
+
+
+def _add_text_row(table: Table, *cells: str) -> None:
+    """Add a row of text that Kafka clients have chosen, and that must not be read as markup."""
+    from rich.text import Text
+
+    table.add_row(*(Text(printable(cell)) for cell in cells))
 
 
 @group.command(
     epilog="\b\nExamples:\n  corfu group show recommender\n  corfu group show mail -o json"
 )
 @click.argument("name")
+@_kind_option
 @_query_options
-def show(name: str, **given: Any) -> None:
-    """Show a group's members, its slot ranges and its oldest records in progress."""
+def show(name: str, kind: str | None, **given: Any) -> None:
+    """Show a group's members, and its lag in each slot range or Kafka partition.
+
+    If a native group and a Kafka group have the same name, add --kind kafka for the second.
+    """
     options = _Options(**given)
-    info = options.run(lambda groups: groups.one(name))
+    info = options.run(lambda groups: find_group(groups.log, name, kind))
+    details = group_json(info) if isinstance(info, GroupIs) else kafka_group_json(info)
     if options.output == "json":
-        click.echo(json.dumps(_group_json(info)))
-    else:
+        click.echo(json.dumps(details))
+    elif isinstance(info, GroupIs):
         _print_group(info)
+    else:
+        _print_kafka_group(details)
 
 
-def _member_id(member: MemberId) -> str | None:
-    return None if member == NO_MEMBER else f"{member:016x}"
+def _print_kafka_group(details: dict[str, Any]) -> None:
+    click.echo(
+        f"Kafka group {printable(details['name'])}: {details['state']}, "
+        f"{details['protocol']} protocol; {counted(details['member_count'], 'member')}; "
+        f"lag: {kafka_lag_text(details['lag_offsets'])}"
+    )
+    members = plain_table("member", "client", "host")
+    for each in details["members"]:
+        _add_text_row(members, each["id"], each["name"], each["host"])
+    partitions = plain_table("topic", "partition", "committed offset", "end offset", "lag")
+    for each in details["partitions"]:
+        numbers = (f"{each[name]:,}" for name in ("partition", "committed", "end", "lag_offsets"))
+        _add_text_row(partitions, each["topic"], *numbers)
+    console = table_console()
+    for table in (members, partitions):
+        if table.rows:
+            console.line()
+            console.print(table)
 
 
-def _group_json(info: GroupIs) -> dict[str, object]:
-    members = [
-        {
-            "id": _member_id(each.member),
-            "name": each.label,
-            "stretch": each.target._asdict(),
-            "silent_s": each.silent_ms / 1000,
-            "in_hand": [
-                {"slot": slot, **position_fields(position), "for_s": for_ms / 1000}
-                for slot, position, for_ms in each.in_progress
-            ],
-        }
-        for each in info.members
-    ]
-    runs = [
-        {
-            **each.slots._asdict(),
-            **position_fields(each.slots.cursor, "cursor"),
-            "member": _member_id(each.member),
-            "lag_offsets": each.lag_offsets,
-            "lag_s": each.lag_ms / 1000,
-        }
-        for each in info.ranges
-    ]
-    summary = summary_json(info.summary, info.trim_mark)
-    return {**summary, "tail": info.tail, "members": members, "runs": runs}
+async def _native_group(groups: GroupClient, name: str) -> GroupIs:
+    """Return the group that a command is about to change."""
+    info = await find_group(groups.log, name)
+    if not isinstance(info, GroupIs):
+        text = f"{name!r} is a Kafka group: change it with Kafka's kafka-consumer-groups.sh"
+        raise CommandError(text, Status.NO)
+    return info
 
 
 def _slots_text(first: int, end: int) -> str:
@@ -297,7 +332,7 @@ def reset(name: str, to: _ResetTarget, **given: Any) -> None:
     options = _Options(**given)
 
     async def plan(groups: GroupClient) -> tuple[GroupIs, Position]:
-        info = await groups.one(name)
+        info = await _native_group(groups, name)
         return info, await _cursor_for(groups.log, info, to)
 
     info, cursor = options.run(plan)
@@ -375,7 +410,7 @@ def skip(name: str, position: PlaceArgument, with_earlier: bool, **given: Any) -
     options, at = _Options(**given), _position(position)
 
     async def plan(groups: GroupClient) -> tuple[GroupIs, SlotMapping, int, int]:
-        info, mapping = await groups.one(name), await groups.mapping(name)
+        info, mapping = await _native_group(groups, name), await groups.mapping(name)
         return info, mapping, *await _skipped(groups.log, info, at, mapping)
 
     info, mapping, slot, count = options.run(plan)
@@ -401,7 +436,7 @@ def skip(name: str, position: PlaceArgument, with_earlier: bool, **given: Any) -
 def rm(name: str, **given: Any) -> None:
     """Remove a group that has no members, and its cursors. No records are deleted."""
     options = _Options(**given)
-    info = options.run(lambda groups: groups.one(name)).summary
+    info = options.run(lambda groups: _native_group(groups, name)).summary
     if info.members:
         raise CommandError(
             f"group {name} has {counted(info.members, 'member')}: stop all members first (a killed "

@@ -57,15 +57,17 @@ class GroupClient:
             if not page.more:
                 return found
 
-    async def one(self, name: str) -> GroupIs:
-        """Return the details of one group."""
+    async def find(self, name: str) -> GroupIs | None:
+        """Return the details of one group, or None if it does not exist."""
         message = GetGroup(self._request(), checked_name(name, "group"))
         reply = await self.ask(message, f"find group {name!r}")
-        if _is_refused(reply, GroupRefusal.NO_GROUP):
-            similar = nearest(name, [each.name for each in await self.all()])
-            hint = "corfu group ls lists them" if similar is None else f"did you mean {similar!r}?"
-            raise CommandError(f"there is no group {name!r}: {hint}", Status.NO)
-        return expected(reply, GroupIs)
+        return None if _is_refused(reply, GroupRefusal.NO_GROUP) else expected(reply, GroupIs)
+
+    async def one(self, name: str) -> GroupIs:
+        """Return the details of a group that must exist."""
+        if (info := await self.find(name)) is None:
+            raise no_such_group(name, [each.name for each in await self.all()])
+        return info
 
     async def mapping(self, name: str) -> SlotMapping:
         """Return how a group maps records to hash slots."""
@@ -120,6 +122,13 @@ class GroupClient:
             return await self.ask(message, operation)
         except UnavailableError as error:
             raise UnavailableError(f"{error}; it may have been done", "unknown") from error
+
+
+def no_such_group(name: str, names: list[str]) -> CommandError:
+    """Return the error for an unknown group, which suggests a similar one of `names`."""
+    similar = nearest(name, names)
+    hint = "corfu group ls lists them" if similar is None else f"did you mean {similar!r}?"
+    return CommandError(f"there is no group {name!r}: {hint}", Status.NO)
 
 
 def _is_refused(reply: Message, reason: GroupRefusal) -> bool:

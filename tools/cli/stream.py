@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Sequence
+import sys
+import time
+from collections.abc import Callable, Sequence
 from typing import Any
 
 import click
@@ -13,15 +15,19 @@ from corfu.client.directory import checked_name
 from corfu.client.log_client import LogClient
 from corfu.display import duration_text, retention_text, size_text, timestamp_text
 from corfu.errors import TrimmedError
+from corfu.escaping import printable
 from corfu.messages import Shape
 
-from .group_client import GroupClient
-from .options import cluster_option, output_option, timeout_option
+from .compression_options import dictionary_option
+from .group_listing import KAFKA, NATIVE, GroupListing, kafka_lag_text, list_groups
+from .options import cluster_option, output_option, timeout_option, warn
 from .position_json import position_fields
 from .runner import run
-from .tables import counted
+from .stream_stats import UNLIMITED, ReadBudget, StreamMeter, StreamReport
+from .tables import counted, plain_table, table_console
 
 _SEARCH_S, _STEP_MAX = 2.0, 8192
+_NO_STREAMS = "there is no stream yet: corfu stream create NAME"
 
 
 @click.group(
@@ -63,24 +69,104 @@ async def _create(names: Sequence[str], cluster: str, timeout_s: float) -> list[
     ]
 
 
-@stream.command(epilog="\b\nExamples:\n  corfu stream ls\n  corfu stream ls -o json")
+@stream.command(
+    epilog="""\
+\b
+Examples:
+  corfu stream ls
+  corfu stream ls --exact
+  corfu stream ls --long | less
+  corfu stream ls -o json
+"""
+)
+@click.option(
+    "--long", "-l", "is_long", is_flag=True, help="Print the table to a pipe or file too."
+)
+@click.option("--exact", is_flag=True, help="Read the whole log, instead of sampling a long one.")
+@dictionary_option
 @cluster_option
 @timeout_option
 @output_option
-def ls(cluster: str, timeout: float, output: str) -> None:
-    """List the streams, one name per line."""
+def ls(
+    is_long: bool,
+    exact: bool,
+    dictionaries: tuple[bytes, ...],
+    cluster: str,
+    timeout: float,
+    output: str,
+) -> None:
+    """List the streams with their record counts, sizes and rates.
 
-    async def listed() -> list[tuple[str, int]]:
+    A pipe or file gets only the names, one per line, unless --long, --exact or -o json is given.
+
+    A size is that of the untrimmed records' values, before compression and replication. Rates are
+    averages over the last minute. The figures come from reading about 128 MB of the log, for at
+    most 5 seconds. For a longer log they are estimates, marked with ~.
+    """
+
+    async def names() -> list[str]:
         async with corfu.connect(cluster, timeout=timeout) as log:
-            return sorted((await log.directory.streams(log.endpoint.now() + timeout)).items())
+            return sorted(await log.directory.streams(log.endpoint.now() + timeout))
 
-    found = run(listed())
+    async def measured() -> StreamReport:
+        async with corfu.connect(cluster, timeout=timeout, dictionary=dictionaries) as log:
+            meter = StreamMeter(log, time.time)
+            return await (_measure_exactly(meter) if exact else meter.measure(ReadBudget()))
+
+    if not (is_long or exact or output == "json" or sys.stdout.isatty()):
+        found = run(names())
+        click.echo("\n".join(found) or _NO_STREAMS, err=not found)
+        return
+    report = run(measured())
     if output == "json":
-        click.echo(json.dumps([{"name": name, "id": id_} for name, id_ in found]))
-    elif found:
-        click.echo("\n".join(name for name, _ in found))
+        click.echo(json.dumps(report.streams_json()))
+    elif report.streams:
+        _print_streams(report)
     else:
-        click.echo("there is no stream yet: corfu stream create NAME", err=True)
+        click.echo(_NO_STREAMS, err=True)
+    for problem in report.problems if report.streams else ():
+        warn(problem)
+
+
+async def _measure_exactly(meter: StreamMeter) -> StreamReport:
+    from rich.console import Console
+    from rich.progress import Progress
+
+    is_hidden = not sys.stderr.isatty()
+    with Progress(console=Console(stderr=True), transient=True, disable=is_hidden) as progress:
+        task = progress.add_task("reading the log", total=None)
+        return await meter.measure(
+            UNLIMITED, lambda done, total: progress.update(task, completed=done, total=total)
+        )
+
+
+def _print_streams(report: StreamReport) -> None:
+    def figure(value: float | None, is_estimate: bool, text: Callable[[float], str]) -> str:
+        if value is None:
+            return "unknown"
+        # More than three digits of an estimate would suggest a precision that it does not have.
+        return "~" + text(float(f"{value:.3g}")) if is_estimate else text(value)
+
+    def number(value: float) -> str:
+        return f"{value:.2g}" if 0 < value < 10 else f"{value:,.0f}"
+
+    def size(value: float) -> str:
+        return size_text(round(value))
+
+    table = plain_table("stream", "records", "size", "records/s", "bytes/s")
+    for column in table.columns[1:]:
+        column.justify = "right"
+    for each in report.streams:
+        table.add_row(
+            each.name,
+            figure(each.records, each.estimated, number),
+            figure(each.bytes, each.estimated, size),
+            figure(each.records_s, each.rate_estimated, number),
+            figure(each.bytes_s, each.rate_estimated, size),
+        )
+    table_console().print(table)
+    for note in report.notes:
+        click.echo(note, err=True)
 
 
 @stream.command(
@@ -113,14 +199,15 @@ def show(name: str, count: bool, cluster: str, timeout: float, output: str) -> N
         click.echo(f"no record from offset {details['looked_from']:,} on")
     click.echo(f"the log keeps {retention_text(kept['time_s'] or 0, kept['bytes'] or 0)}")
     for group in details["groups"]:
-        members, lag = counted(group["members"], "member"), duration_text(group["lag_s"])
-        click.echo(f"group {group['name']} reads it: {members}, {lag} behind")
+        members = counted(group["members"], "member")
+        if group["kind"] == KAFKA:
+            lag = kafka_lag_text(group["lag_offsets"])
+            click.echo(f"Kafka group {printable(group['name'])} reads it: {members}, lag: {lag}")
+        else:
+            lag = duration_text(group["lag_s"])
+            click.echo(f"group {group['name']} reads it: {members}, {lag} behind")
     if not details["groups"]:
-        click.echo(
-            "no native group reads it; `corfu top` shows Kafka groups"
-            if shape
-            else "no group reads it"
-        )
+        click.echo("no group reads it")
 
 
 async def _show(name: str, cluster: str, timeout_s: float, *, count: bool) -> dict[str, Any]:
@@ -136,15 +223,27 @@ async def _show(name: str, cluster: str, timeout_s: float, *, count: bool) -> di
                 "time_s": kept.retention.time_s or None,
                 "bytes": kept.retention.size_bytes or None,
             },
-            "groups": [
-                {"name": each.name, "members": each.members, "lag_s": each.lag_ms / 1000}
-                for each in await GroupClient(log).all()
-                if name in each.streams
-            ],
+            "groups": _groups_json(await list_groups(log), name),
             **await (
                 _count(log, name, kept.trim_mark) if count else _last(log, name, kept.trim_mark)
             ),
         }
+
+
+def _groups_json(listing: GroupListing, name: str) -> list[dict[str, Any]]:
+    """Return the groups that read a stream. A Kafka group's lag is that in this topic."""
+    if listing.problem:
+        warn(listing.problem)
+    found: list[dict[str, Any]] = [
+        {"name": each.name, "kind": NATIVE, "members": each.members, "lag_s": each.lag_ms / 1000}
+        for each in listing.native
+        if name in each.streams
+    ]
+    for group in listing.kafka:
+        if lags := [lag for (topic, _), lag in group.lag.items() if topic == name]:
+            fields = {"name": group.name, "kind": KAFKA, "members": len(group.members)}
+            found.append({**fields, "lag_s": None, "lag_offsets": sum(lags)})
+    return found
 
 
 def _shape_json(shape: Shape | None) -> dict[str, Any]:

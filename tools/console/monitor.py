@@ -26,7 +26,7 @@ from corfu.messages import (
 )
 from corfu.tools.cli.admin_client import KEYS_TIMEOUT_S, SERVER_TIMEOUT_S, AdminClient
 from corfu.tools.cli.failure import CommandError
-from corfu.tools.cli.group import summary_json
+from corfu.tools.cli.group_listing import summary_json
 from corfu.tools.cli.key_status import has_keys, key_lines, listed_json
 from corfu.tools.cli.layout import epoch_details, history_json
 from corfu.tools.cli.options import STATUS_TIMEOUT_S

@@ -1,0 +1,136 @@
+"""Sizes, counts and rates of streams, compared with what stream readers receive."""
+
+import asyncio
+import random
+import sys
+
+import pytest
+
+from corfu import batches
+from corfu.batches import Codec
+from corfu.compression import Compression, EntryCodec
+from corfu.entry import encode_entry
+from corfu.labels import Label
+from corfu.tools.cli.stream_stats import UNLIMITED, ReadBudget, StreamMeter
+from tests.sim.test_large import KEY, run_large
+from tests.sim.test_member import simulated
+from tests.unit.corfu.batching import RECORDS, entry_of
+
+
+def meter_of(log):
+    return StreamMeter(log, log.endpoint.now)
+
+
+def figures(report):
+    return {each.name: (each.records, each.bytes, each.estimated) for each in report.streams}
+
+
+async def scanned(log, *names):
+    found = {name: [len(r.data or b"") async for r in log.stream(name).scan()] for name in names}
+    return {name: (len(sizes), sum(sizes), False) for name, sizes in found.items()}
+
+
+def test_figures_equal_a_scan_for_compressed_large_and_kafka_records_and_after_a_trim():
+    async def steps(log, *_):
+        a, b = log.stream("a"), log.stream("b")
+        await log.stream("empty").create()
+        first = await a.append(b"x" * 5000)
+        await log.append(b"no stream")
+        # More runs than the uncompressed part of the labels can list.
+        await log.append_many([(a, b)[n % 3 == 0].record(b"y" * n, key=b"k") for n in range(150)])
+        await b.append(None, key=b"deleted")
+        await log.append_many([a.record(b"z" * 900, key=KEY), b.record(b"z" * 70)])
+        ids = log.directory.known
+        await log.append_entry(
+            entry_of((ids["a"], 0, RECORDS), (ids["b"], 0, RECORDS[:2]), codec=Codec.GZIP)
+        )
+        meter = meter_of(log)
+        report = await meter.measure(ReadBudget())
+        assert figures(report) == await scanned(log, "a", "b", "empty")
+        assert (report.no_stream.records, report.no_stream.bytes) == (1, 9)
+        assert report.notes == report.problems == ()
+        await log.trim(first.offset + 1)
+        after = await scanned(log, "a", "b", "empty")
+        assert after != figures(report)
+        assert figures(await meter.measure(ReadBudget())) == after
+        assert figures(await meter_of(log).measure(UNLIMITED)) == after
+
+    run_large(steps, {"compression": Compression("zstd", bytes_min=0)})
+
+
+@simulated
+async def test_rates_cover_the_last_minute_and_old_entries_are_not_read_again(log, world):
+    meter, stream = meter_of(log), log.stream("s")
+    await log.append_many([stream.record(b"old")] * 500)
+    clock = log.endpoint.now
+    # The entry of a writer whose clock is two minutes ahead stands for a later append.
+    labels = [Label(log.directory.known["s"])] * 120
+    entry = EntryCodec(Compression()).encode_labelled([b"12345"] * 120, int(clock() + 120) * 10**6, labels)
+    await log.append_entry(entry)
+    meter = StreamMeter(log, lambda: clock() + 130)
+    (stats,) = (await meter.measure(ReadBudget())).streams
+    assert (stats.records, stats.records_s, stats.bytes_s) == (620, 2, 10)
+    cost = meter.cost
+    assert (await meter.measure(ReadBudget())).streams == (stats,)
+    assert meter.cost == cost
+
+
+@pytest.mark.more
+@simulated
+async def test_long_log_is_estimated_within_the_budget_and_becomes_exact(log, world):
+    await log.stream("t").create()
+    codec, ids = EntryCodec(Compression()), log.directory.known
+    for n in range(400):
+        label = Label(ids["s" if n < 300 else "t"])
+        await log.append_entry(codec.encode_labelled([bytes(40_000)], 0, [label]))
+    meter, budget = StreamMeter(log, lambda: 1e6), ReadBudget(4 << 20)
+    report = await meter.measure(budget)
+    assert meter.cost < 6 << 20
+    assert "--exact" in report.notes[0]
+    assert [each.estimated for each in report.streams] == [True, True]
+    assert [each.records for each in report.streams] == pytest.approx([300, 100], abs=30)
+    for _ in range(4):
+        report = await meter.measure(budget)
+    assert figures(report) == {"s": (300, 12_000_000, False), "t": (100, 4_000_000, False)}
+
+
+@pytest.mark.more
+def test_large_appends_are_estimated_from_their_parts():
+    async def steps(log, *_):
+        data = random.Random(1).randbytes(1_100_000)
+        for _ in range(12):
+            await log.stream("a").append(data)
+        (stats,) = (await StreamMeter(log, lambda: 1e6).measure(ReadBudget(5 << 20))).streams
+        assert stats.estimated
+        assert stats.records == pytest.approx(12, abs=2)
+
+    run_large(steps)
+
+
+@simulated
+async def test_entries_that_cannot_be_decoded_are_reported(log, world):
+    own = log.directory.known["s"]
+    await log.append_entry(entry_of((own, 0, RECORDS), codec=Codec.SNAPPY))
+    await log.append_entry(encode_entry([b"x"], 0, b"labels of a later version"))
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setitem(sys.modules, "cramjam", None)
+        batches._library.cache_clear()
+        report = await meter_of(log).measure(ReadBudget())
+    assert (report.streams[0].records, report.streams[0].estimated) == (len(RECORDS), True)
+    assert "cannot be decompressed" in report.notes[0]
+    assert report.problems == ("Not counted: 1 offset with lost or bad data.",)
+    assert report.streams_json()[0]["incomplete"]
+
+
+@simulated
+async def test_streams_are_listed_without_figures_while_the_units_do_not_reply(log, world):
+    await log.stream("s").append(b"x")
+
+    async def silent(*_):
+        await asyncio.Event().wait()
+        yield []
+
+    log._backend.scan = silent
+    report = await meter_of(log).measure(ReadBudget())
+    assert figures(report) == {"s": (None, None, False)}
+    assert report.problems

@@ -1,0 +1,292 @@
+"""Record counts, sizes and rates of streams, for `corfu stream ls` and the console.
+
+Servers keep no counters per stream, so these figures are computed by reading the log. One range is
+read at a time, within a budget. A log that exceeds the budget is sampled (`stream_sample.py`).
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections.abc import Callable
+from contextlib import aclosing
+from dataclasses import asdict, dataclass
+from typing import Any
+
+from corfu.client.log_client import LogClient
+from corfu.client.value import Value
+from corfu.errors import ConflictError, MissingCodecError, UnavailableError, WireError
+from corfu.labels import NO_STREAM
+from corfu.large import is_main, is_part, parts_of
+from corfu.types import Offset, State, StreamId
+
+from .stream_sample import CountedRange, LogSample, StreamTotals, count_entry
+from .tables import counted
+
+RATE_WINDOW_S = 60.0
+"""Rates are averages over this time, by the timestamps of the entries."""
+
+_ENTRY_COST, _JUNK_COST, _RECORD_COST = 2000, 200, 10
+"""The cost of a read is its size in bytes plus these amounts, which stand for CPU time."""
+
+_BLOCK_COST = 512 << 10
+"""Target cost of one sampled range."""
+
+_BLOCK_OFFSETS_MIN, _BLOCK_OFFSETS_MAX = 8, 4096
+_EXACT_BLOCK_OFFSETS = 16_384
+
+Progress = Callable[[int, int], None]
+"""Receives the number of offsets counted so far, and the number to count."""
+
+
+@dataclass(frozen=True, slots=True)
+class ReadBudget:
+    """Limits of one measurement: its cost, which is roughly bytes read, and its duration."""
+
+    cost: float = 128 << 20
+    seconds: float = 5.0
+
+
+UNLIMITED = ReadBudget(math.inf, math.inf)
+
+
+@dataclass(frozen=True, slots=True)
+class StreamStats:
+    """Figures of one stream. None means unknown.
+
+    Attributes:
+        records: The untrimmed records that a native reader of the stream receives.
+        bytes: The size of their values, uncompressed and without replication.
+        estimated: Whether `records` and `bytes` are estimates.
+        records_s: Records per second in the last `RATE_WINDOW_S`.
+        bytes_s: Bytes per second in that time.
+        rate_estimated: Whether the rates are estimates.
+        partitions: The partition count, if a Kafka client has set it.
+    """
+
+    name: str
+    id: int
+    records: int | None
+    bytes: int | None
+    estimated: bool
+    records_s: float | None
+    bytes_s: float | None
+    rate_estimated: bool
+    partitions: int | None
+
+
+@dataclass(frozen=True, slots=True)
+class StreamReport:
+    """The figures of all streams, sorted by name, and of the records that have no stream.
+
+    `notes` says why figures are estimates. `problems` says why they are incomplete.
+    """
+
+    streams: tuple[StreamStats, ...]
+    no_stream: StreamStats
+    notes: tuple[str, ...]
+    problems: tuple[str, ...]
+
+    def streams_json(self) -> list[dict[str, Any]]:
+        """Return the streams as JSON values."""
+        return [{**asdict(each), "incomplete": bool(self.problems)} for each in self.streams]
+
+
+class StreamMeter:
+    """Measures the streams of one log. Later measurements reuse and refine earlier ones."""
+
+    def __init__(self, log: LogClient, wall_clock: Callable[[], float]) -> None:
+        """Read nothing yet. `wall_clock` returns Unix seconds."""
+        self.log = log
+        self.cost = 0.0
+        """The cost of all reads so far."""
+        self._wall_clock = wall_clock
+        self._sample = LogSample()
+        self._block_offsets = _BLOCK_OFFSETS_MIN
+        self._trim_mark = 0
+
+    async def measure(self, budget: ReadBudget, progress: Progress | None = None) -> StreamReport:
+        """Read within the budget, and return the figures. Calls must not overlap.
+
+        Raises:
+            UnavailableError: No leader responds. If only units fail, the report has `problems`.
+        """
+        log, sample, clock = self.log, self._sample, self.log.endpoint.now
+        trim_mark, tail = await log._backend.edges(clock() + log.settings.timeout_s)
+        ids = await log.directory.streams(clock() + log.settings.timeout_s)
+        self._discard_trimmed(trim_mark)
+        now, began, cost_before = self._wall_clock(), clock(), self.cost
+        recent: int | None = None
+        problems = []
+        try:
+            recent = min(tail, await self._first_recent(now, budget))
+            sample.discard_across(recent)
+        except UnavailableError as error:
+            problems.append(f"Rates are unknown: {error}")
+        split = tail if recent is None else recent
+        # The last minute may use half of the budget, and also what the older offsets leave unused.
+        for start, end, share in ((split, tail, 0.5), (0, split, 1.0), (split, tail, 1.0)):
+            limits = cost_before + share * budget.cost, began + share * budget.seconds
+            try:
+                await self._count(range(start, end), *limits, tail, progress)
+            except UnavailableError as error:
+                problems.append(f"Some entries could not be read: {error}")
+                break
+        sample.compact(0, split)
+        return self._report(ids, recent, tail, now, problems)
+
+    async def _first_recent(self, now: float, budget: ReadBudget) -> int:
+        timeout_s = min(budget.seconds / 2, self.log.settings.timeout_s)
+        try:
+            async with asyncio.timeout(timeout_s):
+                return await self.log.seek(now - RATE_WINDOW_S)
+        except TimeoutError:
+            raise UnavailableError(f"no reply from the storage units in {timeout_s:g} s") from None
+
+    def _discard_trimmed(self, trim_mark: int) -> None:
+        self._trim_mark = max(self._trim_mark, trim_mark)
+        self._sample.discard_below(self._trim_mark)
+
+    async def _count(
+        self, region: range, cost_max: float, deadline: float, tail: int, progress: Progress | None
+    ) -> None:
+        """Count the gaps of a region until none is left or a limit is reached."""
+        sample, clock, is_exact = self._sample, self.log.endpoint.now, cost_max == math.inf
+        continue_at: int | None = None
+        while self.cost < cost_max and clock() < deadline:
+            gaps = sample.gaps(max(region.start, self._trim_mark), region.stop)
+            if not gaps:
+                return
+            # An exact count goes backwards, so that retention cannot keep overtaking it.
+            block = gaps[-1][-_EXACT_BLOCK_OFFSETS:] if is_exact else self._pick(gaps, continue_at)
+            found = CountedRange(block.start, block.start)
+            try:
+                async with asyncio.timeout(None if is_exact else deadline - clock()):
+                    await self._read(found, block.stop, math.inf if is_exact else 2 * _BLOCK_COST)
+            except TimeoutError:
+                return
+            finally:
+                if self._trim_mark <= found.start < found.end:
+                    sample.add(found)
+            # Parts do not name their stream, so read on until a main entry does.
+            continue_at = found.end if found.part_bytes and not sample.has_large else None
+            if is_exact:
+                sample.compact(region.start, region.stop)
+            if progress is not None:
+                total = max(0, tail - self._trim_mark)
+                progress(total - sum(map(len, sample.gaps(self._trim_mark, tail))), total)
+
+    def _pick(self, gaps: list[range], continue_at: int | None) -> range:
+        """Return the next range to read: the middle of the largest gap, for an even sample."""
+        length = self._block_offsets
+        if following := [gap for gap in gaps if gap.start == continue_at]:
+            return following[0][:length]
+        gap = max(gaps, key=len)
+        return gap if len(gap) <= 2 * length else gap[(len(gap) - length) // 2 :][:length]
+
+    async def _read(self, found: CountedRange, end: int, cost_max: float) -> None:
+        """Extend an empty range up to `end`, or until its cost reaches `cost_max`."""
+        backend, cost_before = self.log._backend, self.cost
+        scan = backend.scan(Offset(found.start), Offset(end), self.log.settings.timeout_s)
+        async with aclosing(scan):
+            async for values in scan:
+                for value in values:
+                    if value.state is State.TRIMMED:
+                        self.cost += _BLOCK_COST
+                        self._discard_trimmed(max(backend.known.trim_mark, value.offset + 1))
+                        return
+                    await self._add(found, value)
+                    found.end = value.offset + 1
+                    if self.cost - cost_before >= cost_max:
+                        break
+                if self.cost - cost_before >= cost_max:
+                    break
+        fitting = int(_BLOCK_COST * (found.end - found.start) / (self.cost - cost_before))
+        limit = min(_BLOCK_OFFSETS_MAX, 4 * self._block_offsets)
+        self._block_offsets = max(_BLOCK_OFFSETS_MIN, min(limit, fitting))
+
+    async def _add(self, found: CountedRange, value: Value) -> None:
+        if value.state is not State.DATA:
+            self.cost += _JUNK_COST
+            found.unreadable += value.state is State.LOST
+            return
+        self.cost += _ENTRY_COST + value.size
+        if found.oldest_us is None:
+            found.oldest_us = value.timestamp_us
+        if is_part(value.headers):
+            found.part_bytes += value.entry_bytes - len(value.headers)
+            return
+        is_large = is_main(value.headers)
+        try:
+            joined = await self.log.joined(value) if is_large else value
+            if joined.state is not State.DATA:
+                found.unreadable += 1
+                return
+            if is_large:
+                found.payload_bytes += parts_of(value).length
+            size = 0
+            for count in count_entry(joined, self.log._backend.codec):
+                found.add(count, is_large=is_large)
+                if is_large and joined.missing:
+                    found.approximate.add(count.stream)
+                self.cost += _RECORD_COST * count.records
+                size += count.size
+            # Large appends and compressed Kafka batches hold more than the entry's own size.
+            self.cost += max(0, size - value.size)
+        except (WireError, ConflictError, MissingCodecError):
+            found.unreadable += 1
+
+    def _report(
+        self, ids: dict[str, StreamId], recent: int | None, tail: int, now: float, failed: list[str]
+    ) -> StreamReport:
+        start = min(self._trim_mark, tail)
+        split = tail if recent is None else max(recent, start)
+        # The two regions are estimated separately, so that a new stream's rate does not spread
+        # into a wide gap before it.
+        older, newer = self._sample.estimate(start, split), self._sample.estimate(split, tail)
+        ranges = [each[1] for each in (older, newer) if each is not None]
+        totals = None
+        if older is not None and newer is not None:
+            totals = StreamTotals()
+            totals.add(older[0])
+            totals.add(newer[0])
+        is_sampled = any(each.is_sampled for each in ranges)
+        approximate = {stream for each in ranges for stream in each.approximate}
+        rates, seconds, is_rate_estimated = None, RATE_WINDOW_S, False
+        if recent is not None and newer is not None:
+            rates, is_rate_estimated = newer[0], newer[1].is_sampled
+            if 0 < start == split and (oldest_us := newer[1].oldest_us) is not None:
+                # A trim may have shortened the window.
+                seconds, is_rate_estimated = min(seconds, max(1.0, now - oldest_us / 1e6)), True
+
+        def stats(name: str, id_: StreamId) -> StreamStats:
+            shape = self.log.directory.shapes.get(name)
+            return StreamStats(
+                name,
+                id_,
+                None if totals is None else round(totals.records[id_]),
+                None if totals is None else round(totals.sizes[id_]),
+                is_sampled or id_ in approximate,
+                None if rates is None else rates.records[id_] / seconds,
+                None if rates is None else rates.sizes[id_] / seconds,
+                is_rate_estimated or id_ in approximate,
+                None if shape is None else shape.partitions,
+            )
+
+        notes, problems = [], list(failed)
+        if is_sampled and totals is not None:
+            notes.append(
+                f"~ marks estimates from a sample of the log's {tail - start:,} offsets, which may "
+                "miss small streams. `corfu stream ls --exact` reads the whole log."
+            )
+        if not approximate.isdisjoint(ids.values()):
+            notes.append(
+                "~ marks approximate sizes of entries that cannot be decompressed here. Give their "
+                "--dictionary, or install 'corfu-log[compression]'."
+            )
+        if totals is None and not problems:
+            problems.append("The storage units did not reply in time, so sizes are unknown.")
+        if unreadable := sum(each.unreadable for each in ranges):
+            problems.append(f"Not counted: {counted(unreadable, 'offset')} with lost or bad data.")
+        streams = tuple(stats(name, id_) for name, id_ in sorted(ids.items()))
+        return StreamReport(streams, stats("", NO_STREAM), tuple(notes), tuple(problems))
