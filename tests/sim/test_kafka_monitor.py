@@ -3,6 +3,7 @@
 import asyncio
 import json
 
+import pytest
 from rich.console import Console
 
 from corfu.gateway.core import monitor
@@ -11,7 +12,9 @@ from corfu.gateway.kafka import messages as m
 from corfu.gateway.state.commands import RaiseLevel, encode_command
 from corfu.gateway.state.levels import LATEST_LEVEL
 from corfu.keys import Role
-from corfu.messages import COMMANDS_STREAM
+from corfu.messages import COMMANDS_STREAM, GroupIs
+from corfu.tools.cli.failure import CommandError
+from corfu.tools.cli.group_listing import find_group, kafka_group_json, list_groups
 from corfu.tools.cli.polling import GatewayPoller
 from corfu.tools.cli.top import View, screen
 from corfu.tools.console.metrics import exposition
@@ -121,3 +124,29 @@ async def test_replay_failure_is_reported_at_every_poll(scenario):
     await log._new_stream(COMMANDS_STREAM).append(encode_command(RaiseLevel(LATEST_LEVEL + 1)))
     for _ in range(3):
         assert "upgrade" in (await poller.poll(1)).problem
+
+
+@scenario_test()
+async def test_groups_of_both_kinds_are_listed_and_found_without_a_running_gateway(scenario):
+    log = await scenario.log()
+    await scenario.create("clicks")
+    await log.stream("clicks").append_many([b"x"] * 10)
+    commit = m.OffsetCommitRequest.Topic("clicks", [m.OffsetCommitRequest.Partition(0, 3)])
+    for name in (ODD, "both"):
+        assert await scenario.ask(m.OffsetCommitRequest(name, topics=[commit]))
+    async with log.group("both", streams=["clicks"]):
+        scenario.gateways[0].kill()
+    listed = (await list_groups(log)).as_json()
+    assert [(each["name"], each["kind"]) for each in listed] == [
+        (ODD, "kafka"),
+        ("both", "native"),
+        ("both", "kafka"),
+    ]
+    assert listed[1].keys() <= listed[2].keys()
+    assert isinstance(await find_group(log, "both"), GroupIs)
+    for group in (await find_group(log, ODD), await find_group(log, "both", "kafka")):
+        assert kafka_group_json(group)["partitions"] == [
+            {"topic": "clicks", "partition": 0, "committed": 3, "end": 10, "lag_offsets": 7}
+        ]
+    with pytest.raises(CommandError, match="did you mean 'both'"):
+        await find_group(log, "booth")

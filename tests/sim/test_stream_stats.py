@@ -1,17 +1,19 @@
 """Sizes, counts and rates of streams, compared with what stream readers receive."""
 
 import asyncio
-import random
 import sys
 
 import pytest
 
 from corfu import batches
+from corfu.backend import Edges
 from corfu.batches import Codec
+from corfu.client.value import Value
 from corfu.compression import Compression, EntryCodec
-from corfu.entry import encode_entry
-from corfu.labels import Label
+from corfu.entry import ENTRY_HEAD_BYTES, RECORD_LENGTH_BYTES, encode_entry
+from corfu.labels import Label, encode_headers
 from corfu.tools.cli.stream_stats import UNLIMITED, ReadBudget, StreamMeter
+from corfu.types import State
 from tests.sim.test_large import KEY, run_large
 from tests.sim.test_member import simulated
 from tests.unit.corfu.batching import RECORDS, entry_of
@@ -31,7 +33,7 @@ async def scanned(log, *names):
 
 
 def test_figures_equal_a_scan_for_compressed_large_and_kafka_records_and_after_a_trim():
-    async def steps(log, *_):
+    async def steps(world, log, _):
         a, b = log.stream("a"), log.stream("b")
         await log.stream("empty").create()
         first = await a.append(b"x" * 5000)
@@ -60,12 +62,14 @@ def test_figures_equal_a_scan_for_compressed_large_and_kafka_records_and_after_a
 
 @simulated
 async def test_rates_cover_the_last_minute_and_old_entries_are_not_read_again(log, world):
-    meter, stream = meter_of(log), log.stream("s")
+    stream = log.stream("s")
     await log.append_many([stream.record(b"old")] * 500)
     clock = log.endpoint.now
     # The entry of a writer whose clock is two minutes ahead stands for a later append.
     labels = [Label(log.directory.known["s"])] * 120
-    entry = EntryCodec(Compression()).encode_labelled([b"12345"] * 120, int(clock() + 120) * 10**6, labels)
+    entry = EntryCodec(Compression()).encode_labelled(
+        [b"12345"] * 120, int(clock() + 120) * 10**6, labels
+    )
     await log.append_entry(entry)
     meter = StreamMeter(log, lambda: clock() + 130)
     (stats,) = (await meter.measure(ReadBudget())).streams
@@ -75,36 +79,58 @@ async def test_rates_cover_the_last_minute_and_old_entries_are_not_read_again(lo
     assert meter.cost == cost
 
 
-@pytest.mark.more
+def replace_contents(log, tail):
+    """Let the log end at `tail`, with "s" in its first three quarters and "t" in the last one.
+
+    Return the list of the ranges that are read from now on.
+    """
+    ranges, ids = [], log.directory.known
+    headers = [encode_headers([Label(ids[name])]) for name in "st"]
+
+    async def edges(*_):
+        return Edges(0, tail)
+
+    async def seek(_):
+        return tail
+
+    async def scan(start, end, _):
+        ranges.append(range(start, end))
+        for offset in range(start, end):
+            labels = headers[offset >= tail * 3 // 4]
+            size = ENTRY_HEAD_BYTES + len(labels) + RECORD_LENGTH_BYTES + 40_000
+            yield [Value(offset, State.DATA, (), size, headers=labels, omitted=(1, size))]
+
+    log._backend.edges, log._backend.scan, log.seek = edges, scan, seek
+    return ranges
+
+
 @simulated
-async def test_long_log_is_estimated_within_the_budget_and_becomes_exact(log, world):
+async def test_long_log_is_estimated_within_the_budget_and_refined_by_later_calls(log, world):
     await log.stream("t").create()
-    codec, ids = EntryCodec(Compression()), log.directory.known
-    for n in range(400):
-        label = Label(ids["s" if n < 300 else "t"])
-        await log.append_entry(codec.encode_labelled([bytes(40_000)], 0, [label]))
-    meter, budget = StreamMeter(log, lambda: 1e6), ReadBudget(4 << 20)
-    report = await meter.measure(budget)
-    assert meter.cost < 6 << 20
+    ranges = replace_contents(log, 10**9)
+    report = await meter_of(log).measure(ReadBudget())
+    assert sum(map(len, ranges)) < 4000
     assert "--exact" in report.notes[0]
     assert [each.estimated for each in report.streams] == [True, True]
-    assert [each.records for each in report.streams] == pytest.approx([300, 100], abs=30)
-    for _ in range(4):
-        report = await meter.measure(budget)
+    assert [each.records for each in report.streams] == pytest.approx([75e7, 25e7], rel=0.03)
+    ranges, meter = replace_contents(log, 400), meter_of(log)
+    for _ in range(5):
+        report = await meter.measure(ReadBudget(4 << 20))
     assert figures(report) == {"s": (300, 12_000_000, False), "t": (100, 4_000_000, False)}
+    assert sum(map(len, ranges)) == 400
 
 
 @pytest.mark.more
 def test_large_appends_are_estimated_from_their_parts():
-    async def steps(log, *_):
-        data = random.Random(1).randbytes(1_100_000)
+    async def steps(world, log, _):
+        data = bytes(300_000)
         for _ in range(12):
-            await log.stream("a").append(data)
-        (stats,) = (await StreamMeter(log, lambda: 1e6).measure(ReadBudget(5 << 20))).streams
+            await log.stream("a").append(data, key=KEY)
+        (stats,) = (await StreamMeter(log, lambda: 1e6).measure(ReadBudget(2 << 20))).streams
         assert stats.estimated
         assert stats.records == pytest.approx(12, abs=2)
 
-    run_large(steps)
+    run_large(steps, {"compression": Compression("zstd")})
 
 
 @simulated

@@ -6,14 +6,14 @@ import json
 from collections.abc import AsyncGenerator, Awaitable, Callable
 from contextlib import aclosing, suppress
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import click
 
 import corfu
 from corfu.client.log_client import LogClient
 from corfu.display import duration_text
-from corfu.escaping import printable
+from corfu.escaping import escape_name
 from corfu.messages import (
     GROUP_SLOTS,
     GroupIs,
@@ -41,10 +41,7 @@ from .options import Command, cluster_option, output_option, timeout_option, war
 from .position_json import position_fields
 from .prompts import on_terminal, prompt
 from .runner import Result, run
-from .tables import counted, plain_table, table_console
-
-if TYPE_CHECKING:
-    from rich.table import Table
+from .tables import counted, name_cell, plain_table, table_console
 
 
 @dataclass(frozen=True, slots=True)
@@ -167,9 +164,13 @@ def _print_listing(listing: GroupListing) -> None:
         )
     kafka = plain_table("Kafka group", "topics", "members", "state", "lag")
     for one in map(kafka_summary_json, listing.kafka):
-        _add_text_row(
-            kafka,
-            *(one["name"], ", ".join(one["streams"]), str(one["member_count"]), one["state"]),
+        kafka.add_row(
+            *(
+                name_cell(one["name"]),
+                ", ".join(one["streams"]),
+                str(one["member_count"]),
+                one["state"],
+            ),
             kafka_lag_text(one["lag_offsets"]),
         )
     console = table_console()
@@ -179,13 +180,6 @@ def _print_listing(listing: GroupListing) -> None:
         console.print(table)
     for each in listing.native:
         _warn_if_trimmed(each, listing.trim_mark)
-
-
-def _add_text_row(table: Table, *cells: str) -> None:
-    """Add a row of text that Kafka clients have chosen, and that must not be read as markup."""
-    from rich.text import Text
-
-    table.add_row(*(Text(printable(cell)) for cell in cells))
 
 
 @group.command(
@@ -212,17 +206,17 @@ def show(name: str, kind: str | None, **given: Any) -> None:
 
 def _print_kafka_group(details: dict[str, Any]) -> None:
     click.echo(
-        f"Kafka group {printable(details['name'])}: {details['state']}, "
+        f"Kafka group {escape_name(details['name'])}: {details['state']}, "
         f"{details['protocol']} protocol; {counted(details['member_count'], 'member')}; "
         f"lag: {kafka_lag_text(details['lag_offsets'])}"
     )
     members = plain_table("member", "client", "host")
     for each in details["members"]:
-        _add_text_row(members, each["id"], each["name"], each["host"])
+        members.add_row(*(name_cell(each[field]) for field in ("id", "name", "host")))
     partitions = plain_table("topic", "partition", "committed offset", "end offset", "lag")
     for each in details["partitions"]:
         numbers = (f"{each[name]:,}" for name in ("partition", "committed", "end", "lag_offsets"))
-        _add_text_row(partitions, each["topic"], *numbers)
+        partitions.add_row(each["topic"], *numbers)
     console = table_console()
     for table in (members, partitions):
         if table.rows:

@@ -15,7 +15,7 @@ from corfu.client.directory import checked_name
 from corfu.client.log_client import LogClient
 from corfu.display import duration_text, retention_text, size_text, timestamp_text
 from corfu.errors import TrimmedError
-from corfu.escaping import printable
+from corfu.escaping import escape_name
 from corfu.messages import Shape
 
 from .compression_options import dictionary_option
@@ -24,7 +24,7 @@ from .options import cluster_option, output_option, timeout_option, warn
 from .position_json import position_fields
 from .runner import run
 from .stream_stats import UNLIMITED, ReadBudget, StreamMeter, StreamReport
-from .tables import counted, plain_table, table_console
+from .tables import counted, new_console, plain_table, table_console
 
 _SEARCH_S, _STEP_MAX = 2.0, 8192
 _NO_STREAMS = "there is no stream yet: corfu stream create NAME"
@@ -129,11 +129,10 @@ def ls(
 
 
 async def _measure_exactly(meter: StreamMeter) -> StreamReport:
-    from rich.console import Console
     from rich.progress import Progress
 
     is_hidden = not sys.stderr.isatty()
-    with Progress(console=Console(stderr=True), transient=True, disable=is_hidden) as progress:
+    with Progress(console=new_console(stderr=True), transient=True, disable=is_hidden) as progress:
         task = progress.add_task("reading the log", total=None)
         return await meter.measure(
             UNLIMITED, lambda done, total: progress.update(task, completed=done, total=total)
@@ -202,7 +201,7 @@ def show(name: str, count: bool, cluster: str, timeout: float, output: str) -> N
         members = counted(group["members"], "member")
         if group["kind"] == KAFKA:
             lag = kafka_lag_text(group["lag_offsets"])
-            click.echo(f"Kafka group {printable(group['name'])} reads it: {members}, lag: {lag}")
+            click.echo(f"Kafka group {escape_name(group['name'])} reads it: {members}, lag: {lag}")
         else:
             lag = duration_text(group["lag_s"])
             click.echo(f"group {group['name']} reads it: {members}, {lag} behind")
