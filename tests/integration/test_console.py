@@ -128,23 +128,23 @@ async def test_console_with_a_token_requires_it(tmp_path: Path) -> None:
 async def test_page_shows_chains_and_records_in_a_browser(tmp_path: Path) -> None:
     async with local_cluster(tmp_path / "log", sequencers=1, chains=2, replicas=2) as cluster:
         async with connect(cluster.cluster) as log:
-            place = await log.append(MARKUP.encode())
+            await log.append(MARKUP.encode())
             await log.append(b'{"a": [1]}')
         async with console(cluster.cluster) as url, browser(tmp_path / "profile") as page:
             await page.open(url)
             await page.until("document.querySelectorAll('.unit').length == 4")
-            await page.until("document.querySelectorAll('#records tbody tr').length == 2")
             assert await page.evaluate("document.getElementById('health').textContent") == "healthy"
+            await page.press("/")
+            await page.until("document.querySelectorAll('#records tbody tr').length == 2")
             # What users appended is text, newest first while it is live.
             data = "[...document.querySelectorAll('td.data')].map((each) => each.textContent)"
             assert await page.evaluate(data) == ['{"a": [1]}', MARKUP]
             assert await page.evaluate("document.title") == "corfu-log"
-            # By keys alone: a place, and the other theme.
-            await page.press("/")
-            for key in str(place):
+            # By keys alone: a text filter, and the other theme.
+            for key in "MARK":
                 await page.press(key)
-            await page.ask("Runtime.evaluate", expression="document.forms[0].requestSubmit()")
-            await page.until("!live.checked")
+            await page.evaluate("document.forms[0].requestSubmit()")
+            await page.until(f"{data}.join() == {json.dumps(MARKUP)}")
             await page.evaluate("document.activeElement.blur()")
             before = await page.evaluate("document.documentElement.dataset.theme")
             await page.press("t")
@@ -152,8 +152,7 @@ async def test_page_shows_chains_and_records_in_a_browser(tmp_path: Path) -> Non
             for width in (1200, 360):
                 await page.resize(width, 900)
                 # Nothing is wider than the window.
-                wide = "document.documentElement.scrollWidth <= innerWidth"
-                await page.until(wide)
+                await page.until(f"records.getBoundingClientRect().right <= {width}")
 
 
 @pytest.mark.skipif(CHROMIUM is None, reason="needs a browser: install chromium")

@@ -126,9 +126,9 @@ async def test_page_shows_streams_and_follows_a_groups_lag(tmp_path):
     async with opened(tmp_path) as shop, console(shop.cluster) as url:
         await shop.make("mail")
         async with browser(tmp_path / "profile") as page:
-            await page.open(url)
+            await page.open(f"{url}/#/groups")
             lag = "document.querySelector('#groups td:nth-child(5)')?.innerText"
             await page.until(f"{lag} === '{await shop.log.tail()}'")
-            assert await page.evaluate("document.querySelector('#streams').innerText") == "clicks"
+            assert await page.evaluate("groups.querySelector('.tag').innerText") == "clicks"
             await shop.text("reset", "mail", "--to", "end")
             await page.until(f"{lag} === '0'")

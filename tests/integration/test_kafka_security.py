@@ -231,13 +231,16 @@ async def test_page_metrics_and_top_need_only_a_readers_key_and_no_extra(
     top = corfu("top", "-n1", "--every=0.2", "-ojson", cluster=site.cluster)
     assert [each["lag"] for each in json.loads(top.stdout)["kafka"]["groups"]] == [7]
     async with console(site.cluster) as url, browser(tmp_path / "profile") as page:
-        await page.open(url)
-        name = "document.querySelector('#kafka-groups button')"
+        await page.open(f"{url}/#/groups")
+        name = "document.querySelector('#groups a')"
         await page.until(f"{name}?.textContent == {json.dumps(MARKUP)}")
         await page.evaluate(f"{name}.click()")
-        await page.until("kafka.textContent.includes('seen 0: lag 7')")
-        assert site.gateway.address in await page.evaluate("gateways.textContent")
-        assert "kafka:" not in await page.evaluate("listing.textContent")
+        cells = "[...groups.querySelectorAll('.plain td')].map((each) => each.textContent).join()"
+        await page.until(f"{cells} == 'seen,0,3,10,7'")
+        await page.until(f"gateways.textContent.includes('{site.gateway.address}')")
+        await page.evaluate("location.hash = '/streams'")
+        await page.until("streams.textContent.includes('seen')")
+        assert "kafka:" not in await page.evaluate("streams.textContent + groups.textContent")
         assert b'topic="seen",partition="0"} 7' in await get(f"{url}/metrics")
 
 

@@ -4,7 +4,6 @@ import base64
 import random
 import sys
 import zlib
-from types import SimpleNamespace
 
 import pytest
 from aiokafka.partitioner import DefaultPartitioner
@@ -15,7 +14,7 @@ from corfu.batches import Codec
 from corfu.errors import ConflictError
 from corfu.labels import partition_of, slot_of
 from corfu.messages import KeyHash, Shape, SlotMapping
-from corfu.tools.console.app import _records
+from corfu.tools.console.records import records_json
 from tests.sim.test_member import join, produce, rest, simulated
 from tests.unit.corfu.batching import RECORDS, entry_of
 
@@ -133,9 +132,9 @@ async def test_missing_codec_is_named_and_stops_only_readers_of_its_records(log,
 @simulated
 async def test_console_shows_the_data_inside_a_batch(log, world):
     await mixed(log)
-    shown = (await _records(log, SimpleNamespace(query_params={})))["records"]
+    shown = (await records_json(log, {}))["records"]
     assert [base64.b64decode(each["data"]) for each in shown[:3]] == [b"0", b"1", b"2"]
-    shown = (await _records(log, SimpleNamespace(query_params={"raw": "true"})))["records"]
+    shown = (await records_json(log, {"raw": "true"}))["records"]
     assert [each.get("holds") for each in shown] == [None, 3, 3, 2, 3, None]
     assert [base64.b64decode(each) for each in shown[1]["first"]] == [b"1", b"2", b"3"]
 

@@ -23,6 +23,7 @@ _HEADERS = {
     "cache-control": "no-store",
 }
 _SAFE_METHODS = ("GET", "HEAD")
+_PROBLEM_PLACEHOLDER = b"<!-- problem -->"
 
 
 class AccessMiddleware:
@@ -69,9 +70,16 @@ class AccessMiddleware:
         bearer = request.headers.get("authorization", "").removeprefix("Bearer ")
         if self._matches(bearer) or self._matches(request.cookies.get(cookie, "")):
             return None
+        problem = ""
+        if bearer or (request.url.path == "/" and "token" in request.query_params):
+            problem = "Wrong token. Try again."
+        elif cookie in request.cookies:
+            problem = "The console's token has changed. Enter the new one."
         if request.url.path == "/" and "text/html" in request.headers.get("accept", ""):
-            return Response(self._login_page, 401, media_type="text/html")
-        return PlainTextResponse("open /?token=TOKEN, or send Authorization: Bearer TOKEN\n", 401)
+            page = self._login_page.replace(_PROBLEM_PLACEHOLDER, problem.encode())
+            return Response(page, 401, media_type="text/html")
+        hint = "open /?token=TOKEN, or send Authorization: Bearer TOKEN\n"
+        return PlainTextResponse(f"{problem}\n{hint}".lstrip(), 401)
 
     def _matches(self, given: str) -> bool:
         token = self._token

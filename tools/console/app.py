@@ -1,4 +1,4 @@
-"""The console's web application: the page, its event stream, records, metrics and actions.
+"""The console's web application: its page, and the routes for data, metrics and actions.
 
 Record data is sent in base64, and the page shows it as text, never as markup. The page loads
 nothing from other hosts.
@@ -7,13 +7,12 @@ nothing from other hosts.
 from __future__ import annotations
 
 import asyncio
-import base64
 import contextlib
 import hashlib
 import json
 from collections.abc import AsyncIterator, Awaitable, Callable
+from dataclasses import asdict
 from importlib import resources
-from itertools import islice
 from pathlib import PurePath
 
 import msgspec
@@ -23,32 +22,34 @@ from starlette.requests import Request
 from starlette.responses import JSONResponse, PlainTextResponse, Response, StreamingResponse
 from starlette.routing import Route
 
-import corfu
-from corfu.batches import BadBatchError, decode_records, expand_batch
 from corfu.errors import AccessError, CorfuError, UnavailableError, UsageError
-from corfu.tools.cli.arguments import parse_place, parse_time
 from corfu.tools.cli.failure import CommandError
-from corfu.tools.cli.reading import last_place, place_before
-from corfu.tools.cli.record_json import time_text
+from corfu.tools.cli.group_listing import NATIVE
 
 from .access import AccessMiddleware
 from .actions import ActionRequest, ActionRunner
 from .metrics import CONTENT_TYPE, exposition, outage_exposition
 from .monitor import ClusterMonitor
+from .records import record_value, records_json
 
 EVENT_INTERVAL_S = 1.0
 """Interval between state events to each open page."""
 
-RECORDS_MAX = 200
-_SHOWN_BYTES = 16 << 10
-"""Most bytes of a record sent to the page. The full length is sent separately."""
+_SEARCHES_MAX = 2
+"""Searches that read the log at the same time. Others wait, which limits the load on the units."""
 
-_SHOWN_OF_BATCH = 10
-_SCAN_TIMEOUT_S = 5.0
 _REQUEST_BYTES_MAX = 1 << 10
 
 _MEDIA_TYPES = {".html": "text/html", ".css": "text/css", ".js": "text/javascript"}
 _ADMIN = "admin.js"
+
+
+class _JsonResponse(JSONResponse):
+    """JSON in ASCII, so that names with control characters are safe to print with curl."""
+
+    def render(self, content: object) -> bytes:
+        """Encode the body."""
+        return json.dumps(content, separators=(",", ":")).encode()
 
 
 def application(
@@ -72,10 +73,7 @@ def application(
         return StreamingResponse(_events(monitor, actions, page), 200, headers, "text/event-stream")
 
     async def history(_request: Request) -> Response:
-        return JSONResponse(await monitor.history())
-
-    async def records(request: Request) -> Response:
-        return JSONResponse(await _records(await monitor.log(), request))
+        return _JsonResponse(await monitor.history())
 
     async def metrics(_request: Request) -> Response:
         try:
@@ -97,7 +95,7 @@ def application(
     routes = [
         Route("/events", _with_json_errors(events)),
         Route("/history", _with_json_errors(history)),
-        Route("/records", _with_json_errors(records)),
+        *_browser_routes(monitor),
         Route("/metrics", _with_json_errors(metrics)),
         Route("/livez", live),
         Route("/readyz", _with_json_errors(ready)),
@@ -109,13 +107,48 @@ def application(
     )
 
 
+def _browser_routes(monitor: ClusterMonitor) -> list[Route]:
+    searches = asyncio.Semaphore(_SEARCHES_MAX)
+
+    async def streams(_request: Request) -> Response:
+        report = await monitor.streams()
+        figures = {"streams": report.streams_json(), "no_stream": asdict(report.no_stream)}
+        return _JsonResponse({**figures, "notes": report.notes, "problems": report.problems})
+
+    async def groups(_request: Request) -> Response:
+        listing = await monitor.groups()
+        problems = [listing.problem] if listing.problem else []
+        return _JsonResponse({"groups": listing.as_json(), "problems": problems})
+
+    async def group(request: Request) -> Response:
+        query = request.query_params
+        return _JsonResponse(await monitor.group(query.get("name", ""), query.get("kind", NATIVE)))
+
+    async def records(request: Request) -> Response:
+        log = await monitor.log()
+        async with searches:
+            return _JsonResponse(await records_json(log, request.query_params))
+
+    async def record(request: Request) -> Response:
+        log = await monitor.log()
+        async with searches:
+            value = await record_value(log, request.query_params)
+        # A browser must save the value, and never render it with the console's origin.
+        return Response(
+            value, 200, {"content-disposition": "attachment"}, "application/octet-stream"
+        )
+
+    endpoints = streams, groups, group, records, record
+    return [Route(f"/{each.__name__}", _with_json_errors(each)) for each in endpoints]
+
+
 def _admin_routes(actions: ActionRunner) -> list[Route]:
     async def plan(request: Request) -> Response:
-        return JSONResponse({"steps": await actions.plan(await _parse_action(request))})
+        return _JsonResponse({"steps": await actions.plan(await _parse_action(request))})
 
     async def begin(request: Request) -> Response:
         who = "somebody" if request.client is None else request.client.host
-        return JSONResponse(
+        return _JsonResponse(
             {"number": actions.begin(await _parse_action(request), who).number}, 202
         )
 
@@ -145,11 +178,11 @@ def _with_json_errors(answer: Endpoint) -> Endpoint:
             return await answer(request)
         except AccessError as error:
             # The console's access key is at fault, not the request.
-            return JSONResponse({"error": str(error)}, 503)
+            return _JsonResponse({"error": str(error)}, 503)
         except (ValueError, UsageError) as error:
-            return JSONResponse({"error": str(error)}, 400)
+            return _JsonResponse({"error": str(error)}, 400)
         except (CorfuError, CommandError) as error:
-            return JSONResponse({"error": str(error)}, 503)
+            return _JsonResponse({"error": str(error)}, 503)
 
     return endpoint
 
@@ -173,64 +206,3 @@ async def _events(
         yield b"data: " + json.dumps(state).encode() + b"\n\n"
         with contextlib.suppress(TimeoutError):
             await asyncio.wait_for(monitor.closing.wait(), EVENT_INTERVAL_S)
-
-
-async def _records(log: corfu.Log, request: Request) -> dict[str, object]:
-    """Return records from a position or time, before a position, or at the end of the log.
-
-    Raises:
-        ValueError: A query parameter is invalid.
-    """
-    query = request.query_params
-    count = min(RECORDS_MAX, max(1, int(query.get("count", 50))))
-    raw = query.get("raw") == "true"
-    tail = await log.tail(linearizable=False)
-    place: corfu.Place | corfu.Edge
-    end: corfu.Place | None = None
-    if query.get("from"):
-        place = parse_place(query["from"])
-    elif query.get("before"):
-        end = parse_place(query["before"])
-        place = await place_before(log, end, count, "skip", raw=raw)
-    elif query.get("time"):
-        place = await log.seek(parse_time(query["time"]))
-    else:
-        place = await last_place(log, count, "skip", raw=raw)
-    found: list[dict[str, object]] = []
-    try:
-        async with asyncio.timeout(_SCAN_TIMEOUT_S):
-            async for batch in log.scan_batches(place, end, on_lost="skip", raw=raw):
-                for record in islice(batch, count - len(found)):
-                    found.append(_as_json(record))
-                    # Decoding Kafka batches is slow, so let the timeout and other requests run.
-                    await asyncio.sleep(0)
-                if len(found) == count:
-                    break
-    except TimeoutError:
-        # The records found so far are still useful.
-        error = f"the remaining records could not be read within {_SCAN_TIMEOUT_S:g} s"
-        return {"records": found, "tail": tail, "error": error}
-    except CorfuError as error:
-        return {"records": found, "tail": tail, "error": str(error)}
-    return {"records": found, "tail": tail}
-
-
-def _as_json(record: corfu.Record) -> dict[str, object]:
-    return {
-        "position": str(record.position),
-        "time": time_text(record.time),
-        "bytes": len(record.data),
-        "data": base64.b64encode(record.data[:_SHOWN_BYTES]).decode(),
-        **_kafka_batch_preview(record.data),
-    }
-
-
-def _kafka_batch_preview(data: bytes) -> dict[str, object]:
-    """Return the first records of a Kafka batch; empty if `data` is not a decodable batch."""
-    try:
-        expanded = expand_batch(data)
-        records = list(islice(decode_records(*expanded[:4]), _SHOWN_OF_BATCH))
-    except (BadBatchError, ImportError):
-        return {}
-    shown = [(record.data or b"")[: _SHOWN_BYTES // len(records)] for record in records]
-    return {"holds": expanded.records, "first": [base64.b64encode(each).decode() for each in shown]}

@@ -25,11 +25,14 @@ Examples:
   corfu console --listen 0.0.0.0:9780 --token secret
   corfu console --token secret --allow-admin
 
-The page shows the chains, rates, records and past layouts of a cluster. /metrics serves Prometheus,
-and /livez and /readyz serve process supervisors. The console is a client of the cluster, and
-changes nothing without --allow-admin. With that option, the page can drain, replace and scrub
-units, transfer leadership, fill holes and trim. It shows the plan, asks for confirmation and
-reports the progress. Each request is logged on stderr with its sender.
+The page shows a cluster's health, its streams with their sizes and rates, and its consumer groups
+with their lag. It searches records by stream, key and text. /metrics serves Prometheus, and /livez
+and /readyz serve process supervisors.
+
+The console is a client of the cluster, and changes nothing without --allow-admin. With that option,
+the page can drain, replace and scrub units, transfer leadership, fill holes and trim. It shows the
+plan, asks for confirmation and reports the progress. Each request is logged on stderr with its
+sender.
 
 Anyone who can open the page can read all records, so a token is required on a non-loopback address.
 The page asks for the token, or can be opened as /?token=TOKEN; programs send Authorization: Bearer

@@ -25,13 +25,22 @@ from corfu.messages import (
     is_internal,
 )
 from corfu.tools.cli.admin_client import KEYS_TIMEOUT_S, SERVER_TIMEOUT_S, AdminClient
-from corfu.tools.cli.failure import CommandError
-from corfu.tools.cli.group_listing import summary_json
+from corfu.tools.cli.failure import CommandError, Status
+from corfu.tools.cli.group_client import GroupClient
+from corfu.tools.cli.group_listing import (
+    KAFKA,
+    NATIVE,
+    GroupListing,
+    group_json,
+    kafka_group_json,
+    summary_json,
+)
 from corfu.tools.cli.key_status import has_keys, key_lines, listed_json
 from corfu.tools.cli.layout import epoch_details, history_json
 from corfu.tools.cli.options import STATUS_TIMEOUT_S
 from corfu.tools.cli.polling import KAFKA_TIMEOUT_S, ClusterPoller, ClusterSnapshot, GatewayPoller
 from corfu.tools.cli.snapshot_json import snapshot_json
+from corfu.tools.cli.stream_stats import ReadBudget, StreamMeter, StreamReport
 from corfu.types import Address, ClusterId, Offset
 
 from .metrics import Listing
@@ -43,8 +52,12 @@ if TYPE_CHECKING:
 _FRESH_S = 0.9
 _KEYS_FRESH_S = 5.0
 
+_STREAMS_FRESH_S = 1.9
+_STREAMS_BUDGET = ReadBudget(16 << 20, 2.0)
+"""Limit on each measurement of the streams, which pages request every two seconds."""
+
 _SHOWN_MAX = 200
-"""Most streams and groups shown on the page, and about the most groups fetched per second."""
+"""Most streams and groups in a state event, and about the most groups fetched per second."""
 
 
 class ClusterMonitor:
@@ -68,6 +81,10 @@ class ClusterMonitor:
         self._kafka_lock = asyncio.Lock()
         self._kafka: GatewaySnapshot | None = None
         self._kafka_until = 0.0
+        self._streams_lock = asyncio.Lock()
+        self._meter: StreamMeter | None = None
+        self._streams: StreamReport | None = None
+        self._streams_until = 0.0
 
     async def snapshots(self) -> tuple[ClusterSnapshot, ...]:
         """Return the recent snapshots, oldest first. The newest is less than a second old.
@@ -135,6 +152,45 @@ class ClusterMonitor:
                 self._kafka = await self._gateways.poll(snapshot, key, KAFKA_TIMEOUT_S)
                 self._kafka_until = time.monotonic() + _FRESH_S
             return self._kafka
+
+    async def groups(self) -> GroupListing:
+        """Return the groups of both kinds.
+
+        Raises:
+            CommandError: No leader responds.
+        """
+        trim_mark = (await self.snapshots())[-1].health.best.trim_mark
+        if (listing := await self.listing()) is None:
+            raise CommandError("no leader responds", Status.UNAVAILABLE)
+        return GroupListing(listing.groups, trim_mark, await self.kafka())
+
+    async def group(self, name: str, kind: str) -> dict[str, Any]:
+        """Return one group as `corfu group show -o json` prints it.
+
+        Raises:
+            ValueError: There is no such group.
+        """
+        if kind == NATIVE:
+            if info := await GroupClient(await self.log()).find(name):
+                return group_json(info)
+        elif kind == KAFKA:
+            listing = await self.groups()
+            if listing.problem:
+                raise CommandError(listing.problem, Status.UNAVAILABLE)
+            if group := listing.kafka_group(name):
+                return kafka_group_json(group)
+        raise ValueError(f"there is no {kind} group {name!r}")
+
+    async def streams(self) -> StreamReport:
+        """Return the streams' sizes and rates. Each call refines the estimates of a long log."""
+        log = await self.log()
+        async with self._streams_lock:
+            if self._meter is None or self._meter.log is not log:
+                self._meter, self._streams = StreamMeter(log, time.time), None
+            if self._streams is None or time.monotonic() >= self._streams_until:
+                self._streams = await self._meter.measure(_STREAMS_BUDGET)
+                self._streams_until = time.monotonic() + _STREAMS_FRESH_S
+            return self._streams
 
     async def history(self) -> list[dict[str, object]]:
         """Return the past layouts, newest first, with the changes of each."""

@@ -62,7 +62,10 @@ def post(headers: dict[str, str], body: bytes = b"{}", **more: Any) -> int:
     return call("POST", "/deeds", {"content-type": JSON, **headers}, body, **more)[0]
 
 
-@pytest.mark.parametrize("target", ["/", "/console.js", "/records", "/metrics", "/events"])
+@pytest.mark.parametrize(
+    "target",
+    ["/", "/console.js", "/records", "/record", "/streams", "/groups", "/metrics", "/events"],
+)
 def test_page_requires_the_token(target: str) -> None:
     for headers in ({}, {"authorization": "Bearer other"}, {"cookie": "corfu_token_9781=secret"}):
         assert call("GET", target, headers)[0] == 401
@@ -73,6 +76,15 @@ def test_browser_without_the_token_is_asked_for_it() -> None:
     assert (status, headers["content-type"]) == (401, "text/html; charset=utf-8")
     assert b'name="token"' in page
     assert call("GET", "/console.css", {})[0] == 200
+
+
+def test_wrong_or_outdated_token_gets_a_message() -> None:
+    html = {"accept": "text/html"}
+    assert b"Wrong" not in call("GET", "/", html)[2]
+    status, _, page = call("GET", "/?token=<b>guess", html)
+    assert (status, b"Wrong token" in page, b"guess" in page) == (401, True, False)
+    assert b"has changed" in call("GET", "/", {**html, "cookie": "corfu_token_9780=old"})[2]
+    assert b"Wrong token" in call("GET", "/metrics", {"authorization": "Bearer other"})[2]
 
 
 def test_token_in_the_address_becomes_a_cookie_that_other_sites_cannot_use() -> None:

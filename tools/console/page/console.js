@@ -1,14 +1,15 @@
 // Cluster overview, updated from the state event that the console sends once a second.
 
-import { $, box, cell, duration, el, number, perSecond, put, row, when } from "./dom.js";
+import { href, route } from "./api.js";
+import { $, box, cell, duration, el, number, perSecond, put, row, tiles, when } from "./dom.js";
 import { showKafka } from "./kafka.js";
 import { refresh, turn } from "./records.js";
+import { suggestStreams } from "./streams.js";
 
 const LATE_MS = 700;
 const SILENT_MS = 15000;
 const RECONNECT_MS = 2000;
 const SPAN_S = 120;
-const BEHIND_S = 10;
 
 let layout = "";
 let page = null;
@@ -42,14 +43,16 @@ function show(state) {
   showRates(state);
   showChains(state);
   showOlderChains(state);
-  showListing(state.listing);
+  if (state.listing) {
+    suggestStreams(state.listing.streams);
+  }
   showKafka(state.kafka);
   showKeys(state.keys);
   showServers(state);
   if (layout !== `${state.cluster} ${state.epoch}`) {
     showHistory(`${state.cluster} ${state.epoch}`);
   }
-  refresh(`${state.cluster} ${state.tail}`);
+  refresh(state);
   if (state.deeds) {
     admin ??= import("./admin.js");
     admin.then((loaded) => loaded.showActions(state));
@@ -76,16 +79,14 @@ function showRates(state) {
   draw("entries", state.past, "entries_s", perSecond);
   draw("writes", state.past, "write_p99_ms", milliseconds);
   const open = state.tail === null ? null : Math.max(0, state.tail - state.closed);
-  const tiles = {
+  tiles($("tiles"), {
     "tail": state.tail === null ? "unknown" : number(state.tail),
     "open offsets": open === null ? "unknown" : number(open),
     "trimmed below": number(state.trimmed),
     "sent by servers": bytesRate(state.bytes_s),
     "retransmits/s": perSecond(state.again_s),
     "drops/s": perSecond(state.dropped_s),
-  };
-  put($("tiles"), ...Object.entries(tiles).map(([name, text]) =>
-    el("div", {}, el("dt", { textContent: name }), el("dd", { textContent: text }))));
+  });
 }
 
 function draw(id, past, name, text) {
@@ -153,36 +154,6 @@ function showOlderChains(state) {
     cell(each.chains.map((chain) => chain.join(" → ") || "LOST").join(",  "), "wide"))));
 }
 
-function showListing(listing) {
-  if (listing === null) {
-    $("unlisted").textContent = "No leader responds: showing the last known state.";
-    return;
-  }
-  $("listing").hidden = !listing.stream_count;
-  const more = listing.stream_count - listing.streams.length;
-  put($("streams"), ...[...listing.streams, ...(more ? [`and ${number(more)} more`] : [])]
-    .map((name) => el("li", { textContent: name })));
-  $("groups").hidden = !listing.group_count;
-  put($("groups").tBodies[0], ...listing.groups.map((each) => row(
-    cell(each.name), cell(each.streams.join(", ")), cell(number(each.member_count), "count"), cell(each.cursor, "count"),
-    cell(number(each.lag_offsets), "count"), cell(duration(each.lag_s), "count"), groupState(each))));
-  $("unlisted").textContent = listing.group_count > listing.groups.length
-    ? `Showing the groups with the most lag, out of ${number(listing.group_count)}; corfu group ls lists all.` : "";
-}
-
-function groupState(group) {
-  if (group.trimmed) {
-    return cell("trimmed past its cursor", "bad");
-  }
-  if (!group.member_count) {
-    return cell("no members");
-  }
-  if (group.in_hand_s >= BEHIND_S) {
-    return cell(`a record in progress for ${duration(group.in_hand_s)}`, "late");
-  }
-  return group.lag_s >= BEHIND_S ? cell("behind", "late") : cell("up to date", "good");
-}
-
 function showKeys(keys) {
   if (keys === null) {
     $("keys-hint").textContent = "no leader responds: showing the last known state";
@@ -225,23 +196,41 @@ async function showHistory(now) {
     cell(each.reason ?? ""), cell(each.changes.join("; "), "wide"))));
 }
 
-// Shortcuts, the theme, and the connection.
+// Views, shortcuts, the theme, and the connection.
+
+function showView() {
+  const { view } = route();
+  for (const each of document.querySelectorAll("[data-view]")) {
+    each.hidden = each.dataset.view !== view;
+  }
+  for (const each of document.querySelectorAll("nav a")) {
+    each.ariaCurrent = each.hash === href(view) ? "page" : null;
+  }
+}
+addEventListener("hashchange", showView);
+showView();
+
+function focusFilter() {
+  if (route().view === "overview") {
+    location.hash = href("records");
+    showView();
+  }
+  $({ records: "filter-text", streams: "streams-filter", groups: "groups-filter" }[route().view]).focus();
+}
 
 function theme(name) {
   document.documentElement.dataset.theme = name;
   localStorage.setItem("theme", name);
 }
 
-function view() {
+function nextFormat() {
   const select = $("view");
   select.selectedIndex = (select.selectedIndex + 1) % select.length;
   select.dispatchEvent(new Event("change"));
 }
 
-const SHORTCUTS = {
-  "/": () => $("place").focus(), j: () => turn(1), k: () => turn(-1),
-  l: () => $("live").click(), t: () => $("theme").click(), v: view,
-};
+const SHORTCUTS = { "/": focusFilter, t: () => $("theme").click() };
+const RECORD_SHORTCUTS = { j: () => turn(1), k: () => turn(-1), l: () => $("live").click(), v: nextFormat };
 document.addEventListener("keydown", (event) => {
   if (event.target.matches("input, select, dialog *") || event.ctrlKey || event.metaKey || event.altKey) {
     if (event.key === "Escape") {
@@ -249,9 +238,10 @@ document.addEventListener("keydown", (event) => {
     }
     return;
   }
-  if (SHORTCUTS[event.key]) {
+  const action = SHORTCUTS[event.key] ?? (route().view === "records" ? RECORD_SHORTCUTS[event.key] : null);
+  if (action) {
     event.preventDefault();
-    SHORTCUTS[event.key]();
+    action();
   }
 });
 $("theme").addEventListener("click", () => theme(document.documentElement.dataset.theme === "dark" ? "light" : "dark"));

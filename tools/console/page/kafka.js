@@ -1,6 +1,6 @@
-// Kafka gateways, topics and consumer groups. Clicking a name expands its partitions.
+// Kafka gateways and topics. Clicking a name expands its partitions.
 
-import { $, box, cell, el, number, perSecond, put, row } from "./dom.js";
+import { $, box, cell, counted, el, number, perSecond, put, row } from "./dom.js";
 
 const opened = new Set();
 let last = null;
@@ -19,8 +19,6 @@ export function showKafka(kafka) {
   }
 }
 
-const counted = (count, noun) => `${number(count)} ${noun}${count === 1 ? "" : "s"}`;
-
 function draw() {
   put($("gateways"), ...last.gateways.map((each) => box(each.up ? "" : "bad", `gateway ${each.id}`,
     each.up ? "up" : "down", each.address, each.address,
@@ -29,23 +27,14 @@ function draw() {
     cell(number(each.partition_count), "count"), cell(number(each.offsets), "count"),
     cell(each.records_s === null ? "" : perSecond(each.records_s), "count"), cell(each.compacted ? "compacted" : ""),
   ], (each) => `${each.partition}: ends at ${number(each.end)}, ${each.leader === null ? "no leader" : `gateway ${each.leader}`}`);
-  fill("kafka-groups", last.groups, (each) => [
-    cell(each.topics.join(", "), "wraps"), cell(each.protocol), cell(number(each.member_count), "count"),
-    cell(each.lag === null ? "no commits" : number(each.lag), "count"),
-    cell(each.state, { Stable: "good", Empty: "" }[each.state] ?? "late"),
-  ], (each) => `${each.topic} ${each.partition}: lag ${number(each.lag)}`);
-  $("kafka-unlisted").textContent = [
-    last.topic_count > last.topics.length ? `Showing the busiest of ${number(last.topic_count)} topics.` : "",
-    last.group_count > last.groups.length ? `Showing the groups with the most lag, out of ${number(last.group_count)}.` : "",
-  ].join(" ").trim();
+  $("kafka-unlisted").textContent = last.topic_count > last.topics.length ? `Showing the busiest of ${number(last.topic_count)} topics.` : "";
 }
 
 function fill(table, all, cells, partitionText) {
-  const focused = document.activeElement.id;
   $(table).hidden = !all.length;
   put($(table).tBodies[0], ...all.flatMap((each) => {
     const id = `${table}:${encodeURIComponent(each.name)}`;
-    const button = el("button", { id, textContent: each.name, ariaExpanded: String(opened.has(id)) });
+    const button = el("button", { id, className: "expands", textContent: each.name, ariaExpanded: String(opened.has(id)) });
     const first = row(el("td", { className: "wraps" }, button), ...cells(each));
     if (!opened.has(id)) {
       return [first];
@@ -55,9 +44,6 @@ function fill(table, all, cells, partitionText) {
     return [first, row(el("td", { colSpan: first.cells.length },
       el("ul", {}, ...texts.map((textContent) => el("li", { textContent })))))];
   }));
-  if (focused.startsWith(`${table}:`)) {
-    $(focused)?.focus({ preventScroll: true });
-  }
 }
 
 $("kafka").addEventListener("click", ({ target }) => {

@@ -1,168 +1,221 @@
-// Record browser: pages by offset or time, or follows the tail; shows text, JSON or hex.
+// Record browser: searches by stream, key and text, pages in both directions, or follows the tail.
 
-import { $, cell, el, number, row, when } from "./dom.js";
+import { getJson, href, route } from "./api.js";
+import { $, counted, messages, number } from "./dom.js";
+import { detailsRow, summaryRow } from "./record_rows.js";
 
-const VIEW = { text: asText, JSON: asJson, hex: asHex };
-const PAGE = 25;
-const NARROW = matchMedia("(max-width: 40rem)");
+// Each request reads a limited part of the log. After this many, the user decides whether to go on.
+const REQUESTS_PER_PAGE_MAX = 8;
+const FIELDS = { stream: "filter-stream", key: "filter-key", text: "filter-text", from: "place" };
 
-let shown = [];
-const live = { end: null, loading: false };
-const opened = new Set();
+// The records shown, oldest first, and the range of the log that was searched for them.
+let page = null;
+let query = {};
+let search = null;
+let cluster = null;
+let followedTail = null;
+const expanded = new Set();
 
-async function load(query) {
-  let answer;
-  try {
-    answer = await (await fetch(`records?${new URLSearchParams({ count: PAGE, raw: $("raw").checked, ...query })}`)).json();
-  } catch {
-    answer = { error: "the console does not answer" };
-  }
-  // Keep showing the previous records if the read failed and returned none.
-  if (answer.records && (answer.records.length || !answer.error)) {
-    shown = answer.records;
-    draw();
-  }
-  $("records-message").textContent = answer.error ?? summary(answer);
-  return !answer.error;
+const pageSize = () => Number($("page-size").value);
+const isNewestFirst = () => !query.from;
+
+function ask(place, count) {
+  const { stream = "", key = "", text = "", raw = "" } = query;
+  return getJson("records", { stream, key, text, raw, count, ...place });
 }
 
-function summary(answer) {
-  if (shown.length) {
-    return $("live").checked ? `the last ${shown.length === 1 ? "record" : `${shown.length} records`}, newest first`
-      : `${shown[0].position} to ${shown.at(-1).position}, oldest first`;
+// Join two answers for adjacent ranges.
+function joined(older, newer) {
+  const { start, start_offset, has_older } = older;
+  return {
+    ...newer, start, start_offset, has_older, records: [...older.records, ...newer.records],
+    skipped: older.skipped + newer.skipped, error: older.error ?? newer.error,
+  };
+}
+
+// Replace the page with one that starts at `place`. A later search, or the stop button, ends this one.
+async function load(place, isBackwards) {
+  const own = search = {};
+  let found = null;
+  drawStatus();
+  for (let requests = 1; ; requests += 1) {
+    const answer = await ask(place, pageSize() - (found?.records.length ?? 0));
+    if (search !== own) {
+      return;
+    }
+    if (!answer.records) {
+      search = null;
+      drawStatus(answer.error);
+      return;
+    }
+    page = found = !found ? answer : isBackwards ? joined(answer, found) : joined(found, answer);
+    const isDone = found.records.length >= pageSize() || !(isBackwards ? answer.has_older : answer.has_newer);
+    if (isDone || (answer.error && !answer.skipped) || requests === REQUESTS_PER_PAGE_MAX) {
+      page.resume = isDone ? 0 : isBackwards ? -1 : 1;
+      search = null;
+      draw();
+      return;
+    }
+    draw();
+    place = isBackwards ? { before: answer.start } : { from: answer.end };
   }
-  return answer.tail ? `no records: the log ends before offset ${number(answer.tail)}` : "nothing has been appended yet";
+}
+
+// Called on each state event. Only the offsets after the page are searched.
+export async function refresh(state) {
+  const isNewCluster = cluster !== null && cluster !== state.cluster;
+  cluster = state.cluster;
+  if (isNewCluster) {
+    start();
+  }
+  if (route().view !== "records" || !$("live").checked || search || document.hidden || (page && state.tail === followedTail)) {
+    return;
+  }
+  const own = search = { isQuiet: true };
+  const before = page;
+  const answer = await ask(before ? { until: before.end } : {}, pageSize());
+  if (search !== own) {
+    return;
+  }
+  search = null;
+  if (!$("live").checked) {
+    return;
+  }
+  if (!answer.records || (answer.error && !answer.skipped)) {
+    drawStatus(answer.error);
+    return;
+  }
+  followedTail = state.tail;
+  const isAdjacent = before?.end === answer.start;
+  page = isAdjacent ? { ...joined(before, answer), resume: before.resume }
+    : { ...answer, resume: answer.has_older && answer.records.length < pageSize() ? -1 : 0 };
+  if (page.records.length > pageSize()) {
+    const records = page.records.slice(-pageSize());
+    page = { ...answer, records, start: records[0].position, start_offset: records[0].offset, has_older: true, resume: 0 };
+  }
+  isAdjacent && !answer.records.length ? drawStatus() : draw();
+}
+
+function summary() {
+  const isFiltered = query.stream || query.key || query.text;
+  const last = page.end.endsWith(".0") ? page.end_offset - 1 : page.end_offset;
+  const range = `offsets ${number(page.start_offset)} to ${number(last)}`;
+  if (page.records.length) {
+    return `${counted(page.records.length, "record")} in ${range}, ${isNewestFirst() ? "newest" : "oldest"} first.`;
+  }
+  if (!page.tail) {
+    return "Nothing has been appended yet.";
+  }
+  if (page.has_older || page.has_newer) {
+    return page.start === page.end ? "No records here." : `No ${isFiltered ? "matching " : ""}records in ${range}.`;
+  }
+  return isFiltered ? "No record in the log matches." : "The log holds no records.";
+}
+
+function drawStatus(error = page?.error) {
+  const isSearching = search !== null && !search.isQuiet;
+  const skipped = error === page?.error && page?.skipped ? `Skipped ${counted(page.skipped, "unreadable offset")}: ` : "";
+  messages($("records-problems"), error ? [`${skipped}${error}`] : [], []);
+  $("records-message").textContent = `${page ? summary() : ""}${isSearching ? " Searching…" : ""}`;
+  $("stop").hidden = !isSearching;
+  $("resume").hidden = isSearching || !page?.resume;
+  $("older").disabled = !page?.has_older;
+  $("newer").disabled = !page || $("live").checked;
 }
 
 function draw() {
-  $("records").hidden = !shown.length;
-  const view = VIEW[$("view").value];
-  const newestFirst = $("live").checked ? [...shown].reverse() : shown;
-  $("records").tBodies[0].replaceChildren(...newestFirst.map((each) => {
-    const parts = (each.first ?? [each.data]).map((part) => Uint8Array.from(atob(part), (one) => one.charCodeAt(0)));
-    const text = parts.map((bytes) => view(bytes)).join("\n");
-    const data = el("div", { tabIndex: 0 }, ...markInvisible(text), el("small", { textContent: remark(each, parts[0]) }));
-    const made = row(cell(each.position), cell(when(new Date(each.time))), cell(number(each.bytes), "count"),
-      el("td", { className: "data" }, data));
-    made.dataset.position = each.position;
-    made.classList.toggle("open", opened.has(each.position));
-    return made;
+  const records = page?.records ?? [];
+  $("records").hidden = !records.length;
+  for (const [name, has] of Object.entries({
+    stream: (each) => each.stream !== null && !query.stream, key: (each) => each.key !== null, headers: (each) => each.header_count,
+  })) {
+    $("records").classList.toggle(`no-${name}`, !records.some(has));
+  }
+  $("records").tBodies[0].replaceChildren(...(isNewestFirst() ? [...records].reverse() : records).flatMap((each) => {
+    const first = summaryRow(each, $("view").value, query);
+    first.querySelector("button").ariaExpanded = String(expanded.has(each.position));
+    return expanded.has(each.position) ? [first, detailsRow(each, $("view").value, query)] : [first];
   }));
+  drawStatus();
 }
 
-function remark(record, bytes) {
-  if (record.holds) {
-    return `\n… from a Kafka batch of ${number(record.holds)}`;
+function toggle(first) {
+  const position = first.dataset.position;
+  if (expanded.delete(position)) {
+    first.nextElementSibling.remove();
+  } else {
+    expanded.add(position);
+    first.after(detailsRow(page.records.find((each) => each.position === position), $("view").value, query));
   }
-  return bytes.length < record.bytes ? `\n… the first ${number(bytes.length)} of ${number(record.bytes)} bytes` : "";
+  first.querySelector("button").ariaExpanded = String(expanded.has(position));
 }
 
-// Invisible and bidirectional control characters are shown as marked hex codes.
-const INVISIBLE = /([\u0000-\u0008\u000b-\u001f\u007f-\u009f\u200b-\u200f\u2028-\u202e\u2060-\u206f\ufeff])/;
-const markInvisible = (text) => text.split(INVISIBLE).map((part, index) => (index % 2
-  ? el("s", { textContent: part.charCodeAt(0).toString(16).padStart(part < "\u0100" ? 2 : 4, "0") }) : part));
-
-function asText(bytes) {
-  try {
-    return new TextDecoder("utf-8", { fatal: true, ignoreBOM: true }).decode(completeCharacters(bytes));
-  } catch {
-    return asHex(bytes);
-  }
-}
-
-// Drop an incomplete UTF-8 character at the end of a truncated record.
-function completeCharacters(bytes) {
-  let end = bytes.length;
-  while (end > bytes.length - 4 && end > 0 && (bytes[end - 1] & 0xc0) === 0x80) {
-    end -= 1;
-  }
-  const first = bytes[end - 1];
-  const wanted = first >= 0xf0 ? 4 : first >= 0xe0 ? 3 : first >= 0xc0 ? 2 : 1;
-  return bytes.length - end + 1 < wanted ? bytes.subarray(0, end - 1) : bytes;
-}
-
-function asJson(bytes) {
-  try {
-    return JSON.stringify(JSON.parse(new TextDecoder().decode(bytes)), null, 2);
-  } catch {
-    return asText(bytes);
-  }
-}
-
-function asHex(bytes) {
-  const width = NARROW.matches ? 8 : 16;
-  const lines = [];
-  for (let start = 0; start < bytes.length; start += width) {
-    const part = Array.from(bytes.subarray(start, start + width));
-    const hex = part.map((byte) => byte.toString(16).padStart(2, "0")).join(" ").padEnd(3 * width);
-    const text = part.map((byte) => (byte > 0x1f && byte < 0x7f ? String.fromCharCode(byte) : "·")).join("");
-    lines.push(`${start.toString(16).padStart(4, "0")}  ${hex} ${text}`);
-  }
-  return lines.join("\n");
-}
-
-// Called on each event; `end` identifies the tail. A fetch may outlast the event interval.
-export async function refresh(end) {
-  if (!$("live").checked || live.loading || end === live.end || document.hidden) {
+// Start the search that the address describes.
+function start() {
+  if (route().view !== "records") {
+    search = null;
     return;
   }
-  live.loading = true;
-  if (await load({})) {
-    live.end = end;
-  }
-  live.loading = false;
+  query = route().query;
+  Object.entries(FIELDS).forEach(([name, id]) => { $(id).value = query[name] ?? ""; });
+  $("raw").checked = query.raw === "true";
+  $("live").checked = !query.from;
+  page = followedTail = null;
+  expanded.clear();
+  draw();
+  const isPosition = /^(oldest|[0-9]+(\.[0-9]+)?)$/.test(query.from);
+  load(!query.from ? {} : isPosition ? { from: query.from } : { time: query.from }, !query.from);
 }
 
-function go(query) {
+function submit(changes = {}) {
+  const fields = Object.fromEntries(Object.entries(FIELDS).map(([name, id]) => [name, $(id).value]));
+  const from = fields.from.trim().replace(/^newest$/, "");
+  const before = location.hash;
+  location.hash = href("records", { ...fields, stream: fields.stream.trim(), from, raw: $("raw").checked && "true", ...changes });
+  if (location.hash === before) {
+    start();
+  }
+}
+
+function pause() {
   $("live").checked = false;
-  return load(query);
+  $("newer").disabled = !page;
 }
 
 export function turn(direction) {
-  if (!shown.length) {
-    return;
+  if (page && !$(direction < 0 ? "older" : "newer").disabled) {
+    pause();
+    load(direction < 0 ? { before: page.start } : { from: page.end }, direction < 0);
   }
-  if (direction < 0) {
-    go({ before: shown[0].position });
-  } else {
-    const [offset, index] = shown.at(-1).position.split(".").map(Number);
-    go({ from: `${offset}.${index + 1}` });
-  }
-}
-
-function openRow(target) {
-  const at = target.closest("tr");
-  const isOpen = at.classList.toggle("open");
-  opened[isOpen ? "add" : "delete"](at.dataset.position);
 }
 
 $("find").addEventListener("submit", (event) => {
   event.preventDefault();
-  const text = $("place").value.trim();
-  go(/^[0-9]+(\.[0-9]+)?$/.test(text) ? { from: text } : text ? { time: text } : {});
+  submit();
 });
+$("oldest").addEventListener("click", () => submit({ from: "oldest" }));
+$("newest").addEventListener("click", () => submit({ from: "" }));
 $("older").addEventListener("click", () => turn(-1));
 $("newer").addEventListener("click", () => turn(1));
-$("raw").addEventListener("change", () => {
-  load($("live").checked || !shown.length ? {} : { from: shown[0].position.split(".")[0] });
+$("resume").addEventListener("click", () => turn(page.resume));
+$("stop").addEventListener("click", () => {
+  search = null;
+  pause();
+  drawStatus();
 });
+$("raw").addEventListener("change", () => submit());
+$("page-size").addEventListener("change", () => submit());
 $("view").addEventListener("change", draw);
-NARROW.addEventListener("change", draw);
-$("live").addEventListener("change", () => {
-  live.end = null;
-  draw();
-  if ($("live").checked) {
-    load({});
+$("live").addEventListener("change", () => ($("live").checked ? submit({ from: "" }) : pause()));
+// New records would move the rows under the pointer, and end a selection.
+$("records").addEventListener("pointerdown", pause);
+$("records").addEventListener("focusin", pause);
+$("records").addEventListener("click", ({ target }) => {
+  const first = target.closest("tr[data-position]");
+  if (first && !target.closest("a") && (target.matches("button") || getSelection().isCollapsed)) {
+    pause();
+    toggle(first);
   }
 });
-$("records").tBodies[0].addEventListener("click", (event) => {
-  // Selecting text does not count as a click.
-  if (event.target.matches(".data div") && getSelection().isCollapsed) {
-    openRow(event.target);
-  }
-});
-$("records").tBodies[0].addEventListener("keydown", (event) => {
-  if (event.key === "Enter" && event.target.matches(".data div")) {
-    openRow(event.target);
-  }
-});
+addEventListener("hashchange", start);
+start();
