@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias
 
 from msgspec import Struct
 
-from corfu.batches import Fields, expand_batch, fields_of
+from corfu.batches import ExpandedBatch, Fields, expand_batch, fields_of
 from corfu.client.value import Value
 from corfu.compression import EntryCodec, MissingCodec
 from corfu.errors import ConflictError, MissingCodecError, WireError
@@ -287,18 +287,26 @@ def batches_in(value: Value, labels: list[BatchLabel]) -> Iterator[tuple[bytes, 
     return zip(value.records, labels, batch_indexes(labels), strict=True)
 
 
-def expand_fields(value: Value, batch: bytes, count: int) -> tuple[Fields, int]:
-    """Return the fields of a Kafka batch's `count` records, and its size after decompression."""
+def expand_counted(value: Value, batch: bytes, count: int) -> ExpandedBatch:
+    """Decompress a Kafka batch of an entry, whose label says that it has `count` records."""
     try:
         expanded = expand_batch(batch)
-        fields = fields_of(expanded)
     except ImportError as error:
         raise MissingCodecError(value.offset, str(error.name).partition(".")[0], 0) from error
     except WireError as error:
         raise ConflictError(f"offset {value.offset} holds {error}") from error
-    if (found := len(fields[1])) != count:
-        raise WireError(f"a batch's label counts {count} records, but it has {found}")
-    return fields, len(expanded.data)
+    if expanded.records != count:
+        raise WireError(f"a batch's label counts {count} records, but it has {expanded.records}")
+    return expanded
+
+
+def expand_fields(value: Value, batch: bytes, count: int) -> tuple[Fields, int]:
+    """Return the fields of a Kafka batch's `count` records, and its size after decompression."""
+    expanded = expand_counted(value, batch, count)
+    try:
+        return fields_of(expanded), len(expanded.data)
+    except WireError as error:
+        raise ConflictError(f"offset {value.offset} holds {error}") from error
 
 
 def _expand_records(
