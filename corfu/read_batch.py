@@ -9,6 +9,7 @@ from typing import Any, overload
 
 from msgspec import Struct
 
+from corfu.client.value import Value
 from corfu.entry import RECORD_LENGTH_BYTES, packed_bytes
 from corfu.record_labels import DecodedLabels, EntryLabels
 from corfu.types import Offset, Position, Record, set_record_dict
@@ -17,7 +18,8 @@ from corfu.types import Offset, Position, Record, set_record_dict
 class EntrySlice(Struct, frozen=True, gc=False):
     """Consecutive records of the entry at `offset`, starting at index `first`.
 
-    `packed` is the number of bytes that they occupy in the entry.
+    `packed` is the number of bytes that they occupy in the entry. `value` is the whole entry, if
+    it has labels.
     """
 
     offset: Offset
@@ -26,6 +28,7 @@ class EntrySlice(Struct, frozen=True, gc=False):
     timestamp_us: int = 0
     packed: int = 0
     labels: EntryLabels | DecodedLabels | None = None
+    value: Value | None = None
 
     def record(self, index: int) -> Record:
         """Return the record at `index` of this slice."""
@@ -39,7 +42,13 @@ class EntrySlice(Struct, frozen=True, gc=False):
         data = self.data[start:end]
         packed = sum(map(packed_bytes, data))
         return EntrySlice(
-            self.offset, self.first + start, data, self.timestamp_us, packed, self.labels
+            self.offset,
+            self.first + start,
+            data,
+            self.timestamp_us,
+            packed,
+            self.labels,
+            self.value,
         )
 
 
@@ -98,6 +107,11 @@ class Batch(Sequence[Record]):
 
     def __repr__(self) -> str:
         return f"Batch{tuple(self)!r}"
+
+    @property
+    def parts(self) -> Sequence[EntrySlice]:
+        """The records by entry, or by Kafka batch within an entry."""
+        return self._parts
 
     @property
     def entries(self) -> int:

@@ -70,7 +70,7 @@ class BatchBuilder:
                 own = DecodedLabels(indexes.start, keys, headers)
                 self._slices.append(
                     EntrySlice(
-                        value.offset, indexes[skipped], data, value.timestamp_us, packed, own
+                        value.offset, indexes[skipped], data, value.timestamp_us, packed, own, value
                     )
                 )
                 self._bytes += size
@@ -94,7 +94,9 @@ def slice_from(first: int, value: Value, codec: EntryCodec) -> EntrySlice:
     offset, records, headers = value.offset, value.records, value.headers
     packed = value.size - ENTRY_HEAD_BYTES - len(headers)
     labels = EntryLabels(offset, headers, len(records), codec) if headers else None
-    part = EntrySlice(offset, 0, records, value.timestamp_us, packed, labels)
+    part = EntrySlice(
+        offset, 0, records, value.timestamp_us, packed, labels, value if headers else None
+    )
     return part.only(first) if first else part
 
 

@@ -84,7 +84,7 @@ def parse_json_lines(
     """
     number, has_reported = 0, False
     for lines in batches:
-        records = []
+        records: list[InputRecord] = []
         for line in lines:
             number += 1
             if not line or line.isspace():

@@ -14,11 +14,14 @@ from itertools import islice
 import click
 
 import corfu
+from corfu.client.log_client import LogClient
 from corfu.errors import CorfuError, TrimmedError, UnavailableError, UnwrittenError
 from corfu.places import Edge, OnLost, Place, end_of, offset_of, time_us
 from corfu.types import Offset, Position
 
 from .failure import CommandError, Status
+from .labelled_records import RecordLabeller
+from .options import warn
 from .output import Output
 from .record_formats import AnyRecord, RecordFormat
 
@@ -52,6 +55,8 @@ class ReadOptions:
     streams: tuple[str, ...] = ()
     raw: bool = False
     until: float | None = None
+    labelled: bool = False
+    """Whether a read of the whole log needs the streams, keys, headers and times of records."""
 
 
 async def read_records(cluster: str, options: ReadOptions, timeout_s: float) -> None:
@@ -159,19 +164,33 @@ async def place_before(
     return corfu.EARLIEST if count else place
 
 
-async def _follow(log: corfu.Log, options: ReadOptions) -> None:
-    place = await _start_place(log, options)
-    batches: Batches = (
-        log.follow_batches(place, streams=options.streams, on_lost=options.on_lost)
-        if options.streams
-        else log.follow_batches(place, on_lost=options.on_lost, raw=options.raw)
+def _selected(
+    log: LogClient, options: ReadOptions, start: Place | Edge, end: Place | None = None
+) -> Batches:
+    """Scan or follow the records that `options` selects."""
+    streams, on_lost, raw = options.streams, options.on_lost, options.raw
+    if streams and options.follow:
+        return log.follow_batches(start, streams=streams, on_lost=on_lost)
+    if streams:
+        return log.scan_batches(start, end, streams=streams, on_lost=on_lost)
+    batches = (
+        log.follow_batches(start, on_lost=on_lost, raw=raw)
+        if options.follow
+        else log.scan_batches(start, end, on_lost=on_lost, raw=raw)
     )
+    if not options.labelled:
+        return batches
+    return RecordLabeller(log, warn, waits=options.follow).labelled(batches)
+
+
+async def _follow(log: LogClient, options: ReadOptions) -> None:
+    batches = _selected(log, options, await _start_place(log, options))
     printing = _RecordPrinter(options)
     await printing.print(batches)
     await printing.end()
 
 
-async def _read(log: corfu.Log, options: ReadOptions, timeout_s: float) -> None:
+async def _read(log: LogClient, options: ReadOptions, timeout_s: float) -> None:
     place, printing = await _start_place(log, options), _RecordPrinter(options)
     try:
         tail = await log.tail(timeout=min(timeout_s, TAIL_TIMEOUT_S))
@@ -181,9 +200,7 @@ async def _read(log: corfu.Log, options: ReadOptions, timeout_s: float) -> None:
         if isinstance(place, Edge) or offset_of(place) < unconfirmed_tail:
             is_all = options.end is not None and end_of(options.end) <= unconfirmed_tail
             end = options.end if is_all else unconfirmed_tail
-            await printing.print(
-                _scan(log, place, end, options.on_lost, options.streams, options.raw)
-            )
+            await printing.print(_selected(log, options, place, end))
             if is_all or printing.is_done:
                 await printing.end()
                 return
@@ -192,9 +209,7 @@ async def _read(log: corfu.Log, options: ReadOptions, timeout_s: float) -> None:
     if not isinstance(place, Edge) and offset_of(place) > tail:
         # Empty output would wrongly suggest that nothing has been appended.
         raise UnwrittenError(offset_of(place), f"the tail is {tail}")
-    await printing.print(
-        _scan(log, place, options.end, options.on_lost, options.streams, options.raw)
-    )
+    await printing.print(_selected(log, options, place, options.end))
     await printing.end()
 
 

@@ -31,9 +31,9 @@ Examples:
   corfu read --from-time -5m         records of the last five minutes
   corfu read --to-time -1h           records older than an hour
   corfu read --last 10 --follow      the last ten, then new records, until Ctrl-C
-  corfu read -o jsonl                objects with position, offset, index, time and data
+  corfu read -o jsonl                objects with position, time, stream, key, headers and data
   corfu read -f '%o %t %s\\n'         offset, time and data
-  corfu read --stream clicks         one stream; with -o jsonl keys and headers, too
+  corfu read --stream clicks         one stream
   corfu read --stream a --stream b   two streams, in the order of the log
 
 --from and --to take an offset (17) or a position (17.3); --to and --to-time are exclusive. Times
@@ -42,7 +42,7 @@ the append times, not event times, so the result is exact if the appending clien
 
 \b
 Output (-o): text     the data, each record ended by --delimiter
-             jsonl    one object per line; data that is not UTF-8 is in base64
+             jsonl    one object per line, for `corfu append --jsonl`; binary data is in base64
              json     the same as one array
              frames   the data after a 4-byte big-endian length, for `corfu append --frames`
 Fields (-f): %s data  %S its length  %p position  %o offset  %i index in the entry
@@ -185,6 +185,7 @@ def read(
         streams,
         raw,
         until,
+        labelled=output in ("json", "jsonl") and template is None and not raw,
     )
     run(read_records(cluster, options, timeout))
 
