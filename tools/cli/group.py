@@ -24,6 +24,7 @@ from corfu.messages import (
 from corfu.types import Offset, Position
 
 from .arguments import PlaceArgument, PlaceType, parse_place, parse_time
+from .completion import complete_group
 from .failure import CommandError, Status
 from .group_client import GroupClient
 from .group_listing import (
@@ -185,7 +186,7 @@ def _print_listing(listing: GroupListing) -> None:
 @group.command(
     epilog="\b\nExamples:\n  corfu group show recommender\n  corfu group show mail -o json"
 )
-@click.argument("name")
+@click.argument("name", shell_complete=complete_group)
 @_kind_option
 @_query_options
 def show(name: str, kind: str | None, **given: Any) -> None:
@@ -309,7 +310,7 @@ Examples:
   corfu group reset recommender --to 1742.3
 """
 )
-@click.argument("name")
+@click.argument("name", shell_complete=complete_group)
 @click.option(
     "--to",
     required=True,
@@ -387,7 +388,7 @@ Examples:
   corfu group skip recommender 1742.3
 """
 )
-@click.argument("name")
+@click.argument("name", shell_complete=complete_group)
 @click.argument("position", type=PlaceType())
 @click.option(
     "--with-earlier",
@@ -425,7 +426,7 @@ def skip(name: str, position: PlaceArgument, with_earlier: bool, **given: Any) -
 
 
 @group.command(epilog="\b\nExamples:\n  corfu group rm trial --dry-run\n  corfu group rm trial")
-@click.argument("name")
+@click.argument("name", shell_complete=complete_group)
 @_change_options
 def rm(name: str, **given: Any) -> None:
     """Remove a group that has no members, and its cursors. No records are deleted."""

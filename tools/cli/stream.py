@@ -18,6 +18,7 @@ from corfu.errors import TrimmedError
 from corfu.escaping import escape_name
 from corfu.messages import Shape
 
+from .completion import complete_stream
 from .compression_options import dictionary_option
 from .group_listing import KAFKA, NATIVE, GroupListing, kafka_lag_text, list_groups
 from .options import cluster_option, output_option, timeout_option, warn
@@ -171,7 +172,7 @@ def _print_streams(report: StreamReport) -> None:
 @stream.command(
     epilog="\b\nExamples:\n  corfu stream show clicks\n  corfu stream show clicks --count"
 )
-@click.argument("name")
+@click.argument("name", shell_complete=complete_stream)
 @click.option("--count", is_flag=True, help="Read the whole stream, to count records and bytes.")
 @cluster_option
 @timeout_option
