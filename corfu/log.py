@@ -9,6 +9,7 @@ kinds of log.
 
 from __future__ import annotations
 
+import abc
 import asyncio
 from collections.abc import AsyncGenerator, Callable, Collection, Iterable, Sequence
 from contextlib import aclosing, suppress
@@ -85,7 +86,7 @@ _CHUNK_BATCHES_MAX = 8
 """Limit on the batches that a scan prepares at once. Kafka batches are expanded for them."""
 
 
-class Log:
+class Log(abc.ABC):
     """A shared log: append records, and read them back in the same order as every other client.
 
     Open one with `corfu.connect` or `corfu.local`, and close it with `async with` or `close()`. A
@@ -491,6 +492,7 @@ class Log:
         on_lost: OnLost = "raise",
         on_trimmed: OnLost = "raise",
         name: str | None = None,
+        idle_timeout: float | None = None,
     ) -> Member:
         """Return a member of a consumer group: readers that share streams and stored cursors.
 
@@ -514,10 +516,12 @@ class Log:
             on_trimmed: What to do if records were trimmed before the group read them: "raise" or
                 "skip".
             name: This member's name in `corfu group show`. The default is its host and process id.
+            idle_timeout: End a loop over the member, or `run`, when it has waited that many seconds
+                for a record. The member stays in the group, and may loop again.
 
         Raises:
-            UsageError: The log is embedded. Also raised on entering the `async with` block, if the
-                group exists and reads different streams.
+            UsageError: On entering the `async with` block: the group exists and reads different
+                streams.
         """
         self._check()
         if not isinstance(start, datetime):
@@ -530,13 +534,13 @@ class Log:
         if name is not None and not (isinstance(name, str) and name.isprintable()):
             raise UsageError(f"a member's name must be one line of printable text, not {name!r}")
         names = checked_name(group, "group"), checked_streams(streams)
-        return self._member(GroupOptions(*names, start, on_slots, on_lost, on_trimmed, name))
+        idle_s = checked_timeout(idle_timeout, name="idle_timeout")
+        options = GroupOptions(*names, start, on_slots, on_lost, on_trimmed, name, idle_s)
+        return self._member(options)
 
+    @abc.abstractmethod
     def _member(self, options: GroupOptions) -> Member:
-        raise UsageError(
-            "an embedded log has no groups: use follow(start, streams=[...]) and keep the position"
-            " yourself, or connect to a cluster (`corfu dev` starts one)"
-        )
+        """Return a member that is connected to this kind of log's group coordinator."""
 
     async def seek(self, time: float | datetime, *, timeout: float | None = None) -> Offset:
         """Return the offset of the first entry that is not older than `time`.

@@ -8,36 +8,33 @@ from __future__ import annotations
 
 import asyncio
 import inspect
+import math
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterable
-from contextlib import aclosing
+from contextlib import aclosing, suppress
 from datetime import datetime
 from types import TracebackType
-from typing import TYPE_CHECKING, NamedTuple, Protocol, Self
+from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, Self
 
-from corfu.client.assignment import Assignment, AssignmentChange, WorkerState
+from corfu.client.assignment import AssignmentChange, WorkerState
+from corfu.client.batch_assignment import BatchAssignment
 from corfu.client.batch_iterator import BatchIterator
-from corfu.client.cluster import Cluster
-from corfu.client.dead_letters import MemberCrashedError, append_dead_letter
-from corfu.client.heartbeat import (
-    HeartbeatLoop,
-    HeartbeatRunner,
-    ThreadSafeEvent,
-    error_of,
+from corfu.client.batch_options import (
+    BATCH_SIZE,
+    BATCH_WAIT_S,
+    RETRY_S_MAX,
+    RETRY_S_MIN,
+    BatchOptions,
+    BatchRetries,
 )
+from corfu.client.dead_letters import MemberCrashedError, append_dead_letter
+from corfu.client.group_connection import GroupConnection
+from corfu.client.heartbeat import ThreadSafeEvent
+from corfu.client.large_limits import check_record_size
 from corfu.client.reader_state import ReaderState, ReadPlan
 from corfu.errors import TrimmedError, UnavailableError, UsageError
 from corfu.labels import NewRecord
-from corfu.messages import (
-    GROUP_SLOTS,
-    MEMBER_LABEL_MAX,
-    GroupDone,
-    GroupId,
-    GroupRefused,
-    MemberId,
-    OpenGroup,
-    SlotMapping,
-)
-from corfu.places import EARLIEST, Edge, OnLost, Place, offset_of
+from corfu.messages import GROUP_SLOTS, SlotMapping
+from corfu.places import EARLIEST, Edge, OnLost, Place, checked_integer, offset_of
 from corfu.runtime.event_loop import background_task, call_soon_if_open
 from corfu.runtime.loggers import LOG
 from corfu.runtime.program import call_after_fork
@@ -45,10 +42,13 @@ from corfu.streams import StreamRecord
 from corfu.types import Position
 
 if TYPE_CHECKING:
-    from corfu.client.log_client import LogClient
+    from corfu.log import Log
 
 RecordHandler = Callable[[StreamRecord], object]
 """A function that processes one record. It may be `async`."""
+
+BatchHandler = Callable[[list[StreamRecord]], object]
+"""A function that processes a list of records. It may be `async`."""
 
 OnSlots = Callable[[frozenset[int], frozenset[int]], object]
 """A callback that receives the gained slots and the lost slots. It may be `async`."""
@@ -56,9 +56,10 @@ OnSlots = Callable[[frozenset[int], frozenset[int]], object]
 _YIELD_INTERVAL_S = 0.002
 """The longest time that handlers which never await can block the event loop and the readers."""
 
-_RETRY_S_MIN, _RETRY_S_MAX = 0.1, 5.0
 _POLL_S = 0.025
 """Between retries, how often a worker checks whether its slot is being reassigned."""
+
+_ONE_LOOP = "only one loop may iterate over a member: use run(parallel=) for more"
 
 
 class GroupOptions(NamedTuple):
@@ -71,6 +72,7 @@ class GroupOptions(NamedTuple):
     on_lost: OnLost
     on_trimmed: OnLost
     label: str | None
+    idle_timeout: float | None
 
 
 class Member:
@@ -81,16 +83,12 @@ class Member:
     exit raises UnavailableError, and the most recently processed records may be delivered again.
     """
 
-    def __init__(
-        self, log: LogClient, options: GroupOptions, runner: HeartbeatRunner, id_: MemberId
-    ) -> None:
+    def __init__(self, log: Log, options: GroupOptions, connection: GroupConnection) -> None:
         self._log = log
         self._options = options
-        self._cluster = log._backend.cluster
-        self._runner = runner
-        self._id = id_
-        self._assignment = Assignment(
-            runner.now, runner.lock(), reports_changes=options.on_slots is not None
+        self._connection = connection
+        self._assignment = BatchAssignment(
+            connection.now, connection.lock, reports_changes=options.on_slots is not None
         )
         call_after_fork(self._assignment.expire_batch)
         self._entered = False
@@ -100,6 +98,8 @@ class Member:
         self._reader_task: asyncio.Task[None] | None = None
         self._loop_worker: Worker | None = None
         self._running = False
+        self._idle_since = 0.0
+        """When a worker last began to wait for a record, if there is an idle timeout."""
 
     @property
     def slots(self) -> frozenset[int]:
@@ -127,15 +127,42 @@ class Member:
         next one. If the loop exits by an exception or `break`, the current record is delivered
         again, unless `done` was called. While the cluster is unreachable, the iterator waits. It
         raises the same errors as `Log.follow`.
+
+        A wait for the next record may be cancelled. If that cancels `on_slots`, the next call
+        repeats it.
         """
         self._log._enter()
         return self._loop_with(Worker(self, ThreadSafeEvent()))
 
+    def batches(
+        self, *, size: int = BATCH_SIZE, wait: float = BATCH_WAIT_S
+    ) -> AsyncIterator[list[StreamRecord]]:
+        """Like iterating over the member, but yield lists of records, which is faster.
+
+            async for batch in member.batches(size=100, wait=0.5):
+                await insert_all(batch)
+
+        A batch is done when the loop asks for the next one. If the loop exits by an exception or
+        `break`, all its records are delivered again, unless `done` was called. The slots of a batch
+        move to another member only after it is done.
+
+        Args:
+            size: The maximum number of records in a batch. A batch also ends at about 8 MiB.
+            wait: How many seconds to wait for a full batch once there is a record. No batch is
+                empty.
+        """
+        self._log._enter()
+        options = BatchOptions.checked(size, wait)
+        return _BatchLoop(self._loop_with(Worker(self, ThreadSafeEvent()), options))
+
     def done(self) -> None:
-        """Mark the loop's current record as done. Call this before `break`."""
-        if self._loop_worker is None:
+        """Mark the loop's current record or batch as done. Call this before `break`."""
+        if (worker := self._loop_worker) is None:
             raise UsageError("done() must be called inside a loop over the member")
-        self._assignment.release(self._loop_worker.hand)
+        if worker.batch_options is None:
+            self._assignment.release(worker.hand)
+        else:
+            self._assignment.finish_batch(worker.hand, is_done=True)
 
     def stop(self) -> None:
         """End the loop or `run` after the records in progress, and release idle slots now.
@@ -169,17 +196,44 @@ class Member:
                 dead-letter stream, `run` finishes the other records in progress and raises the
                 handler's error, and the failed record is not done.
         """
+        await self._run(handle, parallel, tries, dead, None)
+
+    async def run_batches(
+        self,
+        handle: BatchHandler,
+        *,
+        size: int = BATCH_SIZE,
+        wait: float = BATCH_WAIT_S,
+        tries: int = 1,
+        dead: str | None = None,
+    ) -> None:
+        """Call `handle` for each batch until `stop`. A batch is done when the call returns.
+
+        See `batches` for `size` and `wait`, and `run` for `tries` and `dead`. With `dead`, a batch
+        that fails every attempt is halved until the failing record is alone in its batch. That
+        record gets `tries` attempts of its own, and only then becomes a dead letter.
+        """
+        await self._run(handle, 1, tries, dead, BatchOptions.checked(size, wait))
+
+    async def _run(
+        self,
+        handle: RecordHandler | BatchHandler,
+        parallel: int,
+        tries: int,
+        dead: str | None,
+        batches: BatchOptions | None,
+    ) -> None:
         self._log._enter()
-        self._begin_run(handle, parallel, tries, dead)
-        workers = [
-            Worker(self, ThreadSafeEvent(), _YIELD_INTERVAL_S / parallel) for _ in range(parallel)
-        ]
+
+        def new_worker() -> Worker:
+            return Worker(self, ThreadSafeEvent(), _YIELD_INTERVAL_S / parallel)
+
+        job = self._begin_run(handle, parallel, tries, dead, batches, new_worker)
         tasks: list[asyncio.Task[None]] = []
-        job = HandlerJob(handle, tries, dead, workers, [])
         try:
             if dead is not None:
                 await self._log.stream(dead).create()
-            tasks = [asyncio.create_task(worker.work(job)) for worker in workers]
+            tasks = [asyncio.create_task(worker.work(job)) for worker in job.workers]
             await asyncio.gather(*tasks)
         finally:
             job.halt()
@@ -196,19 +250,16 @@ class Member:
         if self._entered:
             raise UsageError("a member can join only once: call log.group(...) for a new one")
         self._entered = True
-        group = await log._backend._run(self._open_group(deadline))
+        # Resolve the streams first: this error suggests a similar name, and the readers need the
+        # ids anyway.
+        await log._backend.stream_ids(options.streams, deadline, create=False)
+        start = await self._start()
+        await self._connection.open_group(options.group, options.streams, start, deadline)
         log._enter()
         loop, admitted = asyncio.get_running_loop(), ThreadSafeEvent()
-        identity, label = (options.group, group, self._id), options.label or self._runner.label
-
-        async def send_heartbeats(cluster: Cluster) -> None:
-            await HeartbeatLoop(
-                cluster, self._assignment, identity, label[-MEMBER_LABEL_MAX:]
-            ).run_until_left(admitted.notify)
-
         self._reader_task = background_task(loop, self._supervise_readers())
         self._heartbeat_task = background_task(
-            loop, self._runner.run(send_heartbeats, self._cluster)
+            loop, self._connection.send_heartbeats(self._assignment, admitted.notify)
         )
         self._heartbeat_task.add_done_callback(self._on_heartbeats_ended)
         self._heartbeat_task.add_done_callback(lambda _: admitted.set())
@@ -238,24 +289,6 @@ class Member:
 
     # Internal methods, also used by `corfu.sync.SyncMember`.
 
-    async def _open_group(self, deadline: float) -> GroupId:
-        directory, name, streams = self._log._backend.directory, *self._options[:2]
-        # Resolve the streams first: this error suggests a similar name, and the readers need the
-        # ids anyway.
-        await directory.stream_ids(streams, deadline, create=False)
-        start = await self._start()
-        message = OpenGroup(self._cluster.endpoint.new_request(), name, streams, start)
-        answer = await directory.ask(message, deadline, f"group {name}")
-        if isinstance(answer, GroupRefused):
-            raise error_of(answer)
-        if not isinstance(answer, GroupDone):
-            raise UnavailableError(f"group {name}: the leader answered {type(answer).__name__}")
-        # The stream of a deleted topic may have been replaced since its id was cached. From now on
-        # the group keeps it from being removed.
-        if removable := [each for each in streams if each not in directory.permanent]:
-            await directory.refresh_shapes(deadline, removable)
-        return answer.group
-
     async def _start(self) -> Position | None:
         start = self._options.start
         if isinstance(start, datetime):
@@ -276,10 +309,11 @@ class Member:
         if self._failure is not None:
             raise self._failure
 
-    def _loop_with(self, worker: Worker) -> Worker:
+    def _loop_with(self, worker: Worker, batches: BatchOptions | None = None) -> Worker:
         self._prepare_consumer()
         self._assignment.isolate_suspects(enabled=False)
         self._loop_worker = worker
+        worker.batch_options = batches
         worker.take_batches()
         return worker
 
@@ -294,18 +328,25 @@ class Member:
         loop_worker, self._loop_worker = self._loop_worker, None
         if loop_worker is not None:
             loop_worker.halted = True
-            self._assignment.give_back(loop_worker.hand)
+            loop_worker.give_back()
 
     def _begin_run(
-        self, handle: RecordHandler, parallel: int, tries: int, dead: str | None
-    ) -> None:
+        self,
+        handle: RecordHandler | BatchHandler,
+        parallel: int,
+        tries: int,
+        dead: str | None,
+        batches: BatchOptions | None,
+        new_worker: Callable[[], Worker],
+    ) -> HandlerJob:
+        parallel, tries = checked_integer(parallel, "parallel"), checked_integer(tries, "tries")
         if not callable(handle):
             raise UsageError(f"run() takes a function, not {type(handle).__name__}")
-        if type(parallel) is not int or not 1 <= parallel <= GROUP_SLOTS:
+        if not 1 <= parallel <= GROUP_SLOTS:
             raise UsageError(
                 f"parallel must be an integer from 1 to {GROUP_SLOTS}, not {parallel!r}"
             )
-        if type(tries) is not int or tries < 1:
+        if tries < 1:
             raise UsageError(f"tries must be an integer of 1 or more, not {tries!r}")
         if dead in self._options.streams:
             raise UsageError(
@@ -313,7 +354,10 @@ class Member:
             )
         self._prepare_consumer()
         self._assignment.isolate_suspects(enabled=dead is not None)
+        workers = [new_worker() for _ in range(parallel)]
+        workers[0].batch_options = batches
         self._running = True
+        return HandlerJob(handle, tries, dead, workers, [])
 
     async def _release_slots(self, worker: Worker) -> None:
         """Stop delivering records, and notify the program that it loses all its slots."""
@@ -327,7 +371,7 @@ class Member:
             raise UnavailableError(problem, "unknown")
 
     async def _leave(self, timeout_s: float) -> str:
-        """Release all slots and end all tasks. Return a warning on timeout, otherwise ""."""
+        """Release all slots and end all tasks. Return a warning if that fails, otherwise ""."""
         heartbeat_task, reading = self._heartbeat_task, self._reader_task
         if heartbeat_task is None or reading is None:
             return ""
@@ -344,13 +388,14 @@ class Member:
             if self._heartbeat_task is not None:
                 self._heartbeat_task = None
                 self._log._members.remove(self)
-        if not heartbeat_task.cancelled():
+        if heartbeat_task.cancelled():
+            why = "a record was still in progress" if self.slots else "no leader answered"
+            problem = f"group {self._options.group}: the member could not leave in time: {why}"
+        elif isinstance(failure := heartbeat_task.exception(), UnavailableError):
+            problem = str(failure)
+        else:
             return ""
-        why = "a record was still in progress" if self.slots else "no leader answered"
-        problem = (
-            f"group {self._options.group}: the member could not leave in time: {why}; "
-            "its last records may be delivered again"
-        )
+        problem += "; its last records may be delivered again"
         LOG.warning("%s", problem)
         return problem
 
@@ -449,7 +494,8 @@ class Waker(Protocol):
 class HandlerJob(NamedTuple):
     """The arguments and shared state of one call of `Member.run`."""
 
-    handle: RecordHandler
+    handle: Callable[[Any], object]
+    """A `RecordHandler`, or a `BatchHandler` if the worker has `batch_options`."""
     tries: int
     dead: str | None
     workers: list[Worker]
@@ -463,8 +509,23 @@ class HandlerJob(NamedTuple):
             worker.hand.wake()
 
 
+class _BatchLoop:
+    """The iterator of `Member.batches`."""
+
+    def __init__(self, worker: Worker) -> None:
+        self._worker = worker
+
+    def __aiter__(self) -> Self:
+        return self
+
+    async def __anext__(self) -> list[StreamRecord]:
+        if (batch := await self._worker.next_batch()) is None:
+            raise StopAsyncIteration
+        return batch
+
+
 class Worker:
-    """Processes a member's records one at a time. `corfu.sync` has a blocking subclass."""
+    """Processes one record or batch at a time. `corfu.sync` has a blocking subclass."""
 
     def __init__(
         self,
@@ -476,9 +537,11 @@ class Worker:
         """`wait` is the argument of the worker's `BatchIterator`."""
         self.hand = WorkerState(event.notify, self._skipped)
         self.halted = False
+        self.batch_options: BatchOptions | None = None
+        """Set if the worker delivers lists of records."""
         self._member = member
         self._assignment = member._assignment
-        native = member._cluster.codec.native
+        native = member._log._backend.codec.native
         kind = BatchIterator if native is None else native.BatchIterator
         self.iterator = self._assignment.new_iterator(kind, wait)
         """Delivers most records after `take_batches`, and otherwise none."""
@@ -501,7 +564,7 @@ class Worker:
         if (record := self.iterator.poll()) is not None:
             return record
         if self._in_next or (self.halted and not self._member._stopped):
-            raise UsageError("only one loop may iterate over a member: use run(parallel=) for more")
+            raise UsageError(_ONE_LOOP)
         self._in_next = True
         try:
             self._assignment.release(self.hand)
@@ -512,11 +575,36 @@ class Worker:
             raise StopAsyncIteration
         return record
 
+    async def next_batch(self) -> list[StreamRecord] | None:
+        """Mark the current batch as done, and return the next one, or None at the end."""
+        assert self.batch_options is not None
+        if self._in_next or (self.halted and not self._member._stopped):
+            raise UsageError(_ONE_LOOP)
+        self._in_next = True
+        try:
+            self._assignment.finish_batch(self.hand, is_done=True)
+            return await self._next_batch(*self.batch_options)
+        except BaseException:
+            # After Ctrl-C, the next call must not mark a batch as done that the program never got.
+            self.give_back()
+            raise
+        finally:
+            self._in_next = False
+
+    def give_back(self) -> None:
+        """Return the worker's record or batch unprocessed."""
+        if self.batch_options is not None:
+            self._assignment.finish_batch(self.hand, is_done=False)
+        self._assignment.give_back(self.hand)
+
     async def work(self, job: HandlerJob) -> None:
         """Process records until the member stops or a worker of the job fails."""
         if len(job.workers) == 1:
             self.take_batches()
         try:
+            if self.batch_options is not None:
+                await self._work_on_batches(job, self.batch_options)
+                return
             record = await self._next()
             while record is not None:
                 if not await self._handle(record, job):
@@ -532,7 +620,7 @@ class Worker:
             # Halt first, or another worker would receive the record that has just failed.
             if not self.halted and (job.failures or not self._member._stopped):
                 job.halt()
-            self._assignment.give_back(self.hand)
+            self.give_back()
 
     async def release_idle_slots(self) -> None:
         """Release all slots that have no record in progress, and notify the program."""
@@ -555,6 +643,7 @@ class Worker:
         if assignment.now() > self._yield_at:
             await self._sleep(0)
             self._yield_at = assignment.now() + self._yield_interval_s
+        has_waited = False
         while True:
             member._check()
             if self.halted:
@@ -569,13 +658,98 @@ class Worker:
             if isinstance(taken, StreamRecord):
                 return taken
             if taken is None:
-                await self._event.wait_and_clear()
+                if member._options.idle_timeout is None:
+                    await self._event.wait_and_clear()
+                elif not await self._wait_unless_idle(has_waited=has_waited):
+                    return None
+                has_waited = True
             elif isinstance(taken, AssignmentChange):
                 await self._notify_slots(taken)
+                has_waited = False
+
+    async def _next_batch(
+        self, size: int, wait_s: float, pause_s: float = 0.0
+    ) -> list[StreamRecord] | None:
+        """Like `_next`. For the first `pause_s`, only report assignment changes."""
+        member, assignment = self._member, self._assignment
+        if assignment.now() > self._yield_at:
+            await self._sleep(0)
+            self._yield_at = assignment.now() + self._yield_interval_s
+        resume_at, has_waited = assignment.now() + pause_s, False
+        deliver_at = math.inf if wait_s else -math.inf
+        while True:
+            member._check()
+            if self.halted:
+                return None
+            if member._stopped:
+                await self.release_idle_slots()
+                return None
+            now = assignment.now()
+            wanted = 0 if now < resume_at else size
+            taken = assignment.take_batch(self.hand, wanted, partial=now >= deliver_at)
+            if isinstance(taken, AssignmentChange):
+                await self._notify_slots(taken)
+                has_waited = False
+            elif taken:
+                return taken
+            elif not wanted:
+                await self._wait(resume_at - now)
+            elif taken is not None:
+                deliver_at = min(deliver_at, now + wait_s)
+                await self._wait(deliver_at - now)
+            elif await self._wait_unless_idle(has_waited=has_waited):
+                has_waited = True
+            else:
+                return None
+
+    async def _wait_unless_idle(self, *, has_waited: bool) -> bool:
+        """Wait to be woken. Return False instead if the member's idle timeout has expired."""
+        member, left = self._member, math.inf
+        if (idle_s := member._options.idle_timeout) is not None:
+            now = self._assignment.now()
+            if not has_waited:
+                member._idle_since = now
+            # A worker that is still busy restarts the timeout when it has finished.
+            if not self._assignment.has_work_in_progress:
+                left = member._idle_since + idle_s - now
+        if left > 0:
+            await self._wait(left)
+        return left > 0
+
+    async def _work_on_batches(self, job: HandlerJob, options: BatchOptions) -> None:
+        retries = BatchRetries(options, job.tries)
+        single = job._replace(handle=lambda record: job.handle([record]))
+        while batch := await self._next_batch(retries.size, retries.wait_s, retries.pause_s):
+            if len(batch) == 1:
+                is_done = await self._handle(batch[0], single)
+                retries.on_success()
+            else:
+                is_done = await self._handle_batch(batch, job, retries)
+            self._assignment.finish_batch(self.hand, is_done=is_done)
+
+    async def _handle_batch(
+        self, batch: list[StreamRecord], job: HandlerJob, retries: BatchRetries
+    ) -> bool:
+        """Call the handler once. Return True if the batch is done."""
+        count, first = len(batch), batch[0].position
+        try:
+            was_cancelled = await self._await_result(job.handle(batch))
+        except NotAwaitedError:
+            raise
+        except Exception as error:
+            what = f"batch of {count} records from {first}, {retries.attempt_text}"
+            if retries.is_last_try and job.dead is None:
+                error.add_note(f"group {self._member._options.group}: {what}")
+                raise
+            LOG.warning("%s failed: %r", what, error)
+            retries.on_failure(count)
+            return False
+        retries.on_success()
+        return not was_cancelled
 
     async def _handle(self, record: StreamRecord, job: HandlerJob) -> bool:
         """Call the handler, with retries. Return True if the record is done."""
-        pause_s, tried = _RETRY_S_MIN, self.hand.crashes if job.dead is not None else 0
+        pause_s, tried = RETRY_S_MIN, self.hand.crashes if job.dead is not None else 0
         if tried >= job.tries and job.dead is not None:
             crashed = MemberCrashedError(f"the process died in {tried} of {job.tries} tries")
             LOG.warning("record %s of %s failed: %r", record.position, record.stream, crashed)
@@ -607,13 +781,14 @@ class Worker:
                 await self._sleep(_POLL_S)
                 if self.halted or not self._assignment.may_retry(self.hand):
                     return False
-            pause_s = min(2 * pause_s, _RETRY_S_MAX)
+            pause_s = min(2 * pause_s, RETRY_S_MAX)
 
     async def _dead_letter(self, record: StreamRecord, error: Exception, dead: str) -> None:
         log, group = self._member._log, self._member._options.group
 
         async def append(letter: NewRecord) -> None:
-            # The backend makes a large append if necessary, whatever the log's setting.
+            # A cluster's backend makes a large append if necessary, whatever the log's setting.
+            check_record_size(letter, large=self._member._connection.allows_large)
             await log._backend.append((letter,), log._deadline(None))
 
         await self._in_loop(append_dead_letter(append, dead, group, record, error))
@@ -624,15 +799,16 @@ class Worker:
 
     def _interrupt(self) -> None:
         # The handler may have finished meanwhile, and the worker may have taken other work.
-        if self._handling is not None and self.hand.is_idle:
+        parts = (self.hand, *self.hand.parts)
+        if self._handling is not None and any(part.is_idle for part in parts):
             self._interrupted = self._handling.cancel()
 
     # Waiting primitives, which the blocking subclass overrides.
 
-    async def _await_result(self, result: object) -> None:
-        """Await the result of a program's callback, if it is awaitable."""
+    async def _await_result(self, result: object) -> bool:
+        """Await a callback's result if it is awaitable. Return True if a skip cancelled it."""
         if not inspect.isawaitable(result):
-            return
+            return False
         task = self._handling = asyncio.current_task()
         assert task is not None
         try:
@@ -640,10 +816,18 @@ class Worker:
         except asyncio.CancelledError:
             if not self._interrupted or task.cancelling() > 1:
                 raise
+            return True
         finally:
             if self._interrupted:
                 task.uncancel()
             self._handling, self._interrupted = None, False
+        return False
+
+    async def _wait(self, seconds: float) -> None:
+        """Wait until the worker is woken, for at most `seconds`, which may be infinite."""
+        with suppress(TimeoutError):
+            async with asyncio.timeout(None if seconds == math.inf else seconds):
+                await self._event.wait_and_clear()
 
     async def _sleep(self, seconds: float) -> None:
         await asyncio.sleep(seconds)

@@ -126,6 +126,12 @@ class WorkerState(Struct, eq=False):
     crashes: int = 0
     """How many members have crashed on the worker's record."""
     change: AssignmentChange | None = None
+    count: int = 1
+    """How many of the slot's first records are in progress. Only `take_batch` gives several."""
+    parts: list[WorkerState] = field(default_factory=list)
+    """The other slots of a batch from `take_batch`."""
+    pending: tuple[tuple[ReaderState, int], ...] = ()
+    """How many of each reader's first pending records are in a batch from `take_batch`."""
 
     @property
     def is_idle(self) -> bool:
@@ -410,7 +416,7 @@ class Assignment:
             # If the slot was lost or reset meanwhile, its queue is empty and no cursor moves.
             if slot is not None and slot.queue:
                 _, reader, size = slot.queue.popleft()
-                slot.done = _after(worker.position)
+                slot.done = position_after(worker.position)
                 reader.free(size)
             self._clear_worker(worker)
 
@@ -429,6 +435,11 @@ class Assignment:
                 self._gaining().get(number) or self._reported.get(number) or self._slots.get(number)
             )
             return None if slot is None else slot.cursor
+
+    @property
+    def has_work_in_progress(self) -> bool:
+        """Whether a worker is processing a record or an assignment change."""
+        return bool(self._busy or self._batch_worker or self._reporting_worker)
 
     # Helpers, called with the lock held.
 
@@ -464,15 +475,17 @@ class Assignment:
     def _end_batch(self, *, is_done: bool = False) -> None:
         """Stop the batch in progress. Unless `is_done`, its last record remains in progress."""
         worker, self._batch_worker = self._batch_worker, None
-        if worker is None:
-            return
+        if worker is not None:
+            self._stop_batch(worker, is_done=is_done)
+
+    def _stop_batch(self, worker: WorkerState, *, is_done: bool) -> None:
         reader = worker.batch_of
         assert reader is not None
         assert worker.iterator is not None
         batch, end = reader.pending[0], worker.iterator.stop()
         if end > batch.first:
             record = batch.records[end - 1]
-            reader.done = _after(record.position) if is_done else record.position
+            reader.done = position_after(record.position) if is_done else record.position
             if not is_done:
                 worker.slot, worker.position = self._slots[record.slot], record.position
                 self._busy[record.slot] = worker
@@ -574,7 +587,7 @@ class Assignment:
     def _close(self, slot: _Slot) -> None:
         slot.closed = True
         worker = self._busy.get(slot.number)
-        slot.truncate(1 if worker is not None and worker.slot is slot else 0)
+        slot.truncate(worker.count if worker is not None and worker.slot is slot else 0)
 
     def _may_deliver(self, slot: _Slot) -> bool:
         reported = not self._reports_changes or self._reported.get(slot.number) is slot
@@ -612,7 +625,7 @@ class Assignment:
                 worker.skipped()
             elif may_pause and any(reader in full for _, reader, _ in slot.queue):
                 sums = itertools.accumulate(size for _, _, size in slot.queue)
-                keep = 1 + sum(total <= _KEPT_BYTES for total in sums)
+                keep = max(worker.count, 1 + sum(total <= _KEPT_BYTES for total in sums))
                 if keep < len(slot.queue):
                     slot.paused = True
                     slot.truncate(keep)
@@ -730,5 +743,6 @@ def _has_foreign_slot(record: StreamRecord) -> bool:
     return record.key is not None and record.slot != slot_of(record.key)
 
 
-def _after(position: Position) -> Position:
+def position_after(position: Position) -> Position:
+    """Return the lowest position that is above `position`."""
     return Position(position.offset, position.index + 1)

@@ -22,6 +22,7 @@ from corfu.client.directory import DirectoryClient
 from corfu.client.fast_path import FastPathBinding
 from corfu.client.filtered import FilteredReader
 from corfu.client.follow import follow
+from corfu.client.group_connection import ClusterGroupConnection
 from corfu.client.heartbeat import HeartbeatRunner
 from corfu.client.internal_streams import InternalEntryFilter
 from corfu.client.packing import AnyRecord, Submitted
@@ -474,7 +475,11 @@ class LogClient(Log):
 
     def _member(self, terms: GroupOptions) -> Member:
         id_ = MemberId(int.from_bytes(self._entropy(8)) or 1)
-        return Member(self, terms, self._heartbeat_runner, id_)
+        backend, runner = self._backend, self._heartbeat_runner
+        connection = ClusterGroupConnection(
+            backend.cluster, backend.directory, backend._run, runner, id_, terms.label
+        )
+        return Member(self, terms, connection)
 
     def _has_shape(self, names: Sequence[str]) -> bool:
         return any(name in self.directory.shapes for name in names)

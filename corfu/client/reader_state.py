@@ -51,6 +51,7 @@ class ReaderState(Struct, eq=False):
     """All records below this position are processed or in their slots' queues."""
     pending: deque[ReceivedBatch] = field(default_factory=deque)
     """The records from `reached` up to `received`."""
+    pending_count: int = 0
     highest_start: Position = ORIGIN
     """Below this position, some of the reader's slots have been read already."""
     done: Position | None = None
@@ -71,12 +72,14 @@ class ReaderState(Struct, eq=False):
         for records in filter(None, batches):
             self.pending.append(ReceivedBatch(records, _batch_bytes(records)))
             self.queued_bytes += self.pending[-1].size
+            self.pending_count += len(records)
         self.received = max(self.received, received)
         self._update_reached()
 
     def advance(self, first: int) -> None:
         """Remove the records of the oldest pending batch that are before the index `first`."""
         batch = self.pending[0]
+        self.pending_count -= first - batch.first
         batch.first = first
         if first == len(batch.records):
             self.free(self.pending.popleft().size)
@@ -86,6 +89,7 @@ class ReaderState(Struct, eq=False):
         """Forget the pending records. Call this only when `reading` is replaced."""
         self.free(sum(batch.size for batch in self.pending))
         self.pending.clear()
+        self.pending_count = 0
         self.received = self.reached
 
     def free(self, size: int) -> None:

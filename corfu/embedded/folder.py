@@ -13,6 +13,7 @@ from typing import NamedTuple
 
 import xxhash
 
+from corfu.embedded.group_file import read_groups
 from corfu.embedded.names import read_names
 from corfu.embedded.store import LocalReplayer, LocalStore
 from corfu.errors import CorruptionError, UsageError
@@ -89,12 +90,12 @@ def open_store(
             if journal_serial(name) is not None or spare_number(name) is not None:
                 disk.remove(name)
         return _format(disk, path, settings, folder.identity)
-    streams = read_names(disk, path)
+    streams, groups = read_names(disk, path), read_groups(disk, path)
     try:
         store = _recover(disk, settings, folder)
     except JournalError as error:
         raise CorruptionError(path, str(error)) from error
-    store.streams = streams
+    store.streams, store.groups = streams, groups
     return store
 
 

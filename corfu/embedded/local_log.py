@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncGenerator, Callable, Coroutine, Sequence
+from contextlib import AbstractContextManager, nullcontext
 
 from corfu.backend import Backend, Edges, QueueRules
 from corfu.client.cache import ValueCache
@@ -12,6 +13,7 @@ from corfu.client.record_buffer import AnyBuffer, RecordBuffer
 from corfu.client.stream_resolver import StreamResolver
 from corfu.client.value import Value, data_value
 from corfu.compression import Compression, EntryCodec
+from corfu.embedded.groups import LocalCoordinator, LocalGroupConnection
 from corfu.embedded.names import LocalNames
 from corfu.embedded.store import LocalStore
 from corfu.entry import headers_of, uncompressed_bytes
@@ -26,6 +28,7 @@ from corfu.errors import (
 from corfu.filters import Filter
 from corfu.journal.format import JournalFullError
 from corfu.log import Log
+from corfu.member import GroupOptions, Member
 from corfu.ports import DiskWorker
 from corfu.runtime.committer import Committer
 from corfu.runtime.event_loop import background_task
@@ -68,6 +71,7 @@ class LocalBackend(Backend):
         self._wall_us = wall_us
         self._on_close = on_close
         self._names = LocalNames(store.streams, worker)
+        self.coordinator = LocalCoordinator(store.groups, worker)
         self._resolver = StreamResolver(
             self._names, self._spawn, on_progress=self._on_progress, refuse=Call.fail
         )
@@ -137,7 +141,7 @@ class LocalBackend(Backend):
 
     def _stop(self, reason: str, trim_reason: str) -> None:
         """Stop writing, and fail all pending appends and trims."""
-        self._stopped = self._names.closed = True
+        self._stopped = self._names.closed = self.coordinator.closed = True
         for task in self._tasks:
             task.cancel()
         self._committer.stop()
@@ -467,6 +471,8 @@ class LocalLog(Log):
         wall_us: Callable[[], int],
         on_close: Callable[[], None],
         codec: EntryCodec | None = None,
+        new_lock: Callable[[], AbstractContextManager[object]] = nullcontext,
+        lease_clock: Callable[[], float] | None = None,
     ) -> None:
         """Create a log on an opened store. Programs use `corfu.local` instead.
 
@@ -480,6 +486,8 @@ class LocalLog(Log):
             wall_us: Returns Unix time in microseconds.
             on_close: Called at the end of `close` to release the folder.
             codec: Encodes and decodes entries. By default they are not compressed.
+            new_lock: Returns a lock for a group member that other threads use.
+            lease_clock: The clock of group members. The default is that of `loop`.
         """
         backend = LocalBackend(
             store,
@@ -499,6 +507,8 @@ class LocalLog(Log):
             here=here,
         )
         self._opened = loop.time()
+        self._new_lock = new_lock
+        self._lease_clock = lease_clock or loop.time
         self.lifetime: AsyncGenerator[None, None] | None = None
         """Keeps alive the generator that calls `close_with_loop` when the loop ends."""
 
@@ -512,3 +522,13 @@ class LocalLog(Log):
         reason = f"the folder cannot be written: {error}; open the log again"
         self._fatal_error = UnavailableError(reason)
         self._backend.on_disk_error(error)
+
+    def _member(self, options: GroupOptions) -> Member:
+        backend = self._backend
+        connection = LocalGroupConnection(
+            backend.coordinator,
+            self._lease_clock,
+            self._new_lock(),
+            lambda: Position(backend.known.trim_mark, 0),
+        )
+        return Member(self, options, connection)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import fcntl
 import os
+import threading
 import time
 from collections.abc import Sequence
 from pathlib import Path
@@ -82,6 +83,8 @@ class LocalLogOpener(LogOpener[LocalLog]):
             wall_us=lambda: time.time_ns() // 1000,
             on_close=release,
             codec=self._codec,
+            new_lock=threading.Lock,
+            lease_clock=time.monotonic,
         )
         guard = UnclosedLogGuard(lambda: log.appending)
         log.lifetime = lifetime

@@ -10,6 +10,7 @@ from __future__ import annotations
 import struct
 from types import ModuleType
 
+from corfu.embedded.group_file import StoredGroup
 from corfu.journal.format import (
     SECTOR_BYTES,
     DamagedRecordError,
@@ -161,6 +162,8 @@ class LocalStore:
         self._store = store
         self.streams: dict[str, StreamId] = {}
         """The streams that the folder had when it was opened."""
+        self.groups: dict[str, StoredGroup] = {}
+        """The consumer groups that the folder had when it was opened."""
         self._reserved_durable = store.unit_state.window_end
 
     @property

@@ -324,6 +324,7 @@ class SyncLog:
         on_lost: OnLost = "raise",
         on_trimmed: OnLost = "raise",
         name: str | None = None,
+        idle_timeout: float | None = None,
     ) -> SyncMember:
         """See `Log.group`."""
         self._thread.check()
@@ -335,6 +336,7 @@ class SyncLog:
             on_lost=on_lost,
             on_trimmed=on_trimmed,
             name=name,
+            idle_timeout=idle_timeout,
         )
         return SyncMember(self._thread, member)
 

@@ -11,16 +11,21 @@ from collections.abc import (
     Coroutine,
     Iterator,
 )
+from contextlib import suppress
 from types import TracebackType
 from typing import Self, TypeVar
 
+from corfu.client.batch_options import BATCH_SIZE, BATCH_WAIT_S, BatchOptions
 from corfu.errors import UsageError
-from corfu.member import HandlerJob, Member, NotAwaitedError, RecordHandler, Worker
+from corfu.member import BatchHandler, Member, NotAwaitedError, RecordHandler, Worker
 from corfu.streams import StreamRecord
 from corfu.sync.thread import LogThread
 from corfu.types import Position
 
 T = TypeVar("T")
+
+_WAIT_S_MAX = 86_400.0
+"""A queue rejects an infinite timeout. A worker that is woken early waits again."""
 
 
 class SyncMember:
@@ -48,6 +53,14 @@ class SyncMember:
         self._member._loop_with(worker)
         return worker.iterator
 
+    def batches(
+        self, *, size: int = BATCH_SIZE, wait: float = BATCH_WAIT_S
+    ) -> Iterator[list[StreamRecord]]:
+        """See `Member.batches`."""
+        worker = self._worker()
+        self._member._loop_with(worker, BatchOptions.checked(size, wait))
+        return _BatchLoop(worker)
+
     def done(self) -> None:
         """See `Member.done`."""
         self._member.done()
@@ -64,8 +77,29 @@ class SyncMember:
         Threads cannot be cancelled. A handler whose record is skipped keeps running, and Ctrl-C
         waits for the handlers in the other threads.
         """
-        self._member._begin_run(handle, parallel, tries, dead)
-        job = HandlerJob(handle, tries, dead, [self._worker() for _ in range(parallel)], [])
+        self._run(handle, parallel, tries, dead, None)
+
+    def run_batches(
+        self,
+        handle: BatchHandler,
+        *,
+        size: int = BATCH_SIZE,
+        wait: float = BATCH_WAIT_S,
+        tries: int = 1,
+        dead: str | None = None,
+    ) -> None:
+        """See `Member.run_batches`. Calls `handle` in this thread."""
+        self._run(handle, 1, tries, dead, BatchOptions.checked(size, wait))
+
+    def _run(
+        self,
+        handle: RecordHandler | BatchHandler,
+        parallel: int,
+        tries: int,
+        dead: str | None,
+        batches: BatchOptions | None,
+    ) -> None:
+        job = self._member._begin_run(handle, parallel, tries, dead, batches, self._worker)
         threads: list[threading.Thread] = []
 
         def work(worker: Worker) -> None:
@@ -113,6 +147,21 @@ class SyncMember:
         return _BlockingWorker(self._thread, self._member)
 
 
+class _BatchLoop:
+    """The iterator of `SyncMember.batches`. Unlike a generator, it remains usable after Ctrl-C."""
+
+    def __init__(self, worker: _BlockingWorker) -> None:
+        self._worker = worker
+
+    def __iter__(self) -> Self:
+        return self
+
+    def __next__(self) -> list[StreamRecord]:
+        if (batch := self._worker.wait_for_batch()) is None:
+            raise StopIteration
+        return batch
+
+
 class _BlockingEvent:
     def __init__(self) -> None:
         self._signals: queue.SimpleQueue[None] = queue.SimpleQueue()
@@ -123,9 +172,15 @@ class _BlockingEvent:
     async def wait_and_clear(self) -> None:
         self._signals.get()
 
+    def wait(self, seconds: float) -> None:
+        with suppress(queue.Empty):
+            self._signals.get(timeout=min(max(seconds, 0), _WAIT_S_MAX))
+
 
 class _BlockingWorker(Worker):
     """A `Worker` that blocks its thread instead of awaiting, so it needs no event loop."""
+
+    _event: _BlockingEvent
 
     def __init__(self, thread: LogThread, member: Member) -> None:
         super().__init__(member, _BlockingEvent(), math.inf, self._wait_for_record)
@@ -140,10 +195,21 @@ class _BlockingWorker(Worker):
             self._thread.block_if_exiting()
             raise
 
-    async def _await_result(self, result: object) -> None:
+    def wait_for_batch(self) -> list[StreamRecord] | None:
+        try:
+            return _blocking(self.next_batch())
+        except UsageError:
+            self._thread.block_if_exiting()
+            raise
+
+    async def _await_result(self, result: object) -> bool:
         if inspect.iscoroutine(result):
             result.close()
             raise NotAwaitedError("corfu.sync cannot call an `async` function: pass a normal one")
+        return False
+
+    async def _wait(self, seconds: float) -> None:
+        self._event.wait(seconds)
 
     async def _sleep(self, seconds: float) -> None:
         time.sleep(seconds)  # noqa: ASYNC251 - in no event loop

@@ -110,11 +110,6 @@ def test_exiting_program_commits_its_exact_cursor(cluster, name):
         assert next(iter(member)).data == b"7"
 
 
-def test_embedded_log_reports_that_groups_are_unsupported(tmp_path):
-    with corfu.sync.local(tmp_path) as log, pytest.raises(corfu.UsageError, match="no groups"):
-        log.group("g", streams=["s"])
-
-
 @pytest.mark.long
 def test_bench_group_moves_keys_and_finds_no_fault(cluster):
     options = ("--case", "speed,grow", "--records", "1000", "-o", "json")

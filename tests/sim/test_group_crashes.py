@@ -13,12 +13,12 @@ from tests.sim.test_member import join, produce, simulated
 pytestmark = pytest.mark.rule("crash-counts-alone")
 
 
-async def supervise(world, handle, is_finished, **arguments):
+async def supervise(world, handle, is_finished, run="run", **arguments):
     """Run workers until `is_finished`, one at a time. Return how many `handle` has crashed."""
 
     async def work(log, crash):
         async with await log.open(), join(log) as member:
-            await member.run(lambda record: handle(record, crash), **arguments)
+            await getattr(member, run)(lambda record: handle(record, crash), **arguments)
 
     for deaths in range(20):
         log, _, process = world.client()

@@ -39,6 +39,8 @@ _REQUEST_TIMEOUT_S = 5.0
 _POLL_S = 0.2
 _FAILING_SHARE = 0.02
 _TRIES = 100
+_BATCH_SHARE = 0.3
+"""The share of members that consume batches."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -62,7 +64,7 @@ def place_of(position: Position) -> Place:
 
 
 class MemberWorkload:
-    """Runs one group member, with either an `async for` loop or parallel `Member.run`."""
+    """Runs one group member, with a loop or a handler, for single records or batches."""
 
     def __init__(
         self,
@@ -117,21 +119,37 @@ class MemberWorkload:
             self._member = member
             if self._stopping:
                 return
-            if parallel := rng.choice((0, 0, 1, 4, 16)):
+            if rng.random() < _BATCH_SHARE:
+                await self._consume_batches(member)
+            elif parallel := rng.choice((0, 0, 1, 4, 16)):
                 await member.run(self._handle, parallel=parallel, tries=_TRIES)
             while not self._stopping:
                 with suppress(_InjectedError):
                     async for record in member:
                         await self._handle(record)
 
+    async def _consume_batches(self, member: Member) -> None:
+        rng = self._rng
+        size, wait = rng.choice((2, 8, 100)), rng.choice((0, 0.02, 0.3))
+        if rng.random() < 0.5:
+            await member.run_batches(self._handle_batch, size=size, wait=wait, tries=_TRIES)
+        while not self._stopping:
+            with suppress(_InjectedError):
+                async for batch in member.batches(size=size, wait=wait):
+                    await self._handle_batch(batch)
+
     async def _on_slots(self, _gained: frozenset[int], _lost: frozenset[int]) -> None:
         await asyncio.sleep(self._rng.expovariate(1 / self._options.handle_s))
 
     async def _handle(self, record: StreamRecord) -> None:
+        await self._handle_batch([record])
+
+    async def _handle_batch(self, batch: list[StreamRecord]) -> None:
+        """Process all records or none, as a bulk insert in a transaction would."""
         rng, options = self._rng, self._options
         asked, invoked, done = self._stamp, self._now(), False
-        self._on_delivery(record)
-        assert record.fence is not None
+        for record in batch:
+            self._on_delivery(record)
         try:
             if rng.random() < options.slow_share:
                 await asyncio.sleep(rng.uniform(0, options.slow_s_max))
@@ -141,10 +159,18 @@ class MemberWorkload:
                 raise _InjectedError
             done = True
         finally:
-            what = place_of(record.position), name_of(record), record.slot, record.fence
-            self._recorder.save(
-                Handling(invoked, self._now(), self._name, self._group, *what, asked, done)
-            )
+            completed, slots = self._now(), set[int]()
+            for record in batch:
+                assert record.fence is not None
+                # In the history, a record begins only when the previous one of its slot is done.
+                is_first = record.slot not in slots
+                slots.add(record.slot)
+                if is_first or done:
+                    times = invoked if is_first else completed, completed
+                    what = place_of(record.position), name_of(record), record.slot, record.fence
+                    self._recorder.save(
+                        Handling(*times, self._name, self._group, *what, asked, done)
+                    )
 
     def _now(self) -> float:
         self._stamp = self._recorder.now()

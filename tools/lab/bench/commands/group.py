@@ -200,7 +200,21 @@ async def _speed(log: corfu.Log, stream: corfu.Stream, count: int) -> CaseStats:
                 await member.run(handle, parallel=parallel)
             return round(count / (time.monotonic() - started))
 
-    return {"loop_records_per_s": await rate(None), "run_32_records_per_s": await rate(32)}
+    async def batch_rate() -> float:
+        left = count
+        async with log.group(f"{stream.name}-b", streams=[stream.name], start=start) as member:
+            started = time.monotonic()
+            async for batch in member.batches(wait=0):
+                left -= len(batch)
+                if not left:
+                    member.stop()
+            return round(count / (time.monotonic() - started))
+
+    return {
+        "loop_records_per_s": await rate(None),
+        "batches_records_per_s": await batch_rate(),
+        "run_32_records_per_s": await rate(32),
+    }
 
 
 async def _rebalance(trial: GroupTrial, rate: int, *, kill: bool) -> CaseStats:

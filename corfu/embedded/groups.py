@@ -1,0 +1,181 @@
+"""Consumer groups of an embedded log: a coordinator in the log's own process.
+
+Members run the same code as in a cluster. They cannot outlive the coordinator or be disconnected
+from it, so their leases do not expire, and no heartbeat is lost or reordered.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Mapping
+from contextlib import AbstractContextManager, suppress
+from itertools import groupby
+
+from corfu.client.assignment import HeartbeatPayload
+from corfu.client.heartbeat import HeartbeatSource, ThreadSafeEvent
+from corfu.embedded.group_file import GROUPS_NAME, StoredGroup, encode_groups
+from corfu.errors import UnavailableError, UsageError
+from corfu.journal.planner import replace_file
+from corfu.messages import GROUP_SLOTS, GroupHeartbeatReply, RangeCursor, SlotRange
+from corfu.ports import DiskWorker
+from corfu.types import NO_INCARNATION, Position, RequestId
+
+_HEARTBEAT_MS = 1000
+_LEASE_MS = 2**53
+_NO_REQUEST = RequestId(NO_INCARNATION, 0)
+
+_Member = Callable[[], None]
+"""A member is identified by the function that makes it send a heartbeat."""
+
+
+class LocalGroup:
+    """The members of one group, and the owner, fence and cursor of each hash slot. No I/O."""
+
+    def __init__(self, stored: StoredGroup) -> None:
+        self.streams = stored.streams
+        self._fence = stored.fence
+        self._cursors = [cursor for length, cursor in stored.cursors for _ in range(length)]
+        self._owners: list[tuple[_Member, int] | None] = [None] * GROUP_SLOTS
+        """Each slot's member and fence."""
+        self._members: list[_Member] = []
+        """The members that want slots. Each gets an equal share, in this order."""
+
+    @property
+    def stored(self) -> StoredGroup:
+        """The state that survives the process."""
+        runs = tuple((len(list(slots)), cursor) for cursor, slots in groupby(self._cursors))
+        return StoredGroup(self.streams, self._fence, runs)
+
+    def handle_heartbeat(self, member: _Member, payload: HeartbeatPayload) -> GroupHeartbeatReply:
+        """Apply a member's cursors and released slots, and give it the free slots of its share."""
+        for run in (*payload.cursors, *payload.released):
+            for slot in range(run.first, run.end):
+                self._cursors[slot] = max(self._cursors[slot], run.cursor)
+        for run in payload.released:
+            self._owners[run.first : run.end] = [None] * (run.end - run.first)
+        has_joined_or_left = payload.leaving == (member in self._members)
+        if has_joined_or_left:
+            (self._members.remove if payload.leaving else self._members.append)(member)
+        if has_joined_or_left or payload.released:
+            self._wake_all_but(member)
+        target = self._target_of(member)
+        if free := [slot for slot in range(*target) if self._owners[slot] is None]:
+            self._fence += 1
+            for slot in free:
+                self._owners[slot] = member, self._fence
+        ranges = self._ranges_of(member)
+        return GroupHeartbeatReply(_NO_REQUEST, 0, ranges, target, _LEASE_MS, _HEARTBEAT_MS)
+
+    def remove(self, member: _Member) -> None:
+        """Free the slots of a member that has ended, even if it has not released them."""
+        self._members = [each for each in self._members if each is not member]
+        self._owners = [None if each and each[0] is member else each for each in self._owners]
+        self._wake_all_but(member)
+
+    def _wake_all_but(self, member: _Member) -> None:
+        for other in self._members:
+            if other is not member:
+                other()
+
+    def _target_of(self, member: _Member) -> SlotRange:
+        if member not in self._members:
+            return SlotRange(0, 0)
+        index, members = self._members.index(member), len(self._members)
+        return SlotRange(GROUP_SLOTS * index // members, GROUP_SLOTS * (index + 1) // members)
+
+    def _ranges_of(self, member: _Member) -> tuple[RangeCursor, ...]:
+        ranges, end = [], 0
+        for (owner, cursor), slots in groupby(zip(self._owners, self._cursors, strict=True)):
+            first, end = end, end + len(list(slots))
+            if owner is not None and owner[0] is member:
+                ranges.append(RangeCursor(first, end, owner[1], cursor))
+        return tuple(ranges)
+
+
+class LocalCoordinator:
+    """The groups of an embedded log, and their file."""
+
+    def __init__(self, stored: Mapping[str, StoredGroup], worker: DiskWorker) -> None:
+        self.closed = False
+        """Whether the worker has stopped accepting writes."""
+        self._groups = {name: LocalGroup(group) for name, group in stored.items()}
+        self._stored = dict(stored)
+        self._worker = worker
+        self._store_lock = asyncio.Lock()
+
+    def open(self, name: str, streams: tuple[str, ...], start: Position) -> LocalGroup:
+        """Return a group, which is created if necessary. Raises UsageError if streams differ."""
+        if name not in self._groups:
+            self._groups[name] = LocalGroup(StoredGroup(streams, 0, ((GROUP_SLOTS, start),)))
+        group = self._groups[name]
+        if set(group.streams) != set(streams):
+            raise UsageError(
+                f"group {name} reads {', '.join(group.streams)}, not {', '.join(streams)}: "
+                "pass the same streams, or use another group name"
+            )
+        return group
+
+    async def store(self, name: str) -> None:
+        """Make a group's current state durable. Raises UnavailableError if that fails."""
+        async with self._store_lock:
+            stored = {**self._stored, name: self._groups[name].stored}
+            if stored == self._stored:
+                return
+            if self.closed:
+                raise UnavailableError(f"group {name}: the folder can no longer be written")
+            results: asyncio.Queue[OSError | None] = asyncio.Queue()
+            operations = replace_file(GROUPS_NAME, encode_groups(stored))
+            self._worker.background(operations, results.put_nowait)
+            if (error := await results.get()) is not None:
+                why = error.strerror or error
+                raise UnavailableError(f"group {name}: cannot store its cursors: {why}", "unknown")
+            self._stored = stored
+
+
+class LocalGroupConnection:
+    """A member's connection to a `LocalCoordinator`. See `GroupConnection`."""
+
+    allows_large = False
+    _name: str
+    _group: LocalGroup
+
+    def __init__(
+        self,
+        coordinator: LocalCoordinator,
+        now: Callable[[], float],
+        lock: AbstractContextManager[object],
+        earliest: Callable[[], Position],
+    ) -> None:
+        """`earliest` returns the beginning of the log."""
+        self.now = now
+        self.lock = lock
+        self._coordinator = coordinator
+        self._earliest = earliest
+
+    async def open_group(
+        self, name: str, streams: tuple[str, ...], start: Position | None, deadline: float
+    ) -> None:
+        """See `GroupConnection`. The first heartbeat stores a new group."""
+        self._group = self._coordinator.open(name, streams, start or self._earliest())
+        self._name = name
+
+    async def send_heartbeats(self, source: HeartbeatSource, admitted: Callable[[], None]) -> None:
+        """See `GroupConnection`."""
+        due = ThreadSafeEvent()
+        member = source.wake_heartbeat = due.notify
+        try:
+            while True:
+                due.clear()
+                payload, sent = source.heartbeat(), source.now()
+                reply = self._group.handle_heartbeat(member, payload)
+                # A fence must be durable before a record is delivered with it.
+                await self._coordinator.store(self._name)
+                source.handle_reply(reply, sent)
+                admitted()
+                if payload.leaving and not reply.ranges:
+                    return
+                with suppress(TimeoutError):
+                    async with asyncio.timeout(reply.next_heartbeat_ms / 1e3):
+                        await due.wait()
+        finally:
+            self._group.remove(member)
