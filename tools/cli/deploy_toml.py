@@ -17,6 +17,7 @@ MACHINE_EXAMPLE = '"10.0.0.1" = {replica = true, units = 2}'
 
 _POSITION = re.compile(r" \(at (?:line (\d+), column \d+|end of document)\)$")
 _STRING_OR_COMMENT = re.compile(r""""(?:[^"\\]|\\.)*"|'[^']*'|#.*""")
+_TEXT_SETTINGS = "sync|image|data|zone|gateway_advertise|namespace|disk|storage_class"
 
 _SYNTAX_FIXES = (
     (r"[\u2018\u2019\u201c-\u201e]", 'replace the typographic quotes with straight ones (")'),
@@ -30,7 +31,11 @@ _SYNTAX_FIXES = (
     (r"=\s*(?!true|false)(?i:true|yes|on)\s*($|[,}])", "write true, in lower case"),
     (r"=\s*(?!true|false)(?i:false|no|off)\s*($|[,}])", "write false, in lower case"),
     (r"=\s*0\d+\s*($|[,}])", "remove the number's leading zero"),
-    (r"=\s*(?!(?:true|false|[-+\d_]+|STRING)(?:$|[\s,}]))([^\s,{}\[]+)", 'write "{1}", in quotes'),
+    (rf"\b(?:{_TEXT_SETTINGS})\s*=\s*(?!STRING)([\w/][^\s,{{}}]*)", 'write "{1}", in quotes'),
+    (
+        r"=\s*\[?\s*(?!(?:true|false|\d+|STRING)(?:$|[\s,}\]]))[\w/]",
+        "a value must be a whole number, true, false, or text in quotes",
+    ),
     (r"\{[^}]*$", "close the {{ with }} on the same line"),
     (r",\s*\}", "remove the comma before }}"),
     (r"\{.*=\s*\w+\s+\w+\s*=", "put a comma between the settings"),

@@ -47,6 +47,8 @@ def refusal(tmp_path, data):
         ("chains = 2", "chains =", 2, "add a value"),
         ("chains = 2", "chains: 2", 2, "= in place of the colon"),
         ("chains = 2", "chains 2", 2, "NAME = VALUE"),
+        ("chains = 2", "chains = two", 2, "must be a whole number, true, false, or text"),
+        ('"/mnt/one"', "/mnt/one", 10, "text in quotes"),
         ("chains = 2", "sync = os", 2, 'write "os", in quotes'),
         ("chains = 2", "data = /srv/corfu", 2, 'write "/srv/corfu", in quotes'),
         ("chains = 2", "sync = \u201cos\u201d", 2, "straight ones"),
