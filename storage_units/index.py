@@ -13,6 +13,7 @@ from array import array
 from bisect import bisect_left, insort
 from collections import Counter
 from collections.abc import Iterator
+from itertools import compress
 from math import gcd
 from operator import sub
 from typing import NamedTuple
@@ -238,6 +239,13 @@ class OffsetIndex:
         first, step, cells = block
         start = number << _BLOCK_BITS
         return range(start + first, start + INDEX_BLOCK_OFFSETS, step), cells
+
+    def entries_in(self, number: int, serial: int) -> tuple[array[int], array[int]]:
+        """Return the offsets and cells of a block's entries that are in one journal file."""
+        offsets, cells = self.block(number) or (range(0), array("Q"))
+        lowest, highest = serial << SERIAL_AT, (serial + 1 << SERIAL_AT) - 1
+        is_entry = [lowest <= cell <= highest and cell & STATE_MASK != State.JUNK for cell in cells]
+        return array("Q", compress(offsets, is_entry)), array("Q", compress(cells, is_entry))
 
     def items(self, start: Offset) -> Iterator[tuple[Offset, int]]:
         """Yield (offset, cell) for each offset from `start` on that has a cell, in order."""

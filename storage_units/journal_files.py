@@ -2,17 +2,16 @@
 
 from __future__ import annotations
 
-from array import array
 from bisect import bisect_left
 
 from msgspec import Struct, field
 
 from corfu.journal.planner import Journal
-from corfu.types import Offset, State
+from corfu.types import Offset
 
 from .damage import DamageTracker
 from .entry_cache import EntryCache
-from .index import INDEX_BLOCK_OFFSETS, JUNK_NAME, SERIAL_AT, STATE_MASK, OffsetIndex
+from .index import INDEX_BLOCK_OFFSETS, JUNK_NAME, SERIAL_AT, OffsetIndex
 from .index_file import FileIndex, JunkRun
 from .tentative import TentativeEntries
 
@@ -132,7 +131,9 @@ class JournalFiles:
         contents = self._unindexed[serial]
         index = FileIndex(serial, closed_until)
         for number in sorted(contents.blocks):
-            self._add_block(index, number, junk=bool(contents.runs))
+            offsets, cells = self._index.entries_in(number, serial)
+            index.offsets += offsets
+            index.cells += cells
         offsets = index.offsets
         for offset in map(Offset, offsets[bisect_left(offsets, closed_until) :]):
             index.names[offset] = self._memory.name(offset) or JUNK_NAME
@@ -145,20 +146,6 @@ class JournalFiles:
             if any(self._index.get(o) == run.cell for o in range(run.start, run.end, run.step))
         ]
         return index
-
-    def _add_block(self, index: FileIndex, number: int, *, junk: bool) -> None:
-        """Add a block's entries that are in `index`'s journal file; `junk` if the file has any."""
-        offsets, cells = self._index.block(number) or (range(0), array("Q"))
-        lowest, highest = index.serial << SERIAL_AT, (index.serial + 1 << SERIAL_AT) - 1
-        if cells and not junk and lowest <= min(cells) and max(cells) <= highest:
-            # Common case under load: a file of small entries covers whole blocks.
-            index.offsets.extend(offsets)
-            index.cells.extend(cells)
-            return
-        for offset, cell in zip(offsets, cells, strict=True):
-            if lowest <= cell <= highest and cell & STATE_MASK != State.JUNK:
-                index.offsets.append(offset)
-                index.cells.append(cell)
 
     def index_written(self, serial: int) -> None:
         """Record that the index file of `serial` is durable."""

@@ -122,6 +122,18 @@ def test_index_widens_a_block_for_an_unexpected_offset(implementation: ModuleTyp
     assert index.set(5, 0) == 0
 
 
+def test_index_lists_the_entries_of_one_block_and_file(implementation: ModuleType) -> None:
+    index, start = implementation.OffsetIndex(), INDEX_BLOCK_OFFSETS
+    junk = cell(1) & ~STATE_MASK | State.JUNK
+    cells = {start - 1: cell(1), start: cell(1, 1024), start + 2: cell(2), start + 3: junk}
+    cells |= {2 * start - 1: cell(1, 2048), 2 * start: cell(1)}
+    for offset, each in cells.items():
+        index.set(offset, each)
+    offsets = array("Q", [start, 2 * start - 1])
+    assert index.entries_in(1, 1) == (offsets, array("Q", map(cells.get, offsets)))
+    assert index.entries_in(1, 3) == index.entries_in(7, 1) == (array("Q"), array("Q"))
+
+
 def test_index_items_begin_at_the_given_offset(implementation: ModuleType) -> None:
     index = implementation.OffsetIndex()
     for offset in (5, 3 * INDEX_BLOCK_OFFSETS + 1, 3 * INDEX_BLOCK_OFFSETS + 9, 1):

@@ -77,15 +77,22 @@ impl OffsetIndex {
     ) -> PyResult<Option<(Bound<'py, PyRange>, Bound<'py, PyAny>)>> {
         let found = self.0.with(|index| {
             let block = index.block(number)?;
-            let cells: Vec<u8> = block.cells.iter().flat_map(|cell| cell.to_ne_bytes()).collect();
-            Some((block.first as isize, block.step as isize, cells))
+            Some((block.first as isize, block.step as isize, block.cells.clone()))
         });
         let Some((first, step, cells)) = found else { return Ok(None) };
         let start = number as isize * BLOCK_OFFSETS;
         let offsets = PyRange::new_with_step(py, start + first, start + BLOCK_OFFSETS, step)?;
-        static ARRAY: PyOnceLock<Py<PyType>> = PyOnceLock::new();
-        let array = ARRAY.import(py, "array", "array")?;
-        Ok(Some((offsets, array.call1(("Q", PyBytes::new(py, &cells)))?)))
+        Ok(Some((offsets, array(py, &cells)?)))
+    }
+
+    fn entries_in<'py>(
+        &self,
+        py: Python<'py>,
+        number: u64,
+        serial: u64,
+    ) -> PyResult<(Bound<'py, PyAny>, Bound<'py, PyAny>)> {
+        let (offsets, cells) = self.0.with(|index| index.entries_in(number, serial));
+        Ok((array(py, &offsets)?, array(py, &cells)?))
     }
 
     fn items(&self, start: u64) -> Items {
@@ -100,6 +107,13 @@ impl OffsetIndex {
     fn drop_below(&self, mark: u64, blocks_max: u64) -> bool {
         self.0.with(|index| index.drop_below(mark, blocks_max))
     }
+}
+
+/// Returns an `array("Q")` of these items.
+fn array<'py>(py: Python<'py>, items: &[u64]) -> PyResult<Bound<'py, PyAny>> {
+    static ARRAY: PyOnceLock<Py<PyType>> = PyOnceLock::new();
+    let bytes: Vec<u8> = items.iter().flat_map(|item| item.to_ne_bytes()).collect();
+    ARRAY.import(py, "array", "array")?.call1(("Q", PyBytes::new(py, &bytes)))
 }
 
 /// Returns the items of an `array("Q")`.

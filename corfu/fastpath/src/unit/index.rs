@@ -250,6 +250,14 @@ impl OffsetIndex {
         })
     }
 
+    /// Returns the offsets and cells of a block's entries that are in one journal file.
+    pub fn entries_in(&self, number: u64, serial: u64) -> (Vec<u64>, Vec<u64>) {
+        self.items(number << BLOCK_BITS)
+            .take_while(|(offset, _)| offset >> BLOCK_BITS == number)
+            .filter(|(_, cell)| cell >> SERIAL_AT == serial && cell & STATE_MASK != JUNK)
+            .unzip()
+    }
+
     /// Returns the first of every `step`-th offset in `[start, end)` that has no cell.
     pub fn without_cell(&self, start: u64, end: u64, step: u64) -> Option<u64> {
         let mut at = start;
