@@ -27,7 +27,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from functools import lru_cache
 from itertools import accumulate, chain, groupby, pairwise, repeat
 from operator import attrgetter
-from typing import NamedTuple, final
+from typing import NamedTuple, cast, final
 
 import xxhash
 from msgspec import Struct
@@ -90,6 +90,9 @@ _WIDTHS = [
     for columns in range(16)
 ]
 """Bytes per record for each combination of key, header and time columns in an entry."""
+
+LABEL_WIDTH_MAX = max(_WIDTHS)
+"""The most by which one more record of a run increases `frame_bytes`."""
 
 _FIXED_BYTES = _SUMMARY.size + 1 + _Column.NULLS * _COLUMN.size + 2
 """The size of the summary, the codec, the column headers up to NULLS, and one shared slot."""
@@ -298,20 +301,22 @@ def encode_new_headers(
     now_us: int,
 ) -> bytes:
     """Encode the uncompressed headers of an entry. `slot` and `now_us` are the default values."""
-    own = [each if type(each) is NewRecord else _BARE for each in records]
-    keys, times = [each.key for each in own], [each.time_us for each in own]
+    if {*map(type, records)} != {NewRecord}:
+        records = [each if type(each) is NewRecord else _BARE for each in records]
+    rows = map(astuple, cast("Sequence[NewRecord]", records))
+    streams, data, keys, headers, times, _, _ = zip(*rows, strict=True)
     runs: list[tuple[StreamId, int]] = []
     slots: list[int] = []
-    for name, same in groupby([each.stream for each in own]):
+    for name, same in groupby(streams):
         count, shape = len([*same]), shapes.get(name)
         runs.append((ids[name] if name else NO_STREAM, count))
         slots += _slots_of(keys[len(slots) : len(slots) + count], shape, slot)
     is_timed = times.count(None) < len(times)
     columns = _columns(
         keys,
-        [each.headers for each in own],
+        headers,
         [now_us if time is None else time for time in times] if is_timed else [],
-        [number for number, each in enumerate(own) if each.data is None],
+        [number for number, each in enumerate(data) if each is None] if None in data else [],
     )
     return _encode(runs, slots, columns)
 
@@ -430,7 +435,7 @@ def _split(headers: bytes, codec: int) -> tuple[bytes, dict[int, bytes]]:
 
 
 def _columns(
-    keys: list[bytes | None], headers: list[Headers], times: list[int], nulls: list[int]
+    keys: Sequence[bytes | None], headers: Sequence[Headers], times: list[int], nulls: list[int]
 ) -> list[tuple[_Column, bytes]]:
     """Encode the optional columns. `times` may be empty, and `nulls` holds record indexes."""
     times = times[:1] if len({*times}) == 1 else times
@@ -461,7 +466,7 @@ def _pack_values(values: Sequence[bytes | None]) -> bytes:
 
 def _slot_groups(slots: Iterable[int]) -> int:
     groups = 0
-    for group in {slot // _GROUP_SLOTS for slot in set(slots)}:
+    for group in {slot // _GROUP_SLOTS for slot in slots}:
         groups |= 1 << group
     return groups
 

@@ -478,6 +478,7 @@ class Appender:
         at = loop.time() + delay_s
         if self._flush_timer is not None:
             if self._flush_at <= at:
+                self._flush_soon |= delay_s <= 0
                 return
             self._flush_timer.cancel()
         self._flush_at = at

@@ -22,7 +22,14 @@ from corfu.compression import EntryCodec
 from corfu.config import ENTRY_BYTES_MAX
 from corfu.entry import ENTRY_HEAD_BYTES, encode_entry, packed_bytes
 from corfu.errors import AppendError, CorfuError, UsageError
-from corfu.labels import HEADERS_BYTES_MAX, NewRecord, encode_new_headers, frame_bytes, slot_of
+from corfu.labels import (
+    HEADERS_BYTES_MAX,
+    LABEL_WIDTH_MAX,
+    NewRecord,
+    encode_new_headers,
+    frame_bytes,
+    slot_of,
+)
 from corfu.layout import Layout
 from corfu.messages import Shape
 from corfu.types import Digest, EntryId, Offset, Position, RequestId, StreamId, Token
@@ -129,7 +136,9 @@ class Call(EntrySize):
     are not known yet; until they are, the call blocks the queue.
     """
 
-    __slots__ = ("began", "collecting", "deadline", "entry", "future", "records", "unresolved")
+    __slots__ = (
+        *("began", "collecting", "deadline", "entry", "future", "records", "room", "unresolved"),
+    )
 
     def __init__(
         self,
@@ -147,6 +156,8 @@ class Call(EntrySize):
         self.began = began
         self.unresolved = 0
         self.collecting = collecting
+        self.room = 0
+        """Bytes that surely still fit, for records of the same stream and columns."""
         self.entry: OutgoingEntry | None = None
 
     @property
@@ -176,7 +187,7 @@ def positions_from(first: Position, count: int) -> tuple[Position, ...]:
     return tuple([tuple.__new__(Position, (offset, n)) for n in range(index, index + count)])
 
 
-class Submitted(Struct, eq=False):
+class Submitted(Struct, eq=False, gc=False):
     """A submitted record. Await it, any number of times, to get its position.
 
     Awaiting raises the errors of `append`. Cancelling stops the wait but not the append. If no
@@ -467,7 +478,7 @@ class Queue:
         the same deadline and, if calls may be sorted, belong to the same stream.
         """
         call = self._calls[-1] if self._calls else None
-        if not isinstance(record, bytes) and call is not None and call.stream != record.stream:
+        if type(record) is NewRecord and call is not None and call.stream != record.stream:
             call = self._last_of(record.stream, bytes_target)
         if (
             call is None
@@ -476,17 +487,33 @@ class Queue:
             or call.future.done()
         ):
             return None
-        before = call.packed
-        if not isinstance(record, bytes):
-            if not call.add(record, bytes_target):
+        # The common cases are an inlined `EntrySize.add`, which is three times as fast.
+        if type(record) is not NewRecord:
+            size = _LENGTH_BYTES + len(record)
+            if call.columns or ENTRY_HEAD_BYTES + call.packed + size > bytes_target:
                 return None
         else:
-            # An inlined `add`, which is three times as fast.
-            packed = before + _LENGTH_BYTES + len(record)
-            if call.columns or ENTRY_HEAD_BYTES + packed > bytes_target:
-                return None
-            call.packed = packed
-            call.count += 1
+            size = _LENGTH_BYTES + len(record.data or b"") + record.label_bytes
+            if (
+                size + LABEL_WIDTH_MAX > call.room
+                or record.columns != call.columns
+                or record.stream != call.stream
+            ):
+                return self._submit_exactly(call, record, bytes_target)
+            call.room -= size + LABEL_WIDTH_MAX
+            call.label_bytes += record.label_bytes
+        call.records.append(record)
+        call.packed += size
+        self.packed += size
+        call.count += 1
+        return Submitted(call, call.count - 1)
+
+    def _submit_exactly(self, call: Call, record: NewRecord, bytes_target: int) -> Submitted | None:
+        """Add a record to a call if it fits, and compute the call's `room`."""
+        before = call.packed
+        if not call.add(record, bytes_target):
+            return None
+        call.room = min(bytes_target, HEADERS_BYTES_MAX) - call.entry_bytes
         call.records.append(record)
         self.packed += call.packed - before
         return Submitted(call, call.count - 1)
