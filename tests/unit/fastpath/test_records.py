@@ -85,6 +85,8 @@ def test_pool_reuses_only_the_records_that_the_program_has_released(fast_path):
         batch = list(Batch([EntrySlice(offset, 0, records, offset * 10**6)], pool))
         assert batch == [((offset, index), each) for index, each in enumerate(data)]
         assert {record.time for record in batch} == {offset}
+        # From Python 3.14 on, a tuple stores its hash.
+        assert {*batch} == {((offset, index), each) for index, each in enumerate(data)}
         ids.update(map(id, batch))
         if offset == 1015:
             kept = [batch[7], batch[9].position]

@@ -86,6 +86,7 @@ fn plant(bug: String) {
 
 #[pymodule]
 fn _native(module: &Bound<'_, PyModule>) -> PyResult<()> {
+    objects::detect_tuple_layout(module.py())?;
     panics::capture_messages();
     module.add_class::<client::Client>()?;
     module.add_class::<client::StreamWriter>()?;

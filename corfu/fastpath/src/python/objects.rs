@@ -1,14 +1,46 @@
 //! Cheap construction of the objects that readers create for each record.
 
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+
+use pyo3::exceptions::PyImportError;
 use pyo3::ffi;
 use pyo3::prelude::*;
 use pyo3::sync::PyOnceLock;
-use pyo3::types::{PyBytes, PyDict, PyType};
+use pyo3::types::{PyBytes, PyDict, PyTuple, PyType};
 
 /// Numbers below this are cached. That covers all hash slots and most record indexes.
 const CACHED_NUMBERS: usize = 2048;
 
 static OBJECTS: PyOnceLock<Objects> = PyOnceLock::new();
+
+/// True if a tuple stores its hash after its header, as it does from Python 3.14 on.
+static CACHES_HASH: AtomicBool = AtomicBool::new(false);
+
+/// The value of that field before the hash is computed.
+const NO_HASH: ffi::Py_hash_t = -1;
+
+/// Finds out whether tuples store their hash, which `set_item` must then reset.
+///
+/// It fails for an unknown layout, so that the package uses its Python fallback.
+pub fn detect_tuple_layout(py: Python<'_>) -> PyResult<()> {
+    let size: usize = py.get_type::<PyTuple>().getattr("__basicsize__")?.extract()?;
+    if size == size_of::<ffi::PyVarObject>() {
+        return Ok(());
+    }
+    let sample = PyTuple::new(py, [1, 2])?;
+    // SAFETY: this runs only if a tuple has room for the field.
+    let stored = || unsafe { *hash_field(sample.as_ptr()) };
+    let has_one_field = size == size_of::<ffi::PyVarObject>() + size_of::<ffi::Py_hash_t>();
+    if !(has_one_field && stored() == NO_HASH && sample.hash()? == stored()) {
+        return Err(PyImportError::new_err("the fast path does not support this Python's tuples"));
+    }
+    CACHES_HASH.store(true, Relaxed);
+    Ok(())
+}
+
+fn hash_field(tuple: *mut ffi::PyObject) -> *mut ffi::Py_hash_t {
+    tuple.wrapping_byte_add(size_of::<ffi::PyVarObject>()).cast()
+}
 
 unsafe extern "C" {
     /// Python 3.11 exports this function, and it is in the stable ABI from 3.12 on.
@@ -142,7 +174,7 @@ fn pair<'py>(
     }
 }
 
-/// Sets an item of a tuple.
+/// Sets an item of a tuple, and discards its stored hash.
 ///
 /// # Safety
 ///
@@ -153,6 +185,10 @@ unsafe fn set_item(
     item: Bound<'_, PyAny>,
 ) -> PyResult<()> {
     let py = item.py();
+    if CACHES_HASH.load(Relaxed) {
+        // SAFETY: `detect_tuple_layout` has verified the field.
+        unsafe { *hash_field(tuple) = NO_HASH };
+    }
     // SAFETY: as above.
     if unsafe { ffi::PyTuple_SetItem(tuple, place, item.into_ptr()) } == 0 {
         Ok(())
