@@ -231,12 +231,14 @@ def result_of(submitted: Submitted) -> Position:
     """See `Submitted.result`."""
     if not submitted.done():
         raise asyncio.InvalidStateError("the append has not completed: await it first")
+    steps = submitted.__await__()
     try:
-        next(submitted.__await__())
+        while True:
+            # There is at most one step, that of `after_one_iteration`.
+            next(steps)
     except StopIteration as end:
         position: Position = end.value
         return position
-    raise AssertionError("awaiting a completed append has suspended")
 
 
 def exception_of(submitted: Submitted) -> CorfuError | None:
@@ -260,6 +262,12 @@ def add_done_callback(
         asyncio.get_running_loop().call_soon(callback, submitted)
     else:
         future.add_done_callback(lambda _: callback(submitted))
+
+
+def after_one_iteration(position: Position) -> Generator[None, None, Position]:
+    """Return a position after one iteration of the event loop, in which entries are sent."""
+    yield
+    return position
 
 
 def awaited(future: asyncio.Future[Position], number: int) -> Generator[object, None, Position]:

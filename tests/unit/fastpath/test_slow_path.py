@@ -161,6 +161,23 @@ def test_backlog_of_many_interleaved_streams_has_one_call_per_stream():
     run(test, **settings(None, ordered=False))
 
 
+def test_producer_that_awaits_only_finished_records_lets_full_entries_be_sent():
+    async def test(cluster, log):
+        first = log.submit(record(0))
+        position, later = await first, []
+        for number in range(400):
+            later.append(log.submit(record(number)))
+            assert await first == position
+        assert log._client.load()[1] > 5
+        later += [log.submit(record(0)) for _ in range(100)]
+        assert first.result() == position
+        await asyncio.gather(*later)
+        sizes = [len(each.entry) for each in cluster.held.values()]
+        assert sum(size < TARGET - 100 for size in sizes) <= 4
+
+    run(test, **settings(None, ordered=False))
+
+
 def test_entries_count_as_slow_without_the_compiled_module():
     async def test(_cluster, log):
         await produce(lambda n: log.submit(record(n)), 100)

@@ -30,6 +30,9 @@ const BURST_ENTRY_BYTES_MAX: usize = (64 << 10) - 24;
 /// each iteration of the event loop costs as much as several records.
 const READY_ENTRIES: usize = 4;
 
+/// The most bytes that the label columns need for each record, besides its key and headers.
+const LABEL_WIDTH_MAX: usize = 18;
+
 /// Entries in flight may fill the heads' congestion windows this many times. Further entries would
 /// hold their tokens for so long on a slow link that their offsets are filled as holes.
 const WINDOWS_IN_FLIGHT: usize = 2;
@@ -279,6 +282,17 @@ impl<C> Client<C> {
         !self.is_behind
             && unsettled < self.settings.queue_bytes_max
             && (ready < READY_ENTRIES || !self.has_room())
+    }
+
+    /// Returns true if several entries could be sent now, and the last of them has no room for
+    /// another record that takes `record_bytes`.
+    #[inline]
+    pub fn has_full_entries(&self, record_bytes: usize) -> bool {
+        let target = self.settings.entry_bytes_target;
+        self.queue.packed() > target
+            && self.queue.last_entry_bytes() + record_bytes + LABEL_WIDTH_MAX > target
+            && !self.is_behind
+            && self.has_room()
     }
 
     /// Returns the leader's latest statistics over all writers: the p99 write latency in

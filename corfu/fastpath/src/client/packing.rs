@@ -55,6 +55,11 @@ impl EntrySize {
             && self.label_bytes + frame <= HEADERS_BYTES_MAX
     }
 
+    /// Returns an upper bound of the size of an entry with these records.
+    pub fn entry_bytes(self) -> usize {
+        ENTRY_HEAD_BYTES + self.packed + frame_bytes(self.columns, self.count, self.runs)
+    }
+
     #[inline]
     fn join(self, other: Self) -> Self {
         Self {
@@ -341,6 +346,12 @@ impl<C> Queue<C> {
     /// Returns the space that the queued records need in entries.
     pub fn packed(&self) -> usize {
         self.packed
+    }
+
+    /// Returns the size of an entry that holds only the last call, or 0 if there is none.
+    #[inline]
+    pub fn last_entry_bytes(&self) -> usize {
+        self.calls.back().map_or(0, |call| call.records.size.entry_bytes())
     }
 
     /// Returns the number of queued calls.

@@ -6,7 +6,7 @@ use std::collections::VecDeque;
 use std::io::Write;
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU32, AtomicUsize, Ordering::Relaxed};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
 use pyo3::exceptions::{PyRuntimeError, PyValueError};
@@ -22,7 +22,7 @@ use super::endpoint::FastPathHandler;
 use super::labels::{OptionalArg, bytes_of, headers_of, pairs, time_us_of};
 use super::panics::caught;
 use super::streams::StreamTable;
-use super::submitted::{Lost, Waiting, take_lost};
+use super::submitted::{CallContext, Waiting};
 use super::tuples::position;
 use crate::client::append::{self, Appended, Handover, Settings, View};
 use crate::client::packing::{Call, Entry, EntrySize, Packed, Records};
@@ -81,7 +81,7 @@ type StatsFields = (u64, u64, u64, Vec<(u64, u64, u64, Vec<(u64, u64)>)>);
 #[pyclass(frozen)]
 pub struct Client {
     appender: Shared<Appender>,
-    lost: Lost,
+    calls: Arc<CallContext>,
     forks: u32,
     /// The thread in which the event loop last ran.
     thread: AtomicUsize,
@@ -96,7 +96,6 @@ pub struct Client {
     resolve: Py<PyAny>,
     compress: Option<Py<PyAny>>,
     in_loop: Py<PyAny>,
-    create_future: Py<PyAny>,
     clock: Py<PyAny>,
     pump: Py<PyAny>,
     wake: Py<PyAny>,
@@ -160,7 +159,7 @@ impl Client {
         };
         Ok(Self {
             appender: Shared::new(append::Client::new(settings, link, session)),
-            lost: Lost::default(),
+            calls: CallContext::new(create_future),
             forks: FORKS.load(Relaxed),
             thread: AtomicUsize::new(thread()),
             bytes_target: settings.entry_bytes_target,
@@ -173,7 +172,6 @@ impl Client {
             resolve,
             compress,
             in_loop,
-            create_future,
             clock,
             pump,
             wake,
@@ -446,6 +444,7 @@ impl Client {
     ) -> PyResult<Option<bool>> {
         self.thread.store(thread(), Relaxed);
         self.scheduled.store(IDLE, Relaxed);
+        self.calls.should_yield.store(false, Relaxed);
         if self.with(|appender| appender.needs_refill())? {
             return Ok(None);
         }
@@ -579,7 +578,7 @@ impl Client {
         self.open.store(false, Relaxed);
         let queued = self.appender.replace(Appender::fresh).queue.take_all();
         let queued = queued.into_iter().map(|call| call.caller.released().future(py).cloned());
-        let lost = take_lost(&self.lost);
+        let lost = self.calls.take_lost();
         let lost = lost.iter().map(|call_state| call_state.future(py).cloned());
         let unresolved = std::mem::take(&mut *self.unresolved());
         let unresolved = unresolved.into_iter().map(|each| Ok(each.0.into_bound(py)));
@@ -590,7 +589,10 @@ impl Client {
         visit.call(&self.resolve)?;
         visit.call(&self.compress)?;
         visit.call(&self.in_loop)?;
-        visit.call(&self.create_future)?;
+        // A `Submitted`, which the collector does not track, may refer to the context too.
+        if Arc::strong_count(&self.calls) == 1 {
+            visit.call(&self.calls.create_future)?;
+        }
         visit.call(&self.clock)?;
         visit.call(&self.pump)?;
         visit.call(&self.wake)?;
@@ -633,15 +635,19 @@ impl Client {
         deadline: f64,
     ) -> PyResult<Bound<'py, PyAny>> {
         let (submitted, wait_s) = self.with(|appender| {
+            let before = appender.queue.packed();
             let found = appender.queue.submit(record, label, has_id, deadline, self.bytes_target);
             let submitted = if let Some((waiting, number)) = found {
                 waiting.submitted(number)
             } else {
-                let caller = Waiting::new(&self.lost, self.create_future.clone_ref(py), now);
+                let caller = Waiting::new(&self.calls, now);
                 let submitted = caller.submitted(0);
                 appender.queue.put(single_record_call(caller, deadline, true, record, label));
                 submitted
             };
+            if appender.has_full_entries(appender.queue.packed() - before) {
+                self.calls.should_yield.store(true, Relaxed);
+            }
             (submitted, appender.batch_delay_s())
         })?;
         self.wake_in(py, wait_s)?;
@@ -660,7 +666,7 @@ impl Client {
         let now = self.now(py)?;
         let deadline = now + timeout_s;
         label.map(|(_, writer)| writer.resolve(py, deadline)).transpose()?;
-        let future = self.create_future.bind(py).call0()?;
+        let future = self.calls.create_future.bind(py).call0()?;
         let caller = self.waiting(py, future.clone().unbind(), now);
         let label = label.map(|(label, _)| label);
         self.put(py, single_record_call(caller, deadline, false, record, label))?;
@@ -703,7 +709,7 @@ impl Client {
     }
 
     fn waiting(&self, py: Python<'_>, future: Py<PyAny>, now: f64) -> Waiting {
-        Waiting::with_future(&self.lost, self.create_future.clone_ref(py), now, py, future)
+        Waiting::with_future(&self.calls, now, py, future)
     }
 
     fn now(&self, py: Python<'_>) -> PyResult<f64> {

@@ -6,6 +6,7 @@
 
 use std::ffi::{CStr, c_void};
 use std::mem::{ManuallyDrop, take};
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 
 use pyo3::ffi::{self, PyMethodDef, PyMethodDefPointer, PyObject};
@@ -22,57 +23,73 @@ const PACKING: &str = "corfu.client.packing";
 /// and the index of its first record there.
 type Outcome = (Py<PyAny>, usize);
 
+/// What all calls of a client share.
+pub struct CallContext {
+    /// Creates a future of the log's event loop, whichever loop asks. asyncio then rejects an await
+    /// from another loop.
+    pub create_future: Py<PyAny>,
+    /// The calls that were dropped without a result, which happens only in a panic.
+    lost: Mutex<Vec<Arc<CallState>>>,
+    /// True while full entries wait for the event loop. The next await then yields to it, even if
+    /// it has a result. A program that awaits only its oldest records would otherwise take turns
+    /// with the cluster, instead of working at the same time.
+    pub should_yield: AtomicBool,
+}
+
+impl CallContext {
+    /// Creates the context of a new client.
+    pub fn new(create_future: Py<PyAny>) -> Arc<Self> {
+        Arc::new(Self { create_future, lost: Mutex::default(), should_yield: false.into() })
+    }
+
+    /// Removes and returns the lost calls.
+    pub fn take_lost(&self) -> Vec<Arc<CallState>> {
+        take(&mut self.lost.lock().unwrap_or_else(PoisonError::into_inner))
+    }
+}
+
 /// The state of a call, shared with the `Submitted` object of each of its records.
 pub struct CallState {
     outcome: OnceLock<Outcome>,
     /// An `asyncio.Future[Position]`, set when the result is awaited or Python takes over the call.
     future: PyOnceLock<Py<PyAny>>,
-    /// Creates a future of the log's event loop, whichever loop asks. asyncio then rejects an await
-    /// from another loop.
-    create_future: Py<PyAny>,
+    context: Arc<CallContext>,
     /// When the call's first record was submitted.
     pub began: f64,
 }
 
 impl CallState {
-    fn new(create_future: Py<PyAny>, began: f64) -> Self {
-        Self { outcome: OnceLock::new(), future: PyOnceLock::new(), create_future, began }
+    fn new(context: Arc<CallContext>, began: f64) -> Self {
+        Self { outcome: OnceLock::new(), future: PyOnceLock::new(), context, began }
     }
 
     /// Returns the future, creating it if necessary.
     pub fn future<'py>(&self, py: Python<'py>) -> PyResult<&Bound<'py, PyAny>> {
-        let made = self.future.get_or_try_init(py, || self.create_future.call0(py))?;
+        let made = self.future.get_or_try_init(py, || self.context.create_future.call0(py))?;
         Ok(made.bind(py))
     }
 }
 
-/// The calls that were dropped without a result, which happens only in a panic.
-pub type Lost = Arc<Mutex<Vec<Arc<CallState>>>>;
-
 /// The handle of a call while it is queued or in flight. Dropping it marks the call as lost.
 pub struct Waiting {
     call_state: Arc<CallState>,
-    lost: Option<Lost>,
+    is_released: bool,
 }
 
 impl Waiting {
     /// Creates the handle for a call that starts now.
-    pub fn new(lost: &Lost, create_future: Py<PyAny>, now: f64) -> Self {
-        Self {
-            call_state: Arc::new(CallState::new(create_future, now)),
-            lost: Some(Arc::clone(lost)),
-        }
+    pub fn new(context: &Arc<CallContext>, now: f64) -> Self {
+        Self { call_state: Arc::new(CallState::new(Arc::clone(context), now)), is_released: false }
     }
 
     /// Creates the handle for a call that starts now and already has a future.
     pub fn with_future(
-        lost: &Lost,
-        create_future: Py<PyAny>,
+        context: &Arc<CallContext>,
         now: f64,
         py: Python<'_>,
         future: Py<PyAny>,
     ) -> Self {
-        let waiting = Self::new(lost, create_future, now);
+        let waiting = Self::new(context, now);
         // The state is new, so this cannot fail.
         let _ = waiting.call_state.future.set(py, future);
         waiting
@@ -104,22 +121,18 @@ impl Waiting {
 
     /// Consumes the handle without marking the call as lost, and returns the call's state.
     pub fn released(mut self) -> Arc<CallState> {
-        self.lost = None;
+        self.is_released = true;
         Arc::clone(&self.call_state)
     }
 }
 
 impl Drop for Waiting {
     fn drop(&mut self) {
-        if let Some(lost) = self.lost.take() {
+        if !self.is_released {
+            let lost = &self.call_state.context.lost;
             lost.lock().unwrap_or_else(PoisonError::into_inner).push(Arc::clone(&self.call_state));
         }
     }
-}
-
-/// Removes and returns the lost calls.
-pub fn take_lost(lost: &Lost) -> Vec<Arc<CallState>> {
-    take(&mut lost.lock().unwrap_or_else(PoisonError::into_inner))
 }
 
 /// A record whose append is in progress; see `corfu.client.packing.Submitted`.
@@ -213,7 +226,17 @@ unsafe extern "C" fn awaited(own: *mut PyObject) -> *mut PyObject {
         return Python::attach(|py| slot_result(py, own.wait(py)));
     };
     let position = |objects: &Objects| objects.position(None, offset.bind(py), index + own.number);
-    slot_result(py, Objects::get(py).and_then(position).and_then(ready))
+    let (position, should_yield) =
+        (Objects::get(py).and_then(position), &own.call_state.context.should_yield);
+    if !should_yield.load(Relaxed) {
+        return slot_result(py, position.and_then(ready));
+    }
+    should_yield.store(false, Relaxed);
+    static FUNCTION: PyOnceLock<Py<PyAny>> = PyOnceLock::new();
+    Python::attach(|py| {
+        let function = FUNCTION.import(py, PACKING, "after_one_iteration");
+        slot_result(py, function.and_then(|function| function.call1((position?,))))
+    })
 }
 
 /// The method `done`.
