@@ -11,20 +11,23 @@ from __future__ import annotations
 
 import abc
 import asyncio
-from collections.abc import AsyncGenerator, Callable, Collection, Iterable, Sequence
+from collections.abc import AsyncGenerator, Awaitable, Callable, Collection, Iterable, Sequence
 from contextlib import aclosing, suppress
 from copy import copy
 from datetime import datetime
+from functools import partial
 from itertools import chain
 from types import TracebackType
-from typing import Self, assert_never, overload
+from typing import TYPE_CHECKING, Self, TypeVar, assert_never, overload
 
+from corfu import arrow
 from corfu.backend import Backend, Edges
 from corfu.client.directory import checked_name
 from corfu.client.large_limits import check_large, check_record_size
 from corfu.client.large_reader import join, with_joined
 from corfu.client.packing import AnyRecord, Submitted, chunks
 from corfu.client.value import Value
+from corfu.columns import ColumnSelector
 from corfu.config import ENTRY_BYTES_MAX
 from corfu.entry import ENTRY_HEAD_BYTES
 from corfu.entry_ids import ClientId
@@ -41,7 +44,7 @@ from corfu.errors import (
     UsageError,
 )
 from corfu.filters import ALL_SLOTS, Filter, slot_bits
-from corfu.iterators import ResumableIterator
+from corfu.iterators import ResumableIterator, resumable
 from corfu.labels import NewRecord
 from corfu.large import is_main, is_part
 from corfu.member import GroupOptions, Member, OnSlots
@@ -72,6 +75,11 @@ from corfu.stream_records import RecordSelector, StreamBatch, record_in_batch
 from corfu.streams import Stream, StreamRecord, checked_streams
 from corfu.types import Offset, Position, Record, State, StreamId
 from corfu.whole_log import BatchBuilder, check_not_raw, slice_from
+
+if TYPE_CHECKING:
+    from pyarrow import RecordBatch, Table
+
+T = TypeVar("T")
 
 OTHER_LOOP = (
     "this log was opened in another event loop: open one in each (each asyncio.run() makes a new "
@@ -481,6 +489,48 @@ class Log(abc.ABC):
         idle_s = checked_timeout(idle_timeout, name="idle_timeout")
         chunks = self._chunks(start, None, streams, on_lost, None, raw=raw, follow=True)
         return ResumableIterator(chunks, idle_s)
+
+    def scan_arrow(
+        self,
+        start: Place | Edge = EARLIEST,
+        end: Place | Edge | None = None,
+        *,
+        streams: Iterable[str] | None = None,
+        on_lost: OnLost = "raise",
+        timeout: float | None = None,
+    ) -> AsyncGenerator[RecordBatch, None]:
+        """Like `scan`, but yield Arrow record batches of about 4 MiB. This needs pyarrow.
+
+        The columns are `offset`, `index`, `stream` (null for a record of no stream), `key`,
+        `headers` (a list of `name` and `value`), `time` (the event time), `append_time` and `data`.
+        """
+        return resumable(self._arrow_batches(start, end, streams, on_lost, timeout, follow=False))
+
+    def follow_arrow(
+        self,
+        start: Place | Edge = LATEST,
+        *,
+        streams: Iterable[str] | None = None,
+        on_lost: OnLost = "raise",
+        idle_timeout: float | None = None,
+    ) -> AsyncGenerator[RecordBatch, None]:
+        """Like `follow`, but yield Arrow record batches as the records arrive. See `scan_arrow`."""
+        idle_s = checked_timeout(idle_timeout, name="idle_timeout")
+        batches = self._arrow_batches(start, None, streams, on_lost, None, follow=True)
+        return resumable(batches, idle_s)
+
+    async def to_arrow(
+        self,
+        start: Place | Edge = EARLIEST,
+        end: Place | Edge | None = None,
+        *,
+        streams: Iterable[str] | None = None,
+        on_lost: OnLost = "raise",
+        timeout: float | None = None,
+    ) -> Table:
+        """Return all record batches of `scan_arrow` as one Arrow table in memory."""
+        batches = self._arrow_batches(start, end, streams, on_lost, timeout, follow=False)
+        return await arrow.table_of(batches)
 
     def group(
         self,
@@ -912,6 +962,81 @@ class Log(abc.ABC):
                 if found:
                     yield selector.batch(self._read, self._now())
 
+    def _arrow_batches(
+        self,
+        start: Place | Edge,
+        end: Place | Edge | None,
+        streams: Iterable[str] | None,
+        on_lost: OnLost,
+        timeout: float | None,
+        *,
+        follow: bool,
+    ) -> AsyncGenerator[RecordBatch, None]:
+        """Validate a scan or follow, and return its Arrow record batches."""
+        self._check()
+        arrow.load_pyarrow()
+        start, end = checked_place(start), None if end is None else checked_place(end)
+        check_on_lost(on_lost)
+        names = None if streams is None else checked_streams(streams)
+        timeout_s = self._timeout_seconds(timeout)
+        return self._read_arrow(names, start, end, on_lost, timeout_s, follow=follow)
+
+    async def _read_arrow(
+        self,
+        names: Sequence[str] | None,
+        start: Place | Edge,
+        end: Place | Edge | None,
+        on_lost: OnLost,
+        timeout_s: float,
+        *,
+        follow: bool,
+    ) -> AsyncGenerator[RecordBatch, None]:
+        self._enter()
+        begin, stop = (
+            (await self._follow_begin(start), None)
+            if follow
+            else await self._scan_range(start, end, timeout_s)
+        )
+        wanted: dict[StreamId, str] = {}
+        if names is not None:
+            ids = await self._ids_of(names, timeout_s, waits=follow)
+            wanted = dict(zip(ids, names, strict=True))
+        if stop is not None and begin >= stop:
+            return
+        if names is None:
+            values = self._backend.without_internal(self._backend.scan(begin, stop, timeout_s))
+        else:
+            values = self._backend.scan(begin, stop, timeout_s, Filter(frozenset(wanted)))
+        values = self._with_joined(values, timeout_s, waits=follow)
+        batches = arrow.record_batches(
+            self._data_values(values, start, on_lost),
+            ColumnSelector(wanted or None, start, end, self._backend.codec),
+            wanted,
+            lambda: self._ask_directory(self._backend.list_streams, timeout_s, waits=follow),
+            lambda *counts: self._read.add(self._now(), *counts),
+            follow=follow,
+        )
+        async with aclosing(batches):
+            async for batch in batches:
+                yield batch
+
+    async def _data_values(
+        self, values: AsyncGenerator[list[Value], None], start: Place | Edge, on_lost: OnLost
+    ) -> AsyncGenerator[list[Value], None]:
+        """Yield the DATA values of a scan, up to an offset that is an error for its reader."""
+        may_skip_trimmed = start is EARLIEST
+        async with aclosing(values):
+            while (found := await self._next(values)) is not None:
+                kept = []
+                for value in found:
+                    if value.state is State.DATA:
+                        may_skip_trimmed = False
+                        kept.append(value)
+                    elif not _is_skipped(value.state, on_lost, may_skip_trimmed):
+                        yield kept
+                        self._require_data(value)
+                yield kept
+
     def _mapping_for(self, names: Sequence[str]) -> SlotMapping:
         """Return the slot mapping of a scan: by key, unless a member of this log differs.
 
@@ -928,11 +1053,16 @@ class Log(abc.ABC):
         self, names: Sequence[str], timeout_s: float, *, waits: bool
     ) -> tuple[StreamId, ...]:
         """Return the ids of existing streams. With `waits`, retry while the cluster is down."""
+        find = partial(self._backend.stream_ids, names, create=False)
+        return await self._ask_directory(find, timeout_s, waits=waits)
+
+    async def _ask_directory(
+        self, ask: Callable[[float], Awaitable[T]], timeout_s: float, *, waits: bool
+    ) -> T:
+        """Call `ask` with a deadline. With `waits`, retry while the cluster is down."""
         while True:
             try:
-                return await self._backend.stream_ids(
-                    names, self._deadline(timeout_s), create=False
-                )
+                return await ask(self._deadline(timeout_s))
             except UnavailableError as error:
                 if not waits or isinstance(error, OldReplicaError) or self._fatal_error:
                     raise

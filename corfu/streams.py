@@ -35,6 +35,8 @@ from corfu.stream_records import TIME_RANGE_US, StreamRecord
 from corfu.types import Position
 
 if TYPE_CHECKING:
+    from pyarrow import RecordBatch, Table
+
     from corfu.log import Log
 
 GivenHeaders = Iterable[tuple[str, bytes | str | None]] | Mapping[str, bytes | str | None] | None
@@ -229,6 +231,44 @@ class Stream:
         """Like `follow`, but yield lists of records as they arrive."""
         return self._log.follow_batches(
             start, streams=[self._name], on_lost=on_lost, idle_timeout=idle_timeout
+        )
+
+    def scan_arrow(
+        self,
+        start: Place | Edge = EARLIEST,
+        end: Place | Edge | None = None,
+        *,
+        on_lost: OnLost = "raise",
+        timeout: float | None = None,
+    ) -> AsyncGenerator[RecordBatch, None]:
+        """Like `scan`, but yield Arrow record batches. See `Log.scan_arrow`."""
+        return self._log.scan_arrow(
+            start, end, streams=[self._name], on_lost=on_lost, timeout=timeout
+        )
+
+    def follow_arrow(
+        self,
+        start: Place | Edge = LATEST,
+        *,
+        on_lost: OnLost = "raise",
+        idle_timeout: float | None = None,
+    ) -> AsyncGenerator[RecordBatch, None]:
+        """Like `follow`, but yield Arrow record batches. See `Log.follow_arrow`."""
+        return self._log.follow_arrow(
+            start, streams=[self._name], on_lost=on_lost, idle_timeout=idle_timeout
+        )
+
+    async def to_arrow(
+        self,
+        start: Place | Edge = EARLIEST,
+        end: Place | Edge | None = None,
+        *,
+        on_lost: OnLost = "raise",
+        timeout: float | None = None,
+    ) -> Table:
+        """Return this stream's records as one Arrow table. See `Log.to_arrow`."""
+        return await self._log.to_arrow(
+            start, end, streams=[self._name], on_lost=on_lost, timeout=timeout
         )
 
 

@@ -28,6 +28,7 @@ from corfu.config import LinkSettings
 from corfu.keys import AccessKey
 from corfu.opening import Dictionary, Tracing
 from corfu.runtime.key_files import KeyFile
+from corfu.sync.arrow import ArrowScan
 from corfu.sync.futures import SubmittedFuture as SubmittedFuture
 from corfu.sync.log import SyncLog, SyncStream
 from corfu.sync.member import SyncMember
@@ -83,4 +84,4 @@ def local(
     return SyncLog(lambda: opening, traced=tracing is not False)
 
 
-__all__ = ["SyncLog", "SyncMember", "SyncStream", "connect", "local"]
+__all__ = ["ArrowScan", "SyncLog", "SyncMember", "SyncStream", "connect", "local"]

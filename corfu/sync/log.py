@@ -15,8 +15,9 @@ from collections.abc import (
 )
 from datetime import datetime
 from types import TracebackType
-from typing import Self, overload
+from typing import TYPE_CHECKING, Self, overload
 
+from corfu.arrow import load_pyarrow
 from corfu.errors import UsageError
 from corfu.fastpath import native
 from corfu.labels import NewRecord
@@ -26,6 +27,7 @@ from corfu.places import checked_record
 from corfu.read_batch import Batch
 from corfu.runtime.program import print_error
 from corfu.streams import GivenHeaders, Stream, StreamRecord
+from corfu.sync.arrow import ArrowScan
 from corfu.sync.futures import SubmittedBatch
 from corfu.sync.iterators import blocking
 from corfu.sync.member import SyncMember
@@ -33,6 +35,9 @@ from corfu.sync.submitter import Submitter
 from corfu.sync.thread import LogThread
 from corfu.types import Offset, Position, Record, State
 from corfu.whole_log import check_not_raw
+
+if TYPE_CHECKING:
+    from pyarrow import RecordBatch, Table
 
 _STOP_S = 1.0
 """Time to wait for a log's thread at program exit, after the log has been closed."""
@@ -314,6 +319,50 @@ class SyncLog:
             ),
         )
 
+    def scan_arrow(
+        self,
+        start: Place | Edge = EARLIEST,
+        end: Place | Edge | None = None,
+        *,
+        streams: Iterable[str] | None = None,
+        on_lost: OnLost = "raise",
+        timeout: float | None = None,
+    ) -> ArrowScan:
+        """See `Log.scan_arrow`. DuckDB, Polars and pandas accept the result; see `ArrowScan`."""
+        self._thread.check()
+        return ArrowScan(self._thread, self._log, start, end, streams, on_lost, timeout)
+
+    def follow_arrow(
+        self,
+        start: Place | Edge = LATEST,
+        *,
+        streams: Iterable[str] | None = None,
+        on_lost: OnLost = "raise",
+        idle_timeout: float | None = None,
+    ) -> Generator[RecordBatch, None, None]:
+        """See `Log.follow_arrow`."""
+        self._thread.check()
+        batches = self._log.follow_arrow(
+            start, streams=streams, on_lost=on_lost, idle_timeout=idle_timeout
+        )
+        return blocking(self._thread, batches)
+
+    def to_arrow(
+        self,
+        start: Place | Edge = EARLIEST,
+        end: Place | Edge | None = None,
+        *,
+        streams: Iterable[str] | None = None,
+        on_lost: OnLost = "raise",
+        timeout: float | None = None,
+    ) -> Table:
+        """See `Log.to_arrow`."""
+        # Importing pyarrow would block the log's thread.
+        load_pyarrow()
+        return self._thread.call(
+            self._log.to_arrow(start, end, streams=streams, on_lost=on_lost, timeout=timeout)
+        )
+
     def group(
         self,
         group: str,
@@ -550,6 +599,42 @@ class SyncStream:
         return self._log.follow_batches(
             start, streams=[self.name], on_lost=on_lost, idle_timeout=idle_timeout
         )
+
+    def scan_arrow(
+        self,
+        start: Place | Edge = EARLIEST,
+        end: Place | Edge | None = None,
+        *,
+        on_lost: OnLost = "raise",
+        timeout: float | None = None,
+    ) -> ArrowScan:
+        """See `SyncLog.scan_arrow`."""
+        return self._log.scan_arrow(
+            start, end, streams=[self.name], on_lost=on_lost, timeout=timeout
+        )
+
+    def follow_arrow(
+        self,
+        start: Place | Edge = LATEST,
+        *,
+        on_lost: OnLost = "raise",
+        idle_timeout: float | None = None,
+    ) -> Generator[RecordBatch, None, None]:
+        """See `Stream.follow_arrow`."""
+        return self._log.follow_arrow(
+            start, streams=[self.name], on_lost=on_lost, idle_timeout=idle_timeout
+        )
+
+    def to_arrow(
+        self,
+        start: Place | Edge = EARLIEST,
+        end: Place | Edge | None = None,
+        *,
+        on_lost: OnLost = "raise",
+        timeout: float | None = None,
+    ) -> Table:
+        """See `Stream.to_arrow`."""
+        return self._log.to_arrow(start, end, streams=[self.name], on_lost=on_lost, timeout=timeout)
 
 
 async def _awaited(open_log: Callable[[], Awaitable[Log]]) -> Log:

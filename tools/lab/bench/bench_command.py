@@ -41,6 +41,7 @@ COMMANDS: dict[str, str] = {
     "group": "corfu.tools.lab.bench.commands.group:group",
     "large": "corfu.tools.lab.bench.commands.large:large",
     "cli": "corfu.tools.lab.bench.commands.cli:cli",
+    "arrow": "corfu.tools.lab.bench.commands.arrow:arrow",
     "keys": "corfu.tools.lab.bench.commands.encryption:keys",
     "flood": "corfu.tools.lab.bench.commands.encryption:flood",
     "disk": "corfu.tools.lab.bench.commands.disk:disk",
