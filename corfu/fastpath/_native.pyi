@@ -6,13 +6,14 @@ interface as that fallback.
 
 import asyncio
 from array import array
-from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
+from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
 from typing import Protocol, final
 
 from corfu.batches import Fields, Row
 from corfu.client.batch_iterator import BatchIterator as PythonBatchIterator
 from corfu.client.value import Value
 from corfu.codec import Encoded
+from corfu.columns import ColumnBuilder as PythonColumnBuilder
 from corfu.entry import EntryBody
 from corfu.filters import Filter
 from corfu.journal.tail import JournalTail as PythonJournalTail
@@ -22,7 +23,7 @@ from corfu.link.cipher import DatagramCipher as PythonDatagramCipher
 from corfu.messages import Entries, Entry, GetToken, Read, Shape
 from corfu.stats import IntervalFields
 from corfu.streams import StreamRecord
-from corfu.types import Address, ClusterId, Offset, Position, Range, RequestId, StreamId
+from corfu.types import Address, ClusterId, Offset, Position, Range, Record, RequestId, StreamId
 
 _Future = asyncio.Future[Position]
 _Labelled = tuple[str, bytes | None, bytes | None, Headers, int | None]
@@ -68,7 +69,9 @@ class StreamRecords:
     def with_fences(self, first: int, end: int, fences: list[int], /) -> list[StreamRecord]: ...
 
 BatchIterator: type[PythonBatchIterator]
+ColumnBuilder: type[PythonColumnBuilder]
 
+def json_objects(records: Iterable[Record | StreamRecord], separator: bytes) -> bytes | None: ...
 def decode_values(
     entries: tuple[Entry, ...], start: int, end: int
 ) -> tuple[dict[Offset, Value], int] | None: ...
