@@ -20,6 +20,7 @@ from corfu.places import Edge, OnLost, Place, end_of, offset_of, time_us
 from corfu.types import Offset, Position
 
 from .failure import CommandError, Status
+from .group_reading import GroupRead, GroupReader, find_group
 from .labelled_records import RecordLabeller
 from .options import warn
 from .output import Output
@@ -57,6 +58,7 @@ class ReadOptions:
     until: float | None = None
     labelled: bool = False
     """Whether a read of the whole log needs the streams, keys, headers and times of records."""
+    group: str | None = None
 
 
 async def read_records(cluster: str, options: ReadOptions, timeout_s: float) -> None:
@@ -66,7 +68,9 @@ async def read_records(cluster: str, options: ReadOptions, timeout_s: float) -> 
         try:
             if options.until is not None:
                 options = replace(options, end=await end_at_time(log, options.until))
-            if options.follow:
+            if options.group is not None:
+                await _read_as_member(log, options.group, options)
+            elif options.follow:
                 await _follow(log, options)
             else:
                 await _read(log, options, timeout_s)
@@ -183,6 +187,22 @@ def _selected(
     return RecordLabeller(log, warn, waits=options.follow).labelled(batches)
 
 
+async def _read_as_member(log: LogClient, group: str, options: ReadOptions) -> None:
+    existing = await find_group(log, group)
+    if existing is None and not options.streams:
+        raise CommandError(f"there is no group {group!r}: add --stream to create it", Status.USAGE)
+    start: Place | Edge = corfu.EARLIEST
+    if existing is None:
+        start = await _start_place(log, options)
+    elif (options.start, options.since, options.last) != (None, None, None):
+        warn(f"group {group} exists and continues from its cursors: corfu group reset moves them")
+    streams = options.streams if options.streams or existing is None else existing.streams
+    printing = _RecordPrinter(options)
+    read = GroupRead(group, streams, start, options.count, options.follow, options.on_lost)
+    await GroupReader(log, read, printing.write).run()
+    await printing.end()
+
+
 async def _follow(log: LogClient, options: ReadOptions) -> None:
     batches = _selected(log, options, await _start_place(log, options))
     printing = _RecordPrinter(options)
@@ -252,6 +272,11 @@ class _RecordPrinter:
         for result in ended:
             if isinstance(result, Exception):
                 raise result
+
+    async def write(self, batch: Sequence[AnyRecord]) -> None:
+        """Print one batch, and return when it has been written."""
+        await self._output.put(self._encoded(batch))
+        await self._output.flush()
 
     async def end(self) -> None:
         """Print the format's closing bytes, and flush."""

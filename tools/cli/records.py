@@ -13,7 +13,7 @@ from corfu.places import OnLost
 from corfu.types import Offset
 
 from .arguments import OFFSET, OffsetCommand, PlaceArgument, PlaceType, TimeType
-from .completion import complete_stream
+from .completion import complete_group, complete_stream
 from .compression_options import dictionary_option
 from .options import cluster_option, output_option, timeout_option
 from .reading import ReadOptions, read_records
@@ -35,10 +35,15 @@ Examples:
   corfu read -f '%o %t %s\\n'         offset, time and data
   corfu read --stream clicks         one stream
   corfu read --stream a --stream b   two streams, in the order of the log
+  corfu read --stream a --group g    the records that group g has not read yet
 
 --from and --to take an offset (17) or a position (17.3); --to and --to-time are exclusive. Times
 are ISO 8601, in the local zone by default, or relative: -30s, -5m, -2h, -1d. They are compared with
 the append times, not event times, so the result is exact if the appending clients' clocks agree.
+
+With --group, a record is committed once it has been written to standard output, which includes a
+pipe's buffer: use -n, not `| head`. The command ends when the group has reached the tail, unless it
+follows. --stream and the start are needed only to create the group.
 
 \b
 Output (-o): text     the data, each record ended by --delimiter
@@ -65,6 +70,12 @@ there may be more.
     metavar="NAME",
     shell_complete=complete_stream,
     help="Read only this stream. Can be repeated.",
+)
+@click.option(
+    "--group",
+    metavar="NAME",
+    shell_complete=complete_group,
+    help="Read as a member of this consumer group, and commit what is printed.",
 )
 @click.option("--key-sep", metavar="S", help="Print the key and S before the data.")
 @click.option(
@@ -129,6 +140,7 @@ there may be more.
 @timeout_option
 def read(
     streams: tuple[str, ...],
+    group: str | None,
     key_sep: str | None,
     start: PlaceArgument | None,
     since: float | None,
@@ -160,14 +172,16 @@ def read(
         raise click.UsageError("-o json prints one array, which --follow never ends: use -o jsonl")
     if raw and streams:
         raise click.UsageError("--raw prints the whole log, and cannot be combined with --stream")
+    if group is not None and (raw or end is not None or until is not None):
+        raise click.UsageError("--group cannot be combined with --to, --to-time or --raw")
     on_lost: OnLost = "skip" if skip_lost else "raise"
     streams = tuple(map(checked_name, streams))
-    key_separator = key_separator_of(key_sep, has_stream=bool(streams))
+    key_separator = key_separator_of(key_sep, has_stream=bool(streams or group))
     form = record_format(
         output,
         template,
         delimiter,
-        of_streams=bool(streams),
+        of_streams=bool(streams or group),
         key_separator=key_separator,
         terminal_encoding=sys.stdout.encoding if sys.stdout.isatty() else None,
     )
@@ -186,6 +200,7 @@ def read(
         raw,
         until,
         labelled=output in ("json", "jsonl") and template is None and not raw,
+        group=None if group is None else checked_name(group, "group"),
     )
     run(read_records(cluster, options, timeout))
 

@@ -1,0 +1,88 @@
+"""The options of `corfu append` and `corfu read`, and shell completion, on a real cluster."""
+
+import json
+import re
+import subprocess
+
+import pytest
+
+import corfu.sync
+from corfu.tools.cli.local_cluster import free_base_port
+from tests.integration.running import (
+    DEADLINE_S,
+    ROOT,
+    dev,
+    environment,
+    remove_journals,
+    shape_options,
+)
+
+pytestmark = [pytest.mark.processes, pytest.mark.more, pytest.mark.timeout(300)]
+
+
+@pytest.fixture
+def cluster(tmp_path):
+    with dev(tmp_path / "data", *shape_options(free_base_port(2))) as running:
+        yield running.cluster
+    remove_journals(tmp_path / "data")
+
+
+def shell(script, cluster, folder):
+    done = subprocess.run(
+        ["bash", "-eo", "pipefail", "-c", script],
+        cwd=folder,
+        env=environment(cluster),
+        capture_output=True,
+        timeout=4 * DEADLINE_S,
+        check=False,
+    )
+    assert done.returncode == 0, done.stderr
+    return done.stdout.decode()
+
+
+def test_jsonl_copies_records_exactly(cluster, tmp_path):
+    with corfu.sync.connect(cluster, large=True) as log:
+        one, other = log.stream("one"), log.stream("other")
+        headers = [("h", b"\xff"), ("h", None), ("é\n", b"")]
+        log.append_many(
+            [
+                one.record(b"\xff\r\n", key=b"\xfe", headers=headers, time=-1.000001),
+                b"bare\0",
+                other.record(None, key=b""),
+            ]
+        )
+        one.append(b"\0" * 1_100_000)
+        one.append("\ufeff\u202e".encode())
+        end = log.tail()
+        copy = f"corfu read -o jsonl --to {end} | corfu append --jsonl --large -o json"
+        assert json.loads(shell(copy, cluster, tmp_path))["records"] == 5
+
+        def contents(*bounds):
+            labelled = log.scan(*bounds, streams=["one", "other"])
+            return [each.data for each in log.scan(*bounds)], [
+                (each.stream, each.data, each.key, each.headers, each.time) for each in labelled
+            ]
+
+        assert contents(end) == contents(0, end)
+
+
+@pytest.mark.long
+def test_examples_of_the_reference_page_run(cluster, tmp_path):
+    page = (ROOT / "docs/reference/append-and-read.md").read_text()
+    printed = shell("".join(re.findall(r"```sh\n(.*?)```", page, re.DOTALL)), cluster, tmp_path)
+    assert "user-9 source=web lamp\n" in printed
+    assert (tmp_path / "clicks.txt").read_text() == "mug\ntent\nlamp\n" * 2
+
+
+@pytest.mark.long
+def test_group_is_completed_and_commits_nothing_that_a_full_disk_refused(cluster, tmp_path):
+    script = r"""
+        printf '\xef\xbb\xbfa\r\nb\r\n' | corfu append --stream s > /dev/null
+        corfu read --group export --stream s > /dev/full || echo "status $?"
+        corfu read --group export
+        eval "$(corfu completion bash)"
+        COMP_WORDS=(corfu read --group ex) COMP_CWORD=3
+        _corfu_completion corfu
+        echo "${COMPREPLY[@]}"
+    """
+    assert shell(script, cluster, tmp_path) == "status 5\na\nb\nexport\n"
