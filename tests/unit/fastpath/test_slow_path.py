@@ -12,6 +12,7 @@ import corfu
 from corfu.entry import uncompressed_bytes
 from corfu.messages import GetToken, Write
 from corfu.types import Offset, State
+from tests.submitting import Submitting
 from tests.unit.corfu.client_world import (
     DROP,
     NATIVE,
@@ -70,6 +71,21 @@ def test_no_combination_of_options_takes_the_slow_path(codec, ordered):
         await produce(lambda n: log.submit(record(n)), 24)
         assert (log.stats.records_appended, log.stats.entries_slow_path) == (25 * 24 + 4, 0)
         assert any(each.entry[1] for each in cluster.held.values()) == (codec is not None)
+
+    run(test, **settings(codec, ordered))
+
+
+@pytest.mark.parametrize(("codec", "ordered"), [(None, False), ("zstd", True)])
+def test_no_combination_of_options_takes_the_blocking_api_off_the_fast_path(codec, ordered):
+    async def test(_cluster, log):
+        blocking = Submitting(log, NATIVE.get())
+        labels = product((1, 20), (None, b"key"), (None, {"h": b"v"}), (None, NOON))
+        for number, (count, key, headers, time) in enumerate(labels):
+            submits = [blocking.to(f"s{number}-{each}") for each in range(count)]
+            options = {"key": key, "headers": headers, "time": time}
+            futures = [submits[n % count](record(n), **options) for n in range(40)]
+            await asyncio.gather(*map(asyncio.wrap_future, futures))
+        assert (log.stats.records_appended, log.stats.entries_slow_path) == (16 * 40, 0)
 
     run(test, **settings(codec, ordered))
 
