@@ -10,8 +10,9 @@ import asyncio
 import inspect
 import math
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterable
-from contextlib import aclosing, suppress
+from contextlib import suppress
 from datetime import datetime
+from functools import partial
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, Self
 
@@ -28,10 +29,10 @@ from corfu.client.batch_options import (
 )
 from corfu.client.dead_letters import MemberCrashedError, append_dead_letter
 from corfu.client.group_connection import GroupConnection
+from corfu.client.group_readers import GroupReaders
 from corfu.client.heartbeat import ThreadSafeEvent
 from corfu.client.large_limits import check_record_size
-from corfu.client.reader_state import ReaderState, ReadPlan
-from corfu.errors import TrimmedError, UnavailableError, UsageError
+from corfu.errors import UnavailableError, UsageError
 from corfu.labels import NewRecord
 from corfu.messages import GROUP_SLOTS, SlotMapping
 from corfu.places import EARLIEST, Edge, OnLost, Place, checked_integer, offset_of
@@ -257,7 +258,9 @@ class Member:
         await self._connection.open_group(options.group, options.streams, start, deadline)
         log._enter()
         loop, admitted = asyncio.get_running_loop(), ThreadSafeEvent()
-        self._reader_task = background_task(loop, self._supervise_readers())
+        read = partial(log._read_streams, options.streams, follow=True, on_lost=options.on_lost)
+        readers = GroupReaders(options.group, self._assignment, read, options.on_trimmed)
+        self._reader_task = background_task(loop, readers.run())
         self._heartbeat_task = background_task(
             loop, self._connection.send_heartbeats(self._assignment, admitted.notify)
         )
@@ -403,78 +406,6 @@ class Member:
         if not heartbeat_task.cancelled():
             self._failure = heartbeat_task.exception()
         self._assignment.leave()
-
-    async def _supervise_readers(self) -> None:
-        """Keep one reader task running for each read that the assignment needs."""
-        assignment, changed = self._assignment, ThreadSafeEvent()
-        assignment.wake_readers = changed.notify
-        readers: dict[ReaderState, tuple[ReadPlan, asyncio.Task[None]]] = {}
-        try:
-            while True:
-                for feed in (assignment.front, assignment.catch_up):
-                    if feed in readers and readers[feed][0] is not feed.reading:
-                        readers[feed][1].cancel()
-                        await asyncio.wait((readers[feed][1],))
-                        del readers[feed]
-                    if feed not in readers and (reading := feed.reading) is not None:
-                        readers[feed] = reading, asyncio.create_task(self._feed(feed, reading))
-                await changed.wait_and_clear()
-        finally:
-            for _, task in readers.values():
-                task.cancel()
-            await asyncio.gather(*(task for _, task in readers.values()), return_exceptions=True)
-
-    async def _feed(self, feed: ReaderState, reading: ReadPlan) -> None:
-        group, woken = self._options.group, ThreadSafeEvent()
-        feed.wake = woken.notify
-        while True:
-            try:
-                await self._follow(feed, reading, woken)
-            except TrimmedError as error:
-                if await self._passes_trimmed(feed, reading, woken):
-                    continue
-                if self._options.on_trimmed == "skip":
-                    LOG.warning("group %s skips records that were trimmed unread: %s", group, error)
-                    self._assignment.put(feed, reading, (), Position(error.trim_mark, 0))
-                    continue
-                remedy = f'run `corfu group reset {group} --to beginning` or pass on_trimmed="skip"'
-                error.args = (f"group {group} has fallen behind: {error}; to continue, {remedy}",)
-                self._assignment.fail(feed, reading, error)
-            except Exception as error:  # noqa: BLE001 - raised where records are asked for
-                self._assignment.fail(feed, reading, error)
-            return
-
-    async def _follow(self, feed: ReaderState, reading: ReadPlan, woken: ThreadSafeEvent) -> None:
-        """Read until the plan is replaced, or the reader has reached the group's barrier."""
-        options, (mapping, barrier) = self._options, reading.mapping
-        batches = self._log._read_streams(
-            options.streams,
-            feed.received,
-            follow=True,
-            slots=reading.slots,
-            mapping=mapping,
-            on_lost=options.on_lost,
-        )
-        async with aclosing(batches):
-            while feed.reading is reading and (barrier is None or feed.received < barrier):
-                while feed.is_full:
-                    await woken.wait_and_clear()
-                self._assignment.put(feed, reading, *await anext(batches))
-
-    async def _passes_trimmed(
-        self, feed: ReaderState, reading: ReadPlan, woken: ThreadSafeEvent
-    ) -> bool:
-        """Advance a reader over trimmed offsets if the leader knows that they had no record for it.
-
-        The leader finds that out before it trims, so the reply to a new heartbeat has it.
-        """
-        assignment, reached = self._assignment, feed.received
-        number = assignment.request_reply()
-        while not assignment.is_answered(number):
-            await woken.wait_and_clear()
-        resumed = assignment.next_possible(reached)
-        assignment.put(feed, reading, (), resumed)
-        return resumed > reached
 
 
 class NotAwaitedError(UsageError):
