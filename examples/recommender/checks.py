@@ -18,7 +18,8 @@ async def replay(log: corfu.Log, live: Model) -> dict[str, int | str]:
     digest, reached = live.digest(), dict(live.last)
     model, waiting = Model(), 0
     async for record in log.scan(streams=ACTIONS):
-        event = event_of(record)
+        if (event := event_of(record)) is None:
+            continue
         if event.shopper in reached and record.position <= reached[event.shopper].position:
             model.add(learn(model.last.get(event.shopper), event, record.position))
         else:

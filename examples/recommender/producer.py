@@ -3,7 +3,7 @@
 import asyncio
 from itertools import count
 
-from msgspec import json
+from msgspec import DecodeError, json
 
 import corfu
 
@@ -21,14 +21,19 @@ async def append(log: corfu.Log, events: list[Event]) -> list[corfu.Position]:
     return await log.append_many(records)
 
 
-def event_of(record: corfu.StreamRecord) -> Event:
-    """Decode the event in a record written by `append`."""
-    return json.decode(record.data or b"", type=Event)
+def event_of(record: corfu.StreamRecord) -> Event | None:
+    """Decode a record written by `append`. Return None for any other, which all readers skip."""
+    try:
+        event = json.decode(record.data or b"", type=Event)
+    except (DecodeError, UnicodeDecodeError):
+        return None
+    return event if record.key == b"%d" % event.shopper else None
 
 
 async def produce(log: corfu.Log, number: int, shop: Shop, history: int, rate: float) -> None:
     """Append this producer's part of `history` sessions, then of `rate` events per second."""
-    earlier = {event_of(record).session async for record in log.stream("views").scan()}
+    views = log.stream("views").scan()
+    earlier = {event.session async for record in views if (event := event_of(record))}
 
     def is_due(session: int) -> bool:
         mine = session % PRODUCERS == number - 1

@@ -2,9 +2,9 @@
 
 from itertools import product
 from random import Random
-from typing import Literal
+from typing import Annotated, Literal
 
-from msgspec import Struct
+from msgspec import Meta, Struct
 
 Action = Literal["views", "clicks", "purchases"]
 ACTIONS: tuple[Action, ...] = ("views", "clicks", "purchases")
@@ -19,6 +19,7 @@ DEPARTMENTS = {
     "home": ("lamp", "sofa", "clock", "vase"),
     "music": ("headphones", "speaker", "drum", "keyboard"),
 }
+ITEMS = len(COLOURS) * sum(map(len, DEPARTMENTS.values()))
 
 
 class Item(Struct, frozen=True):
@@ -38,7 +39,7 @@ class Event(Struct, frozen=True):
     shopper: int
     session: int
     action: Action
-    item: int
+    item: Annotated[int, Meta(ge=0, lt=ITEMS)]
 
 
 class Shop:

@@ -1,6 +1,7 @@
 """Web server that appends the page's clicks to the log and follows the stream `model`."""
 
 import asyncio
+import logging
 from collections import Counter
 from contextlib import suppress
 from pathlib import Path
@@ -46,9 +47,14 @@ class Site:
         """Apply updates from the log to the model, and wake the long-poll requests."""
         async for records in self.log.stream("model").follow_batches(corfu.EARLIEST):
             for record in records:
-                update = json.decode(record.data or b"", type=Update)
+                try:
+                    update = json.decode(record.data or b"", type=Update)
+                except (DecodeError, UnicodeDecodeError):
+                    log = logging.getLogger("web")
+                    log.warning("record %s is not an update: skipped", record.position)
+                    continue
                 self.model.add(update)
-                worker = (dict(record.headers)["worker"] or b"").decode()
+                worker = (dict(record.headers).get("worker") or b"").decode(errors="replace")
                 self.worker_of[update.event.shopper] = worker
                 self.handled[worker] += 1
             async with self.changed:
@@ -56,9 +62,8 @@ class Site:
 
     async def _event(self, request: Request) -> Response:
         event = json.decode(await request.body(), type=Event)
-        # Appends are permanent, so reject any event that the readers could not handle.
-        if event.item not in range(len(self.shop.items)) or event.session != -1:
-            return Response("invalid event: expected an item of this shop and session -1", 400)
+        if event.session != -1:
+            return Response("invalid event: expected session -1", 400)
         [position] = await append(self.log, [event])
         return _json_response(position)
 

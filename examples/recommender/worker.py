@@ -1,5 +1,7 @@
 """Worker process: turns the events of its assigned shoppers into model updates."""
 
+import logging
+
 from msgspec import json
 
 import corfu
@@ -16,11 +18,14 @@ async def work(log: corfu.Log, name: str) -> None:
     model = log.stream("model")
     last: dict[int, dict[bytes | None, Update]] = {}  # by slot and shopper
 
-    def update_of(record: corfu.StreamRecord) -> Update:
-        return learn(last[record.slot].get(record.key), event_of(record), record.position)
+    def update_of(record: corfu.StreamRecord) -> Update | None:
+        event = event_of(record)
+        return event and learn(last[record.slot].get(record.key), event, record.position)
 
     async def handle(record: corfu.StreamRecord) -> None:
-        update = update_of(record)
+        if (update := update_of(record)) is None:
+            logging.getLogger(name).warning("record %s is not an event: skipped", record.position)
+            return
         await model.append(json.encode(update), key=record.key, headers={"worker": name.encode()})
         last[record.slot][record.key] = update  # after the append, which may fail and be retried
 
@@ -31,8 +36,9 @@ async def work(log: corfu.Log, name: str) -> None:
             cursors = {slot: member.cursor(slot) for slot in gained}
             last.update({slot: {} for slot in gained})
             async for record in log.scan(end=max(cursors.values()), streams=ACTIONS):
-                if record.slot in gained and record.position < cursors[record.slot]:
-                    last[record.slot][record.key] = update_of(record)
+                is_done = record.slot in gained and record.position < cursors[record.slot]
+                if is_done and (update := update_of(record)):
+                    last[record.slot][record.key] = update
 
     async with log.group("recommender", streams=ACTIONS, name=name, on_slots=rebalance) as member:
         await member.run(handle, parallel=64, tries=5)

@@ -1,13 +1,20 @@
-"""examples/recommender: its generated shop and its model, without a log."""
+"""examples/recommender: its generated shop, its model and its worker, without servers."""
 
+import asyncio
 import re
 from pathlib import Path
 from random import Random
 
+from msgspec import json
+
 from corfu import Position
-from examples.recommender.checks import quality
-from examples.recommender.model import Model, learn
+from examples.recommender.checks import quality, replay
+from examples.recommender.model import Model, Update, learn
+from examples.recommender.producer import append, produce
 from examples.recommender.shop import ACTIONS, Event, Shop, is_held_out
+from examples.recommender.worker import work
+from tests.unit.corfu.fake_disk import FakeDisk
+from tests.unit.corfu.test_local_log import fake_log
 
 
 def updates_of(events):
@@ -62,6 +69,26 @@ def test_model_beats_most_popular_on_held_out_sessions():
     assert hits["guesses"] == len(views) - 300
     assert hits["model"] > 2 * hits["popular"] > 0
     assert hits["model"] > hits["department"]
+
+
+async def test_records_that_are_not_events_are_skipped_also_after_a_restart():
+    log, _ = fake_log(FakeDisk())
+    model, updates = Model(), log.stream("model").follow(0)
+    async with log:
+        for name in (*ACTIONS, "model"):
+            await log.stream(name).create()
+        for item in (7, 8):
+            for data in (b"oops", b"\xff", None, b"{}", json.encode(Event(1, 0, "views", 999))):
+                await log.stream("views").append(data, key="1")
+            [position] = await append(log, [Event(1, 0, "views", item)])
+            worker = asyncio.create_task(work(log, "worker"))
+            while not (model.last and model.last[1].position == position):
+                model.add(json.decode((await anext(updates)).data, type=Update))
+            worker.cancel()
+            await asyncio.wait((worker,))
+        await produce(log, 1, Shop(1), history=0, rate=0)
+        assert model.together == {7: {8: 1}, 8: {7: 1}}
+        assert (await replay(log, model))["replayed"] == model.digest()
 
 
 def test_tutorial_quotes_the_code_as_it_is():
