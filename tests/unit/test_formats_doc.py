@@ -24,6 +24,7 @@ from corfu import codec, schema
 from corfu.batches import check_batch, encode_batches, open_batch
 from corfu.compression import CodecName, Compression, EntryCodec
 from corfu.config import LinkSettings
+from corfu.embedded.group_file import StoredGroup, encode_groups, read_groups
 from corfu.embedded.names import encode_names, read_names
 from corfu.journal.execute import execute_all
 from corfu.journal.recovery import create
@@ -50,6 +51,7 @@ CHECKED = {
     *("written", "get-tail", "fragments", "probe", "ack", "bodies", "layout", "entry", "journal"),
     *("index", "unit-identity", "replica-identity", "embedded-identity", "commands", "votes"),
     *("snapshot", "entry-zstd", "entry-lz4", "entry-labels", "entry-batches", "embedded-streams"),
+    "embedded-groups",
 }
 """Names of the examples that the tests below check."""
 
@@ -266,6 +268,14 @@ def test_streams_of_an_embedded_log_example_agrees() -> None:
     disk.write("streams", 0, data)
     assert read_names(disk, "log") == value_of("embedded-streams")
     assert encode_names(value_of("embedded-streams")) == data
+
+
+def test_groups_of_an_embedded_log_example_agrees() -> None:
+    disk, data = FakeDisk(), hex_of("embedded-groups")
+    groups = {name: StoredGroup(*each) for name, each in value_of("embedded-groups").items()}
+    disk.write("groups", 0, data)
+    assert read_groups(disk, "log") == groups
+    assert encode_groups(groups) == data
 
 
 def test_commands_examples_of_every_command_agree() -> None:
