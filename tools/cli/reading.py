@@ -10,6 +10,7 @@ from collections.abc import AsyncGenerator, Iterator, Sequence
 from contextlib import aclosing
 from dataclasses import dataclass, replace
 from itertools import islice
+from typing import TYPE_CHECKING
 
 import click
 
@@ -24,7 +25,11 @@ from .group_reading import GroupRead, GroupReader, find_group
 from .labelled_records import RecordLabeller
 from .options import warn
 from .output import Output
+from .parquet import ParquetTarget, write_parquet
 from .record_formats import AnyRecord, RecordFormat
+
+if TYPE_CHECKING:
+    from pyarrow import RecordBatch
 
 Batches = AsyncGenerator[Sequence[AnyRecord], None]
 
@@ -59,6 +64,7 @@ class ReadOptions:
     labelled: bool = False
     """Whether a read of the whole log needs the streams, keys, headers and times of records."""
     group: str | None = None
+    parquet: ParquetTarget | None = None
 
 
 async def read_records(cluster: str, options: ReadOptions, timeout_s: float) -> None:
@@ -68,7 +74,11 @@ async def read_records(cluster: str, options: ReadOptions, timeout_s: float) -> 
         try:
             if options.until is not None:
                 options = replace(options, end=await end_at_time(log, options.until))
-            if options.group is not None:
+            if options.parquet is not None:
+                await write_parquet(
+                    await _record_batches(log, options), options.parquet, options.count
+                )
+            elif options.group is not None:
                 await _read_as_member(log, options.group, options)
             elif options.follow:
                 await _follow(log, options)
@@ -201,6 +211,15 @@ async def _read_as_member(log: LogClient, group: str, options: ReadOptions) -> N
     read = GroupRead(group, streams, start, options.count, options.follow, options.on_lost)
     await GroupReader(log, read, printing.write).run()
     await printing.end()
+
+
+async def _record_batches(
+    log: LogClient, options: ReadOptions
+) -> AsyncGenerator[RecordBatch, None]:
+    place, streams = await _start_place(log, options), options.streams or None
+    if options.follow:
+        return log.follow_arrow(place, streams=streams, on_lost=options.on_lost)
+    return log.scan_arrow(place, options.end, streams=streams, on_lost=options.on_lost)
 
 
 async def _follow(log: LogClient, options: ReadOptions) -> None:

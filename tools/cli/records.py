@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import sys
+from pathlib import Path
 
 import click
 
@@ -16,6 +17,7 @@ from .arguments import OFFSET, OffsetCommand, PlaceArgument, PlaceType, TimeType
 from .completion import complete_group, complete_stream
 from .compression_options import dictionary_option
 from .options import cluster_option, output_option, timeout_option
+from .parquet import parquet_target
 from .reading import ReadOptions, read_records
 from .record_formats import key_separator_of, record_format
 from .runner import run
@@ -35,6 +37,7 @@ Examples:
   corfu read -f '%o %t %s\\n'         offset, time and data
   corfu read --stream clicks         one stream
   corfu read --stream a --stream b   two streams, in the order of the log
+  corfu read -o parquet --file F     a Parquet file for pandas, Polars or DuckDB
   corfu read --stream a --group g    the records that group g has not read yet
 
 --from and --to take an offset (17) or a position (17.3); --to and --to-time are exclusive. Times
@@ -50,6 +53,7 @@ Output (-o): text     the data, each record ended by --delimiter
              jsonl    one object per line, for `corfu append --jsonl`; binary data is in base64
              json     the same as one array
              frames   the data after a 4-byte big-endian length, for `corfu append --frames`
+             parquet  offset, index, stream, key, headers, time, append_time and data; needs pyarrow
 Fields (-f): %s data  %S its length  %p position  %o offset  %i index in the entry
              %t time  %T the same in milliseconds since 1970  %% a percent sign
              with --stream: %n its name  %k key  %K its length  %h headers, as a=1,b=2
@@ -114,10 +118,16 @@ there may be more.
 @click.option(
     "-o",
     "--output",
-    type=click.Choice(["text", "jsonl", "json", "frames"]),
+    type=click.Choice(["text", "jsonl", "json", "frames", "parquet"]),
     default="text",
     show_default=True,
     help="Print records in this format.",
+)
+@click.option(
+    "--file",
+    type=click.Path(dir_okay=False, path_type=Path),
+    metavar="F",
+    help="Write -o parquet to F, which is created or replaced only if the command succeeds.",
 )
 @click.option(
     "-f", "--format", "template", metavar="F", help="Print each record with this template."
@@ -150,6 +160,7 @@ def read(
     count: int | None,
     follow: bool,
     output: str,
+    file: Path | None,
     template: str | None,
     delimiter: str,
     raw: bool,
@@ -174,6 +185,14 @@ def read(
         raise click.UsageError("--raw prints the whole log, and cannot be combined with --stream")
     if group is not None and (raw or end is not None or until is not None):
         raise click.UsageError("--group cannot be combined with --to, --to-time or --raw")
+    conflicts = {
+        "--raw": raw,
+        "--group": group is not None,
+        "--key-sep": key_sep is not None,
+        "-f": template is not None,
+        "--follow without -n": follow and count is None,
+    }
+    parquet = parquet_target(output, file, conflicts)
     on_lost: OnLost = "skip" if skip_lost else "raise"
     streams = tuple(map(checked_name, streams))
     key_separator = key_separator_of(key_sep, has_stream=bool(streams or group))
@@ -199,6 +218,7 @@ def read(
         streams,
         raw,
         until,
+        parquet=parquet,
         labelled=output in ("json", "jsonl") and template is None and not raw,
         group=None if group is None else checked_name(group, "group"),
     )
