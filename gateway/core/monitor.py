@@ -48,6 +48,8 @@ class KafkaGroupStatus(Struct, frozen=True):
     """Offsets from the committed one to the partition's end, by topic name and partition."""
     offsets: dict[tuple[str, int], tuple[int, int]]
     """The committed offset and the end offset of the same partitions."""
+    topic_names: dict[bytes, str]
+    """The names of the topic ids in the members' consumer protocol assignments."""
 
 
 def group_statuses(state: GatewayState) -> list[KafkaGroupStatus]:
@@ -63,9 +65,11 @@ def group_statuses(state: GatewayState) -> list[KafkaGroupStatus]:
         lag = {key: max(end - committed, 0) for key, (committed, end) in offsets.items()}
         roster = group.roster
         members = tuple(roster.members.values())
+        assigned = map(state.topic_by_id, {id_ for each in members for id_ in each.given})
+        names = {each.id: each.name for each in assigned if each is not None}
         found.append(
             KafkaGroupStatus(
-                name, roster.kind, roster.protocol_type, roster.state, members, lag, offsets
+                name, roster.kind, roster.protocol_type, roster.state, members, lag, offsets, names
             )
         )
     return found

@@ -236,7 +236,7 @@ async def test_page_metrics_and_top_need_only_a_readers_key_and_no_extra(
         await page.until(f"{name}?.textContent == {json.dumps(MARKUP)}")
         await page.evaluate(f"{name}.click()")
         cells = "[...groups.querySelectorAll('.plain td')].map((each) => each.textContent).join()"
-        await page.until(f"{cells} == 'seen,0,3,10,7'")
+        await page.until(f"{cells} == 'seen,unassigned,0,3,10,7'")
         await page.until(f"gateways.textContent.includes('{site.gateway.address}')")
         await page.evaluate("location.hash = '/streams'")
         await page.until("streams.textContent.includes('seen')")

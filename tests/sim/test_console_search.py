@@ -76,6 +76,7 @@ async def test_pages_hold_every_record_once_in_both_directions(log, world):
     assert values(await records_json(log, {"until": end})) == [b"new"]
 
 
+@pytest.mark.more
 @simulated
 async def test_search_stops_at_its_budget_and_the_next_one_continues(log, world):
     for n in range(60):
@@ -105,6 +106,7 @@ async def test_unreadable_entries_and_positions_outside_the_log_are_reported(log
             await record_value(log, {"position": position})
 
 
+@pytest.mark.more
 def test_large_record_is_searched_whole_and_sent_in_part():
     async def steps(world, log, _):
         data = bytes(30_000) + b"needle"

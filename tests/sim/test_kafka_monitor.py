@@ -7,9 +7,16 @@ import pytest
 from rich.console import Console
 
 from corfu.gateway.core import monitor
-from corfu.gateway.core.monitor import GatewayMonitor, GatewaySnapshot, TopicStatus
+from corfu.gateway.core.monitor import (
+    GatewayMonitor,
+    GatewaySnapshot,
+    KafkaGroupStatus,
+    TopicStatus,
+)
 from corfu.gateway.kafka import messages as m
+from corfu.gateway.kafka.rebalance.classic_encoding import write_assignment
 from corfu.gateway.state.commands import RaiseLevel, encode_command
+from corfu.gateway.state.groups import KafkaMember
 from corfu.gateway.state.levels import LATEST_LEVEL
 from corfu.keys import Role
 from corfu.messages import COMMANDS_STREAM, GroupIs
@@ -126,6 +133,7 @@ async def test_replay_failure_is_reported_at_every_poll(scenario):
         assert "upgrade" in (await poller.poll(1)).problem
 
 
+@pytest.mark.more
 @scenario_test()
 async def test_groups_of_both_kinds_are_listed_and_found_without_a_running_gateway(scenario):
     log = await scenario.log()
@@ -144,9 +152,23 @@ async def test_groups_of_both_kinds_are_listed_and_found_without_a_running_gatew
     ]
     assert listed[1].keys() <= listed[2].keys()
     assert isinstance(await find_group(log, "both"), GroupIs)
+    offsets = {"committed": 3, "end": 10, "lag_offsets": 7}
     for group in (await find_group(log, ODD), await find_group(log, "both", "kafka")):
         assert kafka_group_json(group)["partitions"] == [
-            {"topic": "clicks", "partition": 0, "committed": 3, "end": 10, "lag_offsets": 7}
+            {"topic": "clicks", "partition": 0, "member": None, **offsets}
         ]
     with pytest.raises(CommandError, match="did you mean 'both'"):
         await find_group(log, "booth")
+
+
+def test_partitions_name_their_member_in_both_protocols():
+    classic = KafkaMember("a", assignment=write_assignment({"clicks": [1]}))
+    for kind, members in (
+        ("classic", (classic, KafkaMember("malformed", assignment=b"?"))),
+        ("consumer", (KafkaMember("a", given={b"id": (1,), b"deleted": (0,)}),)),
+    ):
+        group = KafkaGroupStatus(
+            "g", kind, "consumer", "Stable", members, {}, {}, {b"id": "clicks"}
+        )
+        (row,) = kafka_group_json(group)["partitions"]
+        assert (row["topic"], row["partition"], row["member"]) == ("clicks", 1, "a")

@@ -79,10 +79,11 @@ async def test_rates_cover_the_last_minute_and_old_entries_are_not_read_again(lo
     assert meter.cost == cost
 
 
-def replace_contents(log, tail):
+def replace_contents(log, tail, junk=range(0)):
     """Let the log end at `tail`, with "s" in its first three quarters and "t" in the last one.
 
-    Return the list of the ranges that are read from now on.
+    Entries have the timestamp 0, or 1,000 s after the offsets in `junk` if there are any. Return
+    the list of the ranges that are scanned from now on.
     """
     ranges, ids = [], log.directory.known
     headers = [encode_headers([Label(ids[name])]) for name in "st"]
@@ -90,30 +91,41 @@ def replace_contents(log, tail):
     async def edges(*_):
         return Edges(0, tail)
 
-    async def seek(_):
-        return tail
+    async def read(offset, _):
+        if offset in junk:
+            return Value(offset, State.JUNK)
+        labels, time_us = headers[offset >= tail * 3 // 4], 10**9 * (0 < junk.stop <= offset)
+        size = ENTRY_HEAD_BYTES + len(labels) + RECORD_LENGTH_BYTES + 40_000
+        return Value(offset, State.DATA, (), size, time_us, headers=labels, omitted=(1, size))
 
     async def scan(start, end, _):
         ranges.append(range(start, end))
         for offset in range(start, end):
-            labels = headers[offset >= tail * 3 // 4]
-            size = ENTRY_HEAD_BYTES + len(labels) + RECORD_LENGTH_BYTES + 40_000
-            yield [Value(offset, State.DATA, (), size, headers=labels, omitted=(1, size))]
+            yield [await read(offset, None)]
 
-    log._backend.edges, log._backend.scan, log.seek = edges, scan, seek
+    log._backend.edges, log._backend.scan, log._read_value = edges, scan, read
     return ranges
+
+
+@pytest.mark.more
+@simulated
+async def test_entries_before_the_junk_of_an_epoch_change_do_not_count_in_rates(log, world):
+    await log.stream("t").create()
+    replace_contents(log, 8192, junk=range(10, 8180))
+    report = await StreamMeter(log, lambda: 1001).measure(ReadBudget())
+    assert [(each.records, each.records_s) for each in report.streams] == [(10, 0), (12, 0.2)]
 
 
 @simulated
 async def test_long_log_is_estimated_within_the_budget_and_refined_by_later_calls(log, world):
     await log.stream("t").create()
     ranges = replace_contents(log, 10**9)
-    report = await meter_of(log).measure(ReadBudget())
+    report = await StreamMeter(log, lambda: 1001).measure(ReadBudget())
     assert sum(map(len, ranges)) < 4000
     assert "--exact" in report.notes[0]
     assert [each.estimated for each in report.streams] == [True, True]
     assert [each.records for each in report.streams] == pytest.approx([75e7, 25e7], rel=0.03)
-    ranges, meter = replace_contents(log, 400), meter_of(log)
+    ranges, meter = replace_contents(log, 400), StreamMeter(log, lambda: 1001)
     for _ in range(5):
         report = await meter.measure(ReadBudget(4 << 20))
     assert figures(report) == {"s": (300, 12_000_000, False), "t": (100, 4_000_000, False)}
@@ -133,6 +145,7 @@ def test_large_appends_are_estimated_from_their_parts():
     run_large(steps, {"compression": Compression("zstd")})
 
 
+@pytest.mark.more
 @simulated
 async def test_entries_that_cannot_be_decoded_are_reported(log, world):
     own = log.directory.known["s"]
@@ -148,6 +161,7 @@ async def test_entries_that_cannot_be_decoded_are_reported(log, world):
     assert report.streams_json()[0]["incomplete"]
 
 
+@pytest.mark.more
 @simulated
 async def test_streams_are_listed_without_figures_while_the_units_do_not_reply(log, world):
     await log.stream("s").append(b"x")

@@ -214,10 +214,16 @@ def _print_kafka_group(details: dict[str, Any]) -> None:
     members = plain_table("member", "client", "host")
     for each in details["members"]:
         members.add_row(*(name_cell(each[field]) for field in ("id", "name", "host")))
-    partitions = plain_table("topic", "partition", "committed offset", "end offset", "lag")
+    partitions = plain_table(
+        "topic", "partition", "committed offset", "end offset", "lag", "member"
+    )
     for each in details["partitions"]:
-        numbers = (f"{each[name]:,}" for name in ("partition", "committed", "end", "lag_offsets"))
-        partitions.add_row(each["topic"], *numbers)
+        numbers = (each[name] for name in ("partition", "committed", "end", "lag_offsets"))
+        partitions.add_row(
+            name_cell(each["topic"]),
+            *("" if number is None else f"{number:,}" for number in numbers),
+            name_cell(each["member"] or "unassigned"),
+        )
     console = table_console()
     for table in (members, partitions):
         if table.rows:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
@@ -167,22 +168,41 @@ def kafka_summary_json(group: KafkaGroupStatus) -> dict[str, Any]:
 
 
 def kafka_group_json(group: KafkaGroupStatus) -> dict[str, Any]:
-    """Return a Kafka group with its members, and its offsets in each partition."""
+    """Return a Kafka group with its members and partitions. Offsets are null without a commit."""
     members = [
         {"id": each.id, "name": each.client, "host": each.host, "instance": each.instance}
         for each in group.members
     ]
-    partitions = [
-        {
-            "topic": topic,
-            "partition": number,
-            "committed": committed,
-            "end": end,
-            "lag_offsets": group.lag[topic, number],
-        }
-        for (topic, number), (committed, end) in sorted(group.offsets.items())
-    ]
+    owners = _partition_owners(group)
+    partitions = []
+    for key in sorted({*group.offsets, *owners}):
+        committed, end = group.offsets.get(key, (None, None))
+        offsets = {"committed": committed, "end": end, "lag_offsets": group.lag.get(key)}
+        partitions.append(
+            {"topic": key[0], "partition": key[1], "member": owners.get(key), **offsets}
+        )
     return {**kafka_summary_json(group), "members": members, "partitions": partitions}
+
+
+def _partition_owners(group: KafkaGroupStatus) -> dict[tuple[str, int], str]:
+    """Return the id of the member that each topic partition is assigned to."""
+    from corfu.gateway.kafka.rebalance.classic_encoding import read_assignment
+    from corfu.gateway.state.errors import RefusedError
+    from corfu.gateway.state.groups import CONSUMER
+
+    owners: dict[tuple[str, int], str] = {}
+    for member in group.members:
+        assigned: dict[str, Sequence[int]] = {
+            name: member.given[id_]
+            for id_, name in group.topic_names.items()
+            if id_ in member.given
+        }
+        if group.kind == "classic" and group.protocol_type == CONSUMER:
+            # Classic assignments are opaque to the coordinator, and a client may use any format.
+            with suppress(RefusedError):
+                assigned.update(read_assignment(member.assignment)[0])
+        owners |= {(topic, n): member.id for topic, numbers in assigned.items() for n in numbers}
+    return owners
 
 
 def kafka_lag_text(lag: int | None) -> str:

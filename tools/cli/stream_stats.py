@@ -119,7 +119,7 @@ class StreamMeter:
         recent: int | None = None
         problems = []
         try:
-            recent = min(tail, await self._first_recent(now, budget))
+            recent = await self._first_recent(now, tail, budget)
             sample.discard_across(recent)
         except UnavailableError as error:
             problems.append(f"Rates are unknown: {error}")
@@ -135,13 +135,39 @@ class StreamMeter:
         sample.compact(0, split)
         return self._report(ids, recent, tail, now, problems)
 
-    async def _first_recent(self, now: float, budget: ReadBudget) -> int:
+    async def _first_recent(self, now: float, tail: int, budget: ReadBudget) -> int:
+        """Return the offset at which the rate window starts, by binary search.
+
+        `log.seek` may return a much earlier offset if it meets the junk that an epoch change
+        leaves. Old entries would then count towards the rates.
+        """
+        start, end = min(self._trim_mark, tail), tail
+        cutoff_us = (now - RATE_WINDOW_S) * 1e6
         timeout_s = min(budget.seconds / 2, self.log.settings.timeout_s)
         try:
             async with asyncio.timeout(timeout_s):
-                return await self.log.seek(now - RATE_WINDOW_S)
+                while start < end:
+                    middle = (start + end) // 2
+                    value = await self._next_entry(Offset(middle), Offset(end))
+                    if value is None or value.timestamp_us >= cutoff_us:
+                        end = middle
+                    else:
+                        start = value.offset + 1
         except TimeoutError:
             raise UnavailableError(f"no reply from the storage units in {timeout_s:g} s") from None
+        return start
+
+    async def _next_entry(self, start: Offset, end: Offset) -> Value | None:
+        """Return the first entry or trimmed offset in a range. The latter has the timestamp 0."""
+        log, skipped = self.log, (State.JUNK, State.LOST)
+        value = await log._read_value(start, log.endpoint.now() + log.settings.timeout_s)
+        if value.state not in skipped:
+            return value
+        async with aclosing(log._backend.scan(start, end, log.settings.timeout_s)) as scan:
+            async for values in scan:
+                if found := next((each for each in values if each.state not in skipped), None):
+                    return found
+        return None
 
     def _discard_trimmed(self, trim_mark: int) -> None:
         self._trim_mark = max(self._trim_mark, trim_mark)
@@ -276,8 +302,8 @@ class StreamMeter:
         notes, problems = [], list(failed)
         if is_sampled and totals is not None:
             notes.append(
-                f"~ marks estimates from a sample of the log's {tail - start:,} offsets, which may "
-                "miss small streams. `corfu stream ls --exact` reads the whole log."
+                f"~ marks estimates from a sample of the log's {tail - start:,} offsets, which can "
+                "miss a small stream. `corfu stream ls --exact` reads the whole log."
             )
         if not approximate.isdisjoint(ids.values()):
             notes.append(

@@ -12,7 +12,8 @@ from typing import NamedTuple
 
 from corfu.gateway.state.errors import Code, RefusedError
 
-from .subscriptions import SUBSCRIBED_TOPICS_MAX
+SUBSCRIBED_TOPICS_MAX = 30_000
+"""Limit on the topic names in one subscription. No cluster has this many topics."""
 
 
 class Subscription(NamedTuple):

@@ -30,9 +30,8 @@ from corfu.steps import Steps
 
 from .assignors import ASSIGNORS, assign
 from .base import GroupProtocol, JoinAttempt, JoinCallback, SyncCallback, check_sync, sync_response
-from .classic_encoding import read_subscription, write_assignment
+from .classic_encoding import SUBSCRIBED_TOPICS_MAX, read_subscription, write_assignment
 from .subscriptions import (
-    SUBSCRIBED_TOPICS_MAX,
     TopicCatalog,
     TopicInfo,
     TopicPartition,

@@ -11,9 +11,6 @@ import re2
 from corfu.gateway.state.errors import Code, RefusedError
 from corfu.gateway.state.groups import KafkaMember, PartitionAssignment
 
-SUBSCRIBED_TOPICS_MAX = 30_000
-"""Limit on the topic names in one subscription. No cluster has this many topics."""
-
 REGEX_BYTES_MAX = 256 << 10
 """Size limit of a compiled regex. RE2's time is proportional to this and to the name's length."""
 _STEPS_PER_BATCH = 500_000

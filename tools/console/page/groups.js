@@ -71,8 +71,9 @@ const COLUMNS = [
 
 function kafkaTables(group) {
   return [
-    plainTable(["topic", "#partition", "#committed offset", "#end offset", "#lag"], group.partitions.map((each) =>
-      [each.topic, ...[each.partition, each.committed, each.end, each.lag_offsets].map(number)])),
+    plainTable(["topic", "member", "#partition", "#committed offset", "#end offset", "#lag"], group.partitions.map((each) => [
+      each.topic, each.member ?? "unassigned",
+      ...[each.partition, each.committed, each.end, each.lag_offsets].map((value) => (value === null ? "" : number(value)))])),
     plainTable(["member", "client", "host"], group.members.map((each) => [each.id, each.name, each.host])),
   ];
 }
