@@ -39,6 +39,7 @@ def project_version(root: Path) -> str:
     try:
         return get_version(
             root,
+            fallback_root=root,
             version_scheme=partial(_public_part, root),
             local_scheme=partial(_local_part, root),
         )

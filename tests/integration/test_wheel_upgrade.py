@@ -100,6 +100,7 @@ class Installation:
                 machine,
                 f"cp {sources}/deploy/systemd/corfu-gateway@.service /etc/systemd/system;"
                 f"echo 'CORFU_OPTIONS=--listen {address}' > /etc/corfu/gateway.env;"
+                'echo "CORFU_CLUSTER=$CORFU_CLUSTER" >> /etc/corfu/gateway.env;'
                 "systemctl enable --now corfu-gateway@gateway",
             )
 

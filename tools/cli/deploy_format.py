@@ -18,6 +18,7 @@ from pathlib import Path
 
 from corfu.messages import StatusIs
 from corfu.runtime.disk import FileDisk
+from corfu.runtime.portability import sync_file
 from corfu.runtime.serving import LOCK_NAME, formatting, locked
 from corfu.sequencer.paxos import storage as replica_storage
 from corfu.sequencer.process import format_replica
@@ -250,7 +251,7 @@ def _empty_disk(folder: Path) -> Iterator[FileDisk]:
 def _sync_folder(folder: Path) -> None:
     descriptor = os.open(folder, os.O_RDONLY)
     try:
-        os.fsync(descriptor)
+        sync_file(descriptor)
     finally:
         os.close(descriptor)
 
