@@ -10,7 +10,7 @@ from statistics import median
 from corfu.config import RECEIVE_BUFFER_BYTES_MIN, RECEIVE_BUFFER_COUNTER
 from corfu.display import duration_text, retention_text, size_text
 from corfu.messages import RebuildStatus, ReplicaRole, StatusIs, UnitStatus
-from corfu.placement import Location
+from corfu.placement import UnitLocation
 from corfu.types import Address, Range, ReplicaId, UnitId
 
 SILENT_MS = 2000
@@ -54,7 +54,7 @@ class Health:
     lost: tuple[str, ...] = ()
     overloaded: frozenset[Address] = frozenset()
     trim_holds: tuple[str, ...] = ()
-    locations: Mapping[UnitId, Location] = field(default_factory=dict)
+    locations: Mapping[UnitId, UnitLocation] = field(default_factory=dict)
     misplaced: tuple[str, ...] = ()
 
     @property

@@ -47,20 +47,20 @@ def location_counters(zone: str | None, machine: str | None) -> dict[str, int]:
     return {prefix + name: 1 for prefix, name in names.items() if name is not None}
 
 
-class Location(Struct, frozen=True):
+class UnitLocation(Struct, frozen=True):
     """The failure domains of a storage unit: its machine, and its zone if one is configured."""
 
     machine: str
     zone: str | None = None
 
-    def shares_zone(self, other: Location) -> bool:
+    def shares_zone(self, other: UnitLocation) -> bool:
         """Return True if both are known to be in one zone."""
         if self.zone is None or other.zone is None:
             return self.machine == other.machine
         return self.zone == other.zone
 
 
-def location_of(address: Address, counters: Iterable[str] = ()) -> Location:
+def location_of(address: Address, counters: Iterable[str] = ()) -> UnitLocation:
     """Return a unit's location, from its numeric address and the names of its counters."""
     local = address.host in LOOPBACK_HOSTS or is_unspecified(address)
     machine, zone = LOOPBACK_HOSTS[0] if local else address.host, None
@@ -69,7 +69,7 @@ def location_of(address: Address, counters: Iterable[str] = ()) -> Location:
             zone = name.removeprefix(_ZONE_COUNTER)
         elif name.startswith(_MACHINE_COUNTER):
             machine = name.removeprefix(_MACHINE_COUNTER)
-    return Location(machine, zone)
+    return UnitLocation(machine, zone)
 
 
 class Overlap(NamedTuple):
@@ -79,7 +79,9 @@ class Overlap(NamedTuple):
     machines: int
 
 
-def overlap_of(chains: Iterable[Sequence[UnitId]], locations: Mapping[UnitId, Location]) -> Overlap:
+def overlap_of(
+    chains: Iterable[Sequence[UnitId]], locations: Mapping[UnitId, UnitLocation]
+) -> Overlap:
     """Return the total overlap within these chains."""
     zones = machines = 0
     for chain in chains:
@@ -128,7 +130,7 @@ class Placement(Struct, frozen=True):
 
     chains: tuple[Chain, ...]
     spares: tuple[UnitId, ...]
-    locations: Mapping[UnitId, Location]
+    locations: Mapping[UnitId, UnitLocation]
     pinned: frozenset[UnitId] = frozenset()
 
 

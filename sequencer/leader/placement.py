@@ -20,10 +20,10 @@ from corfu.layout import Unit
 from corfu.messages import CountsAre, GetCounts
 from corfu.placement import (
     REPAIR_COUNTER,
-    Location,
     Move,
     Placement,
     Replacement,
+    UnitLocation,
     after_move,
     improving_moves,
     location_of,
@@ -55,7 +55,7 @@ class LocationTracker:
     def __init__(self, context: TermContext) -> None:
         self._context = context
         self._sessions: dict[UnitId, Incarnation] = {}
-        self.locations: dict[UnitId, Location] = {}
+        self.locations: dict[UnitId, UnitLocation] = {}
         """The location of each unit, unless it has restarted since it reported one."""
 
     def refresh(self) -> None:

@@ -25,7 +25,7 @@ from msgspec import Struct
 
 from corfu.goals import Goal, GoalKind, GoalStatus
 from corfu.layout import Layout, Leader, Segment, Unit
-from corfu.placement import Chain, Location, Overlap, location_of, overlap_of
+from corfu.placement import Chain, Overlap, UnitLocation, location_of, overlap_of
 from corfu.sequencer.state.machine import (
     abandoned_units,
     active_goals,
@@ -69,7 +69,7 @@ class UnitSurvey(Struct, frozen=True):
     answering: frozenset[UnitId] = frozenset()
     doubtful: frozenset[UnitId] = frozenset()
     frozen: frozenset[UnitId] = frozenset()
-    locations: Mapping[UnitId, Location] = {}
+    locations: Mapping[UnitId, UnitLocation] = {}
 
 
 # The chains of the next open segment, from T on: the surviving units of the old chains, plus
@@ -196,12 +196,21 @@ class OpenChainPlanner:
         usable = set(filter(self._counts_as_copy, listed | self._joined))
         if len(usable) < state.wanted_chains * state.wanted_replicas:
             return
-        if any(task.reached < task.end for task in rebuilds(state)):
+        if self._closed_segments_will_change():
             return
         self._opened = [chain for chain in opened if len(chain) >= state.active.min_replicas]
         self._unused_spares = sorted(usable.difference(*self._opened))
         self._fill()
         self._open_new(state.wanted_chains - len(self._opened))
+
+    def _closed_segments_will_change(self) -> bool:
+        """Return True if a rebuild is unfinished, or a unit can join or leave a closed chain."""
+        state = self._state
+        newest = state.active.open_segment.chains
+        return any(task.reached < task.end for task in rebuilds(state)) or any(
+            _with_rebuilt_units(state, self._survey, segment, chains, newest, {}) != chains
+            for segment, chains in zip(state.active.segments, self._below, strict=True)
+        )
 
     def _best_spare(self, chain: Sequence[UnitId]) -> UnitId:
         """Return the best spare for a chain, preferring a zone and a machine without a copy."""

@@ -8,7 +8,7 @@ from dataclasses import replace
 import pytest
 
 from corfu.goals import Goal, GoalKind
-from corfu.placement import Location
+from corfu.placement import UnitLocation
 from corfu.sequencer.settings import SequencerSettings
 from corfu.tools.cli.goal_client import set_goal
 from corfu.tools.lab.sim.draw import draw_without_streams, with_machines
@@ -34,7 +34,7 @@ def run(scenario, machines, chains=1, **settings):
         sequencer=SequencerSettings(placement_delay_s=DELAY_S, **settings),
     )
     world = World(0, options)
-    world.locations = {id_: Location(name) for id_, name in enumerate(machines, 1)}
+    world.locations = {id_: UnitLocation(name) for id_, name in enumerate(machines, 1)}
 
     async def main():
         world.start()

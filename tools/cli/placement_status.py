@@ -13,9 +13,9 @@ from corfu.placement import (
     PINNED_COUNTER,
     REPAIR_COUNTER,
     SPACE_COUNTER,
-    Location,
     Move,
     Placement,
+    UnitLocation,
     improving_moves,
     location_of,
 )
@@ -142,7 +142,9 @@ def _automatic_remedy(leader: Mapping[str, int]) -> str:
     return "the cluster moves a copy automatically once all servers have been up for a while"
 
 
-def _missing_zones(locations: Mapping[UnitId, Location], drained: Iterable[UnitId]) -> list[str]:
+def _missing_zones(
+    locations: Mapping[UnitId, UnitLocation], drained: Iterable[UnitId]
+) -> list[str]:
     """Return a remark if only some units have a zone."""
     used = locations.keys() - {*drained}
     without = sorted(id_ for id_ in used if locations[id_].zone is None)

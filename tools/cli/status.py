@@ -25,7 +25,7 @@ from corfu.health import (
     with_socket_buffers,
 )
 from corfu.messages import KeysAre, MemberStatus
-from corfu.placement import Location
+from corfu.placement import UnitLocation
 from corfu.types import Address, UnitId
 
 from .admin_client import COMMIT_US, AdminClient, with_any_key
@@ -220,7 +220,7 @@ def as_json(report: StatusReport) -> dict[str, object]:
     }
 
 
-def _location_json(location: Location | None) -> dict[str, str | None]:
+def _location_json(location: UnitLocation | None) -> dict[str, str | None]:
     if location is None:
         return {"machine": None, "zone": None}
     return {"machine": location.machine, "zone": location.zone}

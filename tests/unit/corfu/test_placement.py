@@ -8,8 +8,8 @@ from itertools import permutations
 import pytest
 
 from corfu.placement import (
-    Location,
     Placement,
+    UnitLocation,
     after_move,
     checked_name,
     improving_moves,
@@ -27,7 +27,7 @@ def placed(*chains, spares="", pinned=()):
 
     def numbered(text):
         for word in text.split():
-            locations[len(locations) + 1] = Location(word, word[0] if word[1:] else None)
+            locations[len(locations) + 1] = UnitLocation(word, word[0] if word[1:] else None)
             yield len(locations)
 
     members = tuple(tuple(numbered(each)) for each in chains)
@@ -92,9 +92,9 @@ def test_repeated_moves_reach_the_best_placement_on_machines():
 
 def test_location_is_the_host_unless_the_unit_reports_one():
     address = Address("10.0.0.1", 9710)
-    assert location_of(address, {"disk_bytes": 1}) == Location("10.0.0.1")
+    assert location_of(address, {"disk_bytes": 1}) == UnitLocation("10.0.0.1")
     counters = location_counters("eu-west_1.a", "node-7")
-    assert location_of(address, counters) == Location("node-7", "eu-west_1.a")
+    assert location_of(address, counters) == UnitLocation("node-7", "eu-west_1.a")
     assert location_of(Address("0.0.0.0", 1)) == location_of(Address("127.0.0.1", 2))
 
 

@@ -10,7 +10,7 @@ import random
 from collections.abc import Mapping, Sequence
 from itertools import combinations
 
-from corfu.placement import Location
+from corfu.placement import UnitLocation
 from corfu.sequencer.state.model import ReplicaState
 from corfu.sequencer.units.pins import pinned_units
 from corfu.types import UnitId
@@ -21,7 +21,7 @@ _SHUFFLED_SHARE = 0.2
 """Fraction of the runs that start from a random placement instead of the worst one."""
 
 
-def draw_locations(seed: int, options: Options, units: int) -> dict[UnitId, Location]:
+def draw_locations(seed: int, options: Options, units: int) -> dict[UnitId, UnitLocation]:
     """Return a location for each unit; none if every unit has its own machine."""
     if not options.machines:
         return {}
@@ -31,12 +31,12 @@ def draw_locations(seed: int, options: Options, units: int) -> dict[UnitId, Loca
     if rng.random() < _SHUFFLED_SHARE:
         rng.shuffle(machines)
     return {
-        UnitId(id_): Location(f"m{at}", f"z{at % options.zones}" if options.zones else None)
+        UnitId(id_): UnitLocation(f"m{at}", f"z{at % options.zones}" if options.zones else None)
         for id_, at in enumerate(machines, 1)
     }
 
 
-def placement_problem(state: ReplicaState, locations: Mapping[UnitId, Location]) -> str | None:
+def placement_problem(state: ReplicaState, locations: Mapping[UnitId, UnitLocation]) -> str | None:
     """Describe how the placement could still improve; None if it has converged."""
     if not locations:
         return None
@@ -58,7 +58,7 @@ def placement_problem(state: ReplicaState, locations: Mapping[UnitId, Location])
 
 
 def _shared_pairs(
-    chains: Sequence[Sequence[UnitId]], locations: Mapping[UnitId, Location]
+    chains: Sequence[Sequence[UnitId]], locations: Mapping[UnitId, UnitLocation]
 ) -> tuple[int, int]:
     """Return how many pairs of copies share a zone, and how many share a machine."""
     pairs = [(locations[a], locations[b]) for chain in chains for a, b in combinations(chain, 2)]

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from corfu.goals import Goal, GoalKind
 from corfu.layout import Unit
-from corfu.placement import Location, Placement, Replacement, improving_moves
+from corfu.placement import Placement, Replacement, UnitLocation, improving_moves
 from corfu.sequencer.leader.placement import is_stable, space_needed, with_move
 from corfu.sequencer.state.model import (
     AddGoal,
@@ -78,7 +78,7 @@ def test_exchange_waits_while_a_head_is_in_doubt():
 
 def test_spare_in_a_zone_without_a_copy_is_preferred():
     zones = {1: "a", 2: "b", 3: "c", 7: "a", 8: "c"}
-    locations = {id_: Location(f"m{id_}", zone) for id_, zone in zones.items()}
+    locations = {id_: UnitLocation(f"m{id_}", zone) for id_, zone in zones.items()}
     state = registered(activated(fresh(((1, 2, 3),))), 7, 8)
     found = replace(survey(dead=(3,), spares=(7, 8)), locations=locations)
     assert step(state, found).active.open_segment.chains == chains((1, 2, 8))
@@ -123,7 +123,7 @@ class Model:
         self.state: ReplicaState = activated(fresh(members))
         self.state = registered(self.state, *range(ids.stop, ids.stop + rng.choice((0, 0, 1, 2))))
         self.units = {each.id: each for each in (*self.state.active.units, *self.state.registered)}
-        self.locations = {id_: Location(f"m{rng.randrange(self.width)}") for id_ in self.units}
+        self.locations = {id_: UnitLocation(f"m{rng.randrange(self.width)}") for id_ in self.units}
         self.dead = set()
 
     def survey(self):
