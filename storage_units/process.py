@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING
 from msgspec.structs import replace
 
 from corfu.addresses import is_unspecified
+from corfu.config import BURST_BYTES_MAX
 from corfu.errors import CorruptionError
 from corfu.journal.execute import execute_all
 from corfu.journal.format import JournalError
@@ -255,9 +256,11 @@ class UnitProcess:
             identity = self._identity = replace(identity, boot_id=self._boot_id, clean=False)
             write_identity(self._disk, identity, self._version)
         synced = identity.sync is SyncMode.ALWAYS
-        # Writing to the page cache is cheaper than the notices that parallel persistence needs.
-        parallel = self._settings.parallel_persist and synced
-        settings = replace(self._settings, parallel_persist=parallel)
+        settings = self._settings
+        if not (synced or settings.parallel_bytes_min):
+            # Writing a short entry to the page cache is cheaper than the notices that parallel
+            # persistence needs.
+            settings = replace(settings, parallel_bytes_min=BURST_BYTES_MAX)
         store = recover_store(self._disk, identity, settings, self._native)
         core = self._core = StorageUnit(
             store,

@@ -209,7 +209,7 @@ def _add_start(command: argparse.ArgumentParser) -> None:
         action=argparse.BooleanOptionalAction,
         default=UnitSettings().parallel_persist,
         help="forward an entry while syncing it, so that a chain waits for only one fsync; the "
-        "units of a chain may differ, and this has no effect with --sync os",
+        "units of a chain may differ, and with --sync os this applies from 64 KiB on",
     )
 
 

@@ -65,10 +65,10 @@ class UnitSettings(Struct, frozen=True, kw_only=True):
     """Whether the unit accepts fan-out writes (docs/reference/protocol.md)."""
 
     parallel_persist: bool = True
-    """Whether entries are forwarded before the local fsync, so that a chain's fsyncs overlap.
+    """Whether entries are forwarded before the local commit, so that a chain's commits overlap."""
 
-    Has no effect with `SyncMode.OS`, where there is no fsync to wait for.
-    """
+    parallel_bytes_min: int = 0
+    """Shorter entries are forwarded after the commit. With `SyncMode.OS`, 0 means one burst."""
 
     fill_offsets_max: int = 16384
     """Maximum offsets of the chain that one Fill settles. The requester continues from there."""

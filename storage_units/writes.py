@@ -330,7 +330,11 @@ class WriteHandler:
 
         With parallel persistence, it is forwarded before the local fsync.
         """
-        if position.next is None or not self._context.settings.parallel_persist:
+        settings = self._context.settings
+        is_parallel = (
+            settings.parallel_persist and len(message.entry) >= settings.parallel_bytes_min
+        )
+        if position.next is None or not is_parallel:
             return _forward_or_reply(message, position, client)
         self._notices.confirm_later(message, position)
         return [self._notices.forward_early(message, position, client)]

@@ -149,11 +149,13 @@ STEPS = st.tuples(*map(st.sampled_from, (KINDS, ADDRESSES, NUMBERS, SIZES)))
 class Pair:
     """Two copies of one chain, one with the fast path and one without."""
 
-    def __init__(self, fast_path: ModuleType, *, parallel: bool, chains: int) -> None:
+    def __init__(
+        self, fast_path: ModuleType, *, parallel: bool, chains: int, parallel_bytes: int = 0
+    ) -> None:
         class NativeBench(Bench):
             native = fast_path
 
-        own = replace(SETTINGS, parallel_persist=parallel)
+        own = replace(SETTINGS, parallel_persist=parallel, parallel_bytes_min=parallel_bytes)
         kinds: tuple[type[Bench], ...] = (Bench, NativeBench)
         self.units = {
             number: [Process(kind.fresh(number, own)) for kind in kinds] for number in (1, 2, 3)
@@ -400,7 +402,9 @@ def test_long_replies_to_unproven_addresses_are_left_to_python(fast_path: Module
 @pytest.mark.parametrize("seed", range(some(30)))
 def test_filtered_reads_are_answered_alike(fast_path: ModuleType, seed: int) -> None:
     rng = random.Random(seed)
-    pair = Pair(fast_path, parallel=seed % 3 > 0, chains=1 + seed % 2)
+    pair = Pair(
+        fast_path, parallel=seed % 3 > 0, chains=1 + seed % 2, parallel_bytes=100 * (seed % 3 == 2)
+    )
     for offset in OFFSETS:
         entry = entry_of(rng.randint(1, 3), size=rng.choice((1, 1020, 1021)))
         pair._writes[offset, 1, 1] = write(offset, 1, entry=entry)

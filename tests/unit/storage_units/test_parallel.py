@@ -269,6 +269,17 @@ def test_unit_without_parallel_persistence_accepts_tentative_entries() -> None:
     ]
 
 
+def test_only_entries_of_the_minimum_size_are_forwarded_before_the_commit() -> None:
+    message = write(7, 1)
+    for extra, expected in [
+        (0, early_forward(TAIL, message)),
+        (1, Send(TAIL, forward(message, durable_above=True))),
+    ]:
+        unit = Bench.fresh(2, replace(PARALLEL, parallel_bytes_min=len(message.entry) + extra))
+        unit.epoch(THREE)
+        assert unit.effects(forward(message, durable_above=True), HEAD) == [Persist(), expected]
+
+
 # Which notices and Forwards are accepted.
 
 

@@ -80,6 +80,9 @@ PLACEMENT_SHARE = 0.1
 PARALLEL_SHARE = 0.7
 """Fraction of the seeds in which units forward before their own fsync."""
 
+MIXED_SHARE, MIXED_BYTES = 0.2, 100
+"""Fraction of the seeds in which that applies only to entries of at least this size."""
+
 STREAM_SHARE, GROUP_SHARE = 0.5, 0.25
 """Fractions of the seeds with streams, and with both streams and consumer groups."""
 
@@ -94,6 +97,9 @@ def draw(seed: int) -> Options:
     """Return the random options of a seed, including its cluster shape and settings."""
     keys = random.Random(f"keys-{seed}").choices(KEYS, KEYS_SHARES)[0]  # noqa: S311
     options = _with_machines(seed, draw_without_keys(seed))
+    if random.Random(f"mixed-{seed}").random() < MIXED_SHARE:  # noqa: S311
+        unit = structs.replace(options.unit, parallel_bytes_min=MIXED_BYTES)
+        options = replace(options, unit=unit)
     return _with_large(seed, options if keys == "off" else with_keys(options, seed, keys))
 
 

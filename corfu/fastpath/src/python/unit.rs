@@ -34,6 +34,7 @@ type Done = (u64, Option<(u64, u64)>, Vec<(u64, u64)>);
 #[derive(FromPyObject)]
 struct UnitSettings {
     parallel_persist: bool,
+    parallel_bytes_min: usize,
     offers: bool,
     backlog_bytes_max: u64,
     fill_offsets_max: u64,
@@ -84,6 +85,7 @@ impl Unit {
         let store = Store::new(tail, index, memory, tentative.0.clone(), streams.0.clone());
         let settings = Settings {
             parallel_persist: settings.parallel_persist,
+            parallel_bytes_min: settings.parallel_bytes_min,
             offers: settings.offers,
             backlog_bytes_max: settings.backlog_bytes_max,
             fill_offsets_max: settings.fill_offsets_max,

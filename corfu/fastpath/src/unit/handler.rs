@@ -47,6 +47,8 @@ const WAITING_MAX: usize = 65_536;
 pub struct Settings {
     /// True if entries are forwarded before their local commit.
     pub parallel_persist: bool,
+    /// That applies only to entries of at least this size.
+    pub parallel_bytes_min: usize,
     /// True if the unit accepts fan-out writes, in which entries bypass the upstream units.
     pub offers: bool,
     /// Maximum bytes of entries that are accepted but not yet durable. Python refuses any more.
@@ -771,7 +773,9 @@ impl Unit {
         self.can_store(incoming)?;
         let Head { offset, epoch, .. } = incoming.head;
         let commit = self.store.put(offset, epoch, incoming.stored.clone(), None);
-        if chain_position.next.is_some() && self.settings.parallel_persist {
+        let is_parallel = self.settings.parallel_persist
+            && incoming.stored.entry.len() >= self.settings.parallel_bytes_min;
+        if chain_position.next.is_some() && is_parallel {
             let entry_id = incoming.stored.name.entry_id;
             let confirmation =
                 confirmation(incoming.confirm_to(chain_position), epoch, offset, entry_id);
