@@ -173,4 +173,4 @@ async def test_streams_are_listed_without_figures_while_the_units_do_not_reply(l
     log._backend.scan = silent
     report = await meter_of(log).measure(ReadBudget())
     assert figures(report) == {"s": (None, None, False)}
-    assert report.problems
+    assert "no reply in time at offset 0" in report.problems[0]

@@ -159,7 +159,7 @@ def kafka_summary_json(group: KafkaGroupStatus) -> dict[str, Any]:
         "kind": KAFKA,
         **dict.fromkeys(("id", "run_count", "lag_s", "in_hand_s", "trimmed")),
         **position_fields(None, "cursor"),
-        "streams": sorted({topic for topic, _ in group.lag}),
+        "streams": sorted({topic for topic, _ in group.lag or _partition_owners(group)}),
         "member_count": len(group.members),
         "lag_offsets": sum(group.lag.values()) if group.lag else None,
         "state": group.state,

@@ -144,6 +144,8 @@ def _print_streams(report: StreamReport) -> None:
     def figure(value: float | None, is_estimate: bool, text: Callable[[float], str]) -> str:
         if value is None:
             return "unknown"
+        if is_estimate and not value:
+            return "none seen"
         # More than three digits of an estimate would suggest a precision that it does not have.
         return "~" + text(float(f"{value:.3g}")) if is_estimate else text(value)
 

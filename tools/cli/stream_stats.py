@@ -35,6 +35,9 @@ _BLOCK_COST = 512 << 10
 _BLOCK_OFFSETS_MIN, _BLOCK_OFFSETS_MAX = 8, 4096
 _EXACT_BLOCK_OFFSETS = 16_384
 
+_STALLED_S = 0.9
+"""A range that has been read for this long when the time ends is reported as a problem."""
+
 Progress = Callable[[int, int], None]
 """Receives the number of offsets counted so far, and the number to count."""
 
@@ -104,6 +107,8 @@ class StreamMeter:
         self._sample = LogSample()
         self._block_offsets = _BLOCK_OFFSETS_MIN
         self._trim_mark = 0
+        self._old_until = 0
+        """Entries below this offset are known to be older than the rate window."""
 
     async def measure(self, budget: ReadBudget, progress: Progress | None = None) -> StreamReport:
         """Read within the budget, and return the figures. Calls must not overlap.
@@ -141,7 +146,7 @@ class StreamMeter:
         `log.seek` may return a much earlier offset if it meets the junk that an epoch change
         leaves. Old entries would then count towards the rates.
         """
-        start, end = min(self._trim_mark, tail), tail
+        start, end = min(max(self._trim_mark, self._old_until), tail), tail
         cutoff_us = (now - RATE_WINDOW_S) * 1e6
         timeout_s = min(budget.seconds / 2, self.log.settings.timeout_s)
         try:
@@ -152,7 +157,7 @@ class StreamMeter:
                     if value is None or value.timestamp_us >= cutoff_us:
                         end = middle
                     else:
-                        start = value.offset + 1
+                        start = self._old_until = value.offset + 1
         except TimeoutError:
             raise UnavailableError(f"no reply from the storage units in {timeout_s:g} s") from None
         return start
@@ -185,12 +190,14 @@ class StreamMeter:
                 return
             # An exact count goes backwards, so that retention cannot keep overtaking it.
             block = gaps[-1][-_EXACT_BLOCK_OFFSETS:] if is_exact else self._pick(gaps, continue_at)
-            found = CountedRange(block.start, block.start)
+            found, began = CountedRange(block.start, block.start), clock()
             try:
                 async with asyncio.timeout(None if is_exact else deadline - clock()):
                     await self._read(found, block.stop, math.inf if is_exact else 2 * _BLOCK_COST)
             except TimeoutError:
-                return
+                if clock() - began < _STALLED_S:
+                    return
+                raise UnavailableError(f"no reply in time at offset {found.end:,}") from None
             finally:
                 if self._trim_mark <= found.start < found.end:
                     sample.add(found)
@@ -287,11 +294,15 @@ class StreamMeter:
 
         def stats(name: str, id_: StreamId) -> StreamStats:
             shape = self.log.directory.shapes.get(name)
+            # A sample that a failure has cut short says nothing about the streams that it lacks.
+            known = (
+                totals if totals and (totals.records[id_] or not failed or not is_sampled) else None
+            )
             return StreamStats(
                 name,
                 id_,
-                None if totals is None else round(totals.records[id_]),
-                None if totals is None else round(totals.sizes[id_]),
+                None if known is None else round(known.records[id_]),
+                None if known is None else round(known.sizes[id_]),
                 is_sampled or id_ in approximate,
                 None if rates is None else rates.records[id_] / seconds,
                 None if rates is None else rates.sizes[id_] / seconds,

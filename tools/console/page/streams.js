@@ -13,7 +13,7 @@ let largest = 0;
 
 // More than three digits of an estimate would suggest a precision that it does not have.
 const figure = (value, isEstimate, text) => (value === null ? "unknown"
-  : isEstimate ? `~${text(Number(value.toPrecision(3)))}` : text(value));
+  : !isEstimate ? text(value) : value ? `~${text(Number(value.toPrecision(3)))}` : "none seen");
 const bytesRate = (value) => `${size(value)}/s`;
 const FIGURES = {
   "records": (each) => figure(each.records, each.estimated, number),
@@ -77,6 +77,7 @@ function drawSummary() {
   if (stream) {
     const groups = groupLinks(name, 2 * GROUP_LINKS_MAX);
     $("stream-name").textContent = name;
+    messages($("stream-messages"), error ? [`Not up to date: ${error}`] : report.problems, stream.estimated ? report.notes : []);
     tiles($("stream-figures"), {
       ...figuresOf(stream),
       ...(stream.partitions ? { partitions: number(stream.partitions) } : {}),
