@@ -1,4 +1,4 @@
-"""Regenerates the README's console screenshot: a busy cluster that has lost a unit.
+"""Regenerates the README's console screenshot: the records of a busy stream.
 
 .venv/bin/python -m tests.integration.console_picture
 """
@@ -8,12 +8,9 @@ from __future__ import annotations
 import asyncio
 import itertools
 import json
-import math
 import random
 import sys
 import tempfile
-import time
-from collections.abc import Iterator
 from pathlib import Path
 
 import corfu
@@ -23,49 +20,53 @@ from tests.integration.running import ROOT, local_cluster
 from tests.integration.test_console import console
 
 PICTURE = ROOT / "docs" / "console.png"
-WIDTH, HEIGHT = 1180, 878
+WIDTH, HEIGHT = 1180, 820
 
-WORK_S = 45.0
-"""Duration of the load. The graphs span two minutes, but this is enough to show activity."""
+WORK_S = 20.0
+"""Duration of the load before the picture is taken."""
 
 _GOODS = ("tea", "bread", "rice", "salt", "olive oil", "lentils")
 
 
-async def work(log: corfu.Log, numbers: Iterator[int]) -> None:
-    """Append orders at a varying rate."""
-    rng = random.Random(1)
-    began = time.monotonic()
-    for number in numbers:
+async def produce(log: corfu.Log) -> None:
+    """Append orders with keys and headers."""
+    rng, orders = random.Random(1), log.stream("orders")
+    for number in itertools.count(1234567890123450000):
         order = {"order": number, "item": rng.choice(_GOODS), "count": rng.randint(1, 9)}
-        await log.append(json.dumps(order).encode())
-        await asyncio.sleep(0.004 + 0.003 * math.sin((time.monotonic() - began) / 4))
+        headers = {"region": rng.choice((b"eu", b"us")), "trace": b"%08x" % rng.getrandbits(32)}
+        key = b"user-%d" % rng.randint(1, 40)
+        await orders.append(json.dumps(order).encode(), key=key, headers=headers)
+        await asyncio.sleep(0.004)
+
+
+async def consume(log: corfu.Log, group: str) -> None:
+    """Read the orders as a member of a group."""
+    async with log.group(group, streams=["orders"]) as member:
+        async for _ in member:
+            pass
 
 
 async def make_picture(folder: Path) -> bytes:
     """Run the scenario, and return a PNG screenshot of the console."""
     async with (
-        local_cluster(folder / "log", spares=1, sync=SyncMode.OS) as cluster,
+        local_cluster(folder / "log", sync=SyncMode.OS) as cluster,
         corfu.connect(cluster.cluster) as log,
         console(cluster.cluster) as url,
         browser(folder / "profile") as page,
     ):
-        numbers = itertools.count(1000)
-        working = [asyncio.create_task(work(log, numbers)) for _ in range(4)]
-        await page.open(url, WIDTH, HEIGHT)
-        await page.evaluate("localStorage.setItem('theme', 'dark')")
+        await log.stream("orders").create()
+        work = produce(log), consume(log, "billing"), consume(log, "mailer")
+        tasks = [asyncio.create_task(each) for each in work]
+        await asyncio.sleep(WORK_S)
+        await page.open(f"{url}/#/records?stream=orders", WIDTH, HEIGHT)
         await page.evaluate("document.documentElement.dataset.theme = 'dark'")
-        await asyncio.sleep(WORK_S / 3)
-        dead = cluster.process("storage", 5)
-        await dead.kill()
-        await page.until("document.body.textContent.includes('unit 5 left')")
-        await asyncio.sleep(WORK_S / 3)
-        await cluster.restart(dead)
-        await asyncio.sleep(WORK_S / 3)
-        await page.until("health.textContent == 'healthy'")
+        await page.until("document.querySelectorAll('#stream-figures .tag').length == 2")
+        await page.until("health.textContent == 'healthy' && !records.hidden")
+        await page.evaluate("document.querySelectorAll('#records button')[2].click()")
         picture = await page.screenshot()
-        for each in working:
+        for each in tasks:
             each.cancel()
-        await asyncio.gather(*working, return_exceptions=True)
+        await asyncio.gather(*tasks, return_exceptions=True)
     return picture
 
 
