@@ -1,0 +1,35 @@
+"""`corfu read -o parquet` and `corfu bench arrow` on a real cluster."""
+
+import json
+
+import pyarrow as pa
+import pyarrow.parquet as pq
+import pytest
+
+from corfu.tools.cli.local_cluster import free_base_port
+from tests.integration.running import corfu, dev, remove_journals, shape_options
+
+pytestmark = [pytest.mark.processes, pytest.mark.more, pytest.mark.timeout(200)]
+
+
+def test_parquet_has_the_selected_records_of_the_benchmark(tmp_path):
+    path = tmp_path / "all.parquet"
+    with dev(tmp_path / "data", *shape_options(free_base_port(2))) as running:
+
+        def output_of(*arguments):
+            done = corfu(*arguments, "--cluster", running.cluster)
+            assert done.returncode == 0, done.stderr
+            return done.stdout
+
+        report = output_of("bench", "arrow", "--records", "5000", "--rounds", "1", "-o", "json")
+        output_of("read", "-o", "parquet", "--file", str(path))
+        with pq.ParquetFile(path) as file:
+            table = file.read(["stream", "key", "data"])
+        stream = table["stream"][0].as_py()
+        last = output_of(
+            "read", "-o", "parquet", "--stream", stream, "--last", "3", "--follow", "-n", "2"
+        )
+    remove_journals(tmp_path / "data")
+    assert min(json.loads(report)["records_per_s"].values()) > 0
+    assert table.num_rows == 5000
+    assert pq.ParquetFile(pa.BufferReader(last)).read(table.column_names) == table.slice(4997, 2)
