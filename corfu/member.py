@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import inspect
 import math
-from collections.abc import AsyncIterator, Callable, Coroutine, Iterable
+from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Sequence
 from contextlib import suppress
 from datetime import datetime
 from functools import partial
@@ -48,8 +48,8 @@ if TYPE_CHECKING:
 RecordHandler = Callable[[StreamRecord], object]
 """A function that processes one record. It may be `async`."""
 
-BatchHandler = Callable[[list[StreamRecord]], object]
-"""A function that processes a list of records. It may be `async`."""
+BatchHandler = Callable[[Sequence[StreamRecord]], object]
+"""A function that processes a batch of records. It may be `async`."""
 
 OnSlots = Callable[[frozenset[int], frozenset[int]], object]
 """A callback that receives the gained slots and the lost slots. It may be `async`."""
@@ -137,8 +137,8 @@ class Member:
 
     def batches(
         self, *, size: int = BATCH_SIZE, wait: float = BATCH_WAIT_S
-    ) -> AsyncIterator[list[StreamRecord]]:
-        """Like iterating over the member, but yield lists of records, which is faster.
+    ) -> AsyncIterator[Sequence[StreamRecord]]:
+        """Like iterating over the member, but yield sequences of records, which is faster.
 
             async for batch in member.batches(size=100, wait=0.5):
                 await insert_all(batch)
@@ -449,7 +449,7 @@ class _BatchLoop:
     def __aiter__(self) -> Self:
         return self
 
-    async def __anext__(self) -> list[StreamRecord]:
+    async def __anext__(self) -> Sequence[StreamRecord]:
         if (batch := await self._worker.next_batch()) is None:
             raise StopAsyncIteration
         return batch
@@ -469,7 +469,7 @@ class Worker:
         self.hand = WorkerState(event.notify, self._skipped)
         self.halted = False
         self.batch_options: BatchOptions | None = None
-        """Set if the worker delivers lists of records."""
+        """Set if the worker delivers batches."""
         self._member = member
         self._assignment = member._assignment
         native = member._log._backend.codec.native
@@ -506,7 +506,7 @@ class Worker:
             raise StopAsyncIteration
         return record
 
-    async def next_batch(self) -> list[StreamRecord] | None:
+    async def next_batch(self) -> Sequence[StreamRecord] | None:
         """Mark the current batch as done, and return the next one, or None at the end."""
         assert self.batch_options is not None
         if self._in_next or (self.halted and not self._member._stopped):
@@ -600,7 +600,7 @@ class Worker:
 
     async def _next_batch(
         self, size: int, wait_s: float, pause_s: float = 0.0
-    ) -> list[StreamRecord] | None:
+    ) -> Sequence[StreamRecord] | None:
         """Like `_next`. For the first `pause_s`, only report assignment changes."""
         member, assignment = self._member, self._assignment
         if assignment.now() > self._yield_at:
@@ -659,7 +659,7 @@ class Worker:
             self._assignment.finish_batch(self.hand, is_done=is_done)
 
     async def _handle_batch(
-        self, batch: list[StreamRecord], job: HandlerJob, retries: BatchRetries
+        self, batch: Sequence[StreamRecord], job: HandlerJob, retries: BatchRetries
     ) -> bool:
         """Call the handler once. Return True if the batch is done."""
         count, first = len(batch), batch[0].position

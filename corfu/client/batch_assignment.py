@@ -8,10 +8,11 @@ Each slot of the batch is then busy, and has a `WorkerState` that counts its rec
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from heapq import heapify, heappop, heapreplace
 
 from corfu.client.assignment import Assignment, AssignmentChange, WorkerState, position_after
-from corfu.client.batch_iterator import with_fence, with_fences
+from corfu.client.member_batch import MemberBatch, RecordRange
 from corfu.stream_records import StreamRecord
 
 
@@ -20,7 +21,7 @@ class BatchAssignment(Assignment):
 
     def take_batch(
         self, worker: WorkerState, size: int, *, partial: bool
-    ) -> list[StreamRecord] | AssignmentChange | None:
+    ) -> Sequence[StreamRecord] | AssignmentChange | None:
         """Like `take`, for up to `size` records.
 
         Unless `partial`, the result is an empty list while fewer records are available and more may
@@ -46,10 +47,12 @@ class BatchAssignment(Assignment):
                 self._idle[worker] = None
                 return [] if available else None
             worker.since = now
-            records = self._take_queued(worker, size, now)
-            records += self._take_pending(worker, size - len(records))
-            worker.crashes = self._isolation.crashes(records[0].position)
-            return records
+            queued = self._take_queued(worker, size, now)
+            ranges = [RecordRange(queued, 0, len(queued))] if queued else []
+            ranges += self._take_pending(worker, size - len(queued))
+            # A suspect record is always queued.
+            worker.crashes = self._isolation.crashes(queued[0].position) if queued else 0
+            return MemberBatch(ranges, self._fences.copy())
 
     def finish_batch(self, worker: WorkerState, *, is_done: bool) -> None:
         """Mark the worker's batch, if any, as processed, or return it to be delivered again."""
@@ -102,7 +105,7 @@ class BatchAssignment(Assignment):
                 break
             queue, part = self._slots[number].queue, self._busy.get(number)
             record = queue[0 if part is None else part.count][0]
-            records.append(with_fence(record, self._fences))
+            records.append(record)
             if (count := self._add_in_progress(worker, record)) < len(queue):
                 heapreplace(heap, (queue[count][0].position, number))
             else:
@@ -112,24 +115,24 @@ class BatchAssignment(Assignment):
             heapify(ready)
         return records
 
-    def _take_pending(self, worker: WorkerState, size: int) -> list[StreamRecord]:
+    def _take_pending(self, worker: WorkerState, size: int) -> list[RecordRange]:
         """Take the readers' oldest pending records. All queued ones must be in the batch."""
         # Alternate, so that an inherited backlog does not starve the member's other keys.
         turn = self._lagging_turn = not self._lagging_turn
-        records: list[StreamRecord] = []
-        taken = []
+        ranges, taken, left = [], [], size
         for reader in (self.catch_up, self.front) if turn else (self.front, self.catch_up):
-            before = len(records)
+            before = left
             for batch in reader.pending:
-                if len(records) == size:
+                if not left:
                     break
-                end = batch.first + size - len(records)
-                records += with_fences(batch.records, batch.first, end, self._fences)
-            if len(records) > before:
-                taken.append((reader, len(records) - before))
+                end = min(batch.first + left, len(batch.records))
+                ranges.append(RecordRange(batch.records, batch.first, end))
+                left -= end - batch.first
+            if left < before:
+                taken.append((reader, before - left))
         if taken:
             worker.pending, worker.batch_of, self._batch_worker = tuple(taken), taken[0][0], worker
-        return records
+        return ranges
 
     def _stop_batch(self, worker: WorkerState, *, is_done: bool) -> None:
         taken, worker.pending = worker.pending, ()

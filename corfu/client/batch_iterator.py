@@ -77,12 +77,3 @@ class BatchIterator:
 def with_fence(record: StreamRecord, fences: list[int]) -> StreamRecord:
     """Return a copy of a record that has the fence of its slot."""
     return replace(record, fence=fences[record.slot])
-
-
-def with_fences(
-    records: RecordSequence, first: int, end: int, fences: list[int]
-) -> list[StreamRecord]:
-    """Return `records[first:end]`, each with the fence of its slot."""
-    if isinstance(records, (list, tuple)):
-        return [replace(record, fence=fences[record.slot]) for record in records[first:end]]
-    return records.with_fences(first, end, fences)

@@ -10,6 +10,7 @@ import time
 from collections.abc import (
     Coroutine,
     Iterator,
+    Sequence,
 )
 from contextlib import suppress
 from types import TracebackType
@@ -55,7 +56,7 @@ class SyncMember:
 
     def batches(
         self, *, size: int = BATCH_SIZE, wait: float = BATCH_WAIT_S
-    ) -> Iterator[list[StreamRecord]]:
+    ) -> Iterator[Sequence[StreamRecord]]:
         """See `Member.batches`."""
         worker = self._worker()
         self._member._loop_with(worker, BatchOptions.checked(size, wait))
@@ -156,7 +157,7 @@ class _BatchLoop:
     def __iter__(self) -> Self:
         return self
 
-    def __next__(self) -> list[StreamRecord]:
+    def __next__(self) -> Sequence[StreamRecord]:
         if (batch := self._worker.wait_for_batch()) is None:
             raise StopIteration
         return batch
@@ -195,7 +196,7 @@ class _BlockingWorker(Worker):
             self._thread.block_if_exiting()
             raise
 
-    def wait_for_batch(self) -> list[StreamRecord] | None:
+    def wait_for_batch(self) -> Sequence[StreamRecord] | None:
         try:
             return _blocking(self.next_batch())
         except UsageError:

@@ -26,7 +26,7 @@ async def test_batch_is_done_only_when_the_next_is_requested(log, world):
                 assert numbers(await anext(batches)) == list(range(start, start + 10))
                 await asyncio.sleep(busy_s)
     async with join(log) as member:
-        (await anext(member.batches(size=5))).clear()
+        await anext(member.batches(size=5))
         batch = await anext(member.batches(size=50))
         assert numbers(batch) == list(range(20, 70))
         assert all(record.fence for record in batch)

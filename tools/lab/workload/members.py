@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import random
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 
@@ -144,7 +144,7 @@ class MemberWorkload:
     async def _handle(self, record: StreamRecord) -> None:
         await self._handle_batch([record])
 
-    async def _handle_batch(self, batch: list[StreamRecord]) -> None:
+    async def _handle_batch(self, batch: Sequence[StreamRecord]) -> None:
         """Process all records or none, as a bulk insert in a transaction would."""
         rng, options = self._rng, self._options
         asked, invoked, done = self._stamp, self._now(), False

@@ -83,7 +83,9 @@ pub fn stream_records<'py>(
         }
         let (first, first_count) =
             *first_headers.get_or_insert_with(|| (label.headers, pairs(label.headers).len()));
-        let headers = (label.headers != first).then(|| range_in(bytes, label.headers));
+        // Some `memcmp` implementations are very slow for the dangling pointer of an empty slice.
+        let is_same = (first.is_empty() && label.headers.is_empty()) || label.headers == first;
+        let headers = (!is_same).then(|| range_in(bytes, label.headers));
         header_count += if headers.is_some() { pairs(label.headers).len() } else { first_count };
         data_bytes += match native {
             _ if label.is_null => 0,
@@ -189,19 +191,45 @@ impl StreamRecords {
         self.record(py, index, None, &mut None)
     }
 
-    /// Returns the records `[first, end)`, each with the fence of its slot.
-    fn with_fences<'py>(
-        &self,
+    /// Iterates over the records `[first, end)`, each with the fence of its slot.
+    fn with_fences(
+        slf: Bound<'_, Self>,
         first: usize,
         end: usize,
-        fences: &Bound<'py, PyList>,
-    ) -> PyResult<Vec<Bound<'py, PyAny>>> {
-        let indexes = first..end.min(self.rows.len());
-        indexes.map(|index| self.record(fences.py(), index, Some(fences), &mut None)).collect()
+        fences: Py<PyList>,
+    ) -> FencedRecordIter {
+        let indexes = first..end.min(slf.get().rows.len());
+        FencedRecordIter { records: slf.unbind(), indexes, fences, positions: [None, None] }
     }
 
     fn __iter__<'py>(&self, py: Python<'py>) -> PyResult<Bound<'py, PyAny>> {
         let records = (0..self.rows.len()).map(|index| self.record(py, index, None, &mut None));
         Ok(PyList::new(py, records.collect::<PyResult<Vec<_>>>()?)?.try_iter()?.into_any())
+    }
+}
+
+/// The iterator of `StreamRecords::with_fences`.
+#[pyclass]
+pub struct FencedRecordIter {
+    records: Py<StreamRecords>,
+    indexes: Range<usize>,
+    fences: Py<PyList>,
+    /// The positions of the last two records. A loop has usually released the older one.
+    positions: [Option<Py<PyAny>>; 2],
+}
+
+#[pymethods]
+impl FencedRecordIter {
+    fn __iter__(slf: Bound<'_, Self>) -> Bound<'_, Self> {
+        slf
+    }
+
+    fn __next__<'py>(&mut self, py: Python<'py>) -> PyResult<Option<Bound<'py, PyAny>>> {
+        let Some(index) = self.indexes.next() else { return Ok(None) };
+        let mut position = self.positions[index % 2].take().map(|each| each.into_bound(py));
+        let fences = Some(self.fences.bind(py));
+        let record = self.records.get().record(py, index, fences, &mut position)?;
+        self.positions[index % 2] = position.map(Bound::unbind);
+        Ok(Some(record))
     }
 }

@@ -205,7 +205,8 @@ async def _speed(log: corfu.Log, stream: corfu.Stream, count: int) -> CaseStats:
         async with log.group(f"{stream.name}-b", streams=[stream.name], start=start) as member:
             started = time.monotonic()
             async for batch in member.batches(wait=0):
-                left -= len(batch)
+                for _ in batch:
+                    left -= 1
                 if not left:
                     member.stop()
             return round(count / (time.monotonic() - started))
