@@ -19,6 +19,7 @@ PRINTED = [
         *(("clicks", b"mug"), ("clicks", b"tent"), ("orders", b"tent")),
     ],
     [("confirm", b"tent")],
+    [("insert", 2)],
     [("reserve", b"tent")],
 ]
 """By each snippet that has no end."""
