@@ -124,6 +124,7 @@ class _Encoder:
         )
         self._batches: list[RecordBatch] = []
         self._bytes = 0
+        self._has_row_group = False
 
     def add(self, batch: RecordBatch) -> bool:
         """Add records to the current row group. Return True if it is full."""
@@ -134,8 +135,10 @@ class _Encoder:
     def row_group(self) -> bytes:
         """End the current row group, and return the next bytes of the file."""
         batches, self._batches, self._bytes = self._batches, [], 0
-        if batches:
-            self._writer.write_table(load_pyarrow().Table.from_batches(batches))
+        # Some readers refuse a file without a row group, so an empty file gets an empty one.
+        if batches or not self._has_row_group:
+            self._writer.write_table(load_pyarrow().Table.from_batches(batches, schema()))
+            self._has_row_group = True
         parts, self._sink.parts = self._sink.parts, []
         return b"".join(parts)
 

@@ -33,7 +33,7 @@ async def failing(log, error):
     raise error
 
 
-@pytest.mark.parametrize(("count", "row_groups"), [(None, 3), (7, 2), (0, 0)])
+@pytest.mark.parametrize(("count", "row_groups"), [(None, 3), (7, 2), (0, 1)])
 async def test_file_has_the_records_in_row_groups(log, tmp_path, count, row_groups):
     path = tmp_path / "log.parquet"
     await write_parquet(log.scan_arrow(), ParquetTarget(path), count)
