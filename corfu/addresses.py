@@ -72,7 +72,8 @@ def _address_text(address: object) -> str:
             return address
         case (str(host), int(port)):
             return str(Address(host, port))
-    raise UsageError(f'an address must be "HOST:PORT" or (host, port), not {address!r:.60}')
+        case _:
+            raise UsageError(f'an address must be "HOST:PORT" or (host, port), not {address!r:.60}')
 
 
 def parse_server_address(text: str, *, port_min: int = 1) -> Address:

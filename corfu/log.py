@@ -1175,7 +1175,8 @@ async def _flattened(
 ) -> AsyncGenerator[Iterable[Record | StreamRecord], None]:
     async with aclosing(chunks):
         async for chunk in chunks:
-            yield chain(*[iter(batch) for batch in chunk])
+            batches: Sequence[Iterable[Record | StreamRecord]] = chunk
+            yield chain(*[iter(batch) for batch in batches])
 
 
 __all__ = ["EARLIEST", "LATEST", "Edge", "Log", "LogStats", "OnLost", "Place", "checked_offset"]

@@ -19,8 +19,9 @@ async def work(log: corfu.Log, name: str) -> None:
     last: dict[int, dict[bytes | None, Update]] = {}  # by slot and shopper
 
     def update_of(record: corfu.StreamRecord) -> Update | None:
-        event = event_of(record)
-        return event and learn(last[record.slot].get(record.key), event, record.position)
+        if (event := event_of(record)) is None:
+            return None
+        return learn(last[record.slot].get(record.key), event, record.position)
 
     async def handle(record: corfu.StreamRecord) -> None:
         if (update := update_of(record)) is None:

@@ -166,10 +166,10 @@ class MemberWorkload:
                 is_first = record.slot not in slots
                 slots.add(record.slot)
                 if is_first or done:
-                    times = invoked if is_first else completed, completed
+                    began = invoked if is_first else completed
                     what = place_of(record.position), name_of(record), record.slot, record.fence
                     self._recorder.save(
-                        Handling(*times, self._name, self._group, *what, asked, done)
+                        Handling(began, completed, self._name, self._group, *what, asked, done)
                     )
 
     def _now(self) -> float:
