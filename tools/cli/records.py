@@ -171,20 +171,8 @@ def read(
     timeout: float,
 ) -> None:
     """Print records in log order, one per line."""
-    if follow and (end is not None or until is not None):
-        raise click.UsageError("--follow cannot be combined with --to or --to-time")
-    if end is not None and until is not None:
-        raise click.UsageError("--to and --to-time cannot be combined")
-    if since is not None and until is not None and until < since:
-        raise click.UsageError("--to-time must not be earlier than --from-time")
-    if sum(each is not None for each in (start, since, last)) > 1:
-        raise click.UsageError("--from, --from-time and --last cannot be combined")
     if follow and output == "json" and count is None:
         raise click.UsageError("-o json prints one array, which --follow never ends: use -o jsonl")
-    if raw and streams:
-        raise click.UsageError("--raw prints the whole log, and cannot be combined with --stream")
-    if group is not None and (raw or end is not None or until is not None):
-        raise click.UsageError("--group cannot be combined with --to, --to-time or --raw")
     conflicts = {
         "--raw": raw,
         "--group": group is not None,
@@ -222,7 +210,26 @@ def read(
         labelled=output in ("json", "jsonl") and template is None and not raw,
         group=None if group is None else checked_name(group, "group"),
     )
+    _check_selection(options)
     run(read_records(cluster, options, timeout))
+
+
+def _check_selection(options: ReadOptions) -> None:
+    """Raise UsageError if the options that select records contradict each other."""
+    if options.follow and (options.end is not None or options.until is not None):
+        raise click.UsageError("--follow cannot be combined with --to or --to-time")
+    if options.end is not None and options.until is not None:
+        raise click.UsageError("--to and --to-time cannot be combined")
+    if options.since is not None and options.until is not None and options.until < options.since:
+        raise click.UsageError("--to-time must not be earlier than --from-time")
+    if sum(each is not None for each in (options.start, options.since, options.last)) > 1:
+        raise click.UsageError("--from, --from-time and --last cannot be combined")
+    if options.raw and options.streams:
+        raise click.UsageError("--raw prints the whole log, and cannot be combined with --stream")
+    if options.group is not None and (
+        options.raw or options.end is not None or options.until is not None
+    ):
+        raise click.UsageError("--group cannot be combined with --to, --to-time or --raw")
 
 
 @click.command(

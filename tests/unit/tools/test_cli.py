@@ -66,6 +66,13 @@ def _elsewhere(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
         ["unit", "replace", "1"],
         ["chain", "add"],
         ["chain", "abandon", "1", "x"],
+        ["append", "--record-key", "k"],
+        ["append", "--stream", "s", "--header", "name: value"],
+        ["append", "--stream", "s", "--record-key", "k", "--key-sep", ","],
+        ["append", "--jsonl", "--frames"],
+        ["read", "--group", "g", "--to", "3"],
+        ["read", "--from-time", "-1h", "--to-time", "-2h"],
+        ["read", "--follow", "--to-time", "-1h"],
         ["nonsense"],
         ["--nonsense"],
     ],
@@ -138,6 +145,17 @@ def test_append_of_a_missing_file_is_a_local_failure(capsys: pytest.CaptureFixtu
     status, out, err = _run(["append", "/no/such/file"], capsys)
     assert (status, out) == (5, "")
     assert err == "corfu: cannot read '/no/such/file': No such file or directory\n"
+
+
+def test_append_explains_that_key_is_no_record_key(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.setenv("CORFU_KEY", "/no/such.key")
+    assert "--record-key" not in _run(["append"], capsys)[2]
+    status, _, err = _run(["append", "--stream", "s", "--key", "user-9"], capsys)
+    assert status == 2
+    assert "--key names the file of an access key" in err
+    assert "--record-key" in err
 
 
 def _every_command() -> list[str]:
