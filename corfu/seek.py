@@ -27,10 +27,10 @@ async def seek_time(
 
     Invariant: the last known entry before `start`, if any, is older than the target, and the first
     known entry from `end` on is not. A junk, trimmed or lost offset has no timestamp, so its
-    neighbours are probed: first in growing ranges, then as single offsets at doubling distances. A
-    step therefore takes at most O(log n) reads, and one read if the offsets hold entries. If no
-    probe finds an entry, the search returns `start`, which is safe because no wanted entry lies
-    before it.
+    neighbours are probed: first in growing ranges, then as single offsets at doubling distances,
+    and last by bisecting for the ends of the gap. A step therefore takes at most O(log n) reads,
+    and one read if the offsets hold entries. If no probe finds an entry, the search returns
+    `start`, which is safe because no wanted entry lies before it.
     """
     while end - start > _RANGE_OFFSETS:
         found, all_seen = await _near_middle(start, end, read_one, read_range)
@@ -83,7 +83,23 @@ async def _near_middle(
             if known.state is State.DATA:
                 return [known], False
         distance *= 2
+    # The gap that an epoch change leaves can be far longer than the entries on both sides of it.
+    for outside in (start - 1, end):
+        if (known_edge := await _edge_of_gap(middle, outside, read_one)) is not None:
+            return [known_edge], False
     return [], False
+
+
+async def _edge_of_gap(inside: int, outside: int, read_one: ReadOne) -> Value | None:
+    """Bisect for an entry next to the gap around `inside`, in the direction of `outside`."""
+    nearest = None
+    while abs(outside - inside) > 1:
+        value = await read_one(Offset((inside + outside) // 2))
+        if value.state is State.DATA:
+            outside, nearest = value.offset, value
+        else:
+            inside = value.offset
+    return nearest
 
 
 def _entries(values: list[Value]) -> list[Value]:

@@ -143,8 +143,8 @@ class StreamMeter:
     async def _first_recent(self, now: float, tail: int, budget: ReadBudget) -> int:
         """Return the offset at which the rate window starts, by binary search.
 
-        `log.seek` may return a much earlier offset if it meets the junk that an epoch change
-        leaves. Old entries would then count towards the rates.
+        `log.seek` may miss entries between the long gaps that two epoch changes leave. Old entries
+        would then count towards the rates.
         """
         start, end = min(max(self._trim_mark, self._old_until), tail), tail
         cutoff_us = (now - RATE_WINDOW_S) * 1e6

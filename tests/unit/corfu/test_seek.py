@@ -131,6 +131,13 @@ def test_seek_over_a_long_run_of_junk_stays_bounded_and_never_skips(wanted: int)
     assert log.listed < 20 * 2 * (4 + 32 + 256 + 2048)
 
 
+@pytest.mark.parametrize("wanted", [0, 1, 499, 999, 1001, 1050, 1100])
+def test_seek_finds_entries_on_both_sides_of_a_much_longer_gap(wanted: int) -> None:
+    log = Numbered([*range(1000), *[None] * 69_000, *range(1000, 1100)])
+    assert log.seek(wanted) == log.naive(wanted)
+    assert log.asked < 200
+
+
 def test_seek_of_nothing_is_the_tail() -> None:
     assert Numbered([]).seek(5) == 0
     assert Numbered([1, 2, 3], start=3).seek(0) == 3
