@@ -69,7 +69,7 @@ async def test_reader_sees_rates_and_lag_even_when_all_gateways_are_dead(scenari
     for text in (
         "Kafka: 2 gateways, 2 topics, 1 group",
         "clicks 1 10 5",
-        r'[/bold]\x1b[2J"\n Empty 0 7 clicks 0',
+        r'[/bold]\x1b[2J"\x0a Empty 0 7 clicks 0',
     ):
         assert text in shown(seen)
     assert json.loads(json.dumps(seen.as_json()))["groups"][0]["partitions"] == [
@@ -86,7 +86,7 @@ async def test_reader_sees_rates_and_lag_even_when_all_gateways_are_dead(scenari
         "corfu_kafka_gateways 0",
         "corfu_kafka_leaderless_partitions 9",
         'corfu_kafka_partition_end_offset{topic="clicks",partition="0"} 11',
-        'corfu_kafka_group_lag_offsets{group="[/bold]\x1b[2J\\"\\n",topic="clicks"} 8',
+        r'corfu_kafka_group_lag_offsets{group="[/bold]\\x1b[2J\"\n",topic="clicks"} 8',
     }
 
 

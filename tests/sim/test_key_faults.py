@@ -18,7 +18,7 @@ def test_draw_covers_every_initial_state_and_step_and_leaves_other_seeds_unchang
     assert {options.keys for options in drawn} == set(KEYS)
     assert {step for options in drawn for step in options.key_steps} == set(KEY_STEPS)
     for seed, options in enumerate(drawn):
-        if not options.large_writers:
+        if not (options.large_writers or options.machines or options.unit.parallel_bytes_min):
             assert (options == draw_without_keys(seed)) == (options.keys == "off")
 
 

@@ -13,6 +13,7 @@ from typing import Any
 import pytest
 
 import corfu.embedded.folder
+import corfu.embedded.group_file
 import corfu.embedded.names
 import corfu.embedded.store
 import corfu.entry
@@ -237,6 +238,7 @@ def test_files_of_a_folder_have_the_names_of_the_code() -> None:
         f"`{storage.DIRECTORY_NAME}`",
         f"`{storage.PAST_NAME}`",
         f"`{corfu.embedded.names.STREAMS_NAME}`",
+        f"`{corfu.embedded.group_file.GROUPS_NAME}`",
         f"`{key_manager.RULES_NAME}`",
         "`lock`",
         "`NAME.tmp`",

@@ -47,7 +47,7 @@ _SYNTAX_FIXES = (
 class PlanError(UsageError):
     """An error in the cluster file, at the setting `path` or, for a syntax error, at `line`."""
 
-    def __init__(self, text: str, path: KeyPath = (), *, line: int | None = None) -> None:
+    def __init__(self, text: str, path: KeyPath = (), line: int | None = None) -> None:
         super().__init__(text)
         self.path = path
         self.line = line

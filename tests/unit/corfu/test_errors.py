@@ -22,6 +22,7 @@ from corfu.types import Address, Offset, Position
 SAMPLES: dict[object, object] = {
     bool: True,
     int: 7,
+    int | None: 8,
     float: 0.25,
     str: "words",
     str | None: "word",

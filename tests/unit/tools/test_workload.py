@@ -82,7 +82,9 @@ def test_workload_uses_every_operation_that_a_log_has() -> None:
             owner = ast.unparse(node.func.value)
             if owner in ("self.log", "log"):
                 used.add(node.func.attr)
-    assert used == public
+    # The simulator does not depend on pyarrow, and a listing is no operation on the log's contents.
+    # tests/sim/test_arrow.py and tests/unit/corfu/test_api_arguments.py cover these.
+    assert used == public - {"scan_arrow", "follow_arrow", "to_arrow", "streams"}
 
 
 class _Refusing:

@@ -96,11 +96,15 @@ KEYS_SHARES = (0.55, 0.1, 0.1, 0.25)
 def draw(seed: int) -> Options:
     """Return the random options of a seed, including its cluster shape and settings."""
     keys = random.Random(f"keys-{seed}").choices(KEYS, KEYS_SHARES)[0]  # noqa: S311
-    options = _with_machines(seed, draw_without_keys(seed))
-    if random.Random(f"mixed-{seed}").random() < MIXED_SHARE:  # noqa: S311
-        unit = structs.replace(options.unit, parallel_bytes_min=MIXED_BYTES)
-        options = replace(options, unit=unit)
+    options = _with_mixed_forwarding(seed, _with_machines(seed, draw_without_keys(seed)))
     return _with_large(seed, options if keys == "off" else with_keys(options, seed, keys))
+
+
+def _with_mixed_forwarding(seed: int, options: Options) -> Options:
+    """Let the units of some seeds forward only the longer entries before their commit."""
+    if random.Random(f"mixed-{seed}").random() >= MIXED_SHARE:  # noqa: S311
+        return options
+    return replace(options, unit=structs.replace(options.unit, parallel_bytes_min=MIXED_BYTES))
 
 
 def _with_machines(seed: int, options: Options) -> Options:
