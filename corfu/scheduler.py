@@ -41,11 +41,17 @@ _WAIT_S_MAX = 2.0
 _ABANDONED_S = 2 * _WAIT_S_MAX
 """A queued request that was not retransmitted for this long is dropped: nobody awaits it."""
 
-_REISSUED_S = 0.5
-"""Clients that predate `ReadDelayed` give up a Read after this time and send it with a new id."""
+_REISSUED_S = 0.4
+"""A client that gets no `ReadDelayed` gives up a Read after 0.5 s, and sends it with a new id.
+
+The time here is shorter, because a busy unit may have received the first Read late.
+"""
 
 _CROSSED_S = 0.02
 """A scan that arrives again this soon after its reply was sent crossed the reply in flight."""
+
+_CROSSED_BUSY_S = 0.15
+"""The same while scans are queued, since datagrams then wait in the socket for several turns."""
 
 
 class WorkKind(enum.Enum):
@@ -273,7 +279,7 @@ class Scheduler:
         """Start the crossing time of the last turn's replies, and forget those that are past it."""
         replied = self._replied
         for key in self._just_replied:
-            replied[key] = now + _CROSSED_S
+            replied[key] = now + (_CROSSED_BUSY_S if self.has_scans else _CROSSED_S)
         self._just_replied.clear()
         while replied and next(iter(replied.values())) <= now:
             replied.popitem(last=False)
@@ -314,7 +320,7 @@ class Scheduler:
 
 
 def _reissued(requests: dict[RequestId, _Request], new: Message, now: float) -> _Request | None:
-    """Return the queued Read that an old client has given up and sent again as `new`.
+    """Return the queued Read that a client has given up and sent again as `new`.
 
     The new one takes its place in the queue; otherwise only abandoned Reads would be served.
     """
