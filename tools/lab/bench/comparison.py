@@ -70,7 +70,7 @@ class ComparisonPlan:
     job: PeerJob = field(default_factory=PeerJob)
     rounds: int = 1
     warmup_rounds: int | None = None
-    warmup_s_max: float = 240.0
+    warmup_s_max: float = 600.0
     folder: Path | None = None
 
 
