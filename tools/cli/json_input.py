@@ -52,7 +52,7 @@ class _JsonRecord(Struct, forbid_unknown_fields=True, gc=False):
     key_base64: bytes | None = None
     headers: list[_JsonHeader] | dict[str, str | None] | None = None
     time: str | float | None = None
-    # The log assigns these anew.
+    # The log assigns these when it appends the record.
     position: object = None
     offset: object = None
     index: object = None

@@ -362,21 +362,21 @@ mod tests {
 
     #[test]
     fn receive_buffer_is_reused_unless_a_handler_keeps_it() {
-        struct Keeper(Vec<Bytes>);
-        impl FastPathHandler for Keeper {
+        struct BodyCollector(Vec<Bytes>);
+        impl FastPathHandler for BodyCollector {
             fn handle(&mut self, message: &Message<'_>, _: f64, _: &mut Outbox) -> bool {
                 self.0.push(message.keep(message.body));
                 true
             }
         }
-        let (mut endpoint, mut keeper) = (endpoint(), Keeper(Vec::new()));
+        let (mut endpoint, mut collector) = (endpoint(), BodyCollector(Vec::new()));
         let bodies = [vec![1; KEPT_BYTES_MIN - 1], vec![2; KEPT_BYTES_MIN], vec![3; 5]];
         for (body, spares) in bodies.iter().zip([1, 0, 1]) {
             endpoint.receive(&sent(&[1], 65_000, body)[0], peer());
-            assert_eq!(endpoint.next(Some(&mut keeper), 0.0), None);
+            assert_eq!(endpoint.next(Some(&mut collector), 0.0), None);
             assert_eq!(endpoint.spare.len(), spares);
         }
-        assert_eq!(keeper.0, bodies);
+        assert_eq!(collector.0, bodies);
     }
 
     #[test]
