@@ -26,6 +26,7 @@ from corfu.tools.lab.sim.loop import VirtualLoop
 from corfu.tools.lab.sim.options import Options
 from corfu.tools.lab.sim.seed import simulate
 from corfu.tools.lab.sim.shrink import shrink
+from corfu.tools.lab.sim.simulate_command import SeedChoices
 from tests.size import sized
 
 STUCK_ONCE: dict[int, tuple[float, float, float, bool]] = {
@@ -123,6 +124,14 @@ def test_simulate_seed_that_once_failed_breaks_no_rule(seed: int) -> None:
 def test_disk_callback_after_a_pause_belongs_to_its_process() -> None:
     """Otherwise a busy unit polls its socket forever, without virtual time passing."""
     assert simulate(730306).problem is None
+
+
+@pytest.mark.more
+def test_spare_with_tentative_entries_of_its_former_chain_counts_as_recovered() -> None:
+    """An old copy of its folder lacks the confirmations, and a spare cannot receive any."""
+    report = simulate(820010, SeedChoices("safety", ("keys=off", "seconds=2")).options(820010))
+    assert report.problem is None
+    assert any("it becomes a spare" in event for event in report.event_list)
 
 
 @pytest.mark.more

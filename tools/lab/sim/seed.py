@@ -435,7 +435,9 @@ def _waiting_unit(world: World) -> str | None:
         if not host.process.serves:
             return f"{host.name} waits to be dropped"
         # The unit has just restarted and awaits their notices, or the writes never completed.
-        if host.process.core.store.tentative.offsets():
+        # Nobody can confirm an entry outside its chains: that stays hidden until a rebuild or trim.
+        store = host.process.core.store
+        if any(map(store.unit_state.chain_position_of, store.tentative.offsets())):
             return f"{host.name} still has tentative entries"
     return None
 
