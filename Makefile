@@ -59,7 +59,7 @@ check-python: $(INSTALLED)
 	$(BIN)/ruff format --check .
 	$(BIN)/ruff check .
 	@mkdir -p $(VIEW)
-	@ln -sfn ../../../corfu/__init__.py ../../../gateway ../../../sequencer ../../../storage_units ../../../tools $(VIEW)
+	@ln -sfn ../../../corfu/__init__.py ../../../archiver ../../../gateway ../../../sequencer ../../../storage_units ../../../tools $(VIEW)
 	$(BIN)/mypy
 
 check-fastpath: ## Check formatting and lint of the Rust fast path, and run its tests

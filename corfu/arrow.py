@@ -109,7 +109,7 @@ async def record_batches(
                 looked_up.update(ids, names)
             count_read(selector.entries, rows, builder.data_bytes)
             selector.entries = 0
-            yield record_batch(ColumnBuffers(*builder.take(names)), rows)
+            yield record_batch(selector.take(names), rows)
 
 
 async def _fill(

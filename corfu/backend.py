@@ -14,10 +14,14 @@ from corfu.client.value import Value
 from corfu.compression import EntryCodec
 from corfu.errors import (
     UnwrittenError,
+    UsageError,
 )
 from corfu.filters import Filter
+from corfu.messages import StreamPolicy
 from corfu.stats import AppendStats
 from corfu.types import Offset, Position, State, StreamId
+
+_NO_POLICIES = "an embedded log has no retention or deletion by stream: use `trim`, or a cluster"
 
 
 class Edges(NamedTuple):
@@ -36,6 +40,20 @@ class QueueRules(NamedTuple):
     """Whether a failed append fails those behind it."""
     groups_streams: bool
     """Whether records of different streams may be reordered while there is a backlog."""
+
+
+class ScanRules(NamedTuple):
+    """How a scan treats the records that the policies of streams have deleted from the archive."""
+
+    accepts_starts: bool = False
+    """Whether it skips what was deleted before its first record, instead of raising an error."""
+    group: str = ""
+    """The consumer group that reads. It skips what was deleted before it was created or reset."""
+    extends_end: bool = False
+    """Whether the end stands for the tail, and so moves up if compaction passes it."""
+
+
+STRICT = ScanRules()
 
 
 class KnownEdges(Protocol):
@@ -114,7 +132,12 @@ class Backend(abc.ABC):
 
     @abc.abstractmethod
     def scan(
-        self, start: Offset, end: Offset | None, timeout_s: float, only: Filter | None = None
+        self,
+        start: Offset,
+        end: Offset | None,
+        timeout_s: float,
+        only: Filter | None = None,
+        rules: ScanRules = STRICT,
     ) -> AsyncGenerator[list[Value], None]:
         """Yield the values of `[start, end)`, a range below the tail, in order.
 
@@ -123,7 +146,7 @@ class Backend(abc.ABC):
 
         With `only`, it may omit junk, entries that the filter rejects, and all trimmed offsets but
         the first. The last value of each list marks how far the scan has advanced. If necessary,
-        that is a value without records.
+        that is a value without records. Offsets in the archive may be omitted even without `only`.
         """
 
     @abc.abstractmethod
@@ -154,6 +177,37 @@ class Backend(abc.ABC):
         left = deadline - asyncio.get_running_loop().time()
         (values,) = [each async for each in self.scan(offset, Offset(offset + 1), left)]
         return values[0]
+
+    async def read_stored(self, offset: Offset, deadline: float) -> Value:
+        """Like `read`, but an offset that only the archive has is TRIMMED."""
+        return await self.read(offset, deadline)
+
+    async def read_archived(self, offset: Offset, deadline: float) -> Value | None:
+        """Return the archive's value of an offset that the units lack; None if it has none."""
+        return None
+
+    @property
+    def archived_until(self) -> Offset:
+        """The offsets below this one are known to be trimmed or in the archive."""
+        return self.known.trim_mark
+
+    async def seek_archived(self, end: Offset, time_us: int, deadline: float) -> Offset:
+        """Return the first archived offset that is not older than `time_us`, or else `end`."""
+        return end
+
+    async def hidden_streams(self, deadline: float) -> set[StreamId]:
+        """Return the streams that were deleted, and have had no record since."""
+        return set()
+
+    async def set_policy(self, stream: str, policy: StreamPolicy, deadline: float) -> None:
+        """Give an existing stream its own policy. See `Stream.retain`."""
+        raise UsageError(_NO_POLICIES)
+
+    async def delete_below(
+        self, stream: str, start: Offset, deadline: float, *, hides: bool
+    ) -> Offset:
+        """Delete a stream's records below `start`, which is at most the tail. Return its start."""
+        raise UsageError(_NO_POLICIES)
 
     async def fill(self, offset: Offset, deadline: float) -> State:
         """Fill an offset below the tail if it is unwritten, and return its final state."""

@@ -19,6 +19,7 @@ from __future__ import annotations
 
 import enum
 import importlib
+import itertools
 import struct
 import zlib
 from collections.abc import Callable, Iterator, Sequence
@@ -295,6 +296,21 @@ def make_batch(
     return _with_crc(offset, after_crc, data)
 
 
+def make_sparse_batch(records: Sequence[Row], deltas: Sequence[int], offsets: int) -> bytes:
+    """Encode a batch that spans `offsets` offsets, as Kafka's compaction leaves it.
+
+    `deltas` has each record's offset relative to the batch. Only Kafka clients can decode it.
+    """
+    raw, newest_ms = encode_records(records, deltas)
+    after_crc = _AFTER_CRC.pack(0, offsets - 1, records[0][3], newest_ms, -1, -1, -1, len(records))
+    return _with_crc(0, after_crc, raw)
+
+
+def codec_of(batch: bytes) -> Codec:
+    """Return the codec of a valid batch."""
+    return _CODECS[batch[_THROUGH_CRC.size + 1] & _CODEC]
+
+
 def make_marker(offset: int, producer: int, epoch: int, time_ms: int, *, commits: bool) -> bytes:
     """Encode the control batch that marks the commit or abort of a producer's transaction."""
     # The key is version 0 and the outcome. The data is version 0 and coordinator epoch 0.
@@ -517,11 +533,13 @@ def _read_header(data: bytes, at: int) -> tuple[tuple[str, bytes | None], int]:
     return (name.decode(errors="replace"), value), at
 
 
-def encode_records(records: Sequence[Row]) -> tuple[bytes, int]:
-    """Return the encoded records and their newest timestamp."""
+def encode_records(records: Sequence[Row], deltas: Sequence[int] = ()) -> tuple[bytes, int]:
+    """Return the encoded records and their newest timestamp. `deltas` replace 0, 1, 2 and so on."""
     first_ms = records[0][3]
     parts: list[bytes] = []
-    for number, (key, data, headers, time_ms) in enumerate(records):
+    for number, (key, data, headers, time_ms) in zip(
+        deltas or itertools.count(), records, strict=False
+    ):
         fields = [b"\0", _varint(time_ms - first_ms), _varint(number), _sized(key), _sized(data)]
         fields.append(_varint(len(headers)))
         for name, value in headers:

@@ -207,6 +207,20 @@ class ColumnSelector:
             ColumnBuilder() if codec.native is None else codec.native.ColumnBuilder()
         )
         self.entries = 0
+        self._sparse: list[tuple[range, Sequence[int]]] = []
+        """The builder's rows that come from sparse entries, each with `Value.indexes`."""
+
+    def take(self, names: dict[StreamId, str]) -> ColumnBuffers:
+        """Empty the builder, and return its columns. See `ColumnBuilder.take`."""
+        columns = ColumnBuffers(*self.builder.take(names))
+        if not self._sparse:
+            return columns
+        indexes = array("q", bytes(columns.indexes[0]))
+        for rows, original in self._sparse:
+            for row in rows:
+                indexes[row] = original[indexes[row]]
+        self._sparse = []
+        return columns._replace(indexes=[indexes.tobytes()])
 
     def add(self, value: Value) -> Iterator[None]:
         """Add the records of a DATA value. Yield whenever the caller must empty the builder.
@@ -220,8 +234,11 @@ class ColumnSelector:
             for _ in self._add_parts(value):
                 if not is_counted and len(self.builder) > before:
                     self.entries, is_counted = self.entries + 1, True
+                if value.indexes is not None:
+                    self._sparse.append((range(before, len(self.builder)), value.indexes))
                 if self.builder.size >= BATCH_BYTES:
                     yield
+                before = len(self.builder)
         except WireError as error:
             raise ConflictError(f"offset {value.offset} is unreadable: {error}") from error
 
@@ -236,8 +253,8 @@ class ColumnSelector:
         span = EntrySpan(
             value.offset,
             min(value.timestamp_us, _INT64_MAX),
-            min(self._start.index, _INT64_MAX) if value.offset == self._start.offset else 0,
-            min(self._end.index, _INT64_MAX) if value.offset == self._end.offset else _INT64_MAX,
+            _own_index(value, self._start) if value.offset == self._start.offset else 0,
+            _own_index(value, self._end) if value.offset == self._end.offset else _INT64_MAX,
         )
         if labels := batch_labels(value.headers):
             yield from self._add_batches(value, span, labels)
@@ -263,6 +280,10 @@ class ColumnSelector:
                 fields_of(expanded)
                 raise AssertionError("only the fast path rejects the batch")
             yield
+
+
+def _own_index(value: Value, position: Position) -> int:
+    return value.own_index(min(position.index, _INT64_MAX))
 
 
 def _may_contain(summary: Summary | None, streams: Container[StreamId]) -> bool:

@@ -125,11 +125,32 @@ class JunkError(LogStateError):
 
 
 class TrimmedError(LogStateError):
-    """The offset is below the trim mark, so its entry has been deleted."""
+    """The offset is below the trim mark, so its entry has been deleted.
 
-    def __init__(self, offset: Offset, trim_mark: Offset) -> None:
-        super().__init__(offset, f"offset {offset} was trimmed: the log begins at {trim_mark}")
+    If only one stream's records were deleted, `stream` is its name and `trim_mark` its start. The
+    name is "" for records without a stream.
+    """
+
+    def __init__(self, offset: Offset, trim_mark: Offset, stream: str | None = None) -> None:
+        what = (
+            "the log"
+            if stream is None
+            else f"stream {stream}"
+            if stream
+            else "the records without a stream"
+        )
+        verb = "begin" if stream == "" else "begins"
+        super().__init__(offset, f"offset {offset} was trimmed: {what} {verb} at {trim_mark}")
         self.trim_mark = trim_mark
+        self.stream = stream
+
+
+class DeletedRecordError(TrimmedError):
+    """A stream's retention or compaction has deleted the record, and kept earlier ones."""
+
+    def __init__(self, offset: Offset, what: str) -> None:
+        super().__init__(offset, Offset(offset + 1))
+        self.args = (f"{what} was deleted by the retention or compaction of its stream",)
 
 
 class LostError(LogStateError):
@@ -181,6 +202,14 @@ class TrimHeldError(UnavailableError):
     def __init__(self, text: str, trim_mark: Offset) -> None:
         super().__init__(text, "unknown")
         self.trim_mark = trim_mark
+
+
+class ArchiveFileError(UnavailableError):
+    """No archiver has an intact copy of the archive file that `file` names."""
+
+    def __init__(self, file: str, text: str) -> None:
+        super().__init__(text)
+        self.file = file
 
 
 class OldReplicaError(UnavailableError):

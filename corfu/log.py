@@ -21,7 +21,7 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Self, TypeVar, assert_never, overload
 
 from corfu import arrow
-from corfu.backend import Backend, Edges
+from corfu.backend import Backend, Edges, ScanRules
 from corfu.client.directory import checked_name
 from corfu.client.large_limits import check_large, check_record_size
 from corfu.client.large_reader import join, with_joined
@@ -33,7 +33,9 @@ from corfu.entry import ENTRY_HEAD_BYTES
 from corfu.entry_ids import ClientId
 from corfu.errors import (
     AppendError,
+    ArchiveFileError,
     CorfuError,
+    DeletedRecordError,
     JunkError,
     LostError,
     MissingCodecError,
@@ -74,7 +76,7 @@ from corfu.stats import AppendStats, LogStats, ThroughputCounter, stats_of
 from corfu.stream_records import RecordSelector, StreamBatch, record_in_batch
 from corfu.streams import Stream, StreamRecord, checked_streams
 from corfu.types import Offset, Position, Record, State, StreamId
-from corfu.whole_log import BatchBuilder, check_not_raw, slice_from
+from corfu.whole_log import BatchBuilder, check_not_raw, renumbered, slice_from
 
 if TYPE_CHECKING:
     from pyarrow import RecordBatch, Table
@@ -162,7 +164,10 @@ class Log(abc.ABC):
 
     async def streams(self, *, timeout: float | None = None) -> list[str]:
         """Return the sorted names of all streams that were created before this call."""
-        return sorted((await self._backend.list_streams(self._deadline(timeout))).values())
+        deadline = self._deadline(timeout)
+        names = await self._backend.list_streams(deadline)
+        hidden = await self._backend.hidden_streams(deadline) if names else ()
+        return sorted(name for id_, name in names.items() if id_ not in hidden)
 
     async def append(self, data: bytes, *, timeout: float | None = None) -> Position:
         """Append one record, and return its position once it is durable on its whole chain.
@@ -287,14 +292,16 @@ class Log(abc.ABC):
         elif not raw:
             value = await self._joined(value, deadline)
         self._require_data(value)
-        part = slice_from(0, value, self._backend.codec)
+        batch = Batch(renumbered(slice_from(0, value, self._backend.codec)))
         if not isinstance(place, Position):
-            batch = Batch([part])
             self._count_read([batch])
             return tuple(batch)
-        if place.index < len(value.records):
-            record = part.record(place.index)
-        elif (inner := record_in_batch(value, place.index)) is not None:
+        index = value.own_index(place.index)
+        if value.indexes is not None and place.index not in value.indexes[index : index + 1]:
+            raise DeletedRecordError(offset, f"the record at {place}")
+        if index < len(value.records):
+            record = batch[index]
+        elif (inner := record_in_batch(value, index)) is not None:
             labels = DecodedLabels(place.index, [inner.key], [inner.headers])
             data = [inner.data or b""]
             record = EntrySlice(offset, place.index, data, value.timestamp_us, 0, labels).record(0)
@@ -611,24 +618,33 @@ class Log(abc.ABC):
         deadline = self._deadline(timeout)
         wanted_us = time_us(time)
 
-        async def read_one(offset: Offset) -> Value:
-            return await self._read_value(offset, deadline)
-
-        read_range = self._range_reader(deadline)
         try:
             edges = await self._backend.edges(min(deadline, self._now() + _TRIM_MARK_WAIT_S))
         except UnavailableError:
             left = max(deadline - self._now(), 0.001)
             known_tail = await self.tail(linearizable=False, timeout=left)
             start = self._backend.known.trim_mark
-            found = await seek_time(
-                start, known_tail, wanted_us, read_one=read_one, read_range=read_range
-            )
+            found = await self._seek(start, known_tail, wanted_us, deadline)
             if found < known_tail:
                 # The search found an entry, so the answer does not depend on the confirmed tail.
                 return found
             edges = await self._backend.edges(deadline)
-        return await seek_time(*edges, wanted_us, read_one=read_one, read_range=read_range)
+        return await self._seek(*edges, wanted_us, deadline)
+
+    async def _seek(self, start: Offset, end: Offset, wanted_us: int, deadline: float) -> Offset:
+        """Search the archive by its index, and the units by bisection."""
+        backend, read_range = self._backend, self._range_reader(deadline)
+        read_one = partial(self._read_value, deadline=deadline)
+        while True:
+            if start < (until := min(end, backend.archived_until)) > backend.known.trim_mark:
+                if (found := await backend.seek_archived(until, wanted_us, deadline)) < until:
+                    return found
+                start = until
+            found = await seek_time(start, end, wanted_us, read_one=read_one, read_range=read_range)
+            # The bisection may have run into the archive, whose gaps make it inexact.
+            until = min(end, backend.archived_until)
+            if found > until or until <= max(start, backend.known.trim_mark):
+                return found
 
     @property
     def client_id(self) -> str:
@@ -765,34 +781,48 @@ class Log(abc.ABC):
             return wanted
         return trim_end(wanted, *await self._backend.edges(deadline))
 
-    async def _read_value(self, offset: Offset, deadline: float) -> Value:
+    async def _read_value(
+        self,
+        offset: Offset,
+        deadline: float,
+        read: Callable[[Offset, float], Awaitable[Value]] | None = None,
+    ) -> Value:
         backend = self._backend
-        value = backend.cache.get(offset, backend.known.trim_mark)
+        # Archived values are not cached, because policies can still remove their records.
+        value = backend.cache.get(offset, backend.archived_until)
         if value is None:
-            value = await backend.read(offset, deadline)
-            backend.cache.put(value, backend.known.trim_mark)
+            value = await (read or backend.read)(offset, deadline)
+            backend.cache.put(value, backend.archived_until)
         return value
 
-    async def _joined(self, value: Value, deadline: float) -> Value:
-        """Join a main entry with its parts. Return any other value unchanged."""
+    async def _joined_stored(self, value: Value, deadline: float) -> Value:
+        """Join a main entry with the parts on the units. Return any other value unchanged."""
         if not is_main(value.headers):
             return value
-        return await join(value, lambda offset: self._backend.read(offset, deadline))
+        return await join(value, lambda offset: self._backend.read_stored(offset, deadline))
+
+    async def _joined(self, value: Value, deadline: float) -> Value:
+        """Like `_joined_stored`, but turn to the archive if the units lack a part."""
+        joined = await self._joined_stored(value, deadline)
+        if joined.state is value.state:
+            return joined
+        return await self._backend.read_archived(value.offset, deadline) or joined
 
     def _with_joined(
         self, values: AsyncGenerator[list[Value], None], timeout_s: float, *, waits: bool
     ) -> AsyncGenerator[list[Value], None]:
         """Join each main entry of a scan. With `waits`, retry while the cluster is down."""
 
-        async def read_part(offset: Offset) -> Value:
-            while True:
-                try:
-                    return await self._backend.read(offset, self._deadline(timeout_s))
-                except UnavailableError:
-                    if not waits or self._fatal_error:
-                        raise
+        async def retried(read: Callable[[Offset, float], Awaitable[T]], offset: Offset) -> T:
+            return await self._ask_until_available(partial(read, offset), timeout_s, waits=waits)
 
-        return with_joined(values, lambda main: join(main, read_part))
+        async def joined(main: Value) -> Value:
+            value = await join(main, partial(retried, self._backend.read_stored))
+            if value.state is State.DATA:
+                return value
+            return await retried(self._backend.read_archived, main.offset) or value
+
+        return with_joined(values, joined)
 
     async def _next(self, values: AsyncGenerator[list[Value], None]) -> list[Value] | None:
         """Return the next list, or None at the end. Raises UsageError if the log is closed."""
@@ -805,12 +835,22 @@ class Log(abc.ABC):
         async def read_range(start: Offset, end: Offset) -> list[Value]:
             found: list[Value] = []
             left = max(deadline - self._now(), 0.001)
-            async with aclosing(self._backend.scan(start, end, left)) as values:
+            scan = self._backend.scan(start, end, left, rules=ScanRules(accepts_starts=True))
+            async with aclosing(scan) as values:
                 while (some := await self._next(values)) is not None:
                     found += some
             return found
 
         return read_range
+
+    def _checked_scan(
+        self, start: Place | Edge, end: Place | Edge | None, on_lost: OnLost, timeout: float | None
+    ) -> tuple[Place | Edge, Place | Edge | None, float]:
+        """Validate the arguments of any scan or follow. Return its start, end and timeout."""
+        self._check()
+        start, end = checked_place(start), None if end is None else checked_place(end)
+        check_on_lost(on_lost)
+        return start, end, self._timeout_seconds(timeout)
 
     def _chunks(
         self,
@@ -824,10 +864,7 @@ class Log(abc.ABC):
         follow: bool,
     ) -> AsyncGenerator[Sequence[Batch | list[StreamRecord]], None]:
         """Validate a scan or follow, and return its batches, in chunks that arrive together."""
-        self._check()
-        start, end = checked_place(start), None if end is None else checked_place(end)
-        check_on_lost(on_lost)
-        timeout_s = self._timeout_seconds(timeout)
+        start, end, timeout_s = self._checked_scan(start, end, on_lost, timeout)
         if streams is None and follow:
             return self._follow(start, on_lost, raw=raw)
         if streams is None:
@@ -851,7 +888,8 @@ class Log(abc.ABC):
         begin, stop = await self._scan_range(start, end, timeout_s)
         if begin >= stop:
             return
-        batches = self._batches(start, begin, stop, on_lost, timeout_s, raw=raw)
+        values = self._backend.scan(begin, stop, timeout_s, rules=_scan_rules(start, end))
+        batches = self._batches(values, start, on_lost, timeout_s, raw=raw, follow=False)
         async with aclosing(batches):
             async for chunk in batches:
                 cut = [each.before(end) for each in chunk] if isinstance(end, Position) else chunk
@@ -895,7 +933,8 @@ class Log(abc.ABC):
     ) -> AsyncGenerator[list[Batch], None]:
         self._enter()
         begin = await self._follow_begin(start)
-        batches = self._batches(start, begin, None, on_lost, self._timeout_s, raw=raw)
+        values = self._backend.scan(begin, None, self._timeout_s, rules=_scan_rules(start, None))
+        batches = self._batches(values, start, on_lost, self._timeout_s, raw=raw, follow=True)
         async with aclosing(batches):
             async for chunk in batches:
                 self._count_read(chunk)
@@ -920,6 +959,7 @@ class Log(abc.ABC):
         mapping: SlotMapping | None = None,
         on_lost: OnLost = "raise",
         timeout: float | None = None,
+        rules: ScanRules | None = None,
     ) -> AsyncGenerator[StreamBatch, None]:
         """Scan or follow streams, or some of their slots. Each batch reports its progress."""
         self._enter()
@@ -936,7 +976,7 @@ class Log(abc.ABC):
         # Units see only the stored slots.
         by_stored_slot = slots is not None and mapping is SlotMapping.STORED
         only = Filter(frozenset(wanted), slot_bits(slots or ()) if by_stored_slot else ALL_SLOTS)
-        values = self._backend.scan(begin, stop, timeout_s, only)
+        values = self._backend.scan(begin, stop, timeout_s, only, rules or _scan_rules(start, end))
         values = self._with_joined(values, timeout_s, waits=follow)
         # A stream can get a shape at any time, and a member must not depend on hearing of it.
         may_be_shaped = slots is not None or self._has_shape(names)
@@ -973,12 +1013,9 @@ class Log(abc.ABC):
         follow: bool,
     ) -> AsyncGenerator[RecordBatch, None]:
         """Validate a scan or follow, and return its Arrow record batches."""
-        self._check()
+        start, end, timeout_s = self._checked_scan(start, end, on_lost, timeout)
         arrow.load_pyarrow()
-        start, end = checked_place(start), None if end is None else checked_place(end)
-        check_on_lost(on_lost)
         names = None if streams is None else checked_streams(streams)
-        timeout_s = self._timeout_seconds(timeout)
         return self._read_arrow(names, start, end, on_lost, timeout_s, follow=follow)
 
     async def _read_arrow(
@@ -1003,16 +1040,16 @@ class Log(abc.ABC):
             wanted = dict(zip(ids, names, strict=True))
         if stop is not None and begin >= stop:
             return
+        only = None if names is None else Filter(frozenset(wanted))
+        values = self._backend.scan(begin, stop, timeout_s, only, _scan_rules(start, end))
         if names is None:
-            values = self._backend.without_internal(self._backend.scan(begin, stop, timeout_s))
-        else:
-            values = self._backend.scan(begin, stop, timeout_s, Filter(frozenset(wanted)))
+            values = self._backend.without_internal(values)
         values = self._with_joined(values, timeout_s, waits=follow)
         batches = arrow.record_batches(
             self._data_values(values, start, on_lost),
             ColumnSelector(wanted or None, start, end, self._backend.codec),
             wanted,
-            lambda: self._ask_directory(self._backend.list_streams, timeout_s, waits=follow),
+            lambda: self._ask_until_available(self._backend.list_streams, timeout_s, waits=follow),
             lambda *counts: self._read.add(self._now(), *counts),
             follow=follow,
         )
@@ -1054,9 +1091,9 @@ class Log(abc.ABC):
     ) -> tuple[StreamId, ...]:
         """Return the ids of existing streams. With `waits`, retry while the cluster is down."""
         find = partial(self._backend.stream_ids, names, create=False)
-        return await self._ask_directory(find, timeout_s, waits=waits)
+        return await self._ask_until_available(find, timeout_s, waits=waits)
 
-    async def _ask_directory(
+    async def _ask_until_available(
         self, ask: Callable[[float], Awaitable[T]], timeout_s: float, *, waits: bool
     ) -> T:
         """Call `ask` with a deadline. With `waits`, retry while the cluster is down."""
@@ -1064,7 +1101,8 @@ class Log(abc.ABC):
             try:
                 return await ask(self._deadline(timeout_s))
             except UnavailableError as error:
-                if not waits or isinstance(error, OldReplicaError) or self._fatal_error:
+                is_lasting = isinstance(error, OldReplicaError | ArchiveFileError)
+                if not waits or is_lasting or self._fatal_error:
                     raise
 
     def _count_read(self, batches: list[Batch]) -> None:
@@ -1085,19 +1123,18 @@ class Log(abc.ABC):
 
     async def _batches(
         self,
+        values: AsyncGenerator[list[Value], None],
         start: Place | Edge,
-        begin: Offset,
-        stop: Offset | None,
         on_lost: OnLost,
         timeout_s: float,
         *,
         raw: bool,
+        follow: bool,
     ) -> AsyncGenerator[list[Batch], None]:
-        """Read the whole log from `start`, whose offset is `begin`. Never yields an empty list."""
-        values = self._backend.scan(begin, stop, timeout_s)
+        """Convert a scan of the whole log from `start` to batches. Never yields an empty list."""
         if not raw:
             values = self._backend.without_internal(values)
-            values = self._with_joined(values, timeout_s, waits=stop is None)
+            values = self._with_joined(values, timeout_s, waits=follow)
         first = start if isinstance(start, Position) else None
         builder = BatchBuilder(first, self._backend.codec, raw=raw)
         # EARLIEST tracks the trim mark, even if that advances before the first record is read.
@@ -1133,6 +1170,8 @@ class Log(abc.ABC):
                 raise JunkError(value.offset)
             case State.TRIMMED:
                 mark = self._backend.known.trim_mark
+                if mark <= value.offset < self._backend.archived_until:
+                    raise DeletedRecordError(value.offset, f"offset {value.offset}")
                 raise TrimmedError(value.offset, max(mark, Offset(value.offset + 1)))
             case State.LOST:
                 raise LostError(value.offset)
@@ -1147,6 +1186,10 @@ async def close_with_loop(log: Log) -> None:
     if not log._closed:
         await log.close()
         log._fatal_error = log._fatal_error or UsageError(OTHER_LOOP)
+
+
+def _scan_rules(start: Place | Edge, end: Place | Edge | None) -> ScanRules:
+    return ScanRules(accepts_starts=start is EARLIEST, extends_end=end in (None, LATEST))
 
 
 def _is_skipped(state: State, on_lost: OnLost, may_skip_trimmed: bool) -> bool:

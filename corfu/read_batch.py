@@ -11,7 +11,7 @@ from msgspec import Struct
 
 from corfu.client.value import Value
 from corfu.entry import RECORD_LENGTH_BYTES, packed_bytes
-from corfu.record_labels import DecodedLabels, EntryLabels
+from corfu.record_labels import RecordLabels
 from corfu.types import Offset, Position, Record, set_record_dict
 
 
@@ -27,7 +27,7 @@ class EntrySlice(Struct, frozen=True, gc=False):
     data: Sequence[bytes]
     timestamp_us: int = 0
     packed: int = 0
-    labels: EntryLabels | DecodedLabels | None = None
+    labels: RecordLabels | None = None
     value: Value | None = None
 
     def record(self, index: int) -> Record:

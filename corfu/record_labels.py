@@ -51,3 +51,16 @@ class EntryLabels(Struct, gc=False):
             raise MissingCodecError(self.offset, packed.library, packed.dictionary)
         columns = decode_columns(summary_of(self.encoded), packed, self.count)
         return DecodedLabels(0, columns.keys, columns.headers)
+
+
+class ShiftedLabels(Struct, frozen=True, gc=False):
+    """The labels of a sparse entry's records whose original indexes are higher by `shift`."""
+
+    own: RecordLabels
+    shift: int
+
+    def __getitem__(self, index: int) -> tuple[bytes | None, Headers]:
+        return self.own[index - self.shift]
+
+
+RecordLabels = DecodedLabels | EntryLabels | ShiftedLabels

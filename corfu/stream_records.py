@@ -8,6 +8,7 @@ from operator import attrgetter
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from corfu.batches import ExpandedBatch, Fields, expand_batch, fields_of
 from corfu.client.value import Value
@@ -184,17 +185,20 @@ class RecordSelector:
         native = self._codec.native
         found = None if native is None else native.stream_records(*args)
         # If the fast path rejects the entry, the Python fallback runs to produce the error.
-        self._keep(value.offset, stream_records(*args) if found is None else found)
+        self._keep(value, stream_records(*args) if found is None else found)
         return True
 
     def _select_from_batches(self, value: Value, labels: list[BatchLabel]) -> bool:
         offset = value.offset
         start = max(self._start, (self._next, self._next_index))
         for batch, label, indexes in batches_in(value, labels):
-            is_inside = start < (offset, indexes.stop) and (offset, indexes.start) < self._end
+            first, stop = indexes.start, indexes.stop
+            if value.indexes is not None:
+                first, stop = value.indexes[first], value.indexes[stop - 1] + 1
+            is_inside = start < (offset, stop) and (offset, first) < self._end
             may_match = self._by_key or self._slots[label.slot]
             if is_inside and label.stream in self._names and may_match:
-                self._next, self._next_index = offset, indexes.start
+                self._next, self._next_index = offset, first
                 if self._expanded_bytes >= _EXPANDED_BYTES_PER_BATCH:
                     return False
                 found, size = _expand_records(
@@ -203,10 +207,15 @@ class RecordSelector:
                 self._expanded_bytes += size
                 if self._slots != _ALL_SLOTS:
                     found = [each for each in found if self._slots[each.slot]]
-                self._keep(offset, found)
+                self._keep(value, found)
         return True
 
-    def _keep(self, offset: Offset, found: list[StreamRecord] | StreamRecords) -> None:
+    def _keep(self, value: Value, found: list[StreamRecord] | StreamRecords) -> None:
+        offset = value.offset
+        if (indexes := value.indexes) is not None:
+            found = [
+                replace(r, position=Position(offset, indexes[r.position.index])) for r in found
+            ]
         if offset in (self._start.offset, self._end.offset):
             found = [each for each in found if self._start <= each.position < self._end]
         self._records += len(found)

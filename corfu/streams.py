@@ -31,8 +31,9 @@ from corfu.places import (
     checked_records,
     time_us,
 )
+from corfu.policy_arguments import Duration, checked_policy
 from corfu.stream_records import TIME_RANGE_US, StreamRecord
-from corfu.types import Position
+from corfu.types import Offset, Position
 
 if TYPE_CHECKING:
     from pyarrow import RecordBatch, Table
@@ -71,6 +72,62 @@ class Stream:
         """Create the stream if it does not exist, so it can be read before the first append."""
         deadline = self._log._deadline(timeout)
         await self._log._backend.stream_ids((self._name,), deadline, create=True)
+
+    async def retain(
+        self,
+        *,
+        time: Duration | None = None,
+        size: int | None = None,
+        forever: bool = False,
+        compact: bool = False,
+        tombstones: Duration | None = None,
+        timeout: float | None = None,
+    ) -> None:
+        """Replace what this stream keeps. Without arguments, the log's retention applies again.
+
+        This needs an admin key, and a cluster whose archive is on. A policy deletes only records
+        that the storage units have evicted.
+
+        Args:
+            time: Delete records that are older than this, in seconds or as a timedelta.
+            size: Delete records beyond the newest this many bytes.
+            forever: Keep all records, whatever the log's retention is.
+            compact: Delete each record whose key has a later record. Without `time` and `size`,
+                the others are kept forever.
+            tombstones: How long a null record outlives the records that it has deleted. The
+                default is a day. A reader that is further behind can miss the deletion.
+            timeout: The timeout in seconds.
+
+        Raises:
+            UsageError: An argument is invalid, the archive is off, or the stream does not exist.
+        """
+        deadline = self._log._deadline(timeout)
+        policy = checked_policy(time, size, tombstones, forever=forever, compact=compact)
+        await self._log._backend.set_policy(self._name, policy, deadline)
+
+    async def trim(self, offset: int | Edge, *, timeout: float | None = None) -> Offset:
+        """Delete this stream's records below `offset`, and return the offset at which it begins.
+
+        It has the requirements of `retain`. The units evict the offsets of all streams below
+        `offset`, so that no reader gets the records afterwards.
+
+        Raises:
+            UsageError: The offset is above the tail, or as for `retain`. Nothing was deleted.
+            UnavailableError: If the deletion was stored, it takes effect once the archive works.
+        """
+        deadline = self._log._deadline(timeout)
+        start = await self._log._trim_end(offset, deadline)
+        return await self._log._backend.delete_below(self._name, start, deadline, hides=False)
+
+    async def delete(self, *, timeout: float | None = None) -> None:
+        """Delete this stream's records and its policy, and remove it from `Log.streams`.
+
+        A later append brings the name back. See `trim` for the requirements and errors. It also
+        raises UsageError if a consumer group reads the stream.
+        """
+        deadline = self._log._deadline(timeout)
+        start = await self._log._trim_end(LATEST, deadline)
+        await self._log._backend.delete_below(self._name, start, deadline, hides=True)
 
     def record(
         self,

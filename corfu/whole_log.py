@@ -3,6 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from itertools import groupby
+
+from msgspec.structs import replace
 
 from corfu.client.value import Value
 from corfu.compression import EntryCodec
@@ -10,7 +13,7 @@ from corfu.entry import ENTRY_HEAD_BYTES, RECORD_LENGTH_BYTES
 from corfu.errors import ConflictError, UsageError, WireError
 from corfu.labels import BatchLabel, batch_labels
 from corfu.read_batch import Batch, EntrySlice
-from corfu.record_labels import DecodedLabels, EntryLabels
+from corfu.record_labels import DecodedLabels, EntryLabels, ShiftedLabels
 from corfu.stream_records import batches_in, expand_fields
 from corfu.types import Position
 
@@ -41,11 +44,12 @@ class BatchBuilder:
             ConflictError: A Kafka batch is malformed.
         """
         start = self._start
-        first = start.index if start is not None and start.offset == value.offset else 0
+        is_first = start is not None and start.offset == value.offset
+        first = value.own_index(start.index) if start is not None and is_first else 0
         labels = None if self._raw or not value.headers else _readable_labels(value)
         if labels:
             return self._add_batches(value, labels, first)
-        self._slices.append(slice_from(first, value, self._codec))
+        self._slices += renumbered(slice_from(first, value, self._codec))
         self._bytes += value.size
         return _NO_BATCHES if self._bytes < _BATCH_BYTES else iter((self.take(),))
 
@@ -68,7 +72,7 @@ class BatchBuilder:
                 data = [each or b"" for each in values[skipped:]]
                 packed = sum(map(len, data)) + RECORD_LENGTH_BYTES * len(data)
                 own = DecodedLabels(indexes.start, keys, headers)
-                self._slices.append(
+                self._slices += renumbered(
                     EntrySlice(
                         value.offset, indexes[skipped], data, value.timestamp_us, packed, own, value
                     )
@@ -98,6 +102,20 @@ def slice_from(first: int, value: Value, codec: EntryCodec) -> EntrySlice:
         offset, 0, records, value.timestamp_us, packed, labels, value if headers else None
     )
     return part.only(first) if first else part
+
+
+def renumbered(part: EntrySlice) -> list[EntrySlice]:
+    """Return a slice with its original indexes: one slice for each run, if the entry is sparse."""
+    if part.value is None or (indexes := part.value.indexes) is None:
+        return [part]
+    runs: list[EntrySlice] = []
+    own = range(part.first, part.first + len(part.data))
+    for _, same in groupby(own, lambda index: indexes[index] - index):
+        run = list(same)
+        piece, first = part.only(run[0] - part.first, run[-1] + 1 - part.first), indexes[run[0]]
+        labels = None if piece.labels is None else ShiftedLabels(piece.labels, first - run[0])
+        runs.append(replace(piece, first=first, labels=labels))
+    return runs
 
 
 def _readable_labels(value: Value) -> list[BatchLabel]:

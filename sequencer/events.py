@@ -13,6 +13,7 @@ from corfu.layout import Replica
 from corfu.messages import (
     GetRetention,
     Message,
+    SetArchive,
     SetGoal,
     SetRetention,
     Trim,
@@ -59,6 +60,13 @@ class RetentionRequested(Struct, frozen=True):
     sender: Address
 
 
+class ArchiveRequested(Struct, frozen=True):
+    """An operator turns the archive on or configures it. Emitted only while this replica leads."""
+
+    request: SetArchive
+    sender: Address
+
+
 class GroupScanRequested(Struct, frozen=True):
     """A report waits to learn whether these groups have pending records below `tail`."""
 
@@ -102,6 +110,7 @@ TermEvent = (
     | TrimRequested
     | GoalRequested
     | RetentionRequested
+    | ArchiveRequested
     | GroupScanRequested
 )
 """The events that the process forwards to the leader's tasks."""

@@ -25,6 +25,7 @@ from corfu.types import Address, Ballot, Epoch, Incarnation, ReplicaId, Slot
 
 from .events import (
     Alarm,
+    ArchiveRequested,
     GoalRequested,
     GroupScanRequested,
     KeysRequested,
@@ -337,6 +338,7 @@ class ReplicaProcess:
                 | TrimRequested()
                 | GoalRequested()
                 | RetentionRequested()
+                | ArchiveRequested()
                 | GroupScanRequested()
             ):
                 if isinstance(event, StateChanged):

@@ -87,6 +87,7 @@ from .events import (
     UnitsChanged,
 )
 from .handlers import tokens
+from .handlers.archive import ArchiveHandler
 from .handlers.context import Handler
 from .handlers.directory import DirectoryHandler
 from .handlers.groups import ConsumerGroupHandler
@@ -107,6 +108,7 @@ from .paxos.storage import ReplicaIdentity, RestoredReplica, directory_operation
 from .settings import SequencerSettings
 from .state.directory import Directory
 from .state.machine import find_replica
+from .state.marks import log_start_of
 from .state.model import ApplyResult, Command, RegisterUnit, ReplicaState, ReserveOffsets
 from .state.retention import OffsetAges, retention_of
 from .state.trim_holds import trim_holds_of
@@ -201,6 +203,7 @@ class ReplicaCore:
         self.ages = OffsetAges(self.directory, now)
         self._add_timers()
         self.group_handler = ConsumerGroupHandler(self, self._out, settings)
+        self.archive_handler = ArchiveHandler(self, self._out, self.directory_handler)
         self._handlers = self._table()
 
     def _table(self) -> dict[type[Message], Handler]:
@@ -224,6 +227,7 @@ class ReplicaCore:
             ImagePart: self._on_image_part,
             **self.directory_handler.handlers,
             **self.group_handler.handlers,
+            **self.archive_handler.handlers,
         }
 
     def report_orders(self, order: type[Message]) -> None:
@@ -287,6 +291,7 @@ class ReplicaCore:
             "reads_queued": self._scheduler.queued,
             "read_wait_us": round(1e6 * self._scheduler.wait_s(now)),
             "has_gateways": int(self.directory.has_gateways),
+            "has_archive": int(self.directory.has_archive),
             "retention_s": retention.time_s,
             "retention_bytes": retention.size_bytes,
             "trim_held": int(bool(holds.descriptions(retention))),
@@ -341,6 +346,11 @@ class ReplicaCore:
     def ballot(self) -> Ballot:
         """The ballot of the current term, if there is one; else the promised ballot."""
         return self._paxos.ballot
+
+    @property
+    def log_start(self) -> Offset:
+        """The offset at which the log begins for clients: the trim mark, without an archive."""
+        return log_start_of(self.directory, self.state.trim_mark)
 
     @property
     def leads(self) -> bool:
@@ -665,7 +675,7 @@ class ReplicaCore:
         handler = self._token_handler
         assert handler is not None
         reply = TailIs(
-            request, handler.epoch, handler.next, self.state.trim_mark, self.state.closed_until,
+            request, handler.epoch, handler.next, self.log_start, self.state.closed_until,
             self._reports.p99_us(now), self._reports.lost_permille(),
         )  # fmt: skip
         self._out.send(to, reply, ordered=False)
@@ -723,9 +733,11 @@ class ReplicaCore:
         match message:
             case GetLayout(request, newer_than):
                 leader = self._leader_address()
-                return layout_is(request, self.state, leader, newer_than=newer_than)
+                return layout_is(request, self.state, self.log_start, leader, newer_than=newer_than)
             case GetStatus():
-                return status_of(message.request, self._paxos, self.tracker, self.tail, now)
+                return status_of(
+                    message.request, self._paxos, self.tracker, self.tail, self.log_start, now
+                )
             case GetHistory():
                 return history_of(message.request, self.state)
             case GetTimes():

@@ -112,6 +112,9 @@ class SequencerSettings(Struct, frozen=True, kw_only=True):
     needs a Paxos round, which delays concurrent appends.
     """
 
+    evict_free_bytes: int = 1 << 30
+    """If a unit has less free space, all archived offsets are evicted from the units."""
+
     sample_s: float = 60.0
     """The interval at which the leader samples the tail, if it moved, and applies retention."""
 

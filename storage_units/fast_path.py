@@ -11,6 +11,8 @@ from collections.abc import Callable
 from types import ModuleType
 from typing import TYPE_CHECKING
 
+from msgspec.structs import replace
+
 from corfu.journal.format import journal_name
 from corfu.ports import DiskOperation, Sync, WriteAt
 from corfu.types import OFFSET_MAX, Incarnation, Offset, Range
@@ -128,8 +130,10 @@ class UnitFastPath:
         # A unit that is frozen, heads a full chain, or must journal `closed_until` with its next
         # entry, still serves reads on the fast path.
         may_store = not (unit_state.frozen or context.is_chain_full or store.closed_due)
+        # The fast path uses the state's trim mark only in its replies.
+        mark = unit_state.mark_for_readers
         self._unit.open(
-            unit_state,
+            unit_state if mark == unit_state.trim_mark else replace(unit_state, trim_mark=mark),
             position,
             start=max(readable_from, unit_state.closed_until) if may_store else OFFSET_MAX,
             readable_from=readable_from,

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 import xxhash
 from msgspec import Struct
 
+from corfu.archived_entry import stop_entry
 from corfu.config import ENTRY_BYTES_MAX, HELD_MAX, PART_BYTES_MAX
 from corfu.effects import Effect, Send, SendEncoded
 from corfu.filters import Filter, streams_in
@@ -139,7 +140,8 @@ class FastSelector:
                 for read, (serial, _, _) in zip(data, extents, strict=True)
             ]
             unchanged = marks == (unit_state.trim_mark, tuple(unit_state.lost))
-            parts = selection.encode(message, unit_state.trim_mark, files) if unchanged else None
+            mark = unit_state.mark_for_readers
+            parts = selection.encode(message, mark, files) if unchanged else None
             if parts is None:
                 return fallback(later)
             return [SendEncoded(sender, parts, ordered, _asks_for_burst(message))]
@@ -233,6 +235,12 @@ class Selector:
         larger body are acknowledged. The last part reaches the requested end; a reply that stops
         earlier indicates this with an extra, empty part.
         """
+        unit_state, request, epoch = self._context.unit_state, message.request, message.epoch
+        mark, first = unit_state.mark_for_readers, message.offset
+        if unit_state.uses_archive and isinstance(message, Read) and first < unit_state.trim_mark:
+            # Rule `stop-entry`. This is decided last, because a trim can overtake a disk read.
+            stop = stop_entry(request, first, unit_state.trim_mark)
+            return [Send(sender, Entries(request, epoch, first, Offset(first + 1), mark, (stop,)))]
         cost_us = 2 * _ENTRY_US * len(found.offsets) + _KILOBYTE_US * found.size / 1024
         self._context.scheduler.charge(cost_us)
         listed = [
@@ -263,8 +271,6 @@ class Selector:
         parts.append((start, end, group if in_parts else listed))
         if isinstance(message, Read) and in_parts and start < end < message.end:
             parts.append((end, end, []))
-        mark = self._context.unit_state.trim_mark
-        request, epoch = message.request, message.epoch
         # If a listed record still awaits its fsync, the reply waits for it too.
         ordered = not found.durable
         burst = _asks_for_burst(message)

@@ -143,6 +143,13 @@ class UnitState(Struct):
     served: bool = False
     """Whether an epoch newer than `recovered_epoch` has been sealed and installed."""
     chain_positions: tuple[ChainPosition, ...] = ()
+    uses_archive: bool = False
+    """Whether the offsets below the trim mark may be archived. Set before each process's seal."""
+
+    @property
+    def mark_for_readers(self) -> Offset:
+        """The trim mark in replies to Reads. Readers take the offsets below it for deleted."""
+        return _START if self.uses_archive else self.trim_mark
 
     @property
     def serving(self) -> bool:

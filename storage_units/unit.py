@@ -20,6 +20,7 @@ from corfu.messages import (
     FEATURE_FAN_OUT,
     FEATURE_FILTERS,
     FEATURE_HEADS,
+    ArchiveUsed,
     Copy,
     Deliver,
     Durable,
@@ -51,6 +52,7 @@ from corfu.messages import (
     Seal,
     SetKeyRules,
     TrimTo,
+    UseArchive,
     Write,
     WrongEpoch,
 )
@@ -129,6 +131,7 @@ class StorageUnit:
         self._context = context
         self._store = store
         self._loads = loads
+        self._session = session
         timers = self.timers = Timers()
         self._copier = EntryCopier(store, settings, session, timers)
         self._step_at = 0.0
@@ -253,7 +256,7 @@ class StorageUnit:
 
         Rule `rules-come-first`: a leader needs only these to begin an epoch and send the key rules.
         """
-        allowed = (Probe, Seal, Ping, Pong, SetKeyRules, GetKeyUses)
+        allowed = (Probe, Seal, UseArchive, Ping, Pong, SetKeyRules, GetKeyUses)
         self._handlers = {
             kind: handler for kind, handler in self._table().items() if not waits or kind in allowed
         }
@@ -422,6 +425,7 @@ class StorageUnit:
             ReadFiltered: self._filtered.read,
             Fill: self._fills.fill,
             Measure: self._measure,
+            UseArchive: self._use_archive,
             **dict.fromkeys(
                 (SetKeyRules, GetKeyUses), lambda message, sender, _now: [Notify((message, sender))]
             ),
@@ -462,6 +466,12 @@ class StorageUnit:
         return [
             Send(sender, Measured(message.request, min_entry_bytes(self._store.index, offsets)))
         ]
+
+    def _use_archive(self, message: UseArchive, sender: Address, _now: float) -> list[Effect]:
+        unit_state = self._store.unit_state
+        unit_state.uses_archive |= message.session == self._session
+        used = ArchiveUsed(message.request, unit_state.unit, unit_state.incarnation)
+        return [Send(sender, used, ordered=False)]
 
     def _get_features(self, message: GetFeatures, sender: Address, _now: float) -> list[Effect]:
         features = FEATURE_FAN_OUT | FEATURE_FILTERS | FEATURE_HEADS

@@ -21,7 +21,7 @@ pytestmark = pytest.mark.xdist_group("sources")
 """All sources are parsed by one process, once."""
 
 ROOT = Path(__file__).parent.parent
-FOLDERS = ("gateway", "sequencer", "storage_units", "tools")
+FOLDERS = ("archiver", "gateway", "sequencer", "storage_units", "tools")
 """Top-level folders that are installed as subpackages of `corfu`."""
 
 CORE_FREE_OF = {
@@ -48,6 +48,8 @@ SHELLS = (
     "corfu/opening.py",
     "corfu/fastpath/__init__.py",
     "corfu/sync",
+    "archiver/s3.py",
+    "archiver/server.py",
     "gateway/server.py",
     "sequencer/server.py",
     "sequencer/__main__.py",

@@ -16,10 +16,11 @@ from functools import partial
 import xxhash
 from msgspec import Struct, field
 
+from corfu.archived_entry import stop_mark
 from corfu.chain_span import ChainSpan
 from corfu.client.cluster import Cluster, Spawn
 from corfu.client.read_ahead import ReplyLimit
-from corfu.client.value import Value, data_value, head_value
+from corfu.client.value import Decode, Value, data_value, stored_value
 from corfu.client.write import Inconclusive, ask_fill, describe_reply, state_without_chain
 from corfu.config import PART_BYTES_MAX
 from corfu.errors import ConflictError, WireError
@@ -69,6 +70,10 @@ class Retry(Exception):  # noqa: N818 - it is no error but a turn of the loop
     """Internal signal that an attempt failed: refresh the layout, back off and try again."""
 
 
+class EvictedError(Exception):
+    """Internal signal that a unit has sent a stop entry. `Cluster.archived_until` has its mark."""
+
+
 class ReadResult(Struct):
     """Result of reading a range of one chain: its values and its damaged entries."""
 
@@ -106,7 +111,7 @@ class _MultipartReply:
     def __init__(self, message: Read, unit: UnitId, add_part: Callable[[Entries], Offset]) -> None:
         self.reached = message.offset
         self.beyond: dict[Offset, Offset] = {}
-        self.failure: Retry | ConflictError | None = None
+        self.failure: Retry | ConflictError | EvictedError | None = None
         self._message = message
         self._unit = unit
         self._add_part = add_part
@@ -116,7 +121,7 @@ class _MultipartReply:
         """Process one reply part; return True if no more parts are expected."""
         try:
             self._merge(reply)
-        except (Retry, ConflictError) as failure:
+        except (Retry, ConflictError, EvictedError) as failure:
             self.failure = failure
             return True
         return self.reached >= self._end or self._message.bytes_max <= PART_BYTES_MAX
@@ -146,12 +151,12 @@ class _MultipartReply:
 class ChainReader:
     """Reader of one chain at a time, which also settles holes. Any method may raise `Retry`."""
 
-    def __init__(self, cluster: Cluster, spawn: Spawn, *, heads: bool = False) -> None:
+    def __init__(self, cluster: Cluster, spawn: Spawn, *, decode: Decode = data_value) -> None:
         self._cluster = cluster
         self._endpoint = cluster.endpoint
         self._settings = cluster.settings
-        self._value_of = partial(head_value if heads else data_value, codec=cluster.codec)
-        self._native = cluster.codec.native
+        self._value_of = partial(decode, codec=cluster.codec)
+        self._native = None if decode is stored_value else cluster.codec.native
         self._spawn = spawn
         self.reply_limit = ReplyLimit()
         self._head_semaphores = defaultdict[UnitId, asyncio.Semaphore](
@@ -181,6 +186,7 @@ class ChainReader:
                 if isinstance(outcome, Inconclusive):
                     raise Retry(outcome.text)
                 found.values[offset] = Value(offset, outcome.state)
+            self._cluster.has_seen_loss = True
             return found, end
         request = self._endpoint.new_request()
         message = Read(
@@ -282,7 +288,7 @@ class ChainReader:
         message = Read(
             request, span.layout.epoch, start, end, settings.read_bytes, int(wait_s * 1000)
         )
-        failure: Retry | ConflictError | None = None
+        failure: Retry | ConflictError | EvictedError | None = None
 
         def handle_part(reply: Message) -> bool:
             nonlocal failure
@@ -292,7 +298,7 @@ class ChainReader:
             found = ReadResult()
             try:
                 added_until = self._add_reply(span, reply, found)
-            except (Retry, ConflictError) as error:
+            except (Retry, ConflictError, EvictedError) as error:
                 failure = error
                 return True
             on_part(found)
@@ -327,6 +333,9 @@ class ChainReader:
 
     def _add_entries(self, reply: Entries, found: ReadResult) -> Offset:
         end, native = reply.end, self._native
+        if (mark := stop_mark(reply)) is not None:
+            self._cluster.archived_until = max(self._cluster.archived_until, mark)
+            raise EvictedError
         decoded = native and native.decode_values(reply.entries, reply.offset, end)
         if decoded and found.size + decoded[1] <= _UNCOMPRESSED_BYTES_MAX:
             found.values.update(decoded[0])
@@ -335,6 +344,7 @@ class ChainReader:
             for entry in reply.entries:
                 if reply.offset <= entry.offset < end:
                     _add_entry(found, entry, self._value_of)
+                    self._cluster.has_seen_loss |= entry.state is State.LOST
                     if found.size > _UNCOMPRESSED_BYTES_MAX:
                         end = Offset(entry.offset + 1)
         if reply.entries:

@@ -141,6 +141,10 @@ class Cluster:
         self.codec = EntryCodec(settings.compression, native)
         self.rng = rng
         self.trim_mark = Offset(0)
+        self.archived_until = Offset(0)
+        """The offsets from `trim_mark` up to this one must be read from the archive."""
+        self.has_seen_loss = False
+        """Whether a read has found an offset LOST, which the archive may still have."""
         self.tail = Offset(0)
         """Lower bound of the tail: all offsets below it were granted, and maybe more."""
         self.on_change: Callable[[], None] = lambda: None

@@ -155,6 +155,8 @@ class DirectoryClient:
         """The known streams that no gateway created, or that were looked up with `create`."""
         self.shapes: dict[str, Shape] = {}
         """Shapes of the known streams that have one. Set before a stream enters `known`."""
+        self.deleted: set[str] = set()
+        """The streams that this client has deleted. Creating one again needs a request."""
         self._reshaped = 0
         """The `ShapesAre.reshaped` counter up to which `shapes` is known to be current."""
         self._watches = self._has_removal = False
@@ -353,7 +355,11 @@ class DirectoryClient:
 
     def _unknown_names(self, names: Sequence[str], *, create: bool) -> list[str]:
         cached = self.permanent if create else self.known
-        missing = (name for name in dict.fromkeys(names) if name not in cached)
+        missing = (
+            name
+            for name in dict.fromkeys(names)
+            if name not in cached or (create and name in self.deleted)
+        )
         return [name if is_internal(name) else checked_name(name) for name in missing]
 
     async def _find_serialized(
@@ -386,6 +392,7 @@ class DirectoryClient:
         await self._learn(reply.streams, deadline)
         if create:
             self.permanent.update((each.name, each.id) for each in reply.streams)
+            self.deleted.difference_update(names)
 
     async def expect(
         self,

@@ -7,6 +7,7 @@ from collections.abc import AsyncGenerator, Collection
 from contextlib import aclosing
 from typing import Protocol
 
+from corfu.backend import ScanRules
 from corfu.client.assignment import Assignment
 from corfu.client.heartbeat import ThreadSafeEvent
 from corfu.client.reader_state import ReaderState, ReadPlan
@@ -22,7 +23,7 @@ class ReadSlots(Protocol):
     """A function that follows some hash slots of a group's streams."""
 
     def __call__(
-        self, start: Position, *, slots: Collection[int], mapping: SlotMapping
+        self, start: Position, *, slots: Collection[int], mapping: SlotMapping, rules: ScanRules
     ) -> AsyncGenerator[StreamBatch, None]:
         """Yield the records from `start` on."""
 
@@ -61,15 +62,19 @@ class GroupReaders:
     async def _feed(self, feed: ReaderState, reading: ReadPlan) -> None:
         group, woken = self._group, ThreadSafeEvent()
         feed.wake = woken.notify
+        rules = ScanRules(group=group)
         while True:
             try:
-                await self._follow(feed, reading, woken)
+                await self._follow(feed, reading, woken, rules)
             except TrimmedError as error:
                 if await self._passes_trimmed(feed, reading, woken):
                     continue
                 if self._on_trimmed == "skip":
                     LOG.warning("group %s skips records that were trimmed unread: %s", group, error)
-                    self._assignment.put(feed, reading, (), Position(error.trim_mark, 0))
+                    # Rule `skip-by-stream`: other streams may keep records below this one's start.
+                    rules = ScanRules(accepts_starts=error.stream is not None, group=group)
+                    if error.stream is None:
+                        self._assignment.put(feed, reading, (), Position(error.trim_mark, 0))
                     continue
                 remedy = f'run `corfu group reset {group} --to beginning` or pass on_trimmed="skip"'
                 error.args = (f"group {group} has fallen behind: {error}; to continue, {remedy}",)
@@ -78,10 +83,12 @@ class GroupReaders:
                 self._assignment.fail(feed, reading, error)
             return
 
-    async def _follow(self, feed: ReaderState, reading: ReadPlan, woken: ThreadSafeEvent) -> None:
+    async def _follow(
+        self, feed: ReaderState, reading: ReadPlan, woken: ThreadSafeEvent, rules: ScanRules
+    ) -> None:
         """Read until the plan is replaced, or the reader has reached the group's barrier."""
         mapping, barrier = reading.mapping
-        batches = self._read(feed.received, slots=reading.slots, mapping=mapping)
+        batches = self._read(feed.received, slots=reading.slots, mapping=mapping, rules=rules)
         async with aclosing(batches):
             while feed.reading is reading and (barrier is None or feed.received < barrier):
                 while feed.is_full:

@@ -7,16 +7,21 @@ from __future__ import annotations
 import asyncio
 import random
 from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Iterable, Sequence
-from contextlib import aclosing
+from contextlib import aclosing, suppress
 from copy import copy
 from datetime import datetime
+from functools import partial
 from typing import TYPE_CHECKING, NamedTuple, Self, TypeVar
 
 from msgspec.structs import replace
 
-from corfu.backend import Backend, Edges, QueueRules
+from corfu.backend import STRICT, Backend, Edges, QueueRules, ScanRules
+from corfu.client import stream_policies
 from corfu.client.append import Appender
+from corfu.client.archive import ArchiveClient
+from corfu.client.archive_reader import ArchiveReader
 from corfu.client.cache import ValueCache
+from corfu.client.chain_reader import EvictedError
 from corfu.client.cluster import Cluster, Endpoint
 from corfu.client.directory import DirectoryClient
 from corfu.client.fast_path import FastPathBinding
@@ -30,7 +35,7 @@ from corfu.client.read import Reader
 from corfu.client.record_buffer import AnyBuffer
 from corfu.client.settings import ClientSettings
 from corfu.client.tail_estimate import estimate_tail
-from corfu.client.value import Value
+from corfu.client.value import Value, head_value, stored_value
 from corfu.client.write import Inconclusive, ask_fill
 from corfu.entry_ids import EntryIds, new_client_id
 from corfu.errors import AccessError, TrimHeldError, UnavailableError, UsageError
@@ -47,6 +52,7 @@ from corfu.messages import (
     Message,
     Rejected,
     Rejection,
+    StreamPolicy,
     Trim,
     TrimReached,
     Write,
@@ -96,8 +102,11 @@ class ClusterBackend(Backend):
         self.cache = ValueCache(cluster.settings.cache_bytes)
         self.reader = Reader(cluster, self._spawn, self.cache)
         self._filtered = FilteredReader(cluster, self.reader, self._spawn)
-        heads = Reader(cluster, self._spawn, ValueCache(0), heads=True)
+        heads = Reader(cluster, self._spawn, ValueCache(0), decode=head_value)
         self._heads = FilteredReader(cluster, heads, self._spawn)
+        self._stored = Reader(cluster, self._spawn, ValueCache(0), decode=stored_value)
+        self.archive = ArchiveClient(cluster, directory)
+        self._tiers = ArchiveReader(cluster, directory, self.archive)
         self._internal = InternalEntryFilter(cluster, directory)
         self._endpoint = cluster.endpoint
         self._settings = cluster.settings
@@ -210,25 +219,94 @@ class ClusterBackend(Backend):
 
     async def read(self, offset: Offset, deadline: float) -> Value:
         """See `Backend`."""
-        return await self._run(self.reader.read_offset(offset, deadline))
+        from_units = partial(self.reader.read_offset, deadline=deadline)
+        return await self._run(self._tiers.read(offset, from_units, deadline))
+
+    async def read_stored(self, offset: Offset, deadline: float) -> Value:
+        """See `Backend`."""
+        from_units = partial(self.reader.read_offset, deadline=deadline)
+        return await self._run(self._tiers.read_units(offset, from_units))
+
+    async def read_archived(self, offset: Offset, deadline: float) -> Value | None:
+        """See `Backend`."""
+        return await self._run(self._tiers.read_archived(offset, deadline))
+
+    @property
+    def archived_until(self) -> Offset:
+        """See `Backend`."""
+        return max(self.cluster.trim_mark, self.cluster.archived_until)
+
+    async def seek_archived(self, end: Offset, time_us: int, deadline: float) -> Offset:
+        """See `Backend`."""
+        return await self._run(self._tiers.seek(end, time_us, deadline))
+
+    async def hidden_streams(self, deadline: float) -> set[StreamId]:
+        """See `Backend`."""
+        if not await self._run(self.archive.is_on()):
+            return set()
+        states, _ = await self._run(self.archive.states(deadline))
+        return {state.stream for state in states if state.is_hidden}
+
+    async def set_policy(self, stream: str, policy: StreamPolicy, deadline: float) -> None:
+        """See `Backend`."""
+        await self._run(self.archive.status(deadline))
+        (id_,) = await self.stream_ids((stream,), deadline, create=False)
+        await self._run(stream_policies.set_policy(self.archive, id_, policy, deadline))
+
+    async def delete_below(
+        self, stream: str, start: Offset, deadline: float, *, hides: bool
+    ) -> Offset:
+        """See `Backend`."""
+        await self._run(self.archive.status(deadline))
+        (id_,) = await self.stream_ids((stream,), deadline, create=False)
+        if hides:
+            self.directory.deleted.add(stream)
+        delete = stream_policies.delete_below(self.archive, id_, start, deadline, hides=hides)
+        return await self._run(delete)
 
     async def read_in_burst(self, offset: Offset) -> Value | None:
         """See `FilteredReader`. Returns None without the fast path or far from the cluster."""
         fast_path = self.appender.fast_path
         if fast_path is None or not fast_path.client.is_near():
             return None
-        return await self._run(self._filtered.read_in_burst(offset))
+        with suppress(EvictedError):
+            return await self._run(self._filtered.read_in_burst(offset))
+        return None
 
     def scan(
-        self, start: Offset, end: Offset | None, timeout_s: float, only: Filter | None = None
+        self,
+        start: Offset,
+        end: Offset | None,
+        timeout_s: float,
+        only: Filter | None = None,
+        rules: ScanRules = STRICT,
     ) -> AsyncGenerator[list[Value], None]:
         """See `Backend`."""
+        units = partial(self._scan_units, timeout_s=timeout_s, only=only)
+        if only is not None and only.whole is not None:
+            return self._until_closed(self._tiers.scan_units(start, end, units))
+        streams = None if only is None else only.streams or None
+        return self._until_closed(self._tiers.scan(start, end, units, timeout_s, streams, rules))
+
+    def _scan_units(
+        self, start: Offset, end: Offset | None, timeout_s: float, only: Filter | None
+    ) -> AsyncGenerator[list[Value], None]:
         if only is not None:
             reader = self._filtered if only.whole is None else self._heads
-            return self._until_closed(reader.scan(start, end, timeout_s, only))
+            return reader.scan(start, end, timeout_s, only)
         if end is None:
-            return self._until_closed(follow(self.cluster, self.reader, start))
-        return self._until_closed(self.reader.windows(start, end, timeout_s))
+            return follow(self.cluster, self.reader, start)
+        return self.reader.windows(start, end, timeout_s)
+
+    def scan_stored(
+        self, start: Offset, end: Offset, timeout_s: float
+    ) -> AsyncGenerator[list[Value], None]:
+        """See `LogClient.stored_entries`."""
+
+        def units(first: Offset, _: Offset | None) -> AsyncGenerator[list[Value], None]:
+            return self._stored.windows(first, end, timeout_s)
+
+        return self._until_closed(self._tiers.scan_units(start, end, units))
 
     def without_internal(
         self, lists: AsyncGenerator[list[Value], None]
@@ -435,6 +513,11 @@ class LogClient(Log):
         return self._backend.directory
 
     @property
+    def archive(self) -> ArchiveClient:
+        """The client of the archive, exposed for commands, gateways and archivers."""
+        return self._backend.archive
+
+    @property
     def cluster(self) -> str:
         """The cluster id in hexadecimal."""
         return self._backend.cluster.layout.cluster.hex()
@@ -526,10 +609,14 @@ class LogClient(Log):
         return (await self._backend.begin_entry(entry, self._deadline(timeout))).offset
 
     async def entry_at(self, offset: Offset, *, timeout: float | None = None) -> Value:
-        """Return the value at an offset below the tail, after `joined`. For gateways."""
+        """Return the units' value at an offset below the tail, after `joined`. For gateways.
+
+        An offset that only the archive has is TRIMMED.
+        """
         deadline, backend = self._deadline(timeout), self._backend
-        value = await backend.read_in_burst(offset) or await self._read_value(offset, deadline)
-        return await self._joined(value, deadline)
+        value = await backend.read_in_burst(offset)
+        value = value or await self._read_value(offset, deadline, backend.read_stored)
+        return await self._joined_stored(value, deadline)
 
     async def append_large(
         self,
@@ -553,7 +640,18 @@ class LogClient(Log):
 
         See `corfu.client.large_reader.join` for the result and the errors.
         """
-        return await self._joined(value, self._deadline(timeout))
+        return await self._joined_stored(value, self._deadline(timeout))
+
+    def stored_entries(
+        self, start: Offset, end: Offset, *, timeout: float | None = None
+    ) -> AsyncGenerator[list[Value], None]:
+        """Yield the units' values of a range below the tail. For archivers and backups.
+
+        The only record of a DATA value is its whole entry, as it is stored. Of the offsets that
+        were trimmed or evicted, only some are listed, as TRIMMED.
+        """
+        self._enter()
+        return self._backend.scan_stored(start, end, self._timeout_seconds(timeout))
 
     def heads(
         self,
@@ -566,7 +664,7 @@ class LogClient(Log):
         """Yield the entries of all streams, as `Backend.scan` does. For gateways.
 
         Records may be omitted, except from entries of the streams in `whole`. The entries of a
-        large append are yielded as they are stored.
+        large append are yielded as they are stored. Offsets that only the archive has are TRIMMED.
         """
         self._enter()
         only = Filter(frozenset(), whole=frozenset(whole))

@@ -18,7 +18,7 @@ from corfu.client.cache import ValueCache
 from corfu.client.chain_reader import ChainReader, HoleTimeout, ReadResult, Retry
 from corfu.client.cluster import Backoff, Cluster, Spawn
 from corfu.client.read_ahead import ReadAhead
-from corfu.client.value import Value, total_size
+from corfu.client.value import Decode, Value, data_value, total_size
 from corfu.config import PART_BYTES_MAX
 from corfu.errors import UnavailableError, UnwrittenError
 from corfu.layout import Layout, Segment
@@ -57,10 +57,10 @@ class Reader:
     """Reader of offsets and ranges across all chains. Retries until success or the deadline."""
 
     def __init__(
-        self, cluster: Cluster, spawn: Spawn, cache: ValueCache, *, heads: bool = False
+        self, cluster: Cluster, spawn: Spawn, cache: ValueCache, *, decode: Decode = data_value
     ) -> None:
-        """Create a reader. With `heads`, entries are decoded by `head_value`."""
-        self.chains = ChainReader(cluster, spawn, heads=heads)
+        """Create a reader. `decode` turns each entry into a value."""
+        self.chains = ChainReader(cluster, spawn, decode=decode)
         self._cluster = cluster
         self._endpoint = cluster.endpoint
         self._settings = cluster.settings

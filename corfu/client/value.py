@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+from bisect import bisect_left
 from collections.abc import Iterable, Sequence
 from operator import attrgetter
+from typing import Protocol
 
 from msgspec import Struct
 
@@ -32,6 +34,8 @@ class Value(Struct, frozen=True, gc=False):
             and only a caller that needs the records gets an error.
         headers: The entry's headers, which `corfu.labels` parses.
         omitted: If the records are omitted, their count and the entry's uncompressed length.
+        indexes: For a sparse entry of the archive, from which records were removed: the index in
+            the original entry for each of its own, in ascending order.
     """
 
     offset: Offset
@@ -42,6 +46,11 @@ class Value(Struct, frozen=True, gc=False):
     missing: MissingCodec | None = None
     headers: bytes = b""
     omitted: tuple[int, int] | None = None
+    indexes: Sequence[int] | None = None
+
+    def own_index(self, index: int) -> int:
+        """Return the lowest record index of this value whose original index is at least `index`."""
+        return index if self.indexes is None else bisect_left(self.indexes, index)
 
     @property
     def record_count(self) -> int:
@@ -52,6 +61,14 @@ class Value(Struct, frozen=True, gc=False):
     def entry_bytes(self) -> int:
         """Uncompressed length of the entry, even if its records are omitted from this value."""
         return self.size if self.omitted is None else self.omitted[1]
+
+
+class Decode(Protocol):
+    """A function that turns an entry into a value: `data_value` or one of its variants."""
+
+    def __call__(self, offset: Offset, entry: bytes, codec: EntryCodec) -> Value:
+        """Return the value. May raise WireError."""
+        ...
 
 
 def total_size(values: Iterable[Value]) -> int:
@@ -72,6 +89,11 @@ def data_value(offset: Offset, entry: bytes, codec: EntryCodec) -> Value:
     # Count the uncompressed size, because that is what stays in memory.
     size = uncompressed_bytes(entry)
     return Value(offset, State.DATA, body.records, size, body.timestamp_us, None, headers)
+
+
+def stored_value(offset: Offset, entry: bytes, codec: EntryCodec) -> Value:
+    """Return a value whose only record is the whole entry, for a reader that copies entries."""
+    return Value(offset, State.DATA, (entry,), len(entry))
 
 
 def head_value(offset: Offset, entry: bytes, codec: EntryCodec) -> Value:

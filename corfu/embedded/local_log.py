@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import AsyncGenerator, Callable, Coroutine, Sequence
 from contextlib import AbstractContextManager, nullcontext
 
-from corfu.backend import Backend, Edges, QueueRules
+from corfu.backend import STRICT, Backend, Edges, QueueRules, ScanRules
 from corfu.client.cache import ValueCache
 from corfu.client.packing import AnyRecord, Call, Queue, Submitted, data_of, encode_calls
 from corfu.client.record_buffer import AnyBuffer, RecordBuffer
@@ -385,7 +385,12 @@ class LocalBackend(Backend):
     # Reading.
 
     async def scan(
-        self, start: Offset, end: Offset | None, timeout_s: float, only: Filter | None = None
+        self,
+        start: Offset,
+        end: Offset | None,
+        timeout_s: float,
+        only: Filter | None = None,
+        rules: ScanRules = STRICT,
     ) -> AsyncGenerator[list[Value], None]:
         """See `Backend`."""
         at = start

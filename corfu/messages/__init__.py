@@ -9,8 +9,10 @@ request id, and a reply has the id of its request. This package re-exports its m
 - `paxos`: messages between sequencer replicas.
 - `directory`, `groups`, `gateways`, `keys`: streams and retention, consumer groups, gateway
   metadata and access keys.
+- `archive`: the archive, its archivers and the policies of streams.
 """
 
+from corfu.messages.archive import *
 from corfu.messages.data import *
 from corfu.messages.directory import *
 from corfu.messages.gateways import *

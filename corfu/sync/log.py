@@ -24,6 +24,7 @@ from corfu.labels import NewRecord
 from corfu.log import EARLIEST, LATEST, Edge, Log, LogStats, OnLost, Place
 from corfu.member import OnSlots
 from corfu.places import checked_record
+from corfu.policy_arguments import Duration
 from corfu.read_batch import Batch
 from corfu.runtime.program import print_error
 from corfu.streams import GivenHeaders, Stream, StreamRecord
@@ -495,6 +496,36 @@ class SyncStream:
     def create(self, *, timeout: float | None = None) -> None:
         """See `Stream.create`."""
         self._log._thread.call(self._stream.create(timeout=timeout))
+
+    def retain(
+        self,
+        *,
+        time: Duration | None = None,
+        size: int | None = None,
+        forever: bool = False,
+        compact: bool = False,
+        tombstones: Duration | None = None,
+        timeout: float | None = None,
+    ) -> None:
+        """See `Stream.retain`."""
+        self._log._thread.call(
+            self._stream.retain(
+                time=time,
+                size=size,
+                forever=forever,
+                compact=compact,
+                tombstones=tombstones,
+                timeout=timeout,
+            )
+        )
+
+    def trim(self, offset: int | Edge, *, timeout: float | None = None) -> Offset:
+        """See `Stream.trim`."""
+        return self._log._thread.call(self._stream.trim(offset, timeout=timeout))
+
+    def delete(self, *, timeout: float | None = None) -> None:
+        """See `Stream.delete`."""
+        self._log._thread.call(self._stream.delete(timeout=timeout))
 
     def record(
         self,

@@ -23,13 +23,10 @@ from corfu.client.cache import memory_cost
 from corfu.client.value import Value
 from corfu.compression import EntryCodec, MissingCodec
 from corfu.errors import ConflictError, CorfuError, MissingCodecError, WireError
-from corfu.filters import Filter
-from corfu.gateway.state.commands import AppliedEntry, CreateIndexPage, decode_command
+from corfu.gateway.state.commands import AppliedEntry
 from corfu.gateway.state.errors import Code, RefusedError
 from corfu.gateway.state.partitions import (
-    NO_TIME,
     STORED_EXTENTS,
-    BatchExtent,
     Extent,
     GapExtent,
     IndexPage,
@@ -40,15 +37,15 @@ from corfu.gateway.state.partitions import (
     Partition,
     PartitionKey,
     native_slices,
-    reconstruct_page,
     time_ms_of,
 )
 from corfu.gateway.state.topics import Topic
-from corfu.labels import BATCH_COPY, Columns, decode_columns, summary_of
+from corfu.labels import Columns, decode_columns, summary_of
 from corfu.large import is_main
 from corfu.types import Offset, State
 
 from .broker import Broker
+from .index_pages import READ_TIMEOUT_S, read_index_page
 from .tasks import LOG, run_until_first
 
 CACHE_BYTES = 128 << 20
@@ -66,15 +63,11 @@ _LOAD_BYTES_MAX = 8 << 20
 _READS_IN_FLIGHT_MAX = 8
 """Limit on concurrent reads from the log."""
 
-_READ_TIMEOUT_S = 5.0
-
 _SMALL_BYTES, _NEAR_OFFSETS = 16 << 10, 16
 """Extents smaller than this, and this close together in the log, are read in a single scan."""
 
 _EXTENT_BYTES, _LABEL_BYTES = 250, 150
 """Estimated memory use of an extent, and of a native record's decoded label."""
-
-_RECONSTRUCTED_MAX = 1 << 17
 
 _END, _AT = attrgetter("end"), attrgetter("at")
 
@@ -405,7 +398,7 @@ class ReadCache:
             streams = {each.topic.stream for each, _ in misses}
             streams.add(self._broker.state.streams.pending)
             scan = log.heads(
-                min(left), Offset(max(left) + 1), whole=streams, timeout=_READ_TIMEOUT_S
+                min(left), Offset(max(left) + 1), whole=streams, timeout=READ_TIMEOUT_S
             )
             async with aclosing(scan):
                 async for values in scan:
@@ -421,7 +414,7 @@ class ReadCache:
     async def _read_entry(self, offset: Offset) -> Value:
         """Read an entry. One whose records are malformed counts as lost, since it has offsets."""
         try:
-            return await self._broker.log.entry_at(offset, timeout=_READ_TIMEOUT_S)
+            return await self._broker.log.entry_at(offset, timeout=READ_TIMEOUT_S)
         except ConflictError as error:
             self._warn(str(error))
             return Value(offset, State.LOST)
@@ -431,45 +424,12 @@ class ReadCache:
         self._put(value.offset, _CachedEntry(cost, value, was_read=True))
 
     async def _extents_of(self, led: LedPartition, page: IndexPage) -> Sequence[Extent]:
-        if page.note is not None:
-            value = await self._broker.log.entry_at(page.note.offset, timeout=_READ_TIMEOUT_S)
-            if value.state is State.DATA:
-                command = decode_command(value.records[page.note.index]).command
-                if isinstance(command, CreateIndexPage):
-                    return command.pieces
-        extents = reconstruct_page(page, await self._scan(led, page))
+        log, state = self._broker.log, self._broker.state
+        extents = await read_index_page(log, state, self._codec, led.topic, led.key[1], page)
         for extent in extents:
             if isinstance(extent, GapExtent):
                 self._report_loss(led, extent)
         return extents
-
-    async def _scan(self, led: LedPartition, page: IndexPage) -> list[LeafExtent]:
-        """Scan a page's log range for the partition's extents. See `reconstruct_page`."""
-        found: list[LeafExtent] = []
-        scan = self._broker.log.heads(page.first_at, Offset(page.at + 1), timeout=_READ_TIMEOUT_S)
-        async with aclosing(scan):
-            async for values in scan:
-                for value in values:
-                    found += self._leaves_in(led, value)
-                if len(found) > _RECONSTRUCTED_MAX:
-                    return []
-        return found
-
-    def _leaves_in(self, led: LedPartition, value: Value) -> list[LeafExtent]:
-        at = value.offset
-        if value.state is not State.DATA:
-            return [GapExtent(0, 0, at, NO_TIME)]
-        if not Filter(frozenset([led.topic.stream])).wants(value.headers):
-            return []
-        parsed = self._broker.state.parse_entry(value, self._codec)
-        if parsed.columns is None:
-            return [
-                BatchExtent(0, label.count, at, label.newest_ms, index, label.size)
-                for index, label in enumerate(parsed.batches)
-                if (label.generation, label.partition) == led.key and not label.flags & BATCH_COPY
-            ]
-        slice_ = _slices(led, parsed.value, parsed.columns).get(led.key[1])
-        return [slice_.extent(0, at)] if slice_ else []
 
 
 def _slices(led: LedPartition, value: Value, columns: Columns) -> dict[int, NativeSlice]:

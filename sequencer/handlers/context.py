@@ -10,7 +10,7 @@ from corfu.sequencer.paxos.node import PaxosNode
 from corfu.sequencer.paxos.storage import ReplicaIdentity
 from corfu.sequencer.state.directory import Directory
 from corfu.sequencer.state.model import ReplicaState
-from corfu.types import Address, Ballot, RequestId
+from corfu.types import Address, Ballot, Offset, RequestId
 
 Handler = Callable[[Any, Address, float], None]
 """A function that handles one message type, given the message, its sender and the time."""
@@ -39,6 +39,11 @@ class HandlerContext(Protocol):
     @property
     def ballot(self) -> Ballot:
         """The ballot of the current term if this replica leads, else the promised ballot."""
+        ...
+
+    @property
+    def log_start(self) -> Offset:
+        """The offset at which the log begins for clients."""
         ...
 
     @property

@@ -11,6 +11,7 @@ from itertools import islice
 from typing import NamedTuple
 
 from corfu.messages import (
+    ARCHIVE_VERSION,
     COMMANDS_STREAM,
     DIRECTORY_VERSION,
     GATEWAYS_VERSION,
@@ -38,6 +39,7 @@ from corfu.messages import (
     RemoveStreams,
     RequireKeys,
     RevokeKey,
+    SetArchive,
     SetKeyRules,
     SetRetention,
     ShapedStream,
@@ -58,6 +60,7 @@ from corfu.sequencer.state.gateways import (
     shape_of,
 )
 from corfu.sequencer.state.model import ApplyResult
+from corfu.sequencer.state.policies import is_hidden
 from corfu.sequencer.state.removal import DeleteStreams, KeepStreams, OpenRemoval, StartRemoval
 from corfu.sequencer.state.retention import retention_problem
 from corfu.types import Address, Incarnation, RequestId
@@ -114,7 +117,7 @@ class DirectoryHandler:
         if core.leads and (core.directory.is_open or not changes):
             return True
         if core.leads:
-            self._poll_replicas(OpenDirectory(DIRECTORY_VERSION))
+            self.poll_replicas(OpenDirectory(DIRECTORY_VERSION))
         self.ask_to_retry(message, sender)
         return False
 
@@ -162,6 +165,8 @@ class DirectoryHandler:
             is_open = core.directory.has_gateways
         elif isinstance(message, RemoveStreams):
             is_open = core.directory.has_removal
+        elif isinstance(message, SetArchive):
+            is_open = core.directory.supports_archive
         why = "too many wait" if is_open else "not every replica has answered it"
         core.reject(message.request, sender, Rejection.BUSY, why)
 
@@ -186,9 +191,10 @@ class DirectoryHandler:
 
     def open_removal(self) -> None:
         """Start raising the directory to `REMOVAL_VERSION`. Gateways must already be enabled."""
-        self._poll_replicas(OpenRemoval(REMOVAL_VERSION))
+        self.poll_replicas(OpenRemoval(REMOVAL_VERSION))
 
-    def _poll_replicas(self, opening: OpenDirectory) -> None:
+    def poll_replicas(self, opening: OpenDirectory) -> None:
+        """Ask all replicas for their version, and propose `opening` once all support it."""
         paxos = self._core.paxos
         if opening not in self._polls:
             self._polls[opening] = _VersionPoll(paxos.new_request(), {})
@@ -197,7 +203,7 @@ class DirectoryHandler:
 
     def _on_get_directory(self, message: GetDirectory, sender: Address, _now: float) -> None:
         own, is_open = self._core.identity.incarnation, self._core.directory.is_open
-        self.send(sender, DirectoryIs(message.request, own, REMOVAL_VERSION, is_open))
+        self.send(sender, DirectoryIs(message.request, own, ARCHIVE_VERSION, is_open))
 
     def _on_directory_is(self, message: DirectoryIs, _sender: Address, now: float) -> None:
         replicas = {replica.incarnation for replica in self._core.state.replicas}
@@ -278,6 +284,8 @@ class DirectoryHandler:
             new = tuple(name for name in names if not directory.is_permanent(name))
         else:
             new = tuple(name for name in names if directory.stream_id(name) is None)
+        if message.create:
+            new += tuple(name for name in names if name not in new and is_hidden(directory, name))
         if not new:
             # No confirmation is needed: a permanent stream's id never changes, and readers refresh
             # the others.
@@ -425,7 +433,7 @@ class DirectoryHandler:
         if problem := command.problem():
             self.refuse(message, sender, problem)
         elif not self._core.directory.has_gateways:
-            self._poll_replicas(OpenGateways(GATEWAYS_VERSION))
+            self.poll_replicas(OpenGateways(GATEWAYS_VERSION))
             self.ask_to_retry(message, sender)
         elif message.request not in self._changing:
             self._changing.add(message.request)

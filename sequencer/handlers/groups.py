@@ -232,7 +232,7 @@ class ConsumerGroupHandler:
             text = f"there is no stream {names[ids.index(None)]!r}"
             self._refuse(message, sender, GroupRefusal.NO_STREAM, text)
             return
-        start = message.start or Position(self._core.state.trim_mark, 0)
+        start = message.start or Position(self._core.log_start, 0)
         command = CreateGroup(message.name, tuple(filter(None, ids)), start)
         # Check again afterwards: another client may create the group first, with other streams.
         self._decide(command, message, sender, lambda: self._open(message, sender))
@@ -300,7 +300,7 @@ class ConsumerGroupHandler:
         def reply(tail: Offset) -> Message:
             found = [(name, self.sessions(name)) for name in page]
             summaries = tuple(self._summarize(name, group, tail) for name, group in found if group)
-            more, trim_mark = len(page) < len(later), self._core.state.trim_mark
+            more, trim_mark = len(page) < len(later), self._core.log_start
             return GroupsAre(message.request, summaries, more, trim_mark)
 
         self._report(message, sender, page, reply)
@@ -322,7 +322,7 @@ class ConsumerGroupHandler:
                     for r in group.table.ranges
                 ),
                 tuple(sorted(self._members(group), key=lambda each: each.target)),
-                self._core.state.trim_mark,
+                self._core.log_start,
                 self._coordinator.tail,
             )
 

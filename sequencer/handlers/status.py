@@ -46,7 +46,12 @@ _ROLES = {
 
 
 def status_of(
-    request: RequestId, paxos: PaxosNode, tracker: UnitTracker, tail: Offset | None, now: float
+    request: RequestId,
+    paxos: PaxosNode,
+    tracker: UnitTracker,
+    tail: Offset | None,
+    log_start: Offset,
+    now: float,
 ) -> StatusIs:
     """Return this replica's status; `tail` is None unless it grants tokens."""
     state = paxos.state
@@ -68,7 +73,7 @@ def status_of(
         tail=tail,
         reserved_until=state.reserved_until,
         closed_until=state.closed_until,
-        trim_mark=state.trim_mark,
+        trim_mark=log_start,
         lost=state.lost[:LOST_SHOWN_MAX],
         units=tuple(tracker.status(unit, now) for unit in (*state.active.units, *state.registered)),
         gone=_gone(state),
@@ -118,7 +123,12 @@ def _heard_ms(paxos: PaxosNode, replica: ReplicaId, now: float) -> int | None:
 
 
 def layout_is(
-    request: RequestId, state: ReplicaState, leader: Address | None, *, newer_than: Epoch
+    request: RequestId,
+    state: ReplicaState,
+    log_start: Offset,
+    leader: Address | None,
+    *,
+    newer_than: Epoch,
 ) -> LayoutIs:
     """Return the offset marks and, if it is newer than `newer_than`, the activated layout."""
     # Only activated layouts: an intent that clients used could still be replaced by another.
@@ -129,7 +139,7 @@ def layout_is(
         layout.epoch if layout is not None else Epoch(0),
         layout if known else None,
         leader,
-        state.trim_mark,
+        log_start,
         state.closed_until,
         state.lost[:LOST_SHOWN_MAX],
     )

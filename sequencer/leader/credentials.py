@@ -27,6 +27,7 @@ from corfu.keys import (
 from corfu.layout import Layout, Replica, Unit
 from corfu.messages import (
     KEYS_MAX,
+    AbandonArchiveFile,
     CreateKey,
     GetKeyStatus,
     GetKeyUses,
@@ -49,10 +50,13 @@ from corfu.messages import (
     RequireKeys,
     ResetGroup,
     RevokeKey,
+    RunArchive,
     ServerKeys,
+    SetArchive,
     SetGoal,
     SetKeyRules,
     SetRetention,
+    SetStreamPolicy,
     StatusIs,
     Transfer,
     Trim,
@@ -78,6 +82,7 @@ from .context import TermContext
 ORDERS = (
     *(Trim, SetGoal, Transfer, SetRetention, ResetGroup, RemoveGroup),
     *(CreateKey, RequireKeys, RevokeKey),
+    *(SetArchive, SetStreamPolicy, RunArchive, AbandonArchiveFile),
 )
 """The administrative requests that the leader logs together with the sender's key."""
 
@@ -239,6 +244,8 @@ def _order_text(order: Message) -> str | None:
             return f"hand the lead to replica {order.to}"
         case SetRetention():
             return "set the retention"
+        case SetArchive() | SetStreamPolicy() | RunArchive() | AbandonArchiveFile():
+            return _archive_order_text(order)
         case ResetGroup():
             return f"reset the group {order.name[:249]!r}"
         case RemoveGroup():
@@ -251,6 +258,22 @@ def _order_text(order: Message) -> str | None:
             return f"{'restore' if order.undo else 'revoke'} the key {order.label[:258]!r}"
         case _:
             return None
+
+
+def _archive_order_text(
+    order: SetArchive | SetStreamPolicy | RunArchive | AbandonArchiveFile,
+) -> str:
+    match order:
+        case SetArchive():
+            return "configure the archive"
+        case SetStreamPolicy(change=change) if change.start:
+            return f"delete the records of stream {change.stream} below {change.start}"
+        case SetStreamPolicy(change=change):
+            return f"set the policy of stream {change.stream}"
+        case RunArchive(run=run):
+            return "purge the archive" if run.purges else "apply the archive's policies"
+        case AbandonArchiveFile():
+            return f"abandon the archive file {order.name[:249]!r}"
 
 
 async def collect_inventory(context: TermContext) -> KeyInventory:

@@ -14,6 +14,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from typing import NamedTuple
 
+from corfu.archived_entry import stop_mark
 from corfu.chain_span import ChainSpan, spans_of
 from corfu.config import PART_BYTES_MAX
 from corfu.filters import ALL_SLOTS, Filter, streams_in
@@ -233,7 +234,9 @@ async def _read_chain(
         # A unit of the first release ignores filtered Reads, and must not block trims.
         plain = Read(context.driver.new_request(), epoch, first, wanted.end, PART_BYTES_MAX, 0)
         reply = await context.ask(span.tail_unit.address, plain, budget_s)
-    if not isinstance(reply, Entries) or reply.epoch != epoch or reply.trim_mark > first:
+    if not isinstance(reply, Entries) or reply.epoch != epoch:
+        return _Found([], first)
+    if (stop_mark(reply) or reply.trim_mark) > first:
         return _Found([], first)
     # A damaged or lost entry may be of any stream.
     listed = [

@@ -22,6 +22,7 @@ from corfu.sequencer.units.planner import UnitSurvey, plan
 from corfu.sequencer.units.tracker import probe_of
 from corfu.types import Epoch, Incarnation, Offset, UnitId
 
+from .archive import ask_to_use_archive
 from .context import RetryBackoff, TermContext
 from .failure_detector import FailureDetector
 from .placement import PlacementRepair, with_move
@@ -279,6 +280,9 @@ class Reconfigurator:
 async def _seal_process(
     context: TermContext, unit: Unit, session: Incarnation, epoch: Epoch
 ) -> Sealed | Refused | None:
+    # Rule `stop-entry`. A process serves nothing before its seal, so it need not store this.
+    if context.core.directory.has_archive and not await ask_to_use_archive(context, unit, session):
+        return None
     state = context.state
     message = Seal(
         context.driver.new_request(), epoch, unit.id, unit.incarnation, session,

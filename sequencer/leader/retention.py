@@ -46,6 +46,10 @@ Unrecorded time is lost if all replicas restart, and entries are then kept that 
 """
 
 
+_ARCHIVE_PERIOD_S = 3600
+"""Stands for the retention period while the archive is on, where each stream may have its own."""
+
+
 class RetentionManager:
     """Enforces the retention policy and handles requests about it, for one leader term."""
 
@@ -63,6 +67,10 @@ class RetentionManager:
         """Start the background task, once the directory is open."""
         if None not in self._tasks and self._context.core.directory.is_open:
             self._tasks[None] = self._context.spawn(self._run(), "retention")
+
+    def wake(self) -> None:
+        """Record a tail sample and enforce the policy now."""
+        self._wake.set()
 
     def close(self) -> None:
         """Cancel all tasks, at the end of the term."""
@@ -92,7 +100,9 @@ class RetentionManager:
         while True:
             self._wake.clear()
             await self._record_tail()
-            await self._trim()
+            # With an archive, its worker enforces the policy.
+            if not self._context.core.directory.has_archive:
+                await self._trim()
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(self._context.settings.sample_s):
                     await self._wake.wait()
@@ -102,10 +112,13 @@ class RetentionManager:
         state, time_s = context.state, self._retention.time_s
         ages = context.core.ages_at(context.now())
         # Sample closed_until, not the tail: a granted offset may be written much later.
-        grown = state.closed_until > max(ages.recorded_tail, state.trim_mark)
-        ageing = time_s and state.closed_until > state.trim_mark
+        start = context.core.log_start
+        if context.core.directory.has_archive:
+            time_s = _ARCHIVE_PERIOD_S
+        grown = state.closed_until > max(ages.recorded_tail, start)
+        ageing = time_s and state.closed_until > start
         if grown or (ageing and ages.unrecorded_s * _IDLE_SAMPLES >= time_s):
-            await context.decide(ages.sample_command(state.closed_until, state.trim_mark))
+            await context.decide(ages.sample_command(state.closed_until, start))
 
     async def _trim(self) -> None:
         context, retention = self._context, self._enforced
@@ -134,7 +147,7 @@ class RetentionManager:
         if longest_s := current_holds(context).topics.longest_s:
             by_size = min(by_size, ages.older_than(longest_s))
         by_time = ages.older_than(retention.time_s) if retention.time_s else Offset(0)
-        return max(by_time, by_size, context.state.trim_mark)
+        return max(by_time, by_size, context.core.log_start)
 
     async def _answer(self, request: GetRetention | SetRetention) -> Message:
         context = self._context
@@ -168,7 +181,8 @@ class RetentionManager:
         """Return what a retention policy would trim now."""
         context = self._context
         state, mark = context.state, self._mark(retention, Offset(0))
-        oldest_s = int(context.core.ages.recorded_age_s(state.trim_mark))
+        start = context.core.log_start
+        oldest_s = int(context.core.ages.recorded_age_s(start))
         measurement, held, trimmable = SizeMeasurement(context, self._sizes), 0, 0
         if measure:
             if retention.size_bytes:
@@ -179,9 +193,7 @@ class RetentionManager:
                 await measurement.below(mark),
             )
         unmeasured = tuple(sorted(measurement.unmeasured))
-        return RetentionIs(
-            request, retention, state.trim_mark, mark, held, trimmable, oldest_s, unmeasured
-        )
+        return RetentionIs(request, retention, start, mark, held, trimmable, oldest_s, unmeasured)
 
 
 class SizeMeasurement:

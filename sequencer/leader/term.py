@@ -21,6 +21,7 @@ from corfu.messages import (
     TrimReached,
 )
 from corfu.sequencer.events import (
+    ArchiveRequested,
     GoalRequested,
     GroupScanRequested,
     RetentionRequested,
@@ -36,6 +37,7 @@ from corfu.sequencer.units.planner import changes
 from corfu.sequencer.units.tracker import ProbeReply, UnitKey
 from corfu.types import Address, Offset, RequestId, UnitId
 
+from .archive import ArchiveManager
 from .context import RetryBackoff, TermContext
 from .credentials import KeyDistributor
 from .failure_detector import FailureDetector
@@ -74,7 +76,11 @@ class EpochRunner:
         reconfigurator: Reconfigurator,
         goals: GoalHandler,
         wakeup: asyncio.Event,
+        *,
+        has_archive: bool,
     ) -> None:
+        """`has_archive` says whether the archive was on before any unit was sealed."""
+        self._has_archive = has_archive
         self._context = context
         self._reconfigurator = reconfigurator
         self._goals = goals
@@ -109,6 +115,11 @@ class EpochRunner:
         finally:
             for task in self._tasks:
                 task.cancel()
+
+    @property
+    def uses_archive(self) -> bool:
+        """Whether every unit of the layout answers Reads below its trim mark with a stop entry."""
+        return self._has_archive and len(self._installed_at) == len(self.layout.units)
 
     def _start(self, coroutine: Coroutine[Any, Any, None], name: str) -> asyncio.Task[None]:
         task = self._context.spawn(coroutine, name)
@@ -165,6 +176,8 @@ class EpochRunner:
         while True:
             await self._goals.advance()
             self._wakeup.clear()
+            if context.core.directory.has_archive and not self._has_archive:
+                return "the archive is on"
             for unit in units:
                 reason = self._needs_epoch(unit)
                 if reason is not None:
@@ -243,10 +256,14 @@ class LeaderTerm:
         self._trims: dict[RequestId, asyncio.Task[None]] = {}
         self._trimmed: OrderedDict[RequestId, TrimReached] = OrderedDict()
         placement = PlacementRepair(context, self._wakeup.set)
-        detector = FailureDetector(context, keys.may_join)
+        self._retention_manager = RetentionManager(context)
+        archive = self._archive = ArchiveManager(context, self._retention_manager.wake)
+        archive.may_evict = self._may_evict
+        detector = FailureDetector(
+            context, lambda spare: keys.may_join(spare) and archive.may_join(spare)
+        )
         self._reconfigurator = Reconfigurator(context, detector, placement)
         self._goals = GoalHandler(context, self._reconfigurator.survey, keys)
-        self._retention_manager = RetentionManager(context)
         self._group_scanner = GroupScanner(context)
         self._outage_chains: frozenset[int] = frozenset()
         """The chains that were last logged as accepting no appends."""
@@ -259,9 +276,16 @@ class LeaderTerm:
         reason = "a new leader"
         try:
             while True:
+                has_archive = context.core.directory.has_archive
                 sealed = await reconfigurator.create_epoch(reason)
                 self._runner = EpochRunner(
-                    context, context.state.active, sealed, reconfigurator, self._goals, self._wakeup
+                    context,
+                    context.state.active,
+                    sealed,
+                    reconfigurator,
+                    self._goals,
+                    self._wakeup,
+                    has_archive=has_archive,
                 )
                 reason = await self._runner.run()
                 if context.state.active.epoch and reconfigurator.has_droppable_unit():
@@ -283,6 +307,7 @@ class LeaderTerm:
     def end(self) -> None:
         """Stop the tasks that must not outlive the term, even if `run` never started."""
         self._retention_manager.close()
+        self._archive.close()
         self._group_scanner.close()
         self._context.core.placement_bytes_needed = {}
 
@@ -296,6 +321,7 @@ class LeaderTerm:
             case StateChanged():
                 self._keys.distribute_rules()
                 self._retention_manager.start_if_ready()
+                self._archive.on_state_changed()
                 self._group_scanner.start_if_needed()
                 plan_inputs = self._current_plan_inputs()
                 if plan_inputs != self._plan_inputs:
@@ -308,8 +334,15 @@ class LeaderTerm:
                 self._goals.handle(request, sender)
             case RetentionRequested(request, sender):
                 self._retention_manager.handle(request, sender)
+            case ArchiveRequested(request, sender):
+                self._archive.handle(request, sender)
             case GroupScanRequested(groups, tail):
                 self._group_scanner.scan_for_report(groups, tail)
+
+    def _may_evict(self) -> bool:
+        runner = self._runner
+        is_current = runner is not None and runner.layout is self._context.state.active
+        return is_current and runner is not None and runner.uses_archive
 
     def _log_outage(self) -> None:
         outage = self._context.core.outage
@@ -325,8 +358,8 @@ class LeaderTerm:
             self._context.log("all chains take appends again")
 
     def _current_plan_inputs(self) -> tuple[object, ...]:
-        state = self._context.state
-        return state.registered, state.rebuilt, state.goals, state.drained
+        state, has_archive = self._context.state, self._context.core.directory.has_archive
+        return state.registered, state.rebuilt, state.goals, state.drained, has_archive
 
     def _begin_trim(self, request: Trim, sender: Address) -> None:
         """Start a client's trim in the background. A retransmitted request starts nothing."""

@@ -12,6 +12,7 @@ from collections.abc import Callable
 
 from corfu.layout import Layout, Segment, Unit, overlap
 from corfu.messages import Fill, Filled, Rejected, Trim, Trimmed, TrimReached, TrimTo
+from corfu.sequencer.state.archive import RaiseLogStart
 from corfu.sequencer.state.model import CloseUntil, RaiseTrimMark
 from corfu.types import Offset, Range, UnitId
 
@@ -170,7 +171,7 @@ class TrimOperation:
         full disk, the gateways may need that space to raise it.
         """
         context = self._context
-        mark_before, tail = context.state.trim_mark, context.core.tail
+        mark_before, tail = context.core.log_start, context.core.tail
         target = request.mark if tail is None else min(request.mark, tail)
         if request.count_freed:
             # Take the baseline before the mark is chosen, because probes also carry the mark to the
@@ -178,9 +179,9 @@ class TrimOperation:
             await self._ask_each(context.state.active.units, mark_before, self._before)
         await wait_for_limit(context, target)
         allowed = current_holds(context).allowed(target)
-        if allowed == target or allowed > context.state.trim_mark:
+        if allowed == target or allowed > context.core.log_start:
             await self._choose(allowed)
-        mark = context.state.trim_mark
+        mark = context.core.log_start
         if mark < target:
             return limit_rejection(context, request.request, target)
         # Once every unit of the active layout has the mark durably, none returns a trimmed value
@@ -199,7 +200,7 @@ class TrimOperation:
             # space before it can store the junk that closes the rest.
             closed = context.state.closed_until
             await prepare_trim(context, closed)
-            await context.decide(RaiseTrimMark(closed))
+            await self._delete_below(closed)
         # Trimmed offsets must be decided. Otherwise one slow writer could be told that its entry is
         # in the log after it was trimmed, and another that it is not.
         while context.state.closed_until < target:
@@ -209,7 +210,12 @@ class TrimOperation:
             await context.driver.sleep(_CLOSE_POLL_S)
         await prepare_trim(context, target)
         # A gateway that started in the meantime may have set a limit.
-        await context.decide(RaiseTrimMark(current_holds(context).allowed(target)))
+        await self._delete_below(current_holds(context).allowed(target))
+
+    async def _delete_below(self, mark: Offset) -> None:
+        if self._context.core.directory.has_archive:
+            await self._context.decide(RaiseLogStart(mark))
+        await self._context.decide(RaiseTrimMark(mark))
 
     async def _push(self, unit: Unit, mark: Offset) -> None:
         """Send the trim mark to a unit, retrying for as long as the unit is in the layout."""

@@ -11,9 +11,9 @@ from msgspec import Struct
 
 from corfu.layout import Replica
 from corfu.messages import ChosenValue
-from corfu.sequencer.state.directory import Directory, DirectoryCommand
-from corfu.sequencer.state.machine import apply
-from corfu.sequencer.state.model import ACCEPTED, ApplyResult, ReplicaState, decode
+from corfu.sequencer.state.commands import apply_command
+from corfu.sequencer.state.directory import Directory
+from corfu.sequencer.state.model import ApplyResult, ReplicaState, decode
 from corfu.types import Slot
 
 DIGEST_SLOTS = 1000
@@ -76,11 +76,7 @@ class Learner:
         return done
 
     def _apply(self, slot: Slot, value: bytes) -> ApplyResult:
-        command = decode(value)
-        if isinstance(command, DirectoryCommand):
-            refusal = self.directory.execute(slot, command)
-            return ACCEPTED if refusal is None else ApplyResult(accepted=False, reason=refusal)
-        self.state, outcome = apply(self.state, command)
+        self.state, outcome = apply_command(self.state, self.directory, slot, decode(value))
         return outcome
 
     def _take_digest(self) -> None:

@@ -51,6 +51,8 @@ WITH_GATEWAYS_VERSION = 4
 """Format version of a folder whose directory is open to gateways."""
 WITH_REMOVAL_VERSION = 5
 """Format version of a folder whose directory can remove streams."""
+WITH_ARCHIVE_VERSION = 6
+"""Format version of a folder whose directory is open to the archive."""
 
 _MAGIC = b"CORFUSEQ"
 _HEADER = struct.Struct("<8sHQ")
@@ -90,10 +92,10 @@ def read_identity(disk: Disk) -> ReplicaIdentity:
     if len(data) < _HEADER.size or not data.startswith(_MAGIC):
         raise CorruptionError(IDENTITY_NAME, "byte 0 on: not the identity of a sequencer replica")
     _, version, digest = _HEADER.unpack_from(data)
-    if not FORMAT_VERSION <= version <= WITH_REMOVAL_VERSION:
+    if not FORMAT_VERSION <= version <= WITH_ARCHIVE_VERSION:
         raise CorruptionError(
             IDENTITY_NAME,
-            f"format version {version}; this program knows up to {WITH_REMOVAL_VERSION}",
+            f"format version {version}; this program knows up to {WITH_ARCHIVE_VERSION}",
         )
     body = data[_HEADER.size :]
     if digest != xxhash.xxh3_64_intdigest(body):
@@ -448,6 +450,8 @@ def _keep_old_versions_out(
 
 
 def _version_with(directory: Directory) -> int:
+    if directory.supports_archive:
+        return WITH_ARCHIVE_VERSION
     if directory.has_removal:
         return WITH_REMOVAL_VERSION
     if directory.has_gateways:

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import enum
 import struct
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 
 from msgspec import Struct
 from xxhash import xxh3_64_intdigest
@@ -20,6 +20,7 @@ from corfu.messages import (
     CELLS_MAX,
     GATEWAYS_VERSION,
     GROUPS_MAX,
+    HIDDEN_STREAMS_MAX,
     REMOVAL_VERSION,
     SLOT_RANGES_MAX,
     STREAMS_MAX,
@@ -44,6 +45,9 @@ class Kind(enum.IntEnum):
     COMPACTED = 9
     CELL = 10
     PERMANENT = 11
+    ARCHIVE = 12
+    POLICY = 13
+    ACCEPTED = 14
     MAPPING = 15
 
 
@@ -67,6 +71,10 @@ _OPENED_AT, _LAST_ID = b"opened", b"id"
 EXEMPT_STREAMS = b"exempt"
 """The row with the number of streams that do not count towards the limit; see `StartRemoval`."""
 
+ARCHIVE_OPEN, ARCHIVE_CONFIG = b"open", b"config"
+STREAMS_REVISION, HIDDEN_STREAMS = b"revision", b"hidden"
+"""Rows of `Kind.ARCHIVE`: the revision of the streams' states, and the count of hidden streams."""
+
 
 class Directory:
     """Byte values by kind and name. The same commands produce the same rows in the same order."""
@@ -85,6 +93,10 @@ class Directory:
     def entries(self, kind: Kind) -> Mapping[bytes, bytes]:
         """Return all values of a kind by name, oldest first. Valid until the next change."""
         return self._values.get(kind, {})
+
+    def newest_first(self, kind: Kind) -> Iterator[bytes]:
+        """Return the values of a kind, in the reverse order of `entries`."""
+        return reversed(self._values.get(kind, {}).values())
 
     def put(self, kind: int, name: bytes, value: bytes) -> None:
         """Add or replace the value of a name."""
@@ -155,6 +167,16 @@ class Directory:
         return self.version >= REMOVAL_VERSION
 
     @property
+    def supports_archive(self) -> bool:
+        """Whether the archive's commands may be proposed."""
+        return self.get(Kind.ARCHIVE, ARCHIVE_OPEN) is not None
+
+    @property
+    def has_archive(self) -> bool:
+        """Whether the archive is on. It is never turned off."""
+        return self.get(Kind.ARCHIVE, ARCHIVE_CONFIG) is not None
+
+    @property
     def is_removing(self) -> bool:
         """Whether `StartRemoval` has been applied."""
         return self.get(Kind.OWN, EXEMPT_STREAMS) is not None
@@ -169,6 +191,7 @@ class Directory:
         # The gateways' streams still fit when users have filled the directory.
         spare = _INTERNAL_STREAMS if all(map(is_internal, new)) else 0
         spare += self.number(Kind.OWN, EXEMPT_STREAMS)
+        spare += min(HIDDEN_STREAMS_MAX, self.number(Kind.ARCHIVE, HIDDEN_STREAMS))
         refusal = self.names_problem(new) or self.full(Kind.STREAM, len(new), spare)
         if refusal is None:
             for name in new:

@@ -21,14 +21,24 @@ from corfu.messages import (
     ShapedStream,
     name_problem,
 )
+from corfu.trim_holds import POINTER_CELL
 from corfu.types import Offset, Position, StreamId
 
 from .directory import Directory, DirectoryCommand, Kind, OpenDirectory
 from .groups import add_group
+from .policies import manage_topics, protect_compacted
 from .retention import retention_of
 
 _SHAPE = struct.Struct("<HBQ")
 _RESHAPED = b"reshaped"
+
+ARCHIVE_LEVEL = 2
+"""The lowest gateway level whose gateways can read the archive."""
+
+OLD_GATEWAYS = (
+    f"the archive needs gateway level {ARCHIVE_LEVEL}: upgrade corfu-log on all gateways, and then "
+    "run `corfu gateway upgrade`"
+)
 
 
 class OpenGateways(OpenDirectory, frozen=True):
@@ -84,8 +94,10 @@ class ChangeShapes(DirectoryCommand, frozen=True):
                 same = old is not None and (old.partitions, old.hash) == (new.partitions, new.hash)
                 changes += not same and directory.stream_id(each.name) is not None
         # Rule `compacted-or-retention`.
-        if retention_of(directory).trims and any(each.compacted for each in shapes.values()):
+        compacted = [name.encode() for name, shape in shapes.items() if shape.compacted]
+        if compacted and retention_of(directory).trims and not directory.has_archive:
             return RETENTION_IS_SET
+        created = [name.encode() for name in shapes if directory.stream_id(name) is None]
         if refusal := self.problem() or directory.add_streams(shapes):
             return refusal
         for name, shape in shapes.items():
@@ -96,6 +108,9 @@ class ChangeShapes(DirectoryCommand, frozen=True):
             else:
                 directory.remove(Kind.COMPACTED, name.encode())
         count_reshapes(directory, changes)
+        if directory.has_archive:
+            manage_topics(directory, created)
+            protect_compacted(directory, compacted)
         return None
 
 
@@ -103,6 +118,11 @@ def cell_of(directory: Directory, name: str) -> Cell | None:
     """Return the cell of this name; None if there is none."""
     row = directory.get(Kind.CELL, name.encode())
     return None if row is None else Cell(name, int.from_bytes(row[:8], "little"), row[8:])
+
+
+def is_old_pointer(cell: Cell) -> bool:
+    """Return True for the checkpoint pointer of gateways that cannot read the archive."""
+    return cell.name == POINTER_CELL and int.from_bytes(cell.value[:2]) < ARCHIVE_LEVEL
 
 
 class ChangeCell(DirectoryCommand, frozen=True):
@@ -121,6 +141,8 @@ class ChangeCell(DirectoryCommand, frozen=True):
         old, new = cell_of(directory, self.cell.name), self.cell
         if refusal := self.problem() or directory.full(Kind.CELL, int(old is None)):
             return refusal
+        if directory.has_archive and is_old_pointer(new):
+            return OLD_GATEWAYS
         if old is None or old.number < new.number:
             row = new.number.to_bytes(8, "little") + new.value
             directory.put(Kind.CELL, new.name.encode(), row)

@@ -32,7 +32,7 @@ from corfu.messages import (
 )
 from corfu.types import OFFSET_MAX, Ballot, Position, ReplicaId, StreamId
 
-from .directory import Directory, DirectoryCommand, Kind
+from .directory import STREAMS_REVISION, Directory, DirectoryCommand, Kind
 
 _U32_END = 1 << 32
 
@@ -324,14 +324,27 @@ class CreateGroup(DirectoryCommand, frozen=True):
         # A removal may have been chosen after the leader looked up the ids.
         if directory.is_removing and not directory.has_streams(self.streams):
             return NO_STREAM
-        add_group(directory, self.name, self.streams, self.start)
+        group = add_group(directory, self.name, self.streams, self.start)
+        _accept_starts(directory, group)
         return None
+
+
+def _accept_starts(directory: Directory, group: GroupId) -> None:
+    """Let a group skip what its streams have deleted so far (rule `skip-by-stream`)."""
+    if revision := directory.number(Kind.ARCHIVE, STREAMS_REVISION):
+        directory.put_number(Kind.ACCEPTED, _key(group), revision)
+
+
+def accepted_revision(directory: Directory, name: str) -> int:
+    """Return the revision of the stream starts that a group has accepted."""
+    found = find_group(directory, name)
+    return 0 if found is None else directory.number(Kind.ACCEPTED, _key(found[0]))
 
 
 def add_group(
     directory: Directory, name: str, streams: tuple[StreamId, ...], start: Position
-) -> None:
-    """Add a new group to the directory."""
+) -> GroupId:
+    """Add a new group to the directory, and return its id."""
     group = GroupId(directory.new_id())
     directory.put(Kind.GROUP, name.encode(), struct.pack(f"<{1 + len(streams)}I", group, *streams))
     # Start above the fences of all removed groups: a sink may remember those of an earlier group
@@ -340,6 +353,7 @@ def add_group(
     RangeTable(fence, 0, [OwnedRange(0, GROUP_SLOTS, NO_MEMBER, fence, start)]).store(
         directory, group
     )
+    return group
 
 
 class ResetRanges(DirectoryCommand, frozen=True):
@@ -375,6 +389,8 @@ class ResetRanges(DirectoryCommand, frozen=True):
         if len(table.ranges) - before > max(0, room_for_ranges(directory)):
             return TOO_MANY_RANGES
         table.store(directory, self.group)
+        if not self.forward_only:
+            _accept_starts(directory, self.group)
         return None
 
 
@@ -437,4 +453,5 @@ class DeleteGroup(DirectoryCommand, frozen=True):
         directory.remove(Kind.GROUP, self.name.encode())
         directory.remove(Kind.RANGES, _key(self.group))
         directory.remove(Kind.MAPPING, _key(self.group))
+        directory.remove(Kind.ACCEPTED, _key(self.group))
         return None

@@ -36,10 +36,19 @@ from corfu.types import (
     UnitId,
 )
 
+from .archive import (
+    AbandonFile,
+    ConfigureArchive,
+    OpenArchive,
+    RaiseLogStart,
+    ReplaceManifest,
+    RequestRun,
+)
 from .credentials import ChangeKeys
 from .directory import CreateStreams, Directory, DirectoryCommand, OpenDirectory, OpenKeys
 from .gateways import ChangeCell, ChangeShapes, OpenGateways
 from .groups import ChangeRanges, CreateGroup, DeleteGroup, ResetRanges, SwitchMapping
+from .policies import ChangeStarts, ChangeStream, ChangeTopicPolicies
 from .removal import DeleteStreams, KeepStreams, OpenRemoval, StartRemoval
 from .retention import ChangeRetention, RecordTailSample
 
@@ -100,7 +109,7 @@ class ReplicaState(Struct, frozen=True):
         last_epoch: The highest epoch number assigned, including intents.
         reserved_until: No token at or above this offset was ever granted.
         closed_until: Every offset below this one is decided on its whole chain.
-        trim_mark: The lowest offset that no prefix trim has reached; at most closed_until.
+        trim_mark: The units drop all offsets below this one; at most closed_until.
         lost: The offset ranges declared lost: ascending, disjoint, at or above the trim mark.
         sealed_for: The last sealed epoch of each unit of the active layout that was ever sealed.
         left: Units that were in an activated layout and no longer are.
@@ -415,6 +424,15 @@ KINDS: dict[int, type[Command]] = {
     34: KeepStreams,
     35: SwitchMapping,
     36: StartRemoval,
+    40: OpenArchive,
+    41: ConfigureArchive,
+    42: RaiseLogStart,
+    43: ReplaceManifest,
+    44: RequestRun,
+    45: AbandonFile,
+    46: ChangeStream,
+    47: ChangeTopicPolicies,
+    48: ChangeStarts,
 }
 KIND_OF: dict[type[Command], int] = {command: number for number, command in KINDS.items()}
 

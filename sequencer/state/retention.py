@@ -59,7 +59,7 @@ def retention_of(directory: Directory) -> Retention:
 def retention_problem(directory: Directory, retention: Retention) -> str | None:
     """Return why this policy is not allowed (rule `compacted-or-retention`); else None."""
     compacted = directory.entries(Kind.COMPACTED)
-    if not (compacted and retention.trims):
+    if directory.has_archive or not (compacted and retention.trims):
         return None
     more = f" and {len(compacted) - 1:,} more" if len(compacted) > 1 else ""
     return (
@@ -89,7 +89,8 @@ class ChangeRetention(DirectoryCommand, frozen=True):
 class RecordTailSample(DirectoryCommand, frozen=True):
     """Command that advances the cluster clock and records that all below `tail` is written.
 
-    The clock moves from `before_ms` to `now_ms`. Samples up to `trim_mark` are dropped.
+    The clock moves from `before_ms` to `now_ms`. Samples up to `trim_mark`, which is the log start,
+    are dropped.
     """
 
     before_ms: int
@@ -161,22 +162,23 @@ class OffsetAges:
         return self._samples[-1][1] if self._samples else Offset(0)
 
     @property
-    def _now_ms(self) -> int:
+    def now_ms(self) -> int:
+        """The current value of the cluster clock."""
         return self._recorded_ms + int(self.unrecorded_s * 1000)
 
     def sample_command(self, tail: Offset, trim_mark: Offset) -> RecordTailSample:
         """Return the command that records that all offsets below `tail` are written by now."""
-        return RecordTailSample(self._recorded_ms, self._now_ms, tail, trim_mark)
+        return RecordTailSample(self._recorded_ms, self.now_ms, tail, trim_mark)
 
     def older_than(self, age_s: int) -> Offset:
         """Return an offset below which every entry is at least `age_s` seconds old."""
-        at = bisect_right(self._samples, self._now_ms - age_s * 1000, key=itemgetter(0))
+        at = bisect_right(self._samples, self.now_ms - age_s * 1000, key=itemgetter(0))
         return self._samples[at - 1][1] if at else Offset(0)
 
     def recorded_age_s(self, offset: Offset) -> float:
         """Return an entry's age by the recorded samples, which are all that retention uses."""
         at = bisect_right(self._samples, offset, key=itemgetter(1))
-        return (self._now_ms - self._samples[at][0]) / 1000 if at < len(self._samples) else 0.0
+        return (self.now_ms - self._samples[at][0]) / 1000 if at < len(self._samples) else 0.0
 
     def age_s(self, offset: Offset) -> float:
         """Return a lower bound on the time since the tail passed an offset; 0 if it has not."""

@@ -15,6 +15,7 @@ from types import ModuleType
 
 from msgspec.structs import replace
 
+from corfu.archiver.process import ArchiverProcess
 from corfu.client.cluster import Cluster
 from corfu.client.fast_path import FastPathBinding
 from corfu.client.heartbeat import HeartbeatRunner
@@ -474,7 +475,7 @@ class World:
             )
 
 
-Process = UnitProcess | ReplicaProcess
+Process = UnitProcess | ReplicaProcess | ArchiverProcess
 
 
 @dataclass(slots=True)

@@ -1,0 +1,249 @@
+"""An archiver's work once the archive is on: queries, copies of files, and the worker's tasks.
+
+Asynchronous, using only the ports.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections.abc import Awaitable, Callable
+
+from msgspec.structs import replace
+
+from corfu.archive_results import ArchiveResult, Completed, FileChunk
+from corfu.client.log_client import LogClient
+from corfu.compression import EntryCodec
+from corfu.errors import ConflictError, UnavailableError
+from corfu.messages import (
+    ArchiveQuery,
+    CopyArchiveFiles,
+    GetArchiveUsage,
+    ReadArchive,
+    ReadArchiveFile,
+    ReadPartition,
+    SeekArchive,
+    SeekPartition,
+)
+from corfu.types import Address
+
+from .catalog import Catalog
+from .copies import CHUNK_BYTES, Copies, files_of
+from .cutter import Cutter
+from .follower import StateFollower, request_deadline
+from .inventory import Inventory
+from .kafka_offsets import CheckpointReader
+from .maintenance import Maintenance, pending_run
+from .manifest import number_in
+from .partition_reads import PartitionReader
+from .problems import Problems
+from .publisher import OutdatedError, Publisher
+from .reads import read_page, seek
+from .settings import ArchiverSettings
+from .store import BadFileError, StoreError
+from .view import ArchiveView
+
+_PLANNING_S = 20e-6
+"""The pause between maintenance passes for each stream of each file. It bounds their CPU time."""
+
+_LISTING_S = 600.0
+"""How often the store is listed, to find garbage that was written late."""
+
+_FAILURES = StoreError, UnavailableError, ConflictError
+
+
+class Archive:
+    """The tasks and the query handlers of one archiver."""
+
+    def __init__(
+        self,
+        log: LogClient,
+        codec: EntryCodec,
+        follower: StateFollower,
+        copies: Copies,
+        problems: Problems,
+        settings: ArchiverSettings,
+        own: Callable[[], Address],
+    ) -> None:
+        self._log = log
+        self._codec = codec
+        self._follower = follower
+        self.copies = copies
+        self._problems = problems
+        self._settings = settings
+        self.catalog = Catalog(copies.store, settings.cache_bytes, copies.on_damage)
+        self.publisher = Publisher(log, follower, copies, own)
+        self.is_worker = False
+        self._totals: tuple[object, tuple[int, int]] = None, (0, 0)
+        """Cached, because each read sends a heartbeat that reports them."""
+        self._listed_at = log.endpoint.now()
+        follower.load_manifest = copies.load_manifest
+
+    def totals(self, view: ArchiveView) -> tuple[int, int]:
+        """Return how many of a view's files are missing here, and the size of all of them."""
+        inputs = view.manifest.number, self.copies.changes
+        if self._totals[0] != inputs:
+            size = sum(file.size for file in files_of(view))
+            self._totals = inputs, (len(self.copies.missing(view)), size)
+        return self._totals[1]
+
+    # Queries.
+
+    async def answer(self, query: ArchiveQuery, page_bytes: int) -> ArchiveResult:
+        """Answer a query. May raise StoreError, UnavailableError and UnreadableError."""
+        copies = self.copies
+        if isinstance(query, ReadArchiveFile):
+            if number_in(query.name, copies.cluster) is None or not 0 < query.length <= CHUNK_BYTES:
+                raise StoreError("that is no range of an archive file")
+            return FileChunk(
+                memoryview(await copies.store.get(query.name, query.position, query.length))
+            )
+        if isinstance(query, CopyArchiveFiles):
+            if copies.is_shared or any(
+                number_in(f.name, copies.cluster) is None for f in query.files
+            ):
+                raise StoreError("those files cannot be copied")
+            for file in query.files:
+                await copies.fetch(file, [query.source], frees_space=query.frees_space)
+            return Completed()
+        view = await self._follower.current()
+        while True:
+            try:
+                return await self._read(view, query, page_bytes)
+            except BadFileError as error:
+                # Rule `read-confirms`: a rewrite may have replaced the file.
+                view = await self._follower.current()
+                if any(file.name == error.name for file in files_of(view)):
+                    raise
+
+    async def _read(self, view: ArchiveView, query: ArchiveQuery, page_bytes: int) -> ArchiveResult:
+        catalog, codec = self.catalog, self._codec
+        match query:
+            case ReadArchive():
+                return await read_page(
+                    catalog, codec, view, query, max(1, min(query.bytes_max, page_bytes))
+                )
+            case SeekArchive():
+                return await seek(catalog, view, query)
+            case ReadPartition():
+                reader = PartitionReader(catalog, codec, view, (query.generation, query.partition))
+                return await reader.read(query, min(query.bytes_max, page_bytes))
+            case SeekPartition():
+                key = query.generation, query.partition
+                return await PartitionReader(catalog, codec, view, key).seek(query)
+            case GetArchiveUsage():
+                return await self._usage(view, query)
+            case _:
+                raise StoreError(f"this archiver does not know {type(query).__name__}")
+
+    async def _usage(self, view: ArchiveView, query: GetArchiveUsage) -> ArchiveResult:
+        ages = await self._log.archive.ages(request_deadline(self._log))
+        ages = replace(ages, retention=query.trial_retention or ages.retention)
+        if (trial := query.trial) is not None:
+            own = replace(trial, start=view.state_of(trial.stream).start)
+            view = ArchiveView(
+                view.status, view.manifest, {**view.states, own.stream: own}, view.revision
+            )
+        inventory = await Inventory.of(self.catalog, self._codec, view)
+        cutoffs = await inventory.cutoffs(ages, view.status.archived)
+        if trial is not None and trial.stream in cutoffs:
+            cutoffs[trial.stream] = max(cutoffs[trial.stream], trial.start)
+        return await inventory.usage(cutoffs)
+
+    # The tasks of every archiver.
+
+    async def keep_files(self, has_changed: Callable[[ArchiveView], bool]) -> None:
+        """Follow the manifest, delete garbage and copy what is missing, until cancelled."""
+
+        async def step() -> float:
+            view = self._follower.latest
+            if view is None or has_changed(view):
+                view = await self._follower.current()
+                self.catalog.keep_only(view.manifest.files)
+            await self._keep_files(view, lambda: not has_changed(view))
+            return self._settings.heartbeat_s
+
+        await self._repeat("files", step)
+
+    async def _keep_files(self, view: ArchiveView, is_current: Callable[[], bool]) -> None:
+        if self.is_worker or not self.copies.is_shared:
+            if (now := self._log.endpoint.now()) - self._listed_at >= _LISTING_S:
+                await self.copies.list_files()
+                self._listed_at = now
+            await self.copies.delete_garbage(view)
+        await self.copies.repair(view, is_current)
+        # Read the footers in advance, so that the first query need not wait for them.
+        for file in view.manifest.files:
+            if is_current():
+                await self.catalog.summary(file)
+
+    async def scrub(self) -> None:
+        """Verify all files periodically, until cancelled."""
+
+        def latest() -> ArchiveView:
+            assert self._follower.latest is not None
+            return self._follower.latest
+
+        async def step() -> float:
+            if self._follower.latest is None:
+                return self._settings.heartbeat_s
+            await self.copies.scrub(latest)
+            return self._settings.scrub_rest_s
+
+        await self._repeat("scrub", step)
+
+    # The worker's tasks. Cuts go on while a long rewrite or compaction is in progress.
+
+    async def cut(self) -> None:
+        """Copy the closed log into files, until cancelled."""
+        checkpoints = CheckpointReader(self._log, self._codec, self._problems.warn)
+        cutter = Cutter(self._log, self._codec, self.publisher, checkpoints, self._settings)
+
+        async def step() -> float:
+            has_cut = await cutter.step(await self._follower.current())
+            return 0.0 if has_cut else self._settings.heartbeat_s
+
+        await self._repeat("cut", step)
+
+    async def maintain(self, is_disk_full: Callable[[], bool]) -> None:
+        """Apply the policies whenever the archive has changed, until cancelled."""
+        log, settings, warn = self._log, self._settings, self._problems.warn
+        checkpoints = CheckpointReader(log, self._codec, warn)
+        maintenance = Maintenance(
+            log, self._codec, self._follower, self.catalog, self.publisher, checkpoints, settings,
+            warn=warn, is_disk_full=is_disk_full,
+        )  # fmt: skip
+        seen: object = None
+        due_at = -math.inf
+
+        async def step() -> float:
+            nonlocal seen, due_at
+            status = (self._follower.latest or await self._follower.current()).status
+            inputs = (
+                status.config,
+                status.log_start,
+                status.trim_mark,
+                status.archived,
+                status.revision,
+            )
+            is_asked = status.abandoned or pending_run(status)
+            if inputs == seen and log.endpoint.now() < due_at and not is_asked:
+                return settings.heartbeat_s / 2
+            size = await maintenance.run_once()
+            seen, due_at = inputs, log.endpoint.now() + settings.policy_s
+            return max(settings.heartbeat_s / 2, size * _PLANNING_S)
+
+        await self._repeat("maintenance", step)
+
+    async def _repeat(self, task: str, step: Callable[[], Awaitable[float]]) -> None:
+        """Run a step that returns the pause before the next one, and report its failures."""
+        while True:
+            try:
+                pause_s = await step()
+            except OutdatedError:
+                pause_s = self._settings.heartbeat_s
+            except _FAILURES as error:
+                pause_s = self._settings.heartbeat_s * min(self._problems.failed(task, error), 5)
+            else:
+                self._problems.succeeded(task)
+            await asyncio.sleep(pause_s)

@@ -1,0 +1,223 @@
+"""Cuts: the worker reads the closed log from the units, and turns it into data files."""
+
+from __future__ import annotations
+
+import asyncio
+from bisect import bisect_left
+from contextlib import aclosing, suppress
+from functools import partial
+from operator import attrgetter
+
+from msgspec.structs import replace
+
+from corfu.archived_entry import NO_DETAILS, EntryDetails, Row, encode_joined
+from corfu.client.log_client import LogClient
+from corfu.client.value import Value, data_value
+from corfu.compression import EntryCodec
+from corfu.errors import ConflictError, MissingCodecError, UnavailableError, WireError
+from corfu.gateway.state.model import GatewayState
+from corfu.labels import BatchLabel, batch_labels
+from corfu.large import is_main, is_part
+from corfu.messages import ArchiveStatus
+from corfu.types import Offset, State
+
+from .data_file import FileWriter, NewFile
+from .entries import describe, head_of_row
+from .kafka_offsets import CheckpointReader, KafkaOffsets, decided_until
+from .publisher import ManifestEdit, OutdatedError, Publisher
+from .settings import REQUEST_TIMEOUT_S, ArchiverSettings
+from .view import ArchiveView
+
+_ROW_COST_BYTES = 150
+"""The memory of a buffered row, beyond its entry. It counts towards the size of a file."""
+
+_ROWS_PER_TURN = 500
+
+_GATEWAY_PATIENCE_S = 120
+"""After this much lag, a wait for the gateways is reported as a problem."""
+
+
+class Cutter:
+    """Buffers the entries after the archive's end, and publishes them when a file is due."""
+
+    def __init__(
+        self,
+        log: LogClient,
+        codec: EntryCodec,
+        publisher: Publisher,
+        checkpoints: CheckpointReader,
+        settings: ArchiverSettings,
+    ) -> None:
+        self._log = log
+        self._codec = codec
+        self._publisher = publisher
+        self._checkpoints = checkpoints
+        self._settings = settings
+        self._rows: list[Row] = []
+        self._size = 0
+        self._start = self._end = Offset(0)
+        """The buffer has the entries of the offsets `[start, end)`."""
+        self._requested = Offset(0)
+        """The highest offset for which a checkpoint was requested."""
+
+    async def step(self, view: ArchiveView) -> bool:
+        """Read what has been closed, and cut if that is due. Return True after a cut."""
+        status = view.status
+        self._drop_below(status.archived)
+        await self._read(status.closed_until)
+        is_full = self._size >= self._settings.file_bytes
+        is_due = is_full or _is_awaited(status) or status.lag_s >= self._settings.cut_s
+        return is_due and self._end > self._start and await self._cut(view)
+
+    def _drop_below(self, offset: Offset) -> None:
+        if offset > self._start:
+            del self._rows[: bisect_left(self._rows, offset, key=attrgetter("offset"))]
+            self._size = sum(len(row.entry) + _ROW_COST_BYTES for row in self._rows)
+            self._start, self._end = offset, max(self._end, offset)
+
+    async def _read(self, end: Offset) -> None:
+        if self._end >= end or self._size >= self._settings.file_bytes:
+            return
+        entries = self._log.stored_entries(self._end, end, timeout=REQUEST_TIMEOUT_S)
+        async with aclosing(entries):
+            async for values in entries:
+                for value in values:
+                    if value.state is not State.JUNK and (row := await self._row_of(value)):
+                        self._rows.append(row)
+                        self._size += len(row.entry) + _ROW_COST_BYTES
+                    self._end = Offset(value.offset + 1)
+                    if self._size >= self._settings.file_bytes:
+                        return
+
+    async def _row_of(self, value: Value) -> Row | None:
+        """Return the row of a value; None for a part of a large append."""
+        if value.state is State.TRIMMED:
+            raise OutdatedError(f"the units have dropped offset {value.offset}")
+        if value.state is State.LOST:
+            return Row(value.offset, NO_DETAILS, b"")
+        row = Row(value.offset, NO_DETAILS, value.records[0])
+        headers = head_of_row(row)[1]
+        if headers and is_main(headers):
+            return await self._joined(row)
+        return None if headers and is_part(headers) else row
+
+    async def _joined(self, main: Row) -> Row:
+        try:
+            value = data_value(main.offset, main.entry, self._codec)
+            value = await self._log.joined(value, timeout=REQUEST_TIMEOUT_S)
+        except (WireError, ConflictError):
+            # No reader can join it either, and each gets the same error from the archive.
+            return main
+        if value.missing is not None:
+            missing = MissingCodecError(
+                main.offset, value.missing.library, value.missing.dictionary
+            )
+            raise UnavailableError(f"a large append cannot be archived: {missing}")
+        if value.state is State.TRIMMED:
+            raise OutdatedError(f"the units have dropped a part of offset {main.offset}")
+        if value.state is State.LOST:
+            return Row(main.offset, NO_DETAILS, b"")
+        entry = encode_joined(value.records, value.timestamp_us, value.headers)
+        return Row(main.offset, EntryDetails(is_joined=True), entry)
+
+    async def _cut(self, view: ArchiveView) -> bool:
+        status, start = view.status, self._start
+        state = await self._checkpoints.refresh() if status.has_gateways else None
+        counted = start if state is None else max(start, decided_until(state))
+        # Once the gateways are released, the archive goes on beyond their last checkpoint.
+        is_uncounted = counted == start and (
+            self._checkpoints.is_released or not status.has_gateways
+        )
+        end = self._end if is_uncounted else await self._counted_end(state, counted, status)
+        if end <= start:
+            return False
+        offsets = KafkaOffsets()
+        if state is not None and not is_uncounted:
+            offsets = await self._checkpoints.offsets_in(state, start, end)
+        # A trim has passed the archive's end, so no file tells where the partitions now begin.
+        starts = offsets.first_offsets if start > view.manifest.end else {}
+        edit = ManifestEdit(
+            added=await self._files(view, end, state, offsets),
+            cut=(start, end),
+            is_uncounted=is_uncounted,
+            partition_starts={key: first for key, first in starts.items() if first},
+            is_topic=None if state is None else partial(_has_generation, state),
+        )
+        await self._publisher.publish(edit)
+        self._drop_below(end)
+        return True
+
+    async def _counted_end(
+        self, state: GatewayState | None, counted: Offset, status: ArchiveStatus
+    ) -> Offset:
+        """Return the end of the buffered offsets whose Kafka offsets are final; the start to wait.
+
+        The gateways' own entries need none. Waiting for them would request checkpoints forever.
+        """
+        rows = self._rows[bisect_left(self._rows, counted, key=attrgetter("offset")) :]
+        waiting = [row.offset for row in rows if not self._is_internal(row, state)]
+        if not waiting:
+            return self._end if state is not None else self._start
+        is_first_request = self._requested <= self._start
+        is_stuck = state is None or waiting[0] == self._rows[0].offset
+        if is_first_request or is_stuck:
+            # The end of a transaction may lie beyond the buffer.
+            self._requested = status.closed_until
+            await self._checkpoints.request_checkpoint(status.closed_until)
+        if is_stuck and status.lag_s >= _GATEWAY_PATIENCE_S:
+            why = "a checkpoint of the Kafka gateways: start one, or run `corfu gateway release`"
+            if state is not None and counted < state.at:
+                why = "the end of a Kafka transaction, which needs a running gateway"
+            raise UnavailableError(f"offset {waiting[0]} waits for {why}")
+        # After the first request, the next attempt usually finds the whole buffer counted.
+        return self._start if is_first_request or is_stuck else waiting[0]
+
+    def _is_internal(self, row: Row, state: GatewayState | None) -> bool:
+        if state is None:
+            return False
+        own = state.streams.notes, state.streams.checkpoints
+        return all(stream in own for stream, _ in describe(row, self._codec)[0])
+
+    async def _files(
+        self, view: ArchiveView, end: Offset, state: GatewayState | None, offsets: KafkaOffsets
+    ) -> list[NewFile]:
+        block_bytes = self._settings.block_bytes
+        general, compacted = (
+            FileWriter(block_bytes),
+            FileWriter(block_bytes, is_for_compaction=True),
+        )
+        compacts = {stream for stream, each in view.states.items() if each.policy.compacts}
+        internal = () if state is None else (state.streams.notes, state.streams.checkpoints)
+        for count, stored in enumerate(self._rows, 1):
+            if stored.offset >= end:
+                break
+            if not count % _ROWS_PER_TURN:
+                await asyncio.sleep(0)
+            row = stored if state is None else _with_offsets(stored, offsets)
+            if row is None:
+                continue
+            sizes, timestamp_us = describe(row, self._codec)
+            if not (len(sizes) == 1 and sizes[0][0] in internal):
+                is_compacted = compacts and any(stream in compacts for stream, _ in sizes)
+                (compacted if is_compacted else general).add(row, sizes, timestamp_us)
+        return general.finish() + compacted.finish()
+
+
+def _is_awaited(status: ArchiveStatus) -> bool:
+    """Return True if a deletion or an operator waits for offsets that are not archived."""
+    return status.archived < max(status.evict_until, status.run.until)
+
+
+def _has_generation(state: GatewayState, generation: int) -> bool:
+    return generation in state.topics or generation in state.unnamed
+
+
+def _with_offsets(row: Row, offsets: KafkaOffsets) -> Row | None:
+    """Return a row with its Kafka offsets; None if it has only aborted or rejected transactions."""
+    labels: list[BatchLabel] = []
+    with suppress(WireError):
+        # The gateways have skipped an entry with malformed labels, so it has no offsets.
+        labels = batch_labels(head_of_row(row)[1] or b"")
+    if spans := offsets.spans_of(row.offset, labels) if row.entry else ():
+        return row._replace(details=replace(row.details, spans=spans))
+    return None if labels and all(label.stream != label.topic for label in labels) else row

@@ -1,0 +1,259 @@
+"""The format of a data file: blocks of rows, sorted by stream, and a footer that lists them.
+
+    magic, version u16, blocks, footer
+
+A block has consecutive rows (`corfu.archived_entry`) in log order. The footer is MessagePack, and
+the manifest has its position and digest. No I/O.
+"""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import Iterable, Iterator, Sequence
+from typing import NamedTuple
+
+from msgspec import DecodeError, Struct, field, msgpack
+from xxhash import xxh3_64_intdigest
+
+from corfu.archived_entry import ROW_HEAD, Row, decode_rows
+from corfu.types import OFFSET_MAX, ClusterId, Offset, StreamId
+
+from .manifest import DATA, DataFile, PartitionKey, check_digest, stored_file
+from .store import BadFileError
+
+_HEAD = struct.pack("<8sH", b"CORFUARC", 1)
+
+_SHARED_STREAMS_MIN = 3
+"""Entries with this many streams share their blocks, or each combination would need its own."""
+
+StreamSizes = tuple[tuple[StreamId, int], ...]
+"""The streams of an entry in ascending order, each with its share of the row's bytes."""
+
+
+class StreamRange(Struct, array_like=True, gc=False):
+    """The first and last offset at which a stream has records, and their size in bytes."""
+
+    first: Offset
+    last: Offset
+    size: int
+
+
+class PartitionRange(Struct, array_like=True, gc=False):
+    """The Kafka offsets `[offset, end)` of a partition, and a bound on their timestamps."""
+
+    offset: int
+    end: int
+    newest_ms: int
+
+
+class Contents(Struct, array_like=True):
+    """What a block or a whole file holds. `newest_us` is the latest append time."""
+
+    first: Offset = OFFSET_MAX
+    last: Offset = Offset(0)
+    newest_us: int = 0
+    has_tombstones: bool = False
+    streams: dict[StreamId, StreamRange] = field(default_factory=dict)
+    partitions: dict[PartitionKey, PartitionRange] = field(default_factory=dict)
+
+    def add_stream(self, stream: StreamId, first: Offset, last: Offset, size: int) -> None:
+        """Account for records of a stream."""
+        if (known := self.streams.get(stream)) is None:
+            self.streams[stream] = StreamRange(first, last, size)
+        else:
+            known.first, known.last = min(known.first, first), max(known.last, last)
+            known.size += size
+
+    def add_partition(self, key: PartitionKey, offset: int, end: int, newest_ms: int) -> None:
+        """Account for Kafka offsets of a partition."""
+        if (known := self.partitions.get(key)) is None:
+            self.partitions[key] = PartitionRange(offset, end, newest_ms)
+        else:
+            known.offset, known.end = min(known.offset, offset), max(known.end, end)
+            known.newest_ms = max(known.newest_ms, newest_ms)
+
+
+class Block(Struct, array_like=True):
+    """The position, length and xxh3_64 digest of a block, and what it holds."""
+
+    position: int
+    length: int
+    digest: int
+    contents: Contents
+
+
+_FOOTER = msgpack.Decoder(list[Block])
+
+
+def summarize(blocks: Iterable[Block]) -> Contents:
+    """Return what all these blocks hold together."""
+    total = Contents()
+    for block in blocks:
+        each = block.contents
+        total.first, total.last = min(total.first, each.first), max(total.last, each.last)
+        total.newest_us = max(total.newest_us, each.newest_us)
+        total.has_tombstones |= each.has_tombstones
+        for stream, found in each.streams.items():
+            total.add_stream(stream, found.first, found.last, found.size)
+        for key, offsets in each.partitions.items():
+            total.add_partition(key, offsets.offset, offsets.end, offsets.newest_ms)
+    return total
+
+
+def decode_footer(file: DataFile, data: bytes) -> list[Block]:
+    """Return the blocks that a footer lists. Raises BadFileError."""
+    if xxh3_64_intdigest(data) != file.footer_digest:
+        raise BadFileError(file.name, "is damaged: its footer fails its digest")
+    try:
+        return _FOOTER.decode(data)
+    except DecodeError as error:
+        raise BadFileError(file.name, f"has a malformed footer: {error}") from error
+
+
+class BlockRows:
+    """The verified bytes of a block, and the offset and position of each row."""
+
+    __slots__ = ("bounds", "contents", "data", "offsets")
+
+    def __init__(self, name: str, block: Block, data: bytes) -> None:
+        """Raises BadFileError if the data is not that of the block."""
+        if xxh3_64_intdigest(data) != block.digest:
+            raise BadFileError(
+                name, f"is damaged: the block at byte {block.position:,} fails its digest"
+            )
+        self.contents = block.contents
+        self.data = data
+        self.offsets: list[Offset] = []
+        self.bounds = [0]
+        at, unpack = 0, ROW_HEAD.unpack_from
+        while at < len(data):
+            offset, details_bytes, entry_bytes = unpack(data, at)
+            at += ROW_HEAD.size + details_bytes + entry_bytes
+            self.offsets.append(offset)
+            self.bounds.append(at)
+
+
+class RowRun(NamedTuple):
+    """The consecutive rows `[first, end)` of a block."""
+
+    block: BlockRows
+    first: int
+    end: int
+
+    @property
+    def offsets(self) -> Sequence[Offset]:
+        """The offsets of the rows."""
+        return self.block.offsets[self.first : self.end]
+
+    @property
+    def data(self) -> memoryview:
+        """The encoded rows."""
+        bounds = self.block.bounds
+        return memoryview(self.block.data)[bounds[self.first] : bounds[self.end]]
+
+    def rows(self) -> Iterator[Row]:
+        """Decode the rows."""
+        return decode_rows(self.data)
+
+
+class Tally(NamedTuple):
+    """The number of some rows, the sum of their offsets, and their size."""
+
+    rows: int
+    offsets: int
+    size: int
+
+
+class NewFile(NamedTuple):
+    """The content of a data file that has no name yet. `tally` is that of the added rows."""
+
+    data: bytes
+    start: Offset
+    end: Offset
+    footer_at: int
+    is_for_compaction: bool
+    tally: Tally
+
+    def named(self, cluster: ClusterId, number: int) -> DataFile:
+        """Return the file's entry for the manifest with this number."""
+        stored = stored_file(cluster, number, DATA, self.data)
+        digest = xxh3_64_intdigest(memoryview(self.data)[self.footer_at :])
+        return DataFile(
+            stored, self.start, self.end, self.footer_at, digest, self.is_for_compaction
+        )
+
+    def check_stored(self, file: DataFile, data: bytes) -> None:
+        """Raise BadFileError unless a reader of `data` finds all rows (`checked-before-named`)."""
+        check_digest(file.stored, data)
+        rows = offsets = size = 0
+        for block in decode_footer(file, data[file.footer_at :]):
+            found = BlockRows(
+                file.name, block, data[block.position : block.position + block.length]
+            )
+            rows, offsets = rows + len(found.offsets), offsets + sum(found.offsets)
+            size += found.bounds[-1]
+            if (found.offsets[0], found.offsets[-1]) != (block.contents.first, block.contents.last):
+                raise BadFileError(file.name, "was written with a wrong footer")
+        if (rows, offsets, size) != self.tally:
+            raise BadFileError(file.name, f"was written with {rows} of {self.tally.rows} entries")
+
+
+class _OpenBlock:
+    __slots__ = ("contents", "rows", "size")
+
+    def __init__(self, first: Offset) -> None:
+        self.contents = Contents(first)
+        self.rows: list[bytes] = []
+        self.size = 0
+
+
+class FileWriter:
+    """Builds a data file in memory, from rows in log order."""
+
+    def __init__(self, block_bytes: int, *, is_for_compaction: bool = False) -> None:
+        self._block_bytes = block_bytes
+        self._is_for_compaction = is_for_compaction
+        self._blocks: dict[tuple[tuple[int, ...], PartitionKey], list[_OpenBlock]] = {}
+        self._rows = self._offsets = self._size = 0
+
+    def add(self, row: Row, sizes: StreamSizes, timestamp_us: int) -> None:
+        """Add a row, given its streams and its append time."""
+        offset, spans, data = row.offset, row.details.spans, row.encode()
+        streams = tuple([each for each, _ in sizes]) if len(sizes) < _SHARED_STREAMS_MIN else ()
+        partition = (spans[0].generation, spans[0].partition) if len(spans) == 1 else (0, 0)
+        blocks = self._blocks.setdefault((streams, partition), [])
+        if not blocks or blocks[-1].size >= self._block_bytes:
+            blocks.append(_OpenBlock(offset))
+        block = blocks[-1]
+        block.rows.append(data)
+        block.size += len(data)
+        contents = block.contents
+        contents.last = offset
+        contents.newest_us = max(contents.newest_us, timestamp_us)
+        contents.has_tombstones |= bool(row.details.tombstones)
+        for stream, size in sizes:
+            contents.add_stream(stream, offset, offset, size)
+        for span in spans:
+            key = span.generation, span.partition
+            contents.add_partition(key, span.offset, span.end, span.newest_ms)
+        self._rows += 1
+        self._offsets += offset
+        self._size += len(data)
+
+    def finish(self) -> list[NewFile]:
+        """Return the file, or nothing if no row was added. The writer must not be used again."""
+        parts, listed, position = [_HEAD], [], len(_HEAD)
+        for key in sorted(self._blocks):
+            for block in self._blocks.pop(key):
+                parts.append(data := b"".join(block.rows))
+                listed.append(Block(position, len(data), xxh3_64_intdigest(data), block.contents))
+                position += len(data)
+        if not listed:
+            return []
+        start = min(block.contents.first for block in listed)
+        end = Offset(max(block.contents.last for block in listed) + 1)
+        data, tally = (
+            b"".join((*parts, msgpack.encode(listed))),
+            Tally(self._rows, self._offsets, self._size),
+        )
+        return [NewFile(data, start, end, position, self._is_for_compaction, tally)]

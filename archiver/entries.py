@@ -1,0 +1,420 @@
+"""Looks into archived entries: finds their streams and keys, and removes some of their records.
+
+No I/O. An entry that cannot be decoded is never changed.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Iterator, Sequence
+from functools import cache, cached_property
+from itertools import accumulate, pairwise
+
+from msgspec.structs import replace
+
+from corfu import batches
+from corfu.archived_entry import (
+    NATIVE_SPAN,
+    ROW_HEAD,
+    EntryDetails,
+    KafkaSpan,
+    Row,
+    encode_joined,
+    joined_head,
+)
+from corfu.client.value import Value
+from corfu.compression import Compression, EntryCodec, MissingCodec
+from corfu.config import ENTRY_BYTES_MAX
+from corfu.entry import (
+    CODEC_LZ4,
+    CODEC_NONE,
+    ENTRY_HEAD_BYTES,
+    FORMAT_VERSION,
+    encode_entry,
+    has_valid_head,
+    headers_of,
+    packed_bytes,
+    timestamp_us_of,
+)
+from corfu.errors import ConflictError, CorfuError, MissingCodecError, WireError
+from corfu.gateway.state.partitions import native_slices, time_ms_of
+from corfu.gateway.state.topics import stream_of
+from corfu.labels import (
+    HEADERS_BYTES_MAX,
+    NO_STREAM,
+    BatchLabel,
+    Columns,
+    Label,
+    batch_labels,
+    decode_columns,
+    encode_batch_headers,
+    encode_headers,
+    summary_of,
+)
+from corfu.messages import UNKNOWN_STREAM
+from corfu.stream_records import batches_in, expand_counted
+from corfu.types import StreamId
+
+from .data_file import StreamSizes
+
+
+class UnreadableError(CorfuError):
+    """An entry is malformed, or needs a library or dictionary that this archiver lacks."""
+
+
+def head_of_row(row: Row) -> tuple[int, bytes | None]:
+    """Return a row's append time and labels. The labels are None if it is no valid entry."""
+    entry = row.entry
+    if row.details.is_joined:
+        timestamp_us, _, headers = joined_head(entry)
+        return timestamp_us, headers
+    if not entry or entry[0] != FORMAT_VERSION or not has_valid_head(entry):
+        return 0, None
+    return timestamp_us_of(entry), headers_of(entry)
+
+
+def describe(row: Row, codec: EntryCodec) -> tuple[StreamSizes, int]:
+    """Return a row's streams with their sizes, and its append time.
+
+    A transaction's batch counts as part of its topic's stream.
+    """
+    size, (timestamp_us, headers) = ROW_HEAD.size + len(row.entry), head_of_row(row)
+    if not headers:
+        return ((UNKNOWN_STREAM if headers is None else NO_STREAM, size),), timestamp_us
+    try:
+        weights = _weights(row, headers, codec)
+    except (WireError, UnreadableError):
+        return ((UNKNOWN_STREAM, size),), timestamp_us
+    if len(weights) == 1:
+        return ((next(iter(weights)), size),), timestamp_us
+    total = sum(weights.values())
+    return tuple((s, max(1, size * weights[s] // total)) for s in sorted(weights)), timestamp_us
+
+
+def _weights(row: Row, headers: bytes, codec: EntryCodec) -> dict[StreamId, int]:
+    runs, labels = summary_of(headers).runs, batch_labels(headers)
+    if runs is not None and len(runs) == 1 and not labels:
+        return {runs[0][0]: 1}
+    weights = Counter[StreamId]()
+    for label in labels:
+        weights[label.topic] += 1 + label.size
+    if labels:
+        return weights
+    try:
+        value = _decoded(row, codec)
+        runs = runs or _columns(value, codec).runs
+    except UnreadableError:
+        if runs is None:
+            raise
+        return dict.fromkeys([stream for stream, _ in runs], 1)
+    sizes = list(map(packed_bytes, value.records))
+    bounds = pairwise(accumulate([count for _, count in runs], initial=0))
+    for (stream, _), (start, end) in zip(runs, bounds, strict=True):
+        weights[stream] += 1 + sum(sizes[start:end])
+    return weights
+
+
+def _decoded(row: Row, codec: EntryCodec) -> Value:
+    try:
+        value = row.value(codec)
+    except WireError as error:
+        raise UnreadableError(f"offset {row.offset} holds an unreadable entry: {error}") from error
+    if value.missing is not None:
+        raise _lacks(value, value.missing)
+    return value
+
+
+def _columns(value: Value, codec: EntryCodec) -> Columns:
+    summary, packed = summary_of(value.headers), codec.columns(value.headers)
+    if isinstance(packed, MissingCodec):
+        raise _lacks(value, packed)
+    return decode_columns(summary, packed, len(value.records))
+
+
+def _lacks(value: Value, missing: MissingCodec) -> UnreadableError:
+    return UnreadableError(
+        str(MissingCodecError(value.offset, missing.library, missing.dictionary))
+    )
+
+
+class RecordGroup:
+    """Records of one entry that have the same stream and the same readers.
+
+    Attributes:
+        stream: Their stream.
+        indexes: Their indexes in the entry as it is stored now.
+        span: Their Kafka offsets; None if Kafka's consumers do not get them.
+        is_native: Whether native readers get them.
+    """
+
+    def __init__(
+        self,
+        entry: OpenEntry,
+        stream: StreamId,
+        indexes: Sequence[int],
+        span: KafkaSpan | None,
+        *,
+        is_native: bool = True,
+    ) -> None:
+        self.entry = entry
+        self.stream = stream
+        self.indexes = indexes
+        self.span = span
+        self.is_native = is_native
+
+    @property
+    def keys(self) -> Sequence[bytes | None]:
+        """The key of each record. This and the following may raise UnreadableError."""
+        return list(map(self.entry.columns.keys.__getitem__, self.indexes))
+
+    @property
+    def nulls(self) -> Sequence[int]:
+        """The numbers within this group of the records without data."""
+        nulls = self.entry.columns.nulls
+        return [n for n, index in enumerate(self.indexes) if index in nulls] if nulls else ()
+
+    @property
+    def deltas(self) -> Sequence[int]:
+        """The Kafka offset of each record, relative to the span."""
+        stored = self.entry.row.details.deltas
+        return range(len(self.indexes)) if stored is None else [stored[n] for n in self.indexes]
+
+    def kafka_records(self) -> list[batches.Row]:
+        """Return the records as Kafka's consumers get them."""
+        value, (_, _, keys, headers, times, nulls) = self.entry.value, self.entry.columns
+        entry_ms = value.timestamp_us // 1000
+        return [
+            (
+                keys[n],
+                None if n in nulls else value.records[n],
+                headers[n],
+                entry_ms if times is None else time_ms_of(times[n]),
+            )
+            for n in self.indexes
+        ]
+
+    def kafka_batch(self) -> bytes:
+        """Return the batch for Kafka's consumers, with an arbitrary base offset."""
+        assert self.span is not None
+        offsets = self.span.end - self.span.offset
+        if len(self.indexes) == offsets:
+            return self._whole_batch()
+        return self._stamp(batches.make_sparse_batch(self.kafka_records(), self.deltas, offsets))
+
+    def _whole_batch(self) -> bytes:
+        return batches.make_batch(self.kafka_records())
+
+    def _stamp(self, batch: bytes) -> bytes:
+        return batch
+
+
+class BatchGroup(RecordGroup):
+    """The records of one Kafka batch, which is decoded only if they are needed."""
+
+    def __init__(
+        self,
+        entry: OpenEntry,
+        number: int,
+        label: BatchLabel,
+        indexes: range,
+        span: KafkaSpan | None,
+    ) -> None:
+        super().__init__(entry, label.topic, indexes, span, is_native=label.stream == label.topic)
+        self.number = number
+        self.label = label
+
+    @cached_property
+    def _decoded(self) -> tuple[batches.Fields, int | None]:
+        value = self.entry.value
+        try:
+            expanded = expand_counted(value, value.records[self.number], len(self.indexes))
+            return batches.fields_of(expanded), expanded.stamp_ms
+        except (WireError, ConflictError, MissingCodecError) as error:
+            raise UnreadableError(
+                f"offset {value.offset} has an unreadable batch: {error}"
+            ) from error
+
+    @property
+    def keys(self) -> Sequence[bytes | None]:
+        """See `RecordGroup`."""
+        return self._decoded[0][0]
+
+    @property
+    def nulls(self) -> Sequence[int]:
+        """See `RecordGroup`."""
+        data = self._decoded[0][1]
+        return [n for n, each in enumerate(data) if each is None] if None in data else ()
+
+    def kafka_records(self) -> list[batches.Row]:
+        """See `RecordGroup`."""
+        return list(zip(*self._decoded[0], strict=True))
+
+    def _whole_batch(self) -> bytes:
+        return self.entry.value.records[self.number]
+
+    def _stamp(self, batch: bytes) -> bytes:
+        stamp_ms = self._decoded[1]
+        return batch if stamp_ms is None else batches.stamped(batch, stamp_ms)
+
+    def with_only(self, kept: Sequence[int]) -> tuple[bytes, BatchLabel]:
+        """Return the batch with only these records, which are numbered from 0, and its label."""
+        if len(kept) == len(self.indexes):
+            return self._whole_batch(), self.label
+        every = self.kafka_records()
+        records = [every[number] for number in kept]
+        batch = self._stamp(
+            batches.make_batch(records, codec=batches.codec_of(self._whole_batch()))
+        )
+        if batches.open_batch(batch) != records:
+            raise AssertionError(f"a batch at offset {self.entry.row.offset} was rewritten wrongly")
+        return batch, replace(self.label, count=len(records), size=len(batch))
+
+
+Keep = Callable[[RecordGroup], Sequence[int]]
+"""Returns the ascending numbers, within a group, of the records to keep."""
+
+
+class OpenEntry:
+    """A decoded row. Every call may raise UnreadableError."""
+
+    def __init__(self, row: Row, codec: EntryCodec) -> None:
+        self.row = row
+        self.value = _decoded(row, codec)
+        self._codec = codec
+        try:
+            self._labels = batch_labels(self.value.headers)
+            self._batches = list(batches_in(self.value, self._labels)) if self._labels else []
+        except WireError as error:
+            raise UnreadableError(
+                f"offset {row.offset} holds unreadable labels: {error}"
+            ) from error
+
+    @cached_property
+    def columns(self) -> Columns:
+        """The labels of a native entry that has any."""
+        try:
+            return _columns(self.value, self._codec)
+        except WireError as error:
+            text = f"offset {self.row.offset} holds unreadable labels: {error}"
+            raise UnreadableError(text) from error
+
+    def original_index(self, index: int) -> int:
+        """Return the index that a record had when it was appended."""
+        indexes = self.row.details.indexes
+        return index if indexes is None else indexes[index]
+
+    def groups(self) -> Iterator[RecordGroup]:
+        """Yield the records of an entry with labels. Those of one key are in order."""
+        spans = self.row.details.spans
+        if self._labels:
+            by_batch = {span.batch: span for span in spans}
+            for number, (_, label, indexes) in enumerate(self._batches):
+                yield BatchGroup(self, number, label, indexes, by_batch.get(number))
+            return
+        by_stream: dict[StreamId, list[int]] = {}
+        end = 0
+        for stream, count in self.columns.runs:
+            by_stream.setdefault(stream, []).extend(range(end, end := end + count))
+        for stream, indexes_of_stream in by_stream.items():
+            own = {s.partition: s for s in spans if stream_of(s.generation) == stream}
+            if not own:
+                yield RecordGroup(self, stream, indexes_of_stream, None)
+                continue
+            partitions = next(iter(own.values())).partitions
+            slices = native_slices(self.value, self.columns, stream, partitions)
+            for partition, found in slices.items():
+                yield RecordGroup(self, stream, found.indexes, own.get(partition))
+
+    def group_of(self, span: KafkaSpan) -> RecordGroup:
+        """Return the records that have these Kafka offsets."""
+        if span.batch != NATIVE_SPAN:
+            _, label, indexes = self._batches[span.batch]
+            return BatchGroup(self, span.batch, label, indexes, span)
+        stream = stream_of(span.generation)
+        slices = native_slices(self.value, self.columns, stream, span.partitions)
+        return RecordGroup(self, stream, slices[span.partition].indexes, span)
+
+    def with_only(self, keep: Keep) -> Row | None:
+        """Return the row with only the records to keep: the same object if that is all of them."""
+        return self._only_batches(keep) if self._labels else self._only_native(keep)
+
+    def _only_native(self, keep: Keep) -> Row | None:
+        kept: dict[int, tuple[StreamId, int]] = {}
+        spans = []
+        for group in self.groups():
+            numbers, indexes, deltas = keep(group), group.indexes, group.deltas
+            kept |= {indexes[n]: (group.stream, deltas[n]) for n in numbers}
+            spans += [group.span] if numbers and group.span is not None else []
+        if len(kept) in (0, len(self.value.records)):
+            return self.row if kept else None
+        _, slots, keys, headers, times, nulls = self.columns
+        order = sorted(kept)
+        labels = [
+            Label(
+                kept[n][0],
+                slots[n],
+                keys[n],
+                headers[n],
+                None if times is None else times[n],
+                n in nulls,
+            )
+            for n in order
+        ]
+        records = [self.value.records[n] for n in order]
+        deltas = [kept[n][1] for n in order]
+        row = self._sparse(records, encode_headers(labels), order, spans, deltas)
+        written = OpenEntry(row, self._codec)
+        if list(written.value.records) != records or written.columns.keys != [
+            keys[n] for n in order
+        ]:
+            raise AssertionError(f"the entry at offset {row.offset} was rewritten wrongly")
+        return row
+
+    def _only_batches(self, keep: Keep) -> Row | None:
+        kept: list[tuple[bytes, BatchLabel]] = []
+        numbers: list[int] = []
+        indexes: list[int] = []
+        deltas: list[int] = []
+        spans = []
+        for group in self.groups():
+            assert isinstance(group, BatchGroup)
+            if wanted := keep(group):
+                spans += [] if group.span is None else [replace(group.span, batch=len(kept))]
+                kept.append(group.with_only(wanted))
+                numbers.append(group.number)
+                indexes += map(group.indexes.__getitem__, wanted)
+                deltas += map(group.deltas.__getitem__, wanted)
+        if len(indexes) in (0, sum(label.count for label in self._labels)):
+            return self.row if kept else None
+        records, labels = zip(*kept, strict=True)
+        headers = encode_batch_headers(labels)
+        return self._sparse(records, headers, numbers + indexes, spans, [0] * len(kept) + deltas)
+
+    def _sparse(
+        self,
+        records: Sequence[bytes],
+        headers: bytes,
+        indexes: list[int],
+        spans: list[KafkaSpan],
+        deltas: list[int],
+    ) -> Row:
+        old, timestamp_us = self.row, self.value.timestamp_us
+        size = ENTRY_HEAD_BYTES + len(headers) + sum(map(packed_bytes, records))
+        is_joined = len(headers) > HEADERS_BYTES_MAX or size > ENTRY_BYTES_MAX
+        entry = (encode_joined if is_joined else encode_entry)(records, timestamp_us, headers)
+        if not (is_joined or old.details.is_joined or self._labels) and old.entry[1] != CODEC_NONE:
+            entry = _compressor(is_lz4=old.entry[1] == CODEC_LZ4).compress(entry)
+        details = EntryDetails(
+            is_joined,
+            tuple(map(self.original_index, indexes)),
+            tuple(spans),
+            tuple(deltas) if spans else None,
+            old.details.tombstones,
+        )
+        return Row(old.offset, details, entry)
+
+
+@cache
+def _compressor(*, is_lz4: bool) -> EntryCodec:
+    """Return a codec with the library that an entry's readers needed before, but no dictionary."""
+    return EntryCodec(Compression("lz4" if is_lz4 else "zstd"))

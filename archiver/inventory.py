@@ -1,0 +1,183 @@
+"""The sizes of the streams in the archive's files, and the starts that retention gives them.
+
+Sizes are exact to one block. A size limit therefore keeps slightly more than it says.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_right
+from collections import defaultdict
+from collections.abc import Collection, Iterable, Mapping
+from contextlib import aclosing
+from operator import itemgetter
+
+from corfu.archive_results import ArchiveUsage, StreamUsage
+from corfu.compression import EntryCodec
+from corfu.messages import UNKNOWN_STREAM, AgesAre, PolicyOwner
+from corfu.types import OFFSET_MAX, Offset, StreamId
+
+from .catalog import Catalog
+from .data_file import Contents, RowRun, StreamRange
+from .entries import describe
+from .manifest import DataFile
+from .view import ArchiveView
+
+
+def older_than(ages: AgesAre, age_s: int) -> Offset:
+    """Return an offset below which every entry is at least `age_s` seconds old."""
+    at = bisect_right(ages.samples, ages.now_ms - age_s * 1000, key=itemgetter(0))
+    return ages.samples[at - 1][1] if at else Offset(0)
+
+
+def _share(found: StreamRange, start: int, end: int) -> int:
+    """Estimate the bytes in `[start, end)`. The result is 0 only if the ranges do not overlap."""
+    overlap = min(end, found.last + 1) - max(start, found.first)
+    return max(0, -(-found.size * overlap // (found.last + 1 - found.first)))
+
+
+class Inventory:
+    """Which files have which streams, in one view. Every call may raise StoreError.
+
+    Attributes:
+        summaries: What each file holds.
+        ranges: The files that have records of each stream, in the manifest's order.
+    """
+
+    def __init__(self, catalog: Catalog, codec: EntryCodec, view: ArchiveView) -> None:
+        self.view = view
+        self._catalog = catalog
+        self._codec = codec
+        self.summaries: dict[str, Contents] = {}
+        self.ranges: dict[StreamId, list[tuple[DataFile, StreamRange]]] = defaultdict(list)
+
+    @classmethod
+    async def of(cls, catalog: Catalog, codec: EntryCodec, view: ArchiveView) -> Inventory:
+        """Return the inventory of a view."""
+        inventory = cls(catalog, codec, view)
+        for file in view.manifest.files:
+            summary = inventory.summaries[file.name] = await catalog.summary(file)
+            for stream, found in summary.streams.items():
+                inventory.ranges[stream].append((file, found))
+        inventory.ranges = dict(inventory.ranges)
+        return inventory
+
+    async def _block_ranges(self, file: DataFile, stream: StreamId) -> list[StreamRange]:
+        found = (block.contents.streams.get(stream) for block in await self._catalog.blocks(file))
+        return [each for each in found if each is not None]
+
+    async def _bytes_of(self, file: DataFile, stream: StreamId, start: int, end: int) -> int:
+        found = self.summaries[file.name].streams[stream]
+        is_whole = start <= found.first and found.last < end
+        if is_whole or found.last < start or end <= found.first:
+            return found.size if is_whole else 0
+        return sum(_share(each, start, end) for each in await self._block_ranges(file, stream))
+
+    async def kept_bytes(self, stream: StreamId, start: int = 0, end: int = OFFSET_MAX) -> int:
+        """Return the size of a stream's records in `[start, end)` that are not deleted."""
+        start = max(start, self.view.start_of(stream))
+        files = self.ranges.get(stream, ())
+        return sum([await self._bytes_of(file, stream, start, end) for file, _ in files])
+
+    async def dead_bytes(self, file: DataFile) -> int:
+        """Return the size of a file's deleted records."""
+        streams, start_of = self.summaries[file.name].streams, self.view.start_of
+        return sum([await self._bytes_of(file, each, 0, start_of(each)) for each in streams])
+
+    async def usage(self, cutoffs: Mapping[StreamId, Offset]) -> ArchiveUsage:
+        """Return the size of each stream, and what these cutoffs would delete."""
+        files, streams = self.view.manifest.files, []
+        for stream in sorted(self.ranges):
+            start = max(self.view.start_of(stream), cutoffs.get(stream, Offset(0)))
+            kept, due = await self.kept_bytes(stream), await self.kept_bytes(stream, 0, start)
+            streams.append(StreamUsage(stream, kept, due, start))
+        dead = sum([await self.dead_bytes(file) for file in files])
+        return ArchiveUsage(len(files), sum(f.stored.size for f in files), dead, tuple(streams))
+
+    # Retention.
+
+    async def cutoffs(self, ages: AgesAre, limit: Offset) -> dict[StreamId, Offset]:
+        """Return the offset below which each stream's retention deletes, at most `limit`."""
+        view, retention = self.view, ages.retention
+        states = [view.state_of(stream) for stream in self.ranges if stream != UNKNOWN_STREAM]
+        sharing = [state.stream for state in states if state.policy.inherits]
+        by_size = await self._start_of_newest(sharing, retention.size_bytes)
+        if ages.protected_s:
+            by_size = min(by_size, older_than(ages, ages.protected_s))
+        shared = max(by_size, older_than(ages, retention.time_s) if retention.time_s else Offset(0))
+        found: dict[StreamId, Offset] = {}
+        for state in states:
+            policy, cutoff = state.policy, shared
+            if not policy.inherits:
+                by_time = older_than(ages, policy.time_s) if policy.time_s else Offset(0)
+                cutoff = max(
+                    by_time, await self._start_of_newest([state.stream], policy.size_bytes)
+                )
+            if state.owner is PolicyOwner.UNADOPTED:
+                cutoff = min(cutoff, shared)
+            found[state.stream] = min(cutoff, limit)
+        if UNKNOWN_STREAM in self.ranges:
+            found[UNKNOWN_STREAM] = min(shared, limit, self._lowest_own_cutoff(ages))
+        return found
+
+    def _lowest_own_cutoff(self, ages: AgesAre) -> Offset:
+        """Return an offset below which every stream with its own policy would keep nothing."""
+        own = [state.policy for state in self.view.states.values() if not state.policy.inherits]
+        cutoffs = (older_than(ages, each.time_s) if each.time_s else Offset(0) for each in own)
+        return min(cutoffs, default=OFFSET_MAX)
+
+    async def _start_of_newest(self, streams: Collection[StreamId], wanted: int) -> Offset:
+        """Return an offset from which these streams have at least `wanted` bytes; else 0."""
+        if not wanted:
+            return Offset(0)
+        by_file: dict[DataFile, list[StreamId]] = defaultdict(list)
+        for stream in streams:
+            for file, found in self.ranges[stream]:
+                if found.last >= self.view.start_of(stream):
+                    by_file[file].append(stream)
+        # Everything that is counted begins at the result or later, even if files overlap.
+        lowest = OFFSET_MAX
+        for file in sorted(by_file, key=lambda file: -file.start):
+            ranges = [(s, self.summaries[file.name].streams[s]) for s in by_file[file]]
+            if self._intact_bytes(ranges) < wanted and all(self._intact_bytes([r]) for r in ranges):
+                wanted, lowest = wanted - self._intact_bytes(ranges), file.start
+                continue
+            ranges = [
+                (s, each) for s in by_file[file] for each in await self._block_ranges(file, s)
+            ]
+            for stream, found in sorted(ranges, key=lambda each: -each[1].first):
+                wanted -= self._intact_bytes([(stream, found)])
+                lowest = min(lowest, found.first)
+                if wanted <= 0:
+                    return lowest
+        return Offset(0)
+
+    def _intact_bytes(self, ranges: Iterable[tuple[StreamId, StreamRange]]) -> int:
+        return sum(found.size for each, found in ranges if found.first >= self.view.start_of(each))
+
+    async def start_for(self, stream: StreamId, cutoff: Offset) -> Offset:
+        """Return the offset after a stream's last record below `cutoff`, or else its present start.
+
+        A reader from there on has missed nothing (rule `start-after-last-removed`).
+        """
+        start, undecided = self.view.start_of(stream), []
+        for file, whole in self.ranges.get(stream, ()):
+            if whole.first >= cutoff or whole.last < start:
+                continue
+            for found in [whole] if whole.last < cutoff else await self._block_ranges(file, stream):
+                if found.first < cutoff:
+                    start = max(
+                        start, Offset((found.last if found.last < cutoff else found.first) + 1)
+                    )
+            undecided += [file] if whole.last >= cutoff else []
+        if start >= cutoff or not undecided:
+            return start
+        runs = self._catalog.runs(undecided, lambda each: stream in each.streams, start, cutoff)
+        async with aclosing(runs):
+            async for run in runs:
+                start = max([start, *(Offset(offset + 1) for offset in self._offsets(run, stream))])
+        return start
+
+    def _offsets(self, run: RowRun, stream: StreamId) -> Iterable[Offset]:
+        if len(run.block.contents.streams) == 1:
+            return run.offsets[-1:]
+        return [row.offset for row in run.rows() if stream in dict(describe(row, self._codec)[0])]

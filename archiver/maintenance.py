@@ -1,0 +1,225 @@
+"""The worker's upkeep of the archive: retention, rewrites, compaction and merges, in that order."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import aclosing
+
+from msgspec.structs import replace
+
+from corfu.client.log_client import LogClient
+from corfu.compression import EntryCodec
+from corfu.gateway.state.topics import Topic, stream_of
+from corfu.messages import (
+    STATES_PER_MESSAGE_MAX,
+    ArchiveRun,
+    ArchiveStatus,
+    PolicyOwner,
+    PolicyVersions,
+    StreamUpdates,
+)
+from corfu.types import Offset, StreamId
+
+from .catalog import Catalog
+from .compaction import Compaction, due_streams
+from .data_file import Contents
+from .follower import StateFollower, request_deadline
+from .inventory import Inventory
+from .kafka_offsets import CheckpointReader
+from .publisher import ManifestEdit, Publisher
+from .rewriter import Rewriter, mergeable
+from .settings import ArchiverSettings
+
+_DEAD_SHARE, _DEAD_SHARE_IF_FULL = 0.5, 0.1
+"""A file is rewritten when this share of it is dead. At a half, no more is written than freed."""
+
+
+def pending_run(status: ArchiveStatus) -> ArchiveRun | None:
+    """Return the operator's request that is not yet carried out, once its offsets are ready."""
+    run = status.run
+    reached = status.trim_mark if run.purges else status.archived
+    return run if run.number > status.finished_run and reached >= run.until else None
+
+
+class Maintenance:
+    """Applies the policies. Every call may raise OutdatedError, StoreError and UnavailableError."""
+
+    def __init__(
+        self,
+        log: LogClient,
+        codec: EntryCodec,
+        follower: StateFollower,
+        catalog: Catalog,
+        publisher: Publisher,
+        checkpoints: CheckpointReader,
+        settings: ArchiverSettings,
+        *,
+        warn: Callable[[str], None],
+        is_disk_full: Callable[[], bool],
+    ) -> None:
+        self._log = log
+        self._codec = codec
+        self._follower = follower
+        self._catalog = catalog
+        self._publisher = publisher
+        self._checkpoints = checkpoints
+        self._settings = settings
+        self._warn = warn
+        self._is_disk_full = is_disk_full
+        self._rewriter = Rewriter(catalog, codec, settings)
+        self._empty_count = 0
+        """The fewest deleted topics without records that there were since the last report."""
+
+    async def run_once(self) -> int:
+        """Do all work that is due. Return the size of the inventory, which planning visits."""
+        view = await self._follower.current()
+        if view.status.abandoned:
+            view = await self._publisher.publish(self._rewriter.abandon(view))
+        run, is_paused = pending_run(view.status), view.status.config.is_paused
+        if not is_paused:
+            await self._raise_starts(await self._inventory())
+        await self._remove_deleted(run)
+        if not is_paused:
+            await self._compact(is_forced=run is not None)
+        await self._merge()
+        inventory = await self._inventory()
+        await self._update_names(inventory)
+        if run is not None:
+            await self._publisher.publish(ManifestEdit(finished_run=run.number))
+        return sum(map(len, inventory.ranges.values()))
+
+    async def _inventory(self) -> Inventory:
+        return await Inventory.of(self._catalog, self._codec, await self._follower.current())
+
+    # Retention only raises starts. Rewrites then remove what is below them.
+
+    async def _raise_starts(self, inventory: Inventory) -> None:
+        view = inventory.view
+        ages = await self._log.archive.ages(request_deadline(self._log))
+        cutoffs = await inventory.cutoffs(ages, view.status.trim_mark)
+        for topic in await self._topics_with_deleted_records(inventory):
+            cutoffs[topic.stream] = max(
+                cutoffs[topic.stream], await self._first_kept(inventory, topic)
+            )
+        starts = [
+            (stream, start)
+            for stream, cutoff in cutoffs.items()
+            if cutoff > view.start_of(stream)
+            and (start := await inventory.start_for(stream, cutoff)) > view.start_of(stream)
+        ]
+        for at in range(0, len(starts), STATES_PER_MESSAGE_MAX):
+            part = tuple(starts[at : at + STATES_PER_MESSAGE_MAX])
+            versions = tuple((stream, view.state_of(stream).version) for stream, _ in part)
+            based_on = PolicyVersions(ages.retention.revision, versions)
+            await self._publisher.update_streams(StreamUpdates(based_on, part))
+
+    async def _topics_with_deleted_records(self, inventory: Inventory) -> list[Topic]:
+        """Return the topics on which Kafka's DeleteRecords was used, if their configs decide."""
+        view = inventory.view
+        managed = [s for s in inventory.ranges if view.state_of(s).owner is PolicyOwner.TOPIC]
+        state = await self._checkpoints.refresh() if managed else None
+        topics = [] if state is None else filter(None, map(state.topic_of, managed))
+        return [topic for topic in topics if any(each.start for each in topic.partitions)]
+
+    async def _first_kept(self, inventory: Inventory, topic: Topic) -> Offset:
+        """Return the offset of the oldest record that any of a topic's partitions keeps."""
+        view, generation = inventory.view, topic.generation
+
+        def is_kept(key: tuple[int, int], end: int) -> bool:
+            is_known = key[0] == generation and key[1] < len(topic.partitions)
+            return end > topic.partitions[key[1]].start if is_known else key[0] >= generation
+
+        def wants(contents: Contents) -> bool:
+            own = (
+                each
+                for each in contents.partitions.items()
+                if stream_of(each[0][0]) == topic.stream
+            )
+            return topic.stream in contents.streams and any(is_kept(k, r.end) for k, r in own)
+
+        start, end = view.start_of(topic.stream), view.status.trim_mark
+        async with aclosing(self._catalog.runs(view.manifest.files, wants, start, end)) as runs:
+            async for run in runs:
+                for row in run.rows():
+                    spans = (
+                        s for s in row.details.spans if stream_of(s.generation) == topic.stream
+                    )
+                    if any(is_kept((s.generation, s.partition), s.end) for s in spans):
+                        return row.offset
+        return end
+
+    async def _remove_deleted(self, run: ArchiveRun | None) -> None:
+        inventory = await self._inventory()
+        if (edit := self._rewriter.drop_dead(inventory)) is not None:
+            await self._publisher.publish(edit)
+            inventory = await self._inventory()
+        view = inventory.view
+        share = _DEAD_SHARE_IF_FULL if self._is_disk_full() else _DEAD_SHARE
+        dead = {file: await inventory.dead_bytes(file) for file in view.manifest.files}
+        # The files that need the least room come first, in case the disk is full.
+        for file in sorted(filter(dead.get, dead), key=lambda file: file.stored.size - dead[file]):
+            summary = inventory.summaries[file.name]
+            total = sum(found.size for found in summary.streams.values())
+            is_purged = (
+                run is not None and run.purges and _has_deleted(inventory, summary, run.stream)
+            )
+            is_due = is_purged or dead[file] >= share * total
+            if is_due and (edit := await self._rewriter.rewrite(view, [file])) is not None:
+                await self._publisher.publish(edit)
+
+    async def _compact(self, *, is_forced: bool) -> None:
+        log, covered = self._log, set[StreamId]()
+        while True:
+            inventory, ages = await self._inventory(), await log.archive.ages(request_deadline(log))
+            limits = await due_streams(inventory, ages, covered, is_forced=is_forced)
+            if not limits:
+                return
+            compaction = Compaction(self._catalog, self._codec, inventory, limits, ages.now_ms)
+            await compaction.find_latest(self._settings.keys_max)
+            for file in compaction.files:
+                compaction.now_ms = (await log.archive.ages(request_deadline(log))).now_ms
+                edit = await self._rewriter.rewrite(inventory.view, [file], compaction.compact)
+                if edit is not None:
+                    progress = compaction.progress(is_complete=False)
+                    await self._publisher.publish(
+                        replace(edit, compactions=progress, based_on=compaction.based_on)
+                    )
+            progress = compaction.progress(is_complete=True)
+            await self._publisher.publish(ManifestEdit(compactions=progress))
+            if compaction.unreadable:
+                self._warn(compaction.unreadable)
+            # A pass that ran out of room for keys is continued, but new records wait for retention.
+            covered |= {s for s, each in progress.items() if each.until >= limits[s]}
+
+    async def _merge(self) -> None:
+        settings, view = self._settings, await self._follower.current()
+        while files := mergeable(view.manifest.files, settings.file_bytes, settings.merge_files):
+            edit = await self._rewriter.rewrite(view, files)
+            assert edit is not None
+            view = await self._publisher.publish(edit)
+
+    async def _update_names(self, inventory: Inventory) -> None:
+        """Show deleted streams that have new records, and forget removed ones that have none."""
+        view, written, empty = inventory.view, [], []
+        for stream, state in view.states.items():
+            last = max((found.last for _, found in inventory.ranges.get(stream, ())), default=None)
+            if state.is_hidden and last is not None and last >= state.start:
+                written.append((stream, last))
+            is_gone = last is None and 0 < state.start <= view.status.archived
+            if is_gone and state.owner is PolicyOwner.TOPIC:
+                empty.append(stream)
+        # Gateways remove a deleted topic's name only after many more, so these are sent in bulk.
+        self._empty_count = min(self._empty_count, len(empty))
+        if len(empty) >= self._empty_count + STATES_PER_MESSAGE_MAX:
+            self._empty_count = len(empty)
+            for at in range(0, len(empty), STATES_PER_MESSAGE_MAX):
+                part = tuple(empty[at : at + STATES_PER_MESSAGE_MAX])
+                await self._publisher.update_streams(StreamUpdates(empty=part))
+        if written:
+            part_written = tuple(written[:STATES_PER_MESSAGE_MAX])
+            await self._publisher.update_streams(StreamUpdates(written=part_written))
+
+
+def _has_deleted(inventory: Inventory, summary: Contents, stream: StreamId | None) -> bool:
+    found = None if stream is None else summary.streams.get(stream)
+    return stream is None or (found is not None and found.first < inventory.view.start_of(stream))

@@ -1,0 +1,289 @@
+"""One archiver process: its endpoint, its heartbeats and its tasks.
+
+Asynchronous, using only the ports, so the simulator runs the same code.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import random
+from collections.abc import Callable, Coroutine
+from types import ModuleType
+
+from corfu.archive_results import ArchiveResult, Completed
+from corfu.client.log_client import LogClient
+from corfu.compression import EntryCodec
+from corfu.effects import Effect, Notify
+from corfu.errors import UnavailableError, UsageError
+from corfu.keys import ClusterKey
+from corfu.messages import (
+    ArchiveIs,
+    ArchiveQuery,
+    ArchiverInfo,
+    ArchiveStatus,
+    CheckArchiveStore,
+    GetArchiveParts,
+    KeyRulesStored,
+    Message,
+    SetKeyRules,
+)
+from corfu.ports import Datagrams, Disk, DiskWorker
+from corfu.runtime.driver import Driver
+from corfu.runtime.endpoint import open_endpoint
+from corfu.runtime.key_manager import KeyManager
+from corfu.types import Address
+from corfu.version import installed_version
+
+from .archive import Archive
+from .copies import Copies
+from .follower import StateFollower, request_deadline
+from .identity import ArchiverIdentity
+from .problems import Problems
+from .queries import QueryServer
+from .settings import REQUEST_TIMEOUT_S, ArchiverSettings
+from .store import FolderStore, Store, StoreError, check_store
+from .view import ArchiveView
+
+_FULL_SHARE = 0.8
+
+
+class _Core:
+    """Passes queries to the process. An archiver has no journal and no timers."""
+
+    journal = None
+    deadline = None
+
+    def __init__(self, counts: Callable[[], dict[str, int]]) -> None:
+        self._counts = counts
+
+    def handle(self, message: Message, sender: Address, now: float) -> list[Effect]:
+        is_known = isinstance(message, ArchiveQuery | GetArchiveParts)
+        return [Notify((message, sender))] if is_known else []
+
+    def tick(self, now: float) -> list[Effect]:
+        return []
+
+    def counts(self, now: float) -> dict[str, int]:
+        return self._counts()
+
+
+class ArchiverProcess:
+    """An archiver. Call `start` in the event loop, and `stop` or `kill` at the end.
+
+    Attributes:
+        archive: Its work; None until the archive is on.
+        ready: Set once a leader has answered a heartbeat.
+    """
+
+    def __init__(
+        self,
+        *,
+        identity: ArchiverIdentity,
+        disk: Disk,
+        worker: DiskWorker,
+        datagrams: Datagrams,
+        loop: asyncio.AbstractEventLoop,
+        rng: random.Random,
+        entropy: Callable[[int], bytes],
+        settings: ArchiverSettings,
+        open_store: Callable[[str], Store],
+        log: Callable[[str], None],
+        on_fatal: Callable[[Exception], None],
+        native: ModuleType | None = None,
+        keys: tuple[ClusterKey, ...] = (),
+    ) -> None:
+        """Create a process. `open_store` opens an object store by its URL, or raises StoreError."""
+        self.identity = identity
+        self._disk, self._worker, self._datagrams, self._loop = disk, worker, datagrams, loop
+        self._rng, self._entropy, self._settings = rng, entropy, settings
+        self._open_store = open_store
+        self._log_line = log
+        self._on_fatal = on_fatal
+        self._native = native
+        self._keys = keys
+        self._version = installed_version()
+        self._problems = Problems(loop.time, log)
+        self._tasks: dict[asyncio.Task[None], None] = {}
+        self._worker_tasks: list[asyncio.Task[None]] = []
+        self._status: ArchiveStatus | None = None
+        self._serves = False
+        self._driver: Driver | None = None
+        self.archive: Archive | None = None
+        self.ready = asyncio.Event()
+
+    def start(self) -> None:
+        """Open the endpoint and start the heartbeats.
+
+        Raises:
+            UsageError: The archiver cannot run with the given keys, or needs one.
+            OSError: A disk operation failed.
+        """
+        settings, (cluster, id_) = self._settings, self.identity
+        self._folder = FolderStore(self._disk, self._worker, settings.reserve_bytes)
+        self._key_manager = KeyManager(
+            self._keys, cluster, id_, disk=self._disk, worker=self._worker, log=self._log_line
+        )
+        driver = self._driver = open_endpoint(
+            self._datagrams, cluster=cluster, settings=settings.link, rng=self._rng,
+            entropy=self._entropy, loop=self._loop, core=lambda _: _Core(self._counts),
+            on_fatal=self._fail, native=self._native, log=self._log_line, on_event=self._on_message,
+            key=self._key_manager.policy,
+        )  # fmt: skip
+        self._key_manager.attach(driver)
+        if driver.handshaker is not None:
+            driver.handshaker.set_address(self.address)
+        self.log = LogClient(
+            driver,
+            settings.client,
+            rng=self._rng,
+            entropy=self._entropy,
+            sequencers=settings.sequencers,
+        )
+        self._follower = StateFollower(self.log, self._describe)
+        self._queries = QueryServer(driver, self._answer, self._spawn, settings.cache_bytes)
+        self._spawn(self._send_heartbeats())
+
+    @property
+    def address(self) -> Address:
+        """The address at which others reach this archiver."""
+        return self._settings.advertise or self._datagrams.address
+
+    def kill(self) -> None:
+        """Stop immediately. Nothing is lost, because every step is committed atomically."""
+        for task in self._tasks:
+            task.cancel()
+        if self._driver is not None:
+            self._key_manager.close()
+            self._follower.close()
+            self._driver.stop()
+
+    async def stop(self) -> None:
+        """Stop, and wait until all tasks have ended."""
+        self.kill()
+        await asyncio.gather(*self._tasks, return_exceptions=True)
+        if self._driver is not None:
+            await self.log.close(timeout=0)
+
+    def _spawn(self, work: Coroutine[object, object, None]) -> asyncio.Task[None]:
+        task = self._loop.create_task(work)
+        self._tasks[task] = None
+        task.add_done_callback(self._on_task_done)
+        return task
+
+    def _on_task_done(self, task: asyncio.Task[None]) -> None:
+        del self._tasks[task]
+        if not task.cancelled() and (error := task.exception()) is not None:
+            if not isinstance(error, Exception):
+                raise error
+            self._fail(error)
+
+    def _fail(self, error: Exception) -> None:
+        self.kill()
+        self._on_fatal(error)
+
+    # Heartbeats.
+
+    def _describe(self) -> ArchiverInfo:
+        view, archive = self._follower.latest, self.archive
+        number = missing = stored = 0
+        if view is not None and archive is not None:
+            number, (missing, stored) = view.manifest.number, archive.totals(view)
+        return ArchiverInfo(
+            self.identity.id, self.address, self._version, number, missing, stored,
+            self._disk.free_bytes(), self._problems.current,
+        )  # fmt: skip
+
+    def _counts(self) -> dict[str, int]:
+        archive = self.archive
+        return {
+            "disk_bytes": self._disk.total_bytes(),
+            "disk_free_bytes": self._disk.free_bytes(),
+            "archive_bytes_read": 0 if archive is None else archive.catalog.bytes_read,
+            "archive_bytes_written": 0 if archive is None else archive.publisher.bytes_written,
+        }
+
+    async def _send_heartbeats(self) -> None:
+        is_open = False
+        while True:
+            try:
+                if not is_open:
+                    await self.log.open(timeout=REQUEST_TIMEOUT_S)
+                    is_open = True
+                # This raises if the cluster has been replaced, or has revoked this server's key.
+                self.log._check()
+                await self._on_reply(await self._follower.heartbeat(confirmed=False))
+            except (UnavailableError, StoreError) as error:
+                self._problems.failed("heartbeat", error)
+            else:
+                self._problems.succeeded("heartbeat")
+                self.ready.set()
+            await asyncio.sleep(self._settings.heartbeat_s)
+
+    async def _on_reply(self, reply: ArchiveIs) -> None:
+        status = self._status = reply.status
+        revision = self._key_manager.rules.revision
+        if not self._serves or status is None or status.keys_revision > revision:
+            await self._fetch_key_rules()
+        if status is None:
+            return
+        if self.archive is None:
+            self.archive = self._open_archive(status.config.store)
+            self._spawn(self.archive.keep_files(self._has_changed))
+            self._spawn(self.archive.scrub())
+        is_worker = bool(reply.archivers) and reply.archivers[0].id == self.identity.id
+        if is_worker != self.archive.is_worker:
+            self.archive.is_worker = is_worker
+            self._log_line(f"this archiver is {'now' if is_worker else 'no longer'} the worker")
+            while self._worker_tasks:
+                self._worker_tasks.pop().cancel()
+            if is_worker:
+                work = self.archive.cut(), self.archive.maintain(self._is_disk_full)
+                self._worker_tasks += map(self._spawn, work)
+
+    async def _fetch_key_rules(self) -> None:
+        """Apply the leader's key rules. Queries wait for the first (rule `rules-come-first`)."""
+        manager = self._key_manager
+        if manager.keys:
+            # A replica answers unsigned rules with its own.
+            message = SetKeyRules(self.log.endpoint.new_request(), manager.rules, ())
+            deadline, doing = request_deadline(self.log), "get the key rules"
+            reply = await self.log.directory.expect(KeyRulesStored, message, deadline, doing)
+            if manager.has_valid_signature(reply):
+                manager.apply_rules(reply.rules)
+            elif reply.cluster_keys:
+                raise UsageError("this archiver's cluster key is not in use: give it cluster.key")
+        self._serves = True
+
+    def _open_archive(self, url: str) -> Archive:
+        log, settings, problems = self.log, self._settings, self._problems
+        store = self._open_store(url) if url else self._folder
+        copies = Copies(log, store, self.identity.id, settings, problems.warn, is_shared=bool(url))
+        codec = EntryCodec(settings.client.compression, self._native)
+        self._log_line(f"the archive is on, in {url or 'the folders of the archivers'}")
+        return Archive(log, codec, self._follower, copies, problems, settings, lambda: self.address)
+
+    def _has_changed(self, view: ArchiveView) -> bool:
+        status = self._status
+        return status is not None and status.number > view.status.number
+
+    def _is_disk_full(self) -> bool:
+        is_local = self.archive is not None and not self.archive.copies.is_shared
+        return is_local and self._disk.free_bytes() < (1 - _FULL_SHARE) * self._disk.total_bytes()
+
+    # Queries.
+
+    def _on_message(self, event: tuple[ArchiveQuery | GetArchiveParts, Address]) -> None:
+        message, sender = event
+        if isinstance(message, GetArchiveParts):
+            self._queries.on_get_parts(message, sender)
+        elif self._serves:
+            self._queries.on_query(message, sender)
+
+    async def _answer(self, query: ArchiveQuery, page_bytes: int) -> ArchiveResult:
+        if isinstance(query, CheckArchiveStore):
+            store = self._open_store(query.url) if query.url else self._folder
+            await check_store(store, f"check-{self.identity.id.hex()}")
+            return Completed()
+        if self.archive is None:
+            raise UnavailableError("it has not heard yet that the archive is on")
+        return await self.archive.answer(query, page_bytes)

@@ -1,0 +1,143 @@
+"""Turns the worker's new files into the next manifest: stores, checks, copies and commits them."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Mapping, Sequence
+
+from msgspec import Struct, field
+from msgspec.structs import replace
+
+from corfu.client.log_client import LogClient
+from corfu.errors import AccessError, CorfuError, UsageError
+from corfu.messages import (
+    CommitManifest,
+    ManifestCommit,
+    Message,
+    PolicyVersions,
+    StreamUpdates,
+    UpdateStreams,
+)
+from corfu.types import Address, Offset, StreamId
+
+from .copies import Copies
+from .data_file import NewFile
+from .follower import StateFollower, request_deadline
+from .manifest import MANIFEST, CompactionProgress, DataFile, Manifest, PartitionKey, stored_file
+from .store import StoreError
+from .view import ArchiveView
+
+
+class OutdatedError(CorfuError):
+    """Something that a step was based on has changed. The worker plans again."""
+
+
+class ManifestEdit(Struct, frozen=True, kw_only=True):
+    """One step of the worker.
+
+    Attributes:
+        added: The new files.
+        removed: The files that they replace.
+        cut: The offsets that the archive gains. It must begin at the archive's end.
+        is_uncounted: See `ManifestCommit`.
+        partition_starts: Starts of partitions that the manifest must have at least.
+        compactions: The new progress of streams.
+        is_topic: Returns False for the generation of a deleted topic, whose starts are dropped.
+        based_on: The policies by which records were removed.
+        finished_run: The operator's request that this step completes.
+        abandoned: The abandoned files that this step deals with.
+    """
+
+    added: Sequence[NewFile] = ()
+    removed: Sequence[DataFile] = ()
+    cut: tuple[Offset, Offset] | None = None
+    is_uncounted: bool = False
+    partition_starts: Mapping[PartitionKey, int] = field(default_factory=dict)
+    compactions: Mapping[StreamId, CompactionProgress] = field(default_factory=dict)
+    is_topic: Callable[[int], bool] | None = None
+    based_on: PolicyVersions = PolicyVersions()
+    finished_run: int = 0
+    abandoned: tuple[str, ...] = ()
+
+    def apply(self, view: ArchiveView, added: Sequence[DataFile]) -> Manifest:
+        """Return the next manifest. Raises OutdatedError if the step no longer fits."""
+        old, removed = view.manifest, set(self.removed)
+        if not removed <= set(old.files):
+            raise OutdatedError("another worker has replaced a file")
+        if self.cut is not None and self.cut[0] != view.status.archived:
+            raise OutdatedError("the archive's end has moved")
+        files = [file for file in old.files if file not in removed] + list(added)
+        starts = dict(old.partition_starts)
+        for key, start in self.partition_starts.items():
+            starts[key] = max(start, starts.get(key, 0))
+        compactions = dict(old.compactions)
+        for stream, new in self.compactions.items():
+            passed = max(new.passed, compactions.get(stream, new).passed)
+            compactions[stream] = replace(new, passed=passed)
+        return Manifest(
+            old.number + 1,
+            old.end if self.cut is None else self.cut[1],
+            tuple(sorted(files, key=lambda file: (file.start, file.name))),
+            {k: v for k, v in starts.items() if self.is_topic is None or self.is_topic(k[0])},
+            {each: p for each, p in compactions.items() if p.passed > view.start_of(each)},
+        )
+
+
+class Publisher:
+    """Commits the worker's steps, one at a time.
+
+    Every call may raise OutdatedError, StoreError and UnavailableError.
+
+    Attributes:
+        bytes_written: The size of all data files that this process has committed.
+    """
+
+    def __init__(
+        self, log: LogClient, follower: StateFollower, copies: Copies, own: Callable[[], Address]
+    ) -> None:
+        self._log = log
+        self._follower = follower
+        self._copies = copies
+        self._own = own
+        self._lock = asyncio.Lock()
+        self.bytes_written = 0
+
+    async def publish(self, edit: ManifestEdit) -> ArchiveView:
+        """Commit a step, and return a view that includes it."""
+        copies, frees_space = self._copies, edit.cut is None or not edit.added
+        async with self._lock:
+            view = await self._follower.current()
+            number, copies_min = view.manifest.number + 1, view.status.copies_min
+            if not copies.is_shared and (running := 1 + len(copies.peers())) < copies_min:
+                raise StoreError(f"only {running} of the {copies_min} archivers that it needs run")
+            added = [each.named(copies.cluster, number) for each in edit.added]
+            manifest = edit.apply(view, added)
+            for new, file in zip(edit.added, added, strict=True):
+                await copies.put(file.stored, new.data, frees_space=frees_space)
+                new.check_stored(file, await copies.store.get(file.name, 0, file.stored.size))
+            own = stored_file(copies.cluster, number, MANIFEST, data := manifest.encode())
+            await copies.put(own, data, frees_space=frees_space)
+            Manifest.decode(own, await copies.store.get(own.name, 0, own.size))
+            files = [*(file.stored for file in added), own]
+            await copies.replicate(files, self._own(), copies_min, frees_space=frees_space)
+            commit = ManifestCommit(
+                number, own, manifest.end, edit.is_uncounted, edit.based_on, edit.finished_run,
+                edit.abandoned,
+            )  # fmt: skip
+            await self._ask(CommitManifest(self._log.endpoint.new_request(), commit))
+            self.bytes_written += sum(file.stored.size for file in added)
+            view = await self._follower.current()
+            await copies.delete_garbage(view)
+            return view
+
+    async def update_streams(self, updates: StreamUpdates) -> None:
+        """Raise the starts of streams, or change their states otherwise."""
+        await self._ask(UpdateStreams(self._log.endpoint.new_request(), updates))
+
+    async def _ask(self, message: Message) -> None:
+        try:
+            await self._log.archive.expect_report(message, request_deadline(self._log), "commit")
+        except AccessError:
+            raise
+        except UsageError as error:
+            raise OutdatedError(str(error)) from error

@@ -1,0 +1,105 @@
+"""Runs the queries that an archiver receives, and sends their results in parts."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import OrderedDict
+from collections.abc import Awaitable, Callable, Coroutine
+
+from corfu.archive_results import ArchiveProblem, ArchiveResult, encode_result
+from corfu.config import ENTRY_BYTES_MAX, PART_BYTES_MAX
+from corfu.errors import UnavailableError
+from corfu.messages import (
+    ArchivePart,
+    ArchiveQuery,
+    CopyArchiveFiles,
+    GetArchiveParts,
+    ReadArchiveFile,
+)
+from corfu.ports import Network
+from corfu.types import Address, Offset, RequestId
+
+from .entries import UnreadableError
+from .store import BadFileError, StoreError
+
+_QUERIES_MAX = 2048
+"""Further queries are dropped, and their senders retransmit them."""
+
+_READS_MAX = 16
+"""Limit on the reads that run at a time. Copies between archivers do not wait for them."""
+
+_RESULTS_MAX = 4096
+
+_PAGE_BYTES_MIN = 128 << 10
+
+
+class QueryServer:
+    """Answers each query once, however often it is retransmitted, and keeps recent results."""
+
+    def __init__(
+        self,
+        network: Network,
+        answer: Callable[[ArchiveQuery, int], Awaitable[ArchiveResult]],
+        spawn: Callable[[Coroutine[object, object, None]], object],
+        results_bytes_max: int,
+    ) -> None:
+        """`answer` gets a query, and the size to which it should limit a page."""
+        self._network = network
+        self._answer = answer
+        self._spawn = spawn
+        self._bytes_max = results_bytes_max
+        self._running: set[RequestId] = set()
+        self._reads = asyncio.Semaphore(_READS_MAX)
+        self._results: OrderedDict[RequestId, bytes] = OrderedDict()
+        self._bytes = 0
+
+    def on_query(self, query: ArchiveQuery, sender: Address) -> None:
+        """Start a query, or send its result again."""
+        if query.request in self._results:
+            self._send(sender, query.request, query.request, 0, query.burst_bytes)
+        elif query.request not in self._running and len(self._running) < _QUERIES_MAX:
+            self._running.add(query.request)
+            self._spawn(self._run(query, sender))
+
+    def on_get_parts(self, message: GetArchiveParts, sender: Address) -> None:
+        """Send more of an earlier result."""
+        query = RequestId(message.request.client, message.sequence)
+        self._send(sender, message.request, query, message.at, message.burst_bytes)
+
+    async def _run(self, query: ArchiveQuery, sender: Address) -> None:
+        try:
+            if isinstance(query, CopyArchiveFiles | ReadArchiveFile):
+                result = await self._result_of(query)
+            else:
+                async with self._reads:
+                    result = await self._result_of(query)
+        finally:
+            self._running.discard(query.request)
+        self._results[query.request] = encoded = encode_result(result)
+        self._bytes += len(encoded)
+        while len(self._results) > 1 and (
+            self._bytes > self._bytes_max or len(self._results) > _RESULTS_MAX
+        ):
+            self._bytes -= len(self._results.popitem(last=False)[1])
+        self._send(sender, query.request, query.request, 0, query.burst_bytes)
+
+    async def _result_of(self, query: ArchiveQuery) -> ArchiveResult:
+        # Smaller pages for many readers, so that each result is still there for its last part.
+        page_bytes = max(_PAGE_BYTES_MIN, self._bytes_max // (4 * len(self._running)))
+        try:
+            return await self._answer(query, page_bytes)
+        except BadFileError as error:
+            return ArchiveProblem(str(error), error.name)
+        except (StoreError, UnavailableError, UnreadableError) as error:
+            return ArchiveProblem(str(error))
+
+    def _send(self, to: Address, request: RequestId, query: RequestId, at: int, burst: int) -> None:
+        result = self._results.get(query, b"")
+        if at >= len(result):
+            self._network.send(to, ArchivePart(request, Offset(0), 0, b""))
+            return
+        self._results.move_to_end(query)
+        end = min(len(result), at + min(max(burst, 1), ENTRY_BYTES_MAX))
+        for first in range(at, end, PART_BYTES_MAX):
+            part = result[first : first + PART_BYTES_MAX]
+            self._network.send(to, ArchivePart(request, Offset(first), len(result), part))

@@ -1,0 +1,92 @@
+"""Answers native readers: pages of entries, and searches by time."""
+
+from __future__ import annotations
+
+from contextlib import aclosing
+
+from corfu.archive_results import EntryPage, FoundOffset, StartPassed
+from corfu.compression import EntryCodec
+from corfu.labels import NO_STREAM
+from corfu.messages import UNKNOWN_STREAM, ReadArchive, SeekArchive
+from corfu.types import Offset, StreamId
+
+from .catalog import Catalog
+from .data_file import Contents
+from .entries import head_of_row
+from .store import StoreError
+from .view import ArchiveView
+
+_OPENED_ROW_BYTES = 8192
+"""What a row that is checked for deleted records counts towards a page. It bounds the work."""
+
+
+async def read_page(
+    catalog: Catalog, codec: EntryCodec, view: ArchiveView, query: ReadArchive, bytes_max: int
+) -> EntryPage | StartPassed:
+    """Return the next page of a scan."""
+    if (passed := _passed_start(view, query)) is not None:
+        return passed
+    streams = None if query.streams is None else (*query.streams, UNKNOWN_STREAM)
+    end = min(query.end, view.status.archived)
+    if query.start >= end:
+        raise StoreError(f"offset {query.start} is not archived")
+
+    def wants(contents: Contents) -> bool:
+        if streams is None:
+            return view.has_kept(contents)
+        ranges = ((each, contents.streams.get(each)) for each in streams)
+        return any(r and r.last >= max(query.start, view.start_of(each)) for each, r in ranges)
+
+    parts: list[bytes | memoryview] = []
+    size, last = 0, -1
+    async with aclosing(catalog.runs(view.manifest.files, wants, query.start, end)) as runs:
+        try:
+            async for run in runs:
+                # A lost range may share an offset with another file's entry.
+                if size >= bytes_max and (first := run.block.offsets[run.first]) > last:
+                    end = first
+                    break
+                last, size = run.block.offsets[run.end - 1], size + len(run.data)
+                if not view.has_deleted(run.block.contents):
+                    parts.append(run.data)
+                    continue
+                kept = (view.without_deleted(row, codec) for row in run.rows())
+                parts += [row.encode() for row in kept if row is not None]
+                size += _OPENED_ROW_BYTES * (run.end - run.first)
+        except StoreError:
+            if last < 0:
+                raise
+            # The rows so far are valid. The next page begins with the error.
+            end = Offset(last + 1)
+    compactions = view.manifest.compactions
+    compacted = [p.passed for each, p in compactions.items() if streams is None or each in streams]
+    rows = memoryview(b"".join(parts))
+    return EntryPage(
+        end, view.revision, view.deleted_until, max(compacted, default=Offset(0)), rows
+    )
+
+
+def _passed_start(view: ArchiveView, query: ReadArchive) -> StartPassed | None:
+    """Return the start that a reader has missed records of (rule `start-after-last-removed`)."""
+    if query.start < view.status.log_start:
+        return StartPassed(None, view.status.log_start)
+    streams: tuple[StreamId, ...] = (NO_STREAM,) if query.streams is None else query.streams
+    for state in map(view.state_of, streams):
+        if query.start < state.start and state.start_revision > query.accepted:
+            return StartPassed(state.stream, state.start)
+    return None
+
+
+async def seek(catalog: Catalog, view: ArchiveView, query: SeekArchive) -> FoundOffset:
+    """Return the first entry that is not older than a time."""
+
+    def wants(contents: Contents) -> bool:
+        return contents.newest_us >= query.time_us and view.has_kept(contents)
+
+    runs = catalog.runs(view.manifest.files, wants, view.status.log_start, query.end)
+    async with aclosing(runs):
+        async for run in runs:
+            for row in run.rows():
+                if (timestamp_us := head_of_row(row)[0]) >= query.time_us:
+                    return FoundOffset(row.offset, timestamp_us)
+    return FoundOffset(None)

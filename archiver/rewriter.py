@@ -1,0 +1,115 @@
+"""Rewrites: the worker drops dead files, removes deleted records, and merges small files."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Sequence
+from contextlib import aclosing
+
+from corfu.archived_entry import NO_DETAILS, Row
+from corfu.compression import EntryCodec
+from corfu.gateway.state.topics import stream_of
+from corfu.types import Offset
+
+from .catalog import Catalog
+from .data_file import FileWriter
+from .entries import describe
+from .inventory import Inventory
+from .manifest import DataFile, PartitionKey
+from .publisher import ManifestEdit
+from .settings import ArchiverSettings
+from .view import ArchiveView
+
+Transform = Callable[[Row], Row | None]
+"""Returns what stays of a row: the same object if it is unchanged."""
+
+
+class Rewriter:
+    """Builds the steps that replace files. Every call may raise StoreError."""
+
+    def __init__(self, catalog: Catalog, codec: EntryCodec, settings: ArchiverSettings) -> None:
+        self._catalog = catalog
+        self._codec = codec
+        self._settings = settings
+
+    def drop_dead(self, inventory: Inventory) -> ManifestEdit | None:
+        """Return the step that removes all files without a kept record, if there are any."""
+        view, summaries = inventory.view, inventory.summaries
+        dead = [file for file in view.manifest.files if not view.has_kept(summaries[file.name])]
+        starts: dict[PartitionKey, int] = {}
+        for file in dead:
+            for key, found in summaries[file.name].partitions.items():
+                starts[key] = max(starts.get(key, 0), found.end)
+        return ManifestEdit(removed=dead, partition_starts=starts) if dead else None
+
+    def abandon(self, view: ArchiveView) -> ManifestEdit:
+        """Return the step that replaces each abandoned file with a record of its loss."""
+        names, added = view.status.abandoned, []
+        files = [file for file in view.manifest.files if file.name in names]
+        for file in files:
+            # A reader that starts within the range still meets its last offset.
+            writer = FileWriter(self._settings.block_bytes)
+            for offset in sorted({file.start, Offset(file.end - 1)}):
+                row = Row(offset, NO_DETAILS, b"")
+                writer.add(row, *describe(row, self._codec))
+            added += writer.finish()
+        return ManifestEdit(added=added, removed=files, abandoned=names)
+
+    async def rewrite(
+        self, view: ArchiveView, files: Sequence[DataFile], transform: Transform | None = None
+    ) -> ManifestEdit | None:
+        """Return the step that replaces files with one that lacks their deleted records.
+
+        Returns None if that would change nothing.
+        """
+        is_for_compaction = files[0].is_for_compaction
+        writer = FileWriter(self._settings.block_bytes, is_for_compaction=is_for_compaction)
+        starts: dict[PartitionKey, int] = {}
+        has_changed = len(files) > 1
+        async with aclosing(self._catalog.runs(files, lambda _: True)) as runs:
+            async for run in runs:
+                has_deleted = view.has_deleted(run.block.contents)
+                for old in run.rows():
+                    row = self._without_deleted(view, old, starts) if has_deleted else old
+                    row = transform(row) if row is not None and transform is not None else row
+                    has_changed |= row is not old
+                    if row is not None:
+                        writer.add(row, *describe(row, self._codec))
+                if transform is not None:
+                    # Decoding records takes far longer than the catalog assumes.
+                    await asyncio.sleep(0)
+        if not has_changed:
+            return None
+        return ManifestEdit(added=writer.finish(), removed=files, partition_starts=starts)
+
+    def _without_deleted(
+        self, view: ArchiveView, row: Row, starts: dict[PartitionKey, int]
+    ) -> Row | None:
+        for span in row.details.spans:
+            if row.offset < view.start_of(stream_of(span.generation)):
+                key = span.generation, span.partition
+                starts[key] = max(starts.get(key, 0), span.end)
+        return view.without_deleted(row, self._codec)
+
+
+def mergeable(files: Sequence[DataFile], file_bytes: int, count_min: int) -> list[DataFile]:
+    """Return small neighbouring files to merge, if there are any.
+
+    No file is more than half of the result, so a byte is rewritten only a few times.
+    """
+    for is_for_compaction in (False, True):
+        same = [file for file in files if file.is_for_compaction is is_for_compaction]
+        for first in range(len(same)):
+            total = largest = 0
+            best: list[DataFile] = []
+            for last in range(first, min(len(same), first + 4 * count_min)):
+                size = same[last].stored.size
+                total, largest = total + size, max(largest, size)
+                if total > file_bytes:
+                    break
+                is_enough = last + 1 - first >= count_min or 2 * total >= file_bytes
+                if is_enough and 2 * largest <= total:
+                    best = same[first : last + 1]
+            if best:
+                return best
+    return []

@@ -1,0 +1,151 @@
+"""The interface of a store of immutable files, and its implementation in a folder."""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+from collections.abc import Sequence
+from typing import Protocol
+
+from corfu.errors import CorfuError
+from corfu.journal.planner import replace_file
+from corfu.ports import Allocate, Disk, DiskOperation, DiskWorker, Remove
+
+RESERVE_NAME = "reserve"
+
+_TEMPORARY = ".tmp"
+_CHECK_TEXT = b"corfu-log has checked that it can use this store. This file can be deleted.\n"
+
+
+class StoreError(CorfuError):
+    """A store has failed. A write or deletion may have taken effect, or may do so later."""
+
+
+class BadFileError(StoreError):
+    """The file `name` is missing or damaged in this store."""
+
+    def __init__(self, name: str, why: str) -> None:
+        super().__init__(f"the archive file {name} {why}")
+        self.name = name
+
+
+class Store(Protocol):
+    """Files by name. Every call may raise StoreError."""
+
+    async def put(self, name: str, data: bytes, *, frees_space: bool = False) -> None:
+        """Store a file atomically and durably. With `frees_space`, it may use a disk's reserve."""
+        ...
+
+    async def get(self, name: str, position: int, length: int, *, fresh: bool = False) -> bytes:
+        """Return exactly `length` bytes of a file. With `fresh`, avoid the page cache.
+
+        Raises:
+            BadFileError: The file is missing, or too short.
+        """
+        ...
+
+    async def sizes(self, prefix: str = "") -> dict[str, int]:
+        """Return the size of each file whose name starts with `prefix`."""
+        ...
+
+    async def delete(self, name: str) -> None:
+        """Delete a file, if it exists."""
+        ...
+
+
+async def check_store(store: Store, name: str) -> None:
+    """Write, list, read and delete a file. Raises StoreError if the store cannot be used."""
+    await store.put(name, _CHECK_TEXT)
+    try:
+        is_listed = name in await store.sizes(name)
+        if not is_listed or await store.get(name, 0, len(_CHECK_TEXT)) != _CHECK_TEXT:
+            raise StoreError("the store does not return what was written to it")
+    finally:
+        await store.delete(name)
+
+
+class FolderStore:
+    """A `Store` in a folder that only this process uses.
+
+    An unused file keeps `reserve_bytes` of the disk, because deleting records means writing files.
+    """
+
+    def __init__(self, disk: Disk, worker: DiskWorker, reserve_bytes: int = 0) -> None:
+        self._disk = disk
+        self._worker = worker
+        self._reserve_bytes = min(reserve_bytes, disk.total_bytes() // 10)
+        names = disk.names()
+        self._has_reserve = RESERVE_NAME in names
+        for name in names:
+            if name.endswith(_TEMPORARY):
+                disk.remove(name)
+        # A killed process may have renamed a file without making that durable.
+        disk.sync_folder()
+
+    async def put(self, name: str, data: bytes, *, frees_space: bool = False) -> None:
+        """See `Store`."""
+        if not frees_space and not self._has_reserve and self._reserve_bytes:
+            reserve = Allocate(RESERVE_NAME, self._reserve_bytes, written=False)
+            self._raise(await self._run([reserve]), "keep a reserve for deletions")
+            self._has_reserve = True
+        error = await self._write(name, data)
+        if error is not None and error.errno == errno.ENOSPC and frees_space and self._has_reserve:
+            self._has_reserve = False
+            await self.delete(RESERVE_NAME)
+            error = await self._write(name, data)
+        self._raise(error, f"write {name}")
+
+    async def _write(self, name: str, data: bytes) -> OSError | None:
+        error = await self._run(replace_file(name, data))
+        if error is not None:
+            await self.delete(name + _TEMPORARY)
+        return error
+
+    async def get(self, name: str, position: int, length: int, *, fresh: bool = False) -> bytes:
+        """See `Store`."""
+        done: asyncio.Future[bytes | None] = asyncio.get_running_loop().create_future()
+
+        def fetched(data: bytes | None) -> None:
+            if not done.done():
+                done.set_result(data)
+
+        self._worker.fetch(name, position, length, fetched, fresh=fresh)
+        if (data := await done) is None:
+            raise BadFileError(name, "is missing, or cannot be read")
+        if len(data) < length:
+            raise BadFileError(name, f"ends before byte {position + length:,}")
+        return data
+
+    async def sizes(self, prefix: str = "") -> dict[str, int]:
+        """See `Store`."""
+        sizes = {}
+        for name in self._disk.names():
+            if name.startswith(prefix) and not name.endswith(_TEMPORARY):
+                try:
+                    sizes[name] = self._disk.size(name)
+                except FileNotFoundError:
+                    # It was deleted after the listing.
+                    continue
+        return sizes
+
+    async def delete(self, name: str) -> None:
+        """See `Store`."""
+        error = await self._run([Remove(name)])
+        self._raise(None if isinstance(error, FileNotFoundError) else error, f"delete {name}")
+
+    async def _run(self, operations: Sequence[DiskOperation]) -> OSError | None:
+        done: asyncio.Future[OSError | None] = asyncio.get_running_loop().create_future()
+
+        def finished(error: OSError | None) -> None:
+            if not done.done():
+                done.set_result(error)
+
+        self._worker.background(operations, finished)
+        return await done
+
+    @staticmethod
+    def _raise(error: OSError | None, doing: str) -> None:
+        if error is not None and error.errno in (errno.ENOSPC, errno.EDQUOT):
+            raise StoreError(f"cannot {doing}: the disk is full") from error
+        if error is not None:
+            raise StoreError(f"cannot {doing}: {error.strerror or error}") from error

@@ -1,0 +1,309 @@
+"""Client of the archive: its state at the sequencer, the policies of streams, and the archivers."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from typing import TypeVar
+
+from msgspec.structs import replace
+
+from corfu.archive_results import ArchiveProblem, ArchiveResult, ArchiveUsage, Completed
+from corfu.client.archiver_connection import ArchiverConnection, MakeQuery
+from corfu.client.cluster import Cluster
+from corfu.client.directory import DirectoryClient, VersionSurvey, replica_names
+from corfu.errors import ArchiveFileError, OldReplicaError, UnavailableError, UsageError
+from corfu.messages import (
+    ARCHIVE_IS_OFF,
+    ARCHIVE_VERSION,
+    STATES_PER_MESSAGE_MAX,
+    AbandonArchiveFile,
+    AgesAre,
+    ArchiveConfig,
+    ArchiveIs,
+    ArchiverInfo,
+    ArchiveRun,
+    ArchiveStatus,
+    CheckArchiveStore,
+    GetAges,
+    GetArchive,
+    GetArchiveUsage,
+    GetStreamStates,
+    Message,
+    Retention,
+    RunArchive,
+    SetArchive,
+    SetStreamPolicy,
+    SetTopicPolicies,
+    StreamChange,
+    StreamState,
+    StreamStatesAre,
+    TopicPolicy,
+)
+from corfu.ports import DeniedError, UnansweredError
+from corfu.types import Address, Offset, RequestId, StreamId
+
+_SURVEY_S = 0.3
+"""Time for a replica to say whether the archive is on. An older version does not reply."""
+
+_SILENT_S = 10.0
+"""How long a survey that no replica has answered stays valid."""
+
+_QUERY_BUDGET_S, _QUERY_BUDGET_S_MAX = 1.0, 16.0
+"""Time for an archiver to begin its reply. It doubles each round, since a store may be slow."""
+
+_POLL_S = 0.1
+
+NO_ARCHIVER = "no archiver is running: start one with `corfu archive serve`"
+
+_Result = TypeVar("_Result", bound=ArchiveResult)
+
+
+class ArchiveClient:
+    """Sends requests about the archive. Every call may raise UnavailableError and UsageError.
+
+    Attributes:
+        archivers: The live archivers, as of the last report of the leader.
+        connection: Sends a query to one particular archiver.
+    """
+
+    def __init__(self, cluster: Cluster, directory: DirectoryClient) -> None:
+        settings = cluster.settings
+        self._cluster = cluster
+        self._directory = directory
+        self._endpoint = cluster.endpoint
+        self.archivers: tuple[ArchiverInfo, ...] = ()
+        burst_bytes_max = min(settings.read_bytes, settings.ahead_bytes // 2)
+        self.connection = ArchiverConnection(cluster.endpoint, burst_bytes_max, settings.part_gap_s)
+        self._preferred: Address | None = None
+        self._is_on = False
+        self._off_in_epoch = 0
+        self._silent_until = 0.0
+
+    # The archive's state.
+
+    async def is_on(self, *, fresh: bool = True) -> bool:
+        """Return True if the archive is on. This needs no leader, and works with old replicas.
+
+        Turning the archive on starts a new epoch. Unless `fresh`, the answer is therefore cached
+        until this client learns of one.
+        """
+        epoch = self._cluster.layout.epoch
+        is_cached = not fresh and self._off_in_epoch == epoch
+        if self._is_on or self._cluster.archived_until or is_cached:
+            return self._is_on or self._cluster.archived_until > 0
+        if self._endpoint.now() < self._silent_until and self._off_in_epoch == epoch:
+            return False
+        replicas = self._cluster.layout.replicas
+        asks = [asyncio.ensure_future(self._ask_replica(each.address)) for each in replicas]
+        replies: list[ArchiveIs] = []
+        try:
+            for ask in asyncio.as_completed(asks):
+                replies += filter(None, [await ask])
+                self._is_on |= any(reply.status for reply in replies)
+                if self._is_on or 2 * len(replies) > len(replicas):
+                    break
+        finally:
+            for task in asks:
+                task.cancel()
+        self._off_in_epoch = epoch
+        if not replies:
+            self._silent_until = self._endpoint.now() + _SILENT_S
+        return self._is_on
+
+    async def _ask_replica(self, replica: Address) -> ArchiveIs | None:
+        with suppress(UnansweredError):
+            message = GetArchive(self._endpoint.new_request(), False)
+            reply = await self._endpoint.ask(replica, message, _SURVEY_S)
+            return reply if isinstance(reply, ArchiveIs) else None
+        return None
+
+    async def report(self, deadline: float, group: str = "") -> ArchiveIs:
+        """Return the archive's current state, and the live archivers. Old leaders do not reply."""
+        message = GetArchive(self._endpoint.new_request(), True, group)
+        return await self.expect_report(message, deadline, "get the archive's state")
+
+    async def expect_report(self, message: Message, deadline: float, doing: str) -> ArchiveIs:
+        """Send the leader a request whose reply is an `ArchiveIs`, and learn from that."""
+        reply = await self._directory.expect(ArchiveIs, message, deadline, doing)
+        self.archivers = reply.archivers
+        if (status := reply.status) is not None:
+            cluster, self._is_on = self._cluster, True
+            cluster.trim_mark = max(cluster.trim_mark, status.log_start)
+            cluster.archived_until = max(cluster.archived_until, status.trim_mark)
+        return reply
+
+    async def status(self, deadline: float) -> ArchiveStatus:
+        """Return the archive's current state. Raises UsageError if the archive is off."""
+        status = (await self.report(deadline)).status if await self.is_on() else None
+        if status is None:
+            # Silent replicas prove nothing, so make sure that the cluster is there.
+            await self._cluster.confirmed_tail(deadline)
+            raise UsageError(ARCHIVE_IS_OFF)
+        return status
+
+    async def require_support(self) -> None:
+        """Raise OldReplicaError if a replica is too old for the archive."""
+        versions = VersionSurvey(ARCHIVE_VERSION)
+        await versions.survey(self._endpoint, self._cluster.layout.replicas)
+        if versions.old:
+            raise OldReplicaError(replica_names(versions.old), "the archive")
+
+    async def configure(self, config: ArchiveConfig, deadline: float) -> ArchiveIs:
+        """Turn the archive on, or change its settings. `config` needs the next revision."""
+        await self.require_support()
+        message = SetArchive(self._endpoint.new_request(), config)
+        await self._directory.expect(ArchiveIs, message, deadline, "configure the archive", 5.0)
+        return await self.report(deadline)
+
+    async def request_run(
+        self, deadline: float, *, purges: bool = False, stream: StreamId | None = None
+    ) -> ArchiveRun:
+        """Ask the worker for an `ArchiveRun` up to the tail. It is done at that `finished_run`."""
+        status = await self.status(deadline)
+        tail = (await self._cluster.confirmed_tail(deadline)).tail
+        run = ArchiveRun(status.run.number + 1, tail, purges, stream)
+        await self.expect_report(RunArchive(self._endpoint.new_request(), run), deadline, "run")
+        return run
+
+    async def abandon(self, name: str, deadline: float) -> None:
+        """Declare the records of an archive file lost."""
+        message = AbandonArchiveFile(self._endpoint.new_request(), name)
+        await self.expect_report(message, deadline, f"abandon {name}")
+
+    async def wait_for(self, is_done: Callable[[ArchiveStatus], bool], deadline: float) -> bool:
+        """Poll the archive's state until `is_done`. Return False if the deadline passes first."""
+        while not is_done(await self.status(max(deadline, self._endpoint.now() + 1.0))):
+            if self._endpoint.now() >= deadline:
+                return False
+            await self._endpoint.sleep(_POLL_S)
+        return True
+
+    async def ages(self, deadline: float) -> AgesAre:
+        """Return the age of the log's offsets, and the log's retention."""
+        message = GetAges(self._endpoint.new_request())
+        return await self._directory.expect(AgesAre, message, deadline, "get the log's age")
+
+    # The policies of streams.
+
+    async def state_of(self, stream: StreamId, deadline: float) -> StreamState:
+        """Return the current state of one stream."""
+        message = GetStreamStates(self._endpoint.new_request(), 0, (stream,))
+        return (await self._states(message, deadline, "get a stream's policy")).states[0]
+
+    async def states(self, deadline: float, after: int = 0) -> tuple[list[StreamState], int]:
+        """Return the states that changed after a revision, and the revision that they reach."""
+        found: list[StreamState] = []
+        while True:
+            message = GetStreamStates(self._endpoint.new_request(), after)
+            reply = await self._states(message, deadline, "list the policies of streams")
+            found += reply.states
+            if len(reply.states) < STATES_PER_MESSAGE_MAX:
+                return list({each.stream: each for each in found}.values()), reply.revision
+            after = reply.states[-1].revision
+
+    async def change_stream(self, change: StreamChange, deadline: float) -> StreamState:
+        """Apply an admin's change, and return the stream's new state."""
+        message = SetStreamPolicy(self._endpoint.new_request(), change)
+        try:
+            return (await self._states(message, deadline, "change a stream")).states[0]
+        except UnavailableError as error:
+            raise UnavailableError(str(error), "unknown") from error
+
+    async def set_topic_policies(
+        self, topics: Sequence[TopicPolicy], deadline: float
+    ) -> list[StreamState]:
+        """Store the policies of Kafka topics, and return the resulting states."""
+        states: list[StreamState] = []
+        for at in range(0, len(topics), STATES_PER_MESSAGE_MAX):
+            part = tuple(topics[at : at + STATES_PER_MESSAGE_MAX])
+            message = SetTopicPolicies(self._endpoint.new_request(), part)
+            states += (await self._states(message, deadline, "store topic policies")).states
+        return states
+
+    async def _states(self, message: Message, deadline: float, doing: str) -> StreamStatesAre:
+        return await self._directory.expect(StreamStatesAre, message, deadline, doing)
+
+    # Queries to archivers.
+
+    async def usage(
+        self, deadline: float, trial: StreamState | None = None, retention: Retention | None = None
+    ) -> ArchiveUsage:
+        """Return the size of each stream, and what a trial state or retention would delete."""
+
+        def make(request: RequestId, burst_bytes: int) -> GetArchiveUsage:
+            return GetArchiveUsage(request, burst_bytes, trial, retention)
+
+        return await self.expect(ArchiveUsage, make, deadline, "measure the archive")
+
+    async def check_store(self, archiver: Address, url: str, budget_s: float) -> str | None:
+        """Return why an archiver cannot use the store at `url`; None if it can."""
+        try:
+            result = await self.connection.query(
+                archiver, lambda request, burst: CheckArchiveStore(request, burst, url), budget_s
+            )
+        except UnansweredError as error:
+            return str(error) or f"it did not answer within {budget_s:g} s"
+        if isinstance(result, ArchiveProblem):
+            return result.text
+        return None if isinstance(result, Completed) else "it sent an unexpected result"
+
+    async def expect(
+        self, kind: type[_Result], make: MakeQuery, deadline: float, doing: str
+    ) -> _Result:
+        """Like `query`, for a query that has only one kind of result."""
+        result = await self.query(make, deadline, doing)
+        if not isinstance(result, kind):
+            raise UnavailableError(f"{doing}: an archiver answered {type(result).__name__}")
+        return result
+
+    async def query(self, make: MakeQuery, deadline: float, doing: str) -> ArchiveResult:
+        """Return the first result of any archiver that is not an `ArchiveProblem`.
+
+        Raises:
+            ArchiveFileError: Until the deadline, no archiver had an intact copy of a file.
+            UnavailableError: There was no result for another reason.
+        """
+        backoff, budget_s = self._cluster.backoff(), _QUERY_BUDGET_S
+        problem = ArchiveProblem(NO_ARCHIVER)
+        while True:
+            for address in self._in_order_of_preference():
+                if (left_s := deadline - self._endpoint.now()) <= 0:
+                    break
+                result = await self._query_one(address, make, min(budget_s, left_s))
+                if not isinstance(result, ArchiveProblem):
+                    self._preferred = address
+                    return result
+                # A damaged file is the more useful of two reasons.
+                problem = result if result.file or not problem.file else problem
+            if self.archivers or problem.text != NO_ARCHIVER:
+                budget_s = min(2 * budget_s, _QUERY_BUDGET_S_MAX)
+                await self._endpoint.sleep(backoff.next_s())
+            if self._endpoint.now() >= deadline:
+                if problem.file:
+                    raise ArchiveFileError(problem.file, f"{doing}: {problem.text}")
+                raise UnavailableError(f"{doing}: no answer in time: {problem.text}")
+            if not (await self.report(max(deadline, self._endpoint.now() + 1.0))).archivers:
+                await self._endpoint.sleep(backoff.next_s())
+
+    def _in_order_of_preference(self) -> list[Address]:
+        """Return the archivers in random order, except that the last one to answer is first."""
+        addresses = [each.address for each in self.archivers]
+        self._cluster.rng.shuffle(addresses)
+        return sorted(addresses, key=lambda address: address != self._preferred)
+
+    async def _query_one(self, to: Address, make: MakeQuery, budget_s: float) -> ArchiveResult:
+        try:
+            result = await self.connection.query(to, make, budget_s)
+        except DeniedError as error:
+            return ArchiveProblem(str(error))
+        except UnansweredError:
+            return ArchiveProblem(f"the archiver at {to} did not answer")
+        if isinstance(result, ArchiveProblem):
+            return replace(result, text=f"the archiver at {to} reports: {result.text}")
+        return result
+
+    def may_have(self, offset: Offset) -> bool:
+        """Return True if an offset must be read from the archive, and not from the units."""
+        return offset < self._cluster.archived_until

@@ -1,0 +1,46 @@
+"""An admin's operations on a stream of a cluster with an archive: retain, trim and delete."""
+
+from __future__ import annotations
+
+from corfu.client.archive import NO_ARCHIVER, ArchiveClient
+from corfu.errors import UnavailableError
+from corfu.messages import PolicyOwner, StreamChange, StreamPolicy
+from corfu.types import Offset, StreamId
+
+
+async def set_policy(
+    archive: ArchiveClient, stream: StreamId, policy: StreamPolicy, deadline: float
+) -> None:
+    """Give a stream its own policy. The default policy returns it to the log's retention."""
+    old = await archive.state_of(stream, deadline)
+    owner = PolicyOwner.NOBODY if policy == StreamPolicy() else PolicyOwner.ADMIN
+    await archive.change_stream(StreamChange(stream, old.version, owner, policy), deadline)
+
+
+async def delete_below(
+    archive: ArchiveClient, stream: StreamId, start: Offset, deadline: float, *, hides: bool
+) -> Offset:
+    """Delete a stream's records below `start`, and return its new start.
+
+    With `hides`, also hide its name and reset its policy, unless a Kafka topic's configs set that.
+    Units cannot delete by stream, so this returns once they have evicted those offsets.
+    """
+    old = await archive.state_of(stream, deadline)
+    owner, policy = old.owner, old.policy
+    if hides and owner is PolicyOwner.ADMIN:
+        owner, policy = PolicyOwner.NOBODY, StreamPolicy()
+    change = StreamChange(stream, old.version, owner, policy, start, hides)
+    new = await archive.change_stream(change, deadline)
+    try:
+        if await archive.wait_for(lambda status: status.trim_mark >= start, deadline):
+            return new.start
+        problems = [each.problem for each in archive.archivers if each.problem]
+        why = problems[0] if problems else "see `corfu archive show`"
+        why = why if archive.archivers else NO_ARCHIVER
+    except UnavailableError as error:
+        why = str(error)
+    raise UnavailableError(
+        f"the deletion is stored, and takes effect once the offsets below {start} are archived and "
+        f"evicted from the units: {why}",
+        "unknown",
+    )

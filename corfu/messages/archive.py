@@ -1,0 +1,562 @@
+"""Messages about the archive and the policies of streams, numbered 210 to 249.
+
+A replica older than `ARCHIVE_VERSION` does not reply to them. docs/archive.md describes the design.
+"""
+
+from __future__ import annotations
+
+import enum
+
+from msgspec import Struct
+
+from corfu.keys import Role
+from corfu.messages.directory import Retention
+from corfu.messages.kinds import Message, numbered
+from corfu.messages.sequencer import SequencerMessage
+from corfu.messages.units import UnitMessage
+from corfu.types import Address, Epoch, Incarnation, Offset, StreamId, UnitId
+
+ARCHIVE_VERSION = 5
+"""The version in `DirectoryIs` from which a replica supports the archive."""
+
+STATES_PER_MESSAGE_MAX = 500
+ARCHIVERS_MAX = 16
+ARCHIVE_TEXT_MAX = 1000
+"""The maximum length of a store's URL, a file name or a problem's description."""
+
+HIDDEN_STREAMS_MAX = 100_000
+"""This many deleted streams do not count towards `STREAMS_MAX`."""
+
+UNKNOWN_STREAM = StreamId(2**32 - 1)
+"""Stands for the streams of an entry whose labels cannot be read, and of a lost offset."""
+
+EVERY_START = 2**63
+"""In `ReadArchive.accepted`: the reader accepts the present start of every stream."""
+
+ARCHIVE_IS_OFF = (
+    "the archive is off, and streams have no policies without it: see `corfu archive on`"
+)
+STREAM_HAS_CHANGED = "somebody else has just changed the stream's policy"
+
+
+class ArchiveConfig(Struct, frozen=True):
+    """The settings of the archive.
+
+    Attributes:
+        revision: Counts how often the settings were set.
+        store: The URL of the object store, or "" for the archivers' folders. It never changes.
+        hot_s: Units drop archived entries that are this old.
+        hot_bytes: Units also drop archived entries beyond the newest this many bytes; 0 for none.
+        copies: The number of archivers that should be running.
+        is_paused: Whether retention and compaction are suspended, as they are after a restore.
+    """
+
+    revision: int
+    store: str
+    hot_s: int
+    hot_bytes: int
+    copies: int
+    is_paused: bool = False
+
+
+class StoredFile(Struct, frozen=True):
+    """An immutable file of the archive, with its size in bytes and its xxh3_64 digest."""
+
+    name: str
+    size: int
+    digest: int
+
+
+class StreamPolicy(Struct, frozen=True):
+    """What a stream keeps.
+
+    Attributes:
+        inherits: Whether the log's retention applies, instead of `time_s` and `size_bytes`.
+        time_s: Older records are deleted; 0 for no limit.
+        size_bytes: Records beyond the newest this many bytes are deleted; 0 for no limit.
+        compacts: Whether a record is deleted once its key has a later record.
+        tombstones_s: How long a tombstone outlives the last earlier record of its key.
+        lag_s_min: Younger records are not compacted.
+        lag_s_max: A compaction starts when a record has waited this long for one; 0 for no limit.
+    """
+
+    inherits: bool = True
+    time_s: int = 0
+    size_bytes: int = 0
+    compacts: bool = False
+    tombstones_s: int = 0
+    lag_s_min: int = 0
+    lag_s_max: int = 0
+
+
+KEEP_FOREVER = StreamPolicy(inherits=False)
+
+
+class PolicyOwner(enum.IntEnum):
+    """Who sets a stream's policy. The numbers are stored."""
+
+    NOBODY = 0
+    ADMIN = 1
+    TOPIC = 2
+    """The configs of the stream's Kafka topic."""
+    UNADOPTED = 3
+    """Configs that can only keep records longer than the log does, until an admin adopts them."""
+
+
+class StreamState(Struct, frozen=True):
+    """A stream's policy and start.
+
+    Attributes:
+        stream: The stream's id. Records without a stream have the id 0.
+        revision: The cluster-wide number of the last change of this state.
+        version: Counts the changes of `owner` and `policy`.
+        owner: Who has set the policy.
+        policy: What the stream keeps.
+        start: The stream's records below this offset are deleted. It never decreases.
+        start_revision: The `revision` at which `start` last rose.
+        topic_revision: The log offset of the gateway state that `policy` was taken from.
+        is_hidden: Whether the stream was deleted, and has had no record since.
+    """
+
+    stream: StreamId
+    revision: int = 0
+    version: int = 0
+    owner: PolicyOwner = PolicyOwner.NOBODY
+    policy: StreamPolicy = StreamPolicy()
+    start: Offset = Offset(0)
+    start_revision: int = 0
+    topic_revision: int = 0
+    is_hidden: bool = False
+
+
+class ArchiverInfo(Struct, frozen=True):
+    """What an archiver reports about itself.
+
+    Attributes:
+        id: The random id of its folder.
+        address: The address at which it serves.
+        version: The version of its program.
+        manifest: The number of the newest manifest that it has loaded.
+        missing_files: How many files of that manifest it lacks an intact copy of.
+        stored_bytes: The size of that manifest's files.
+        free_bytes: The free space of its disk.
+        problem: What keeps it from working, or "".
+    """
+
+    id: Incarnation
+    address: Address
+    version: str
+    manifest: int
+    missing_files: int
+    stored_bytes: int
+    free_bytes: int
+    problem: str
+
+
+class ArchiveRun(Struct, frozen=True):
+    """An operator's request to archive everything below `until`, and then apply all policies.
+
+    With `purges`, units drop those offsets too, and no deleted record stays in a file. That is
+    limited to `stream`, unless it is None.
+    """
+
+    number: int = 0
+    until: Offset = Offset(0)
+    purges: bool = False
+    stream: StreamId | None = None
+
+
+class ArchiveStatus(Struct, frozen=True):
+    """The replicated state of an archive that is on: `log_start <= trim_mark <= archived`.
+
+    Attributes:
+        config: The settings.
+        log_start: All offsets below this one were deleted by a trim.
+        trim_mark: The units have dropped all offsets below this one.
+        archived: The archive has all kept records below this offset.
+        closed_until: All offsets below this one are decided.
+        evict_until: A deletion waits for `trim_mark` to reach this offset.
+        uncounted_until: Entries below this offset may have been archived without Kafka offsets.
+        lag_s: A lower bound on the age of the oldest entry that is not archived.
+        number: The number of the current manifest; 0 before the first.
+        manifest: The current manifest's file.
+        revision: The highest `StreamState.revision`.
+        stream_count: The number of stream states.
+        run: The newest request of an operator.
+        finished_run: The number of the newest request that was carried out.
+        abandoned: The files that an operator has declared lost.
+        copies_min: A file is committed only when this many archivers have it.
+        keys_revision: The revision of the cluster's key rules.
+        has_gateways: Whether a Kafka gateway has ever run.
+    """
+
+    config: ArchiveConfig
+    log_start: Offset
+    trim_mark: Offset
+    archived: Offset
+    closed_until: Offset
+    evict_until: Offset
+    uncounted_until: Offset
+    lag_s: int
+    number: int
+    manifest: StoredFile | None
+    revision: int
+    stream_count: int
+    run: ArchiveRun
+    finished_run: int
+    abandoned: tuple[str, ...]
+    copies_min: int
+    keys_revision: int
+    has_gateways: bool
+
+
+# Requests to the sequencer.
+
+
+@numbered(210, Role.READER)
+class GetArchive(SequencerMessage, frozen=True):
+    """Client to replica: report the archive's state.
+
+    If `confirmed`, only a leader replies, after a majority has confirmed it. Otherwise any replica
+    replies from its applied state. `group` names the consumer group that will read, or is "".
+    """
+
+    confirmed: bool
+    group: str = ""
+
+
+@numbered(211, reply=True)
+class ArchiveIs(SequencerMessage, frozen=True):
+    """Replica to client or archiver. `status` is None while the archive is off.
+
+    Only a leader knows the live `archivers`. The first of them is the worker. `accepted` is the
+    `ReadArchive.accepted` of the requested group.
+    """
+
+    epoch: Epoch
+    status: ArchiveStatus | None
+    archivers: tuple[ArchiverInfo, ...]
+    accepted: int = 0
+
+
+@numbered(212, Role.ADMIN)
+class SetArchive(SequencerMessage, frozen=True):
+    """Tool to leader: turn the archive on, or change its settings. It needs the next revision."""
+
+    config: ArchiveConfig
+
+
+@numbered(213, Role.READER)
+class GetStreamStates(SequencerMessage, frozen=True):
+    """Client to leader: return the states of `streams`.
+
+    If there are none, return the states whose revision is above `after`, oldest first.
+    """
+
+    after: int
+    streams: tuple[StreamId, ...] = ()
+
+
+@numbered(214, reply=True)
+class StreamStatesAre(SequencerMessage, frozen=True):
+    """Leader to client: up to `STATES_PER_MESSAGE_MAX` states, and the highest revision of all."""
+
+    revision: int
+    states: tuple[StreamState, ...]
+
+
+class StreamChange(Struct, frozen=True):
+    """An admin's change of a stream whose `StreamState.version` is `based_on`.
+
+    The stream's start rises to at least `start`. With `hides`, the stream is deleted.
+    """
+
+    stream: StreamId
+    based_on: int
+    owner: PolicyOwner
+    policy: StreamPolicy
+    start: Offset = Offset(0)
+    hides: bool = False
+
+
+@numbered(215, Role.ADMIN)
+class SetStreamPolicy(SequencerMessage, frozen=True):
+    """Client to leader: change a stream. The reply is a `StreamStatesAre`."""
+
+    change: StreamChange
+
+
+class TopicPolicy(Struct, frozen=True):
+    """The policy that a topic's configs had in the gateway state at the log offset `revision`.
+
+    A `start` above 0 means that the topic was deleted at that offset. With `protects_only`, a
+    stream that is not `PolicyOwner.UNADOPTED` or `PolicyOwner.NOBODY` stays unchanged.
+    """
+
+    stream: StreamId
+    revision: int
+    policy: StreamPolicy
+    start: Offset = Offset(0)
+    protects_only: bool = False
+
+
+@numbered(216, Role.WRITER)
+class SetTopicPolicies(SequencerMessage, frozen=True):
+    """Gateway to leader: store the policies of topics. The reply is a `StreamStatesAre`."""
+
+    topics: tuple[TopicPolicy, ...]
+
+
+@numbered(217, Role.SERVER)
+class ArchiverHeartbeat(SequencerMessage, frozen=True):
+    """Heartbeat of an archiver. The reply is an `ArchiveIs`, which may have to be `confirmed`."""
+
+    archiver: ArchiverInfo
+    confirmed: bool
+
+
+class PolicyVersions(Struct, frozen=True):
+    """The policies on which a deletion is based (rule `commit-compares`).
+
+    `retention` is the revision of the log's retention, or None if that does not matter. `streams`
+    has pairs of a stream and its `StreamState.version`.
+    """
+
+    retention: int | None = None
+    streams: tuple[tuple[StreamId, int], ...] = ()
+
+
+class ManifestCommit(Struct, frozen=True):
+    """A new manifest, which replaces the one with the previous `number`.
+
+    Attributes:
+        number: The new manifest's number.
+        manifest: Its file.
+        archived: The end of the offsets that it covers.
+        is_uncounted: Whether it adds entries whose Kafka offsets no checkpoint has.
+        based_on: The policies by which it removes records.
+        finished_run: The number of the operator's request that it completes, or 0.
+        abandoned: The abandoned files that it no longer lists.
+    """
+
+    number: int
+    manifest: StoredFile
+    archived: Offset
+    is_uncounted: bool = False
+    based_on: PolicyVersions = PolicyVersions()
+    finished_run: int = 0
+    abandoned: tuple[str, ...] = ()
+
+
+@numbered(218, Role.SERVER)
+class CommitManifest(SequencerMessage, frozen=True):
+    """Worker to leader: make a manifest the current one. The reply is an `ArchiveIs`."""
+
+    commit: ManifestCommit
+
+
+class StreamUpdates(Struct, frozen=True):
+    """The worker's changes to the states of streams.
+
+    Attributes:
+        based_on: The policies from which `starts` were computed.
+        starts: Pairs of a stream and its new start.
+        written: Pairs of a hidden stream and the offset of a record that it has.
+        empty: Streams of which the archive has no record. Removed ones lose their state.
+    """
+
+    based_on: PolicyVersions = PolicyVersions()
+    starts: tuple[tuple[StreamId, Offset], ...] = ()
+    written: tuple[tuple[StreamId, Offset], ...] = ()
+    empty: tuple[StreamId, ...] = ()
+
+
+@numbered(219, Role.SERVER)
+class UpdateStreams(SequencerMessage, frozen=True):
+    """Worker to leader: apply changes to streams. The reply is an `ArchiveIs`."""
+
+    updates: StreamUpdates
+
+
+@numbered(220, Role.READER)
+class GetAges(SequencerMessage, frozen=True):
+    """Worker or tool to leader: report the age of the log, and the retention to enforce."""
+
+
+@numbered(221, reply=True)
+class AgesAre(SequencerMessage, frozen=True):
+    """Reply to `GetAges`.
+
+    Attributes:
+        now_ms: The cluster clock.
+        samples: Ascending pairs of a cluster time and an offset below which all was written then.
+        retention: The log's retention, extended to what unpublished topic configs must keep.
+        protected_s: The size limit of that retention deletes no younger entry.
+    """
+
+    now_ms: int
+    samples: tuple[tuple[int, Offset], ...]
+    retention: Retention
+    protected_s: int
+
+
+@numbered(222, Role.ADMIN)
+class RunArchive(SequencerMessage, frozen=True):
+    """Tool to leader: store a request, which needs the next number. The reply is an `ArchiveIs`."""
+
+    run: ArchiveRun
+
+
+@numbered(223, Role.ADMIN)
+class AbandonArchiveFile(SequencerMessage, frozen=True):
+    """Tool to leader: declare a file's records lost. The reply is an `ArchiveIs`."""
+
+    name: str
+
+
+# Requests to storage units.
+
+
+@numbered(224, Role.SERVER)
+class UseArchive(UnitMessage, frozen=True):
+    """Leader to unit: answer Reads below the trim mark with a stop entry, from now on.
+
+    This applies only to the process with this `session`. With None, it only checks for support.
+    """
+
+    session: Incarnation | None
+
+
+@numbered(225, reply=True)
+class ArchiveUsed(UnitMessage, frozen=True):
+    """Reply to `UseArchive`, whichever session it names."""
+
+    unit: UnitId
+    incarnation: Incarnation
+
+
+# Requests to archivers.
+
+
+class ArchiveQuery(Message, frozen=True):
+    """Base class of the requests to an archiver.
+
+    The result is one of `corfu.archive_results`, sent as `ArchivePart`s. The first `burst_bytes`
+    are sent at once, and the rest on `GetArchiveParts`.
+    """
+
+    burst_bytes: int
+
+
+@numbered(230, reply=True)
+class ArchivePart(Message, frozen=True):
+    """The bytes from `offset` on of a result of `total` bytes; 0 if the result has expired.
+
+    The position is named `offset`, because the link tells the parts of a reply apart by that field.
+    """
+
+    offset: Offset
+    total: int
+    data: bytes
+
+
+@numbered(231, Role.READER)
+class GetArchiveParts(Message, frozen=True):
+    """Client to archiver: send `burst_bytes` of the result of an earlier query, from `at` on.
+
+    The query's request id has the same incarnation as this one, and the number `sequence`.
+    """
+
+    sequence: int
+    at: int
+    burst_bytes: int
+
+
+@numbered(232, Role.READER)
+class ReadArchive(ArchiveQuery, frozen=True):
+    """Client to archiver: return about `bytes_max` of the entries in `[start, end)`.
+
+    With `streams`, entries that have none of them are omitted. The read fails if one of the streams
+    starts above `start`, unless its `StreamState.start_revision` is at most `accepted`.
+    """
+
+    start: Offset
+    end: Offset
+    bytes_max: int
+    accepted: int
+    streams: tuple[StreamId, ...] | None
+
+
+@numbered(233, Role.READER)
+class SeekArchive(ArchiveQuery, frozen=True):
+    """Client to archiver: find the first entry below `end` that is not older than `time_us`."""
+
+    end: Offset
+    time_us: int
+
+
+@numbered(234, Role.READER)
+class ReadPartition(ArchiveQuery, frozen=True):
+    """Gateway to archiver: return a partition's batches with Kafka offsets in `[start, end)`.
+
+    With a `bytes_max` of 0, only the partition's start is returned.
+    """
+
+    generation: int
+    partition: int
+    start: int
+    end: int
+    bytes_max: int
+
+
+@numbered(235, Role.READER)
+class SeekPartition(ArchiveQuery, frozen=True):
+    """Gateway to archiver: find the first record from `start` on with at least `time_ms`.
+
+    With None, find the first record that has the partition's highest timestamp.
+    """
+
+    generation: int
+    partition: int
+    start: int
+    time_ms: int | None
+
+
+@numbered(236, Role.READER)
+class GetArchiveUsage(ArchiveQuery, frozen=True):
+    """Tool to archiver: report the size of each stream.
+
+    Also report what would be deleted if the stream of `trial` had that state, or if the log had the
+    retention `trial_retention`.
+    """
+
+    trial: StreamState | None = None
+    trial_retention: Retention | None = None
+
+
+@numbered(237, Role.ADMIN)
+class ReadArchiveFile(ArchiveQuery, frozen=True):
+    """Archiver or tool to archiver: return `length` bytes of a file, from `position` on."""
+
+    name: str
+    position: int
+    length: int
+
+
+@numbered(238, Role.SERVER)
+class CopyArchiveFiles(ArchiveQuery, frozen=True):
+    """Worker to archiver: copy these files from `source`, and reply once they are durable.
+
+    `frees_space` allows the archiver to use its disk reserve.
+    """
+
+    source: Address
+    files: tuple[StoredFile, ...]
+    frees_space: bool
+
+
+@numbered(239, Role.ADMIN)
+class CheckArchiveStore(ArchiveQuery, frozen=True):
+    """Tool to archiver: write, read, list and delete a file in the store at `url`."""
+
+    url: str

@@ -1,0 +1,295 @@
+"""Handling of requests about the archive, and the leader's list of live archivers.
+
+No I/O. The handler is part of `ReplicaCore` and puts its effects into the core's outbox.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import Protocol
+
+from corfu.messages import (
+    ARCHIVE_IS_OFF,
+    ARCHIVE_TEXT_MAX,
+    ARCHIVE_VERSION,
+    ARCHIVERS_MAX,
+    STATES_PER_MESSAGE_MAX,
+    AbandonArchiveFile,
+    AgesAre,
+    ArchiveIs,
+    ArchiverHeartbeat,
+    ArchiverInfo,
+    ArchiveStatus,
+    CommitManifest,
+    GetAges,
+    GetArchive,
+    GetStreamStates,
+    Message,
+    RunArchive,
+    SetArchive,
+    SetStreamPolicy,
+    SetTopicPolicies,
+    StreamStatesAre,
+    UpdateStreams,
+)
+from corfu.sequencer.events import ArchiveRequested, PendingEffects
+from corfu.sequencer.state.archive import (
+    AbandonFile,
+    OpenArchive,
+    ReplaceManifest,
+    RequestRun,
+    config_of,
+    progress_of,
+)
+from corfu.sequencer.state.credentials import revision_of
+from corfu.sequencer.state.directory import STREAMS_REVISION, DirectoryCommand, Kind
+from corfu.sequencer.state.groups import accepted_revision
+from corfu.sequencer.state.marks import ARCHIVED, EVICT_UNTIL, LOG_START, UNCOUNTED_UNTIL, mark_of
+from corfu.sequencer.state.model import ApplyResult
+from corfu.sequencer.state.policies import (
+    ChangeStarts,
+    ChangeStream,
+    ChangeTopicPolicies,
+    state_of,
+    states_after,
+)
+from corfu.sequencer.state.retention import OffsetAges, retention_of, samples_of
+from corfu.sequencer.state.trim_holds import trim_holds_of
+from corfu.types import Address, Incarnation, Offset, RequestId, StreamId
+
+from .context import Handler, HandlerContext
+from .directory import DirectoryHandler
+
+ARCHIVER_DEAD_S = 5.0
+"""An archiver counts as dead after this long without a heartbeat."""
+
+
+class ArchiveContext(HandlerContext, Protocol):
+    """The replica as the archive's handler sees it."""
+
+    def ages_at(self, now: float) -> OffsetAges:
+        """Return the ages of the log's offsets."""
+        ...
+
+
+class ArchiveHandler:
+    """Handles the requests of archivers, and those of clients about the archive."""
+
+    def __init__(
+        self, core: ArchiveContext, outbox: PendingEffects, directory: DirectoryHandler
+    ) -> None:
+        self._core = core
+        self._out = outbox
+        self._directory = directory
+        self._heard: dict[Incarnation, tuple[ArchiverInfo, float]] = {}
+        """The archivers' last heartbeats, the longest-lived archiver first."""
+        self._changing: set[RequestId] = set()
+        self.handlers: dict[type[Message], Handler] = {
+            GetArchive: self._on_get_archive,
+            ArchiverHeartbeat: self._on_heartbeat,
+            SetArchive: self._on_set_archive,
+            GetStreamStates: self._on_get_states,
+            GetAges: self._on_get_ages,
+            SetStreamPolicy: self._on_set_policy,
+            SetTopicPolicies: self._on_set_topic_policies,
+            CommitManifest: self._on_commit,
+            UpdateStreams: self._on_update_streams,
+            RunArchive: self._on_run,
+            AbandonArchiveFile: self._on_abandon,
+        }
+
+    def archivers(self, now: float) -> tuple[ArchiverInfo, ...]:
+        """Return the live archivers. The first is the worker.
+
+        The worker changes only if it dies or reports a problem that others do not have. Two workers
+        are safe, so this needs no lease (rule `commit-compares`).
+        """
+        alive = [each for each in self._heard.items() if now - each[1][1] < ARCHIVER_DEAD_S]
+        alive.sort(key=lambda each: bool(each[1][0].problem))
+        self._heard = dict(alive)
+        return tuple(info for _, (info, _) in alive)
+
+    def report(self, request: RequestId, now: float, group: str = "") -> ArchiveIs:
+        """Return the archive's state as this replica knows it."""
+        core = self._core
+        archivers = self.archivers(now) if core.leads else ()
+        accepted = accepted_revision(core.directory, group) if group else 0
+        return ArchiveIs(request, core.state.active.epoch, self._status(now), archivers, accepted)
+
+    def _status(self, now: float) -> ArchiveStatus | None:
+        state, directory = self._core.state, self._core.directory
+        if (config := config_of(directory)) is None:
+            return None
+        progress, archived = progress_of(directory), mark_of(directory, ARCHIVED)
+        is_behind = archived < state.closed_until
+        return ArchiveStatus(
+            config=config,
+            log_start=mark_of(directory, LOG_START),
+            trim_mark=state.trim_mark,
+            archived=archived,
+            closed_until=state.closed_until,
+            evict_until=mark_of(directory, EVICT_UNTIL),
+            uncounted_until=mark_of(directory, UNCOUNTED_UNTIL),
+            lag_s=int(self._core.ages_at(now).age_s(archived)) if is_behind else 0,
+            number=progress.number,
+            manifest=progress.manifest,
+            revision=directory.number(Kind.ARCHIVE, STREAMS_REVISION),
+            stream_count=len(directory.entries(Kind.POLICY)),
+            run=progress.run,
+            finished_run=progress.finished_run,
+            abandoned=progress.abandoned,
+            copies_min=min(config.copies, state.active.min_replicas),
+            keys_revision=revision_of(directory),
+            has_gateways=directory.has_gateways,
+        )
+
+    # Reads.
+
+    def _confirm(
+        self, message: Message, sender: Address, answer: Callable[[], Message], now: float
+    ) -> None:
+        def proceed(leads: bool) -> None:
+            if leads:
+                self._directory.send(sender, answer())
+            else:
+                self._directory.ask_to_retry(message, sender)
+
+        self._directory.confirm(proceed, now)
+
+    def _on_get_archive(self, message: GetArchive, sender: Address, now: float) -> None:
+        def answer() -> Message:
+            return self.report(message.request, now, message.group)
+
+        if message.confirmed:
+            self._confirm(message, sender, answer, now)
+        else:
+            self._directory.send(sender, answer())
+
+    def _on_heartbeat(self, message: ArchiverHeartbeat, sender: Address, now: float) -> None:
+        info = message.archiver
+        if not self._core.leads:
+            self._core.not_leader(message.request, sender)
+        elif len(info.problem) + len(info.version) > 2 * ARCHIVE_TEXT_MAX:
+            self._directory.refuse(message, sender, "the heartbeat is too long")
+        elif info.id not in self._heard and len(self.archivers(now)) >= ARCHIVERS_MAX:
+            self._directory.refuse(
+                message, sender, f"a cluster has at most {ARCHIVERS_MAX} archivers"
+            )
+        else:
+            self._heard[info.id] = info, now
+            self._on_get_archive(GetArchive(message.request, message.confirmed), sender, now)
+
+    def _on_get_states(self, message: GetStreamStates, sender: Address, now: float) -> None:
+        def answer() -> Message:
+            if message.streams:
+                return self._states(message, message.streams)
+            directory = self._core.directory
+            states = states_after(directory, message.after, STATES_PER_MESSAGE_MAX)
+            revision = directory.number(Kind.ARCHIVE, STREAMS_REVISION)
+            return StreamStatesAre(message.request, revision, states)
+
+        if self._fits(message, sender, message.streams):
+            self._confirm(message, sender, answer, now)
+
+    def _states(self, message: Message, streams: Sequence[StreamId]) -> StreamStatesAre:
+        directory = self._core.directory
+        revision = directory.number(Kind.ARCHIVE, STREAMS_REVISION)
+        states = tuple(state_of(directory, stream) for stream in streams)
+        return StreamStatesAre(message.request, revision, states)
+
+    def _on_get_ages(self, message: GetAges, sender: Address, now: float) -> None:
+        def answer() -> Message:
+            directory, ages = self._core.directory, self._core.ages_at(now)
+            topics = trim_holds_of(directory, self._core.state.trim_mark).topics
+            retention, samples = topics.extend(retention_of(directory)), samples_of(directory)
+            return AgesAre(
+                message.request, ages.now_ms, tuple(samples), retention, topics.longest_s
+            )
+
+        self._confirm(message, sender, answer, now)
+
+    # Changes.
+
+    def _on_set_archive(self, message: SetArchive, sender: Address, _now: float) -> None:
+        if not self._directory.admits(message, sender):
+            return
+        if self._core.directory.supports_archive:
+            self._out.notify(ArchiveRequested(message, sender))
+        else:
+            self._directory.poll_replicas(OpenArchive(ARCHIVE_VERSION))
+            self._directory.ask_to_retry(message, sender)
+
+    def _on_set_policy(self, message: SetStreamPolicy, sender: Address, now: float) -> None:
+        change = message.change
+        if self._is_granted(message, sender, change.start):
+            self._change(ChangeStream(change), message, sender, now, [change.stream])
+
+    def _on_set_topic_policies(
+        self, message: SetTopicPolicies, sender: Address, now: float
+    ) -> None:
+        streams = [topic.stream for topic in message.topics]
+        start = max((topic.start for topic in message.topics), default=Offset(0))
+        if self._fits(message, sender, streams) and self._is_granted(message, sender, start):
+            self._change(ChangeTopicPolicies(message.topics), message, sender, now, streams)
+
+    def _on_commit(self, message: CommitManifest, sender: Address, now: float) -> None:
+        commit = message.commit
+        if self._core.leads and commit.archived > self._core.state.closed_until:
+            self._directory.refuse(
+                message, sender, "the manifest covers offsets that are not closed"
+            )
+        elif self._fits(message, sender, commit.based_on.streams):
+            self._change(ReplaceManifest(commit), message, sender, now)
+
+    def _on_update_streams(self, message: UpdateStreams, sender: Address, now: float) -> None:
+        updates = message.updates
+        if self._fits(message, sender, (*updates.starts, *updates.written, *updates.empty)):
+            self._change(ChangeStarts(updates), message, sender, now)
+
+    def _on_run(self, message: RunArchive, sender: Address, now: float) -> None:
+        if self._is_granted(message, sender, message.run.until):
+            self._change(RequestRun(message.run), message, sender, now)
+
+    def _on_abandon(self, message: AbandonArchiveFile, sender: Address, now: float) -> None:
+        self._change(AbandonFile(message.name), message, sender, now)
+
+    def _fits(self, message: Message, sender: Address, streams: Sequence[object]) -> bool:
+        if len(streams) > STATES_PER_MESSAGE_MAX:
+            self._directory.refuse(message, sender, f"more than {STATES_PER_MESSAGE_MAX} streams")
+        return len(streams) <= STATES_PER_MESSAGE_MAX
+
+    def _is_granted(self, message: Message, sender: Address, offset: Offset) -> bool:
+        """Refuse an offset beyond all grants, which would delete future records."""
+        is_beyond = self._core.leads and offset > self._core.state.reserved_until
+        if is_beyond:
+            self._directory.refuse(message, sender, f"offset {offset} is above the tail")
+        return not is_beyond
+
+    def _change(
+        self,
+        command: DirectoryCommand,
+        message: Message,
+        sender: Address,
+        now: float,
+        streams: Sequence[StreamId] | None = None,
+    ) -> None:
+        """Propose a command. Reply with the states of `streams`, or else with the archive's."""
+
+        def done(outcome: ApplyResult | None) -> None:
+            self._changing.discard(message.request)
+            if outcome is None:
+                self._directory.ask_to_retry(message, sender)
+            elif not outcome.accepted:
+                self._directory.refuse(message, sender, outcome.reason)
+            elif streams is None:
+                self._directory.send(sender, self.report(message.request, now))
+            else:
+                self._directory.send(sender, self._states(message, streams))
+
+        if not self._directory.admits(message, sender, changes=False):
+            return
+        if not self._core.directory.has_archive:
+            self._directory.refuse(message, sender, ARCHIVE_IS_OFF)
+        elif message.request not in self._changing:
+            self._changing.add(message.request)
+            self._directory.propose(command, done, now)

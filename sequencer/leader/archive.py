@@ -1,0 +1,181 @@
+"""The leader's part of the archive: turning it on, and evicting archived offsets from the units.
+
+To *evict* is to raise the units' trim mark over offsets that the archive has. Asynchronous, using
+only the ports.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Callable
+
+from corfu.layout import Unit
+from corfu.messages import (
+    ArchiveConfig,
+    ArchiveUsed,
+    Message,
+    Rejected,
+    Rejection,
+    SetArchive,
+    UseArchive,
+)
+from corfu.sequencer.state.archive import ConfigureArchive, config_of, progress_of
+from corfu.sequencer.state.marks import ARCHIVED, EVICT_UNTIL, LOG_START, mark_of
+from corfu.sequencer.state.model import RaiseTrimMark
+from corfu.types import Address, Incarnation, Offset, Range, RequestId
+
+from .context import TermContext
+from .group_scanner import prepare_trim
+from .retention import SizeMeasurement
+from .trim_limit import current_holds, request_limit
+
+_POLL_S = 1.0
+_CHECK_TRIES = 3
+
+
+async def ask_to_use_archive(context: TermContext, unit: Unit, session: Incarnation | None) -> bool:
+    """Send `UseArchive` to a unit. Return True if that incarnation has replied."""
+    message = UseArchive(context.driver.new_request(), session)
+    reply = await context.ask(context.locate(unit).address, message, context.settings.seal_s)
+    return isinstance(reply, ArchiveUsed) and reply.incarnation == unit.incarnation
+
+
+class ArchiveManager:
+    """Handles `SetArchive` and evicts archived offsets, for one leader term."""
+
+    def __init__(self, context: TermContext, on_progress: Callable[[], None]) -> None:
+        """`on_progress` is called when there is a new manifest, or a new request of an operator."""
+        self._context = context
+        self._on_progress = on_progress
+        self._seen: tuple[object, ...] = ()
+        self._wake = asyncio.Event()
+        self._sizes: dict[Range, int] = {}
+        self._by_size = Offset(0)
+        self._measured: tuple[object, ...] = ()
+        self._capable: set[Incarnation] = set()
+        """The spares that are known to support the archive."""
+        self._tasks: dict[RequestId | None, asyncio.Task[None]] = {}
+        self.may_evict: Callable[[], bool] = lambda: False
+        """Returns True if every unit of the layout answers Reads with stop entries."""
+
+    def on_state_changed(self) -> None:
+        """Start or wake the background task, if the archive is on."""
+        directory = self._context.core.directory
+        if not directory.has_archive:
+            return
+        if None not in self._tasks:
+            self._tasks[None] = self._context.spawn(self._run(), "evict")
+        seen = (
+            mark_of(directory, ARCHIVED),
+            mark_of(directory, EVICT_UNTIL),
+            progress_of(directory).run,
+        )
+        if seen != self._seen:
+            self._seen = seen
+            self._wake.set()
+            self._on_progress()
+
+    def close(self) -> None:
+        """Cancel all tasks, at the end of the term."""
+        for task in self._tasks.values():
+            task.cancel()
+
+    def may_join(self, spare: Unit) -> bool:
+        """Return False if a spare may be too old to serve a cluster with an archive."""
+        return not self._context.core.directory.has_archive or spare.incarnation in self._capable
+
+    def handle(self, request: SetArchive, sender: Address) -> None:
+        """Handle a request in the background. While another is in progress, the client retries."""
+
+        async def answer() -> None:
+            self._context.driver.send(sender, await self._answer(request))
+            del self._tasks[request.request]
+
+        if self._tasks.keys() <= {None}:
+            self._tasks[request.request] = self._context.spawn(answer(), "set the archive")
+
+    async def _answer(self, request: SetArchive) -> Message:
+        context, command = self._context, ConfigureArchive(request.config)
+        was_on = context.core.directory.has_archive
+        refusal = command.problem(context.core.directory)
+        if refusal is None and not was_on:
+            refusal = await self._units_problem()
+        if refusal is None and not (outcome := await context.decide(command)).accepted:
+            refusal = outcome.reason
+        if refusal is not None:
+            epoch = context.state.active.epoch
+            return Rejected(request.request, epoch, Rejection.MALFORMED, refusal)
+        context.log(f"an operator has {'configured' if was_on else 'turned on'} the archive")
+        self._wake.set()
+        return context.core.archive_handler.report(request.request, context.now())
+
+    async def _units_problem(self) -> str | None:
+        silent = list(self._context.state.active.units)
+        for _ in range(_CHECK_TRIES):
+            silent = await self._check(silent)
+        if not silent:
+            return None
+        return (
+            f"the units {[unit.id for unit in silent]} are down, or run a version without the "
+            "archive: start or upgrade them first"
+        )
+
+    async def _check(self, units: list[Unit]) -> list[Unit]:
+        """Ask units whether they support the archive. Return those that did not reply."""
+        asks = [ask_to_use_archive(self._context, unit, None) for unit in units]
+        answers = dict(zip(units, await asyncio.gather(*asks), strict=True))
+        self._capable |= {unit.incarnation for unit in units if answers[unit]}
+        return [unit for unit in units if not answers[unit]]
+
+    # Eviction.
+
+    async def _run(self) -> None:
+        context = self._context
+        while True:
+            self._wake.clear()
+            spares = context.state.registered
+            self._capable &= {unit.incarnation for unit in spares}
+            await self._check([unit for unit in spares if not self.may_join(unit)])
+            if self.may_evict():
+                await self._evict()
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(_POLL_S):
+                    await self._wake.wait()
+
+    async def _evict(self) -> None:
+        context = self._context
+        archived = mark_of(context.core.directory, ARCHIVED)
+        config = config_of(context.core.directory)
+        if config is None or archived <= context.state.trim_mark:
+            return
+        wanted = min(archived, await self._wanted_mark(config, archived))
+        allowed = current_holds(context).allowed(wanted)
+        if allowed > context.state.trim_mark:
+            await prepare_trim(context, allowed)
+            await context.decide(RaiseTrimMark(current_holds(context).allowed(allowed)))
+        # The worker requests the other checkpoints. Requesting all would never end, because each
+        # checkpoint is a new entry.
+        await request_limit(context, min(wanted, mark_of(context.core.directory, EVICT_UNTIL)))
+
+    async def _wanted_mark(self, config: ArchiveConfig, archived: Offset) -> Offset:
+        context, directory = self._context, self._context.core.directory
+        if not config.hot_s or self._lacks_space():
+            return archived
+        # Measuring asks every chain, so it is repeated only when more can be evicted.
+        if config.hot_bytes and self._measured != (archived, config):
+            self._measured = archived, config
+            measurement = SizeMeasurement(context, self._sizes)
+            self._by_size = await measurement.start_of_newest(config.hot_bytes)
+        return max(
+            context.core.ages_at(context.now()).older_than(config.hot_s),
+            self._by_size,
+            mark_of(directory, EVICT_UNTIL),
+            mark_of(directory, LOG_START),
+        )
+
+    def _lacks_space(self) -> bool:
+        context = self._context
+        replies = map(context.core.tracker.last_reply, context.state.active.units)
+        least = context.settings.evict_free_bytes
+        return any(reply.probed.free_bytes < least for reply in replies if reply is not None)

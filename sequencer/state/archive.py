@@ -1,0 +1,213 @@
+"""The archive's part of the directory: its settings, its marks and its current manifest.
+
+No I/O. Every command tolerates being applied late or twice. `state/policies.py` has the streams.
+The encodings are in docs/reference/formats.md.
+"""
+
+from __future__ import annotations
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from corfu import schema
+from corfu.messages import (
+    ARCHIVE_IS_OFF,
+    ARCHIVE_TEXT_MAX,
+    ARCHIVERS_MAX,
+    ArchiveConfig,
+    ArchiveRun,
+    ManifestCommit,
+    StoredFile,
+)
+from corfu.trim_holds import LIMIT_CELL, POINTER_CELL, LimitReason, TrimLimit
+from corfu.types import Offset
+
+from .directory import (
+    ARCHIVE_CONFIG,
+    ARCHIVE_OPEN,
+    Directory,
+    DirectoryCommand,
+    Kind,
+    OpenDirectory,
+)
+from .gateways import OLD_GATEWAYS, cell_of, is_old_pointer
+from .marks import ARCHIVED, EVICT_UNTIL, LOG_START, UNCOUNTED_UNTIL, mark_of, raise_mark
+from .policies import protect_compacted, stale_policy
+from .trim_holds import has_running_gateway
+
+_ABANDONED_MAX = 32
+
+_PROGRESS = b"progress"
+
+
+class ArchiveProgress(Struct, frozen=True):
+    """The current manifest, and the operators' requests. See `ArchiveStatus`."""
+
+    number: int = 0
+    manifest: StoredFile | None = None
+    run: ArchiveRun = ArchiveRun()
+    finished_run: int = 0
+    abandoned: tuple[str, ...] = ()
+
+
+def config_of(directory: Directory) -> ArchiveConfig | None:
+    """Return the archive's settings; None while it is off."""
+    row = directory.get(Kind.ARCHIVE, ARCHIVE_CONFIG)
+    return None if row is None else schema.unpack(ArchiveConfig, row)
+
+
+def progress_of(directory: Directory) -> ArchiveProgress:
+    """Return the current manifest and the operators' requests."""
+    row = directory.get(Kind.ARCHIVE, _PROGRESS)
+    return ArchiveProgress() if row is None else schema.unpack(ArchiveProgress, row)
+
+
+def store_progress(directory: Directory, progress: ArchiveProgress) -> None:
+    """Replace the current manifest and the operators' requests."""
+    directory.put(Kind.ARCHIVE, _PROGRESS, schema.pack(progress))
+
+
+class OpenArchive(OpenDirectory, frozen=True):
+    """Command that enables the archive's commands, once every replica supports them.
+
+    It leaves the directory's version as it is, because that also says which features were opened.
+    """
+
+    def apply(self, directory: Directory) -> str | None:
+        """Record that the commands may be proposed."""
+        directory.put(Kind.ARCHIVE, ARCHIVE_OPEN, b"")
+        return None
+
+
+class ConfigureArchive(DirectoryCommand, frozen=True):
+    """Command for `SetArchive`. `apply_command` sets `trim_mark`, at which a new archive begins."""
+
+    config: ArchiveConfig
+    trim_mark: Offset = Offset(0)
+
+    def problem(self, directory: Directory) -> str | None:
+        """Return why the settings cannot be stored; None if they can."""
+        new, old = self.config, config_of(directory)
+        if not 1 <= new.copies <= ARCHIVERS_MAX or len(new.store) > ARCHIVE_TEXT_MAX:
+            return f"an archive has 1 to {ARCHIVERS_MAX} archivers, and a store with a shorter URL"
+        if new != old and new.revision != (0 if old is None else old.revision) + 1:
+            return "somebody else has just changed the archive's settings: see corfu archive show"
+        if old is not None and old.store != new.store:
+            where = old.store or "the archivers' folders"
+            return f"the archive is in {where}, and its store cannot be changed"
+        pointer = cell_of(directory, POINTER_CELL)
+        return OLD_GATEWAYS if pointer is not None and is_old_pointer(pointer) else None
+
+    def apply(self, directory: Directory) -> str | None:
+        """Store the settings, and turn the archive on if it is off."""
+        if problem := self.problem(directory):
+            return problem
+        was_on = directory.has_archive
+        directory.put(Kind.ARCHIVE, ARCHIVE_CONFIG, schema.pack(self.config))
+        if not was_on:
+            raise_mark(directory, LOG_START, self.trim_mark)
+            raise_mark(directory, ARCHIVED, self.trim_mark)
+            protect_compacted(directory, list(directory.entries(Kind.COMPACTED)))
+        return None
+
+
+class RaiseLogStart(DirectoryCommand, frozen=True):
+    """Command of a trim: deletes all offsets below `mark`, which must be closed."""
+
+    mark: Offset
+
+    def apply(self, directory: Directory) -> str | None:
+        """Raise the log start. Nothing below it needs to be archived any more."""
+        if not directory.has_archive:
+            return ARCHIVE_IS_OFF
+        raise_mark(directory, LOG_START, self.mark)
+        raise_mark(directory, ARCHIVED, self.mark)
+        return None
+
+
+class ReplaceManifest(DirectoryCommand, frozen=True):
+    """Command for `CommitManifest`: a compare-and-set (rule `commit-compares`)."""
+
+    commit: ManifestCommit
+
+    def apply(self, directory: Directory) -> str | None:
+        """Make the manifest the current one, unless something that it is based on has changed."""
+        commit, progress = self.commit, progress_of(directory)
+        if not directory.has_archive:
+            return ARCHIVE_IS_OFF
+        if progress.manifest == commit.manifest:
+            return None
+        if commit.number != progress.number + 1:
+            return f"the current manifest is number {progress.number}"
+        if problem := stale_policy(directory, commit.based_on):
+            return problem
+        if commit.is_uncounted and directory.has_gateways and not _is_released(directory):
+            return "a gateway has started, so the entries need their Kafka offsets"
+        if commit.is_uncounted:
+            raise_mark(directory, UNCOUNTED_UNTIL, commit.archived)
+        raise_mark(directory, ARCHIVED, commit.archived)
+        finished_run = max(progress.finished_run, min(commit.finished_run, progress.run.number))
+        abandoned = tuple(name for name in progress.abandoned if name not in commit.abandoned)
+        store_progress(
+            directory,
+            ArchiveProgress(commit.number, commit.manifest, progress.run, finished_run, abandoned),
+        )
+        return None
+
+
+def _is_released(directory: Directory) -> bool:
+    """Return True after `corfu gateway release`, until a gateway runs again."""
+    cell = cell_of(directory, LIMIT_CELL)
+    is_released = cell is not None and TrimLimit.from_cell(cell).reason is LimitReason.RELEASED
+    return is_released and not has_running_gateway(directory)
+
+
+class RequestRun(DirectoryCommand, frozen=True):
+    """Command for `RunArchive`."""
+
+    run: ArchiveRun
+
+    def apply(self, directory: Directory) -> str | None:
+        """Store the request, extended to cover an unfinished earlier one."""
+        run, progress = self.run, progress_of(directory)
+        earlier = progress.run
+        if not directory.has_archive:
+            return ARCHIVE_IS_OFF
+        if run.number <= earlier.number:
+            return None if covers(earlier, run) else "somebody else has just started a run"
+        if earlier.purges and earlier.number > progress.finished_run:
+            is_same = not run.purges or run.stream == earlier.stream
+            run = replace(run, purges=True, stream=earlier.stream if is_same else None)
+        run = replace(run, number=earlier.number + 1, until=max(run.until, earlier.until))
+        if run.purges:
+            raise_mark(directory, EVICT_UNTIL, run.until)
+        store_progress(directory, replace(progress, run=run))
+        return None
+
+
+def covers(run: ArchiveRun, other: ArchiveRun) -> bool:
+    """Return True if carrying out `run` also carries out `other`."""
+    purges_it = run.purges and run.stream in (None, other.stream)
+    return run.until >= other.until and (purges_it or not other.purges)
+
+
+class AbandonFile(DirectoryCommand, frozen=True):
+    """Command for `AbandonArchiveFile`."""
+
+    name: str
+
+    def apply(self, directory: Directory) -> str | None:
+        """Add the file to those that the worker is to replace with a record of their loss."""
+        progress = progress_of(directory)
+        if not directory.has_archive:
+            return ARCHIVE_IS_OFF
+        if self.name not in progress.abandoned:
+            if len(progress.abandoned) >= _ABANDONED_MAX or len(self.name) > ARCHIVE_TEXT_MAX:
+                return f"at most {_ABANDONED_MAX} files, with valid names, can wait to be abandoned"
+            store_progress(directory, replace(progress, abandoned=(*progress.abandoned, self.name)))
+        return None
+
+
+def capped_trim_mark(directory: Directory, mark: Offset) -> Offset:
+    """Return how far the units may drop offsets (rule `trim-behind-archive`)."""
+    return min(mark, mark_of(directory, ARCHIVED)) if directory.has_archive else mark

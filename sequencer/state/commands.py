@@ -1,0 +1,34 @@
+"""Applies a chosen command to the state or the directory, and enforces the rules that span both."""
+
+from __future__ import annotations
+
+from msgspec.structs import replace
+
+from corfu.types import Slot
+
+from .archive import ConfigureArchive, RaiseLogStart, capped_trim_mark
+from .directory import CreateStreams, Directory, DirectoryCommand
+from .machine import apply
+from .model import ACCEPTED, ApplyResult, Command, RaiseTrimMark, ReplicaState, rejected
+from .policies import reveal
+
+
+def apply_command(
+    state: ReplicaState, directory: Directory, slot: Slot, command: Command
+) -> tuple[ReplicaState, ApplyResult]:
+    """Return the state after the command chosen at `slot`. The directory is changed in place."""
+    match command:
+        case RaiseTrimMark(mark):
+            command = RaiseTrimMark(capped_trim_mark(directory, mark))
+        case RaiseLogStart(mark):
+            command = RaiseLogStart(min(mark, state.closed_until))
+        case ConfigureArchive():
+            command = replace(command, trim_mark=state.trim_mark)
+        case CreateStreams(names):
+            reveal(directory, names)
+        case _:
+            pass
+    if not isinstance(command, DirectoryCommand):
+        return apply(state, command)
+    refusal = directory.execute(slot, command)
+    return (state, ACCEPTED) if refusal is None else rejected(state, refusal)

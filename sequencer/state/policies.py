@@ -1,0 +1,223 @@
+"""The policies and starts of streams, which exist while the archive is on.
+
+No I/O. Every command tolerates being applied late or twice. Each change gives a stream's state the
+next revision and moves its row to the end, so the rows are sorted by revision.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from msgspec.structs import replace
+
+from corfu import schema
+from corfu.messages import (
+    ARCHIVE_IS_OFF,
+    KEEP_FOREVER,
+    STREAM_HAS_CHANGED,
+    PolicyOwner,
+    PolicyVersions,
+    StreamChange,
+    StreamPolicy,
+    StreamState,
+    StreamUpdates,
+    TopicPolicy,
+)
+from corfu.types import StreamId
+
+from .directory import HIDDEN_STREAMS, STREAMS_REVISION, Directory, DirectoryCommand, Kind
+from .marks import ARCHIVED, EVICT_UNTIL, mark_of, raise_mark
+from .retention import retention_of
+
+_REVISION_BYTES = 8
+"""A row starts with its revision, so that finding the changed rows decodes no others."""
+
+
+def _key(stream: StreamId) -> bytes:
+    return stream.to_bytes(8, "little")
+
+
+def _decode(row: bytes) -> StreamState:
+    return schema.unpack(StreamState, row[_REVISION_BYTES:])
+
+
+def state_of(directory: Directory, stream: StreamId) -> StreamState:
+    """Return a stream's state. One that was never changed has the defaults."""
+    row = directory.get(Kind.POLICY, _key(stream))
+    return StreamState(stream) if row is None else _decode(row)
+
+
+def states_after(directory: Directory, revision: int, count_max: int) -> tuple[StreamState, ...]:
+    """Return the oldest states whose revision is above `revision`."""
+    rows: list[bytes] = []
+    for row in directory.newest_first(Kind.POLICY):
+        if int.from_bytes(row[:_REVISION_BYTES], "little") <= revision:
+            break
+        rows.append(row)
+    return tuple(map(_decode, rows[: -count_max - 1 : -1]))
+
+
+def store_state(directory: Directory, new: StreamState) -> None:
+    """Store a stream's state under the next revision, unless it is unchanged."""
+    old = state_of(directory, new.stream)
+    if new == old:
+        return
+    revision = directory.number(Kind.ARCHIVE, STREAMS_REVISION) + 1
+    start_revision = revision if new.start > old.start else old.start_revision
+    version = max(new.version, old.version + ((new.owner, new.policy) != (old.owner, old.policy)))
+    new = replace(new, revision=revision, version=version, start_revision=start_revision)
+    directory.put_number(Kind.ARCHIVE, STREAMS_REVISION, revision)
+    _forget(directory, old)
+    _count_hidden(directory, new.is_hidden)
+    row = revision.to_bytes(_REVISION_BYTES, "little") + schema.pack(new)
+    directory.put(Kind.POLICY, _key(new.stream), row)
+
+
+def _forget(directory: Directory, state: StreamState) -> None:
+    directory.remove(Kind.POLICY, _key(state.stream))
+    _count_hidden(directory, -state.is_hidden)
+
+
+def _count_hidden(directory: Directory, change: int) -> None:
+    if change:
+        count = directory.number(Kind.ARCHIVE, HIDDEN_STREAMS)
+        directory.put_number(Kind.ARCHIVE, HIDDEN_STREAMS, count + change)
+
+
+def stale_policy(directory: Directory, based_on: PolicyVersions) -> str | None:
+    """Return which of these policies has changed since; None if none has."""
+    if based_on.retention not in (None, retention_of(directory).revision):
+        return "the log's retention has changed"
+    for stream, version in based_on.streams:
+        if state_of(directory, stream).version != version:
+            return f"the policy of stream {stream} has changed"
+    return None
+
+
+def manage_topics(directory: Directory, names: Iterable[bytes]) -> None:
+    """Let the configs of new topics decide. Until a gateway stores them, everything is kept."""
+    for name in names:
+        stream = StreamId(directory.number(Kind.STREAM, name))
+        store_state(directory, StreamState(stream, owner=PolicyOwner.TOPIC, policy=KEEP_FOREVER))
+
+
+def protect_compacted(directory: Directory, names: Iterable[bytes]) -> None:
+    """Keep all records of compacted topics that have no policy."""
+    for name in names:
+        state = state_of(directory, StreamId(directory.number(Kind.STREAM, name)))
+        if state.owner is PolicyOwner.NOBODY:
+            policy = replace(KEEP_FOREVER, compacts=True, tombstones_s=24 * 3600)
+            store_state(directory, replace(state, owner=PolicyOwner.UNADOPTED, policy=policy))
+
+
+def is_hidden(directory: Directory, name: str) -> bool:
+    """Return True if a stream was deleted, and has not been used since."""
+    if not directory.number(Kind.ARCHIVE, HIDDEN_STREAMS):
+        return False
+    return (stream := directory.stream_id(name)) is not None and state_of(
+        directory, stream
+    ).is_hidden
+
+
+def reveal(directory: Directory, names: Iterable[str]) -> None:
+    """Show the names of deleted streams again."""
+    for name in names:
+        if is_hidden(directory, name) and (stream := directory.stream_id(name)) is not None:
+            store_state(directory, replace(state_of(directory, stream), is_hidden=False))
+
+
+def _streams_of_groups(directory: Directory) -> dict[StreamId, str]:
+    """Return a group that reads it for each stream that has one."""
+    return {
+        StreamId(int.from_bytes(row[at : at + 4], "little")): name.decode()
+        for name, row in directory.entries(Kind.GROUP).items()
+        for at in range(4, len(row), 4)
+    }
+
+
+class ChangeStream(DirectoryCommand, frozen=True):
+    """Command for `SetStreamPolicy`: a compare-and-set on the version of the stream's policy."""
+
+    change: StreamChange
+
+    def apply(self, directory: Directory) -> str | None:
+        """Change the stream, and have the units drop the records that this deletes."""
+        change, old = self.change, state_of(directory, self.change.stream)
+        if not directory.has_archive:
+            return ARCHIVE_IS_OFF
+        if not directory.has_streams([change.stream]):
+            return "the stream does not exist"
+        if old.version != change.based_on:
+            is_done = (old.owner, old.policy) == (change.owner, change.policy)
+            is_done &= old.start >= change.start and old.is_hidden >= change.hides
+            return None if is_done else STREAM_HAS_CHANGED
+        if change.hides and (group := _streams_of_groups(directory).get(change.stream)):
+            return f"the group {group} reads the stream: remove it first (corfu group rm {group})"
+        # The version rises even if the policy stays, so that a duplicate cannot hide the stream
+        # again (rule `name-keeps-id`).
+        new = replace(old, version=old.version + 1, owner=change.owner, policy=change.policy)
+        is_hidden = change.hides or (old.is_hidden and change.policy == old.policy)
+        start = max(old.start, change.start)
+        store_state(directory, replace(new, start=start, is_hidden=is_hidden))
+        raise_mark(directory, EVICT_UNTIL, change.start)
+        return None
+
+
+class ChangeTopicPolicies(DirectoryCommand, frozen=True):
+    """Command for `SetTopicPolicies`."""
+
+    topics: tuple[TopicPolicy, ...]
+
+    def apply(self, directory: Directory) -> str | None:
+        """Store each policy that is at least as new as the stored one, unless an admin set that."""
+        if not directory.has_archive:
+            return ARCHIVE_IS_OFF
+        existing = set(directory.entries(Kind.STREAM).values())
+        for topic in self.topics:
+            old = state_of(directory, topic.stream)
+            is_managed = old.owner is PolicyOwner.TOPIC
+            if old.owner is PolicyOwner.ADMIN or (is_managed and topic.protects_only):
+                continue
+            # A deleted topic's stream may already be removed, and its records must still go.
+            if not (is_managed or _key(topic.stream) in existing):
+                continue
+            new = old
+            if topic.revision >= old.topic_revision:
+                new = replace(old, policy=topic.policy, topic_revision=topic.revision)
+            if is_managed:
+                new = replace(new, start=max(old.start, topic.start))
+            else:
+                is_default = new.policy == StreamPolicy()
+                new = replace(
+                    new, owner=PolicyOwner.NOBODY if is_default else PolicyOwner.UNADOPTED
+                )
+            store_state(directory, new)
+        return None
+
+
+class ChangeStarts(DirectoryCommand, frozen=True):
+    """Command for `UpdateStreams`."""
+
+    updates: StreamUpdates
+
+    def apply(self, directory: Directory) -> str | None:
+        """Apply the updates, unless a policy that they are based on has changed."""
+        updates, archived = self.updates, mark_of(directory, ARCHIVED)
+        if not directory.has_archive:
+            return ARCHIVE_IS_OFF
+        if problem := stale_policy(directory, updates.based_on):
+            return problem
+        for stream, start in updates.starts:
+            old = state_of(directory, stream)
+            store_state(directory, replace(old, start=max(old.start, min(start, archived))))
+        for stream, offset in updates.written:
+            if offset >= (old := state_of(directory, stream)).start:
+                store_state(directory, replace(old, is_hidden=False))
+        existing = set(directory.entries(Kind.STREAM).values()) if updates.empty else set()
+        for stream in updates.empty:
+            if (
+                _key(stream) not in existing
+                and (old := state_of(directory, stream)).start <= archived
+            ):
+                _forget(directory, old)
+        return None

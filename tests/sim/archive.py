@@ -1,0 +1,75 @@
+"""Test harness: a simulated cluster with archivers, and optionally with Kafka gateways."""
+
+import asyncio
+import functools
+import inspect
+
+from msgspec.structs import replace
+
+from corfu.archiver.settings import ArchiverSettings
+from corfu.messages import ArchiveConfig
+from corfu.tools.lab.sim.archivers import archiver_host
+from tests.sim.gateways import Scenario
+
+SETTINGS = ArchiverSettings(file_bytes=200_000, block_bytes=4000, cut_s=5, reserve_bytes=10_000)
+
+
+class ArchiveScenario(Scenario):
+    def __init__(self, gateways=0, *, archivers=1, archiver=None, stores=None, **options):
+        super().__init__(gateways, **options)
+        settings = replace(SETTINGS, **(archiver or {}))
+        self.archivers = [
+            archiver_host(self, number + 1, settings, stores or {}) for number in range(archivers)
+        ]
+
+    def start(self):
+        super().start()
+        for host in self.archivers:
+            host.start()
+
+    async def settled(self):
+        if self.gateways:
+            await super().settled()
+
+    def deadline(self, seconds=120):
+        return self.loop.time() + seconds
+
+    async def archive_on(self, *, hot_s=0, hot_bytes=0, store=""):
+        """Turn the archive on, and return an admin's log."""
+        log = await self.log()
+        config = ArchiveConfig(1, store, hot_s, hot_bytes, len(self.archivers))
+        await log.archive.configure(config, self.deadline())
+        return log
+
+    async def run_archive(self, log, *, purges=True):
+        """Archive and evict everything that was appended, and apply all policies."""
+        run = await log.archive.request_run(self.deadline(), purges=purges)
+        is_done = await log.archive.wait_for(
+            lambda s: s.finished_run >= run.number, self.deadline()
+        )
+        assert is_done, [host.log for host in self.archivers]
+        await asyncio.sleep(2)
+        self.check()
+
+    def data_files(self, number=0):
+        return [name for name in self.archivers[number].disk.names() if name.endswith(".data")]
+
+    def stored_bytes(self, number=0):
+        disk = self.archivers[number].disk
+        return b"".join(disk.read(name, 0, disk.size(name)) for name in self.data_files(number))
+
+
+def archive_test(gateways=0, **options):
+    """Turn `async def test_x(scenario, ...)` into a test that runs in a new `ArchiveScenario`."""
+
+    def decorate(test_body):
+        @functools.wraps(test_body)
+        def test(**arguments):
+            ArchiveScenario(gateways, **options).play(functools.partial(test_body, **arguments))
+
+        del test.__wrapped__
+        _, *others = inspect.signature(test_body).parameters.values()
+        test.__signature__ = inspect.Signature(others)
+        return test
+
+    return decorate
