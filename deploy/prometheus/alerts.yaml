@@ -52,6 +52,50 @@ groups:
         for: 15m
         annotations:
           summary: Kafka gateways or topics hold back a trim or retention, so the log grows (see corfu status)
+      - alert: CorfuArchiveUnavailable
+        expr: corfu_archivers == 0
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: No archiver is running, so archived records cannot be read and the units fill up (see corfu status)
+      - alert: CorfuArchiveIncomplete
+        expr: corfu_archive_copies == 0 and corfu_archivers > 0
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: No running archiver has every file of the archive (see corfu status)
+      - alert: CorfuArchiveCopiesMissing
+        expr: corfu_archive_copies < corfu_archive_copies_wanted
+        for: 15m
+        annotations:
+          summary: Too few running archivers have every file of the archive (count {{ $value }}, see corfu status)
+      - alert: CorfuArchiveBehind
+        expr: corfu_archive_lag_seconds > 1200
+        for: 5m
+        annotations:
+          summary: The archive is {{ $value | humanizeDuration }} behind, so the units fill up (see corfu status)
+      - alert: CorfuArchiverProblem
+        expr: corfu_archiver_problem > 0
+        for: 5m
+        annotations:
+          summary: Archiver {{ $labels.archiver }} reports a problem (see corfu status)
+      - alert: CorfuArchiveDiskFillsUp
+        expr: corfu_archiver_free_bytes < 10e9 or predict_linear(corfu_archiver_free_bytes[6h], 86400) < 0
+        for: 10m
+        annotations:
+          summary: The disk of archiver {{ $labels.archiver }} is nearly full or will fill within a day (shorten a retention, or add space)
+      - alert: CorfuArchivePaused
+        expr: corfu_archive_paused > 0
+        for: 6h
+        annotations:
+          summary: Retention and compaction are paused, so the archive grows (run corfu archive on)
+      # This suits a daily backup. With `corfu backup --follow`, lower the limit to 600. A cluster
+      # that has never had a backup lacks the metric.
+      - alert: CorfuBackupOld
+        expr: corfu_backup_age_seconds > 26 * 3600
+        for: 5m
+        annotations:
+          summary: The last backup is {{ $value | humanizeDuration }} old (see corfu backup show)
       - alert: CorfuDiskSlow
         expr: corfu_commit_seconds > 0.1
         for: 5m

@@ -12,6 +12,7 @@ from statistics import median
 from corfu.addresses import format_tried, parse_addresses
 from corfu.client.directory import VersionSurvey, replica_names
 from corfu.client.keys import key_status
+from corfu.client.stream_listing import StreamListing
 from corfu.errors import OldReplicaError, UsageError
 from corfu.health import Health, assess
 from corfu.keys import OWN_NUMBER, AccessKey, Role, number_of
@@ -29,12 +30,15 @@ from corfu.messages import (
     GetTimes,
     HistoryIs,
     KeysAre,
+    ListStreams,
     Message,
+    NamedStream,
     ReasonsAre,
     Retention,
     ServerIs,
     SpaceIs,
     StatusIs,
+    StreamsAre,
     TimesAre,
 )
 from corfu.ports import DeniedError, Network, UnansweredError
@@ -160,6 +164,17 @@ class AdminClient:
             for to, each in answers
             if isinstance(each, CountsAre)
         }
+
+    async def streams(self, leader: Address) -> list[NamedStream] | None:
+        """Return all streams, oldest first; None if the leader does not list them in time."""
+        listing = StreamListing()
+        while True:
+            request = ListStreams(self.new_request(), listing.skip)
+            page = await self.ask(leader, request, SERVER_TIMEOUT_S)
+            if not isinstance(page, StreamsAre):
+                return None
+            if listing.add_page(page):
+                return listing.found
 
     async def with_trim_holds(
         self, health: Health, counts: Mapping[Address, Mapping[str, int]]

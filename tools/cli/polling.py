@@ -32,6 +32,7 @@ from .hole_search import HoleRun, HoleSearch, age_of
 from .options import STATUS_TIMEOUT_S
 from .placement_status import with_placement
 from .status import DepartedUnit, missing_units
+from .status_archive import ArchiveReport, LastBackup, last_backup, read_archive, with_archive
 
 if TYPE_CHECKING:
     from corfu.gateway.core.monitor import GatewayMonitor, GatewaySnapshot
@@ -97,6 +98,7 @@ class ClusterSnapshot:
         servers: Counters of each server.
         holes: The first offsets that should be fully replicated by now but are not.
         left: Units that left the layout without being drained.
+        archive: The state of the archive; None if it is off or unknown.
     """
 
     at: float
@@ -105,6 +107,12 @@ class ClusterSnapshot:
     servers: tuple[ServerSample, ...]
     holes: tuple[HoleRun, ...] = ()
     left: tuple[DepartedUnit, ...] = ()
+    archive: ArchiveReport | None = None
+
+    @property
+    def backup(self) -> LastBackup | None:
+        """The newest backup that was reported to the cluster, if any."""
+        return last_backup({each.address: each.counts or {} for each in self.servers})
 
     @property
     def write_p50_s(self) -> float | None:
@@ -276,7 +284,9 @@ async def _take_snapshot(
     health = with_overload(with_disk_usage(health, counts), counts)
     health = with_socket_buffers(with_placement(health, counts, client.driver.resolve), counts)
     health = await client.with_trim_holds(health, counts)
-    return ClusterSnapshot(time.monotonic(), health, tail_reply, tuple(found), holes, left)
+    archive = await read_archive(client, health, counts)
+    health = with_archive(health, archive)
+    return ClusterSnapshot(time.monotonic(), health, tail_reply, tuple(found), holes, left, archive)
 
 
 async def _holes(

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import asdict
 from itertools import pairwise
 from typing import Any
 
@@ -16,6 +17,7 @@ from .goal_text import progress
 from .holes import hole_text
 from .polling import DROPPED, ClusterSnapshot, entries_rate, rate, response_latency
 from .sequencer import replica_rows
+from .status_archive import archive_json
 from .unit import chain_places
 from .unit import state_of as unit_state
 
@@ -66,6 +68,8 @@ def snapshot_json(snapshots: Sequence[ClusterSnapshot]) -> State:
             if each.status is GoalStatus.ACTIVE
         ],
         **_servers_json(snapshots, before, elapsed_s),
+        "archive": after.archive and archive_json(after.archive),
+        "backup": after.backup and asdict(after.backup),
         "problems": list(health.problems),
         "remarks": list(health.remarks),
     }

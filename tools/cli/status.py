@@ -6,7 +6,7 @@ import asyncio
 import json
 import sys
 from collections.abc import Mapping
-from dataclasses import dataclass, replace
+from dataclasses import asdict, dataclass, replace
 from typing import TYPE_CHECKING
 
 import click
@@ -37,7 +37,19 @@ from .level_status import read_cells, with_level
 from .options import STATUS_TIMEOUT_S, cluster_option, output_option, own_key, timeout_option
 from .placement_status import with_placement, zone_lines
 from .runner import run
-from .tables import gigabytes, place_text, plain_table, table_console
+from .status_archive import (
+    ArchiveReport,
+    ArchiveSizes,
+    LastBackup,
+    archive_json,
+    archive_lines,
+    backup_text,
+    last_backup,
+    read_archive,
+    read_sizes,
+    with_archive,
+)
+from .tables import gigabytes, name_cell, place_text, plain_table, table_console
 from .version_status import Versions, find_versions, version_lines
 
 if TYPE_CHECKING:
@@ -68,6 +80,9 @@ class StatusReport:
     versions: Versions
     gateway_level: int | None = None
     gateways: tuple[MemberStatus, ...] = ()
+    archive: ArchiveReport | None = None
+    archive_sizes: ArchiveSizes | None = None
+    backup: LastBackup | None = None
 
 
 @click.command(
@@ -79,15 +94,15 @@ Examples:
 
 Each "degraded" or "note" line ends with the remedy. The tail is as reported by the leader, and is
 not confirmed by a majority. Exit status: 0 healthy, possibly with notes, 1 degraded (a server is
-down, there is no leader, or copies could be spread better), 2 invalid usage or key, 3 no replica
-responds.
+down, there is no leader, copies could be spread better, or the archive lacks copies or lags), 2
+invalid usage or key, 3 no replica responds.
 """
 )
 @cluster_option
 @timeout_option
 @output_option
 def status(cluster: str, timeout: float, output: str) -> None:
-    """Show the leader, the chains, the tail, the versions and any problems."""
+    """Show the leader, the chains, the tail, the archive, the versions and any problems."""
     budget_s = min(timeout, STATUS_TIMEOUT_S)
     report = run(
         with_any_key(parse_addresses(cluster), lambda client: _collect(client, cluster, budget_s))
@@ -122,9 +137,14 @@ async def _collect(client: AdminClient, cluster: str, budget_s: float) -> Status
     level = None if cells is None else gateway_level(cells)
     versions = find_versions(counts, gateways, cells or ())
     health = await client.with_trim_holds(with_level(health, level), counts)
+    archive = await read_archive(client, health, counts)
+    health, sizes = with_archive(health, archive), await read_sizes(client, health, archive)
     if client.key is None and own_key() is not None:
         health = replace(health, remarks=(*health.remarks, _UNAUTHENTICATED_NOTE))
-    return StatusReport(health, compiled, answer_s, commit_s, left, keys, versions, level, gateways)
+    return StatusReport(
+        health, compiled, answer_s, commit_s, left, keys, versions, level, gateways,
+        archive, sizes, last_backup(counts),
+    )  # fmt: skip
 
 
 async def missing_units(
@@ -185,16 +205,7 @@ def as_json(report: StatusReport) -> dict[str, object]:
             }
             for unit in best.units
         ],
-        "left": [
-            {
-                "id": each.unit.id,
-                "address": str(each.unit.address),
-                "epoch": each.epoch,
-                "at": at,
-                "abandoned": each.abandoned,
-            }
-            for each, at in report.left
-        ],
+        "left": [_departure_json(*each) for each in report.left],
         "segments": [
             {
                 "start": segment.start,
@@ -217,6 +228,18 @@ def as_json(report: StatusReport) -> dict[str, object]:
         "keys": None if report.keys is None else keys_json(report.keys),
         "gateway_level": report.gateway_level,
         "gateways": gateways_json(report.gateways, report.versions.gateways),
+        "archive": report.archive and archive_json(report.archive, report.archive_sizes),
+        "backup": report.backup and asdict(report.backup),
+    }
+
+
+def _departure_json(departure: Departure, at: float | None) -> dict[str, object]:
+    return {
+        "id": departure.unit.id,
+        "address": str(departure.unit.address),
+        "epoch": departure.epoch,
+        "at": at,
+        "abandoned": departure.abandoned,
     }
 
 
@@ -238,9 +261,16 @@ def _print(report: StatusReport) -> None:
     )
     console.print(_replica_table(health, compiled))
     console.print(_unit_table(health, compiled))
-    for line in zone_lines(health):
-        console.print(line, soft_wrap=True, emoji=False, markup=False)
-    for line in version_lines(health, report.versions):
+    archive = report.archive
+    archivers = () if archive is None else archive.archivers or ()
+    if archive is not None and archivers:
+        console.print(_archiver_table(archive))
+    for line in (
+        *zone_lines(health),
+        *(() if archive is None else archive_lines(archive, report.archive_sizes)),
+        *(() if report.backup is None else [backup_text(report.backup)]),
+        *version_lines(health, report.versions, archivers),
+    ):
         console.print(line, soft_wrap=True, emoji=False, markup=False)
     for line in () if report.keys is None else key_lines(report.keys):
         console.print(f"keys: {line}", soft_wrap=True, emoji=False)
@@ -254,7 +284,9 @@ def _print(report: StatusReport) -> None:
     for remark in (*health.remarks, *(departure_text(each, at) for each, at in report.left)):
         console.print(f"note: {remark}", style="yellow", soft_wrap=True)
     for problem in health.problems:
-        console.print(f"degraded: {problem}", style="red", soft_wrap=True)
+        console.print(
+            f"degraded: {problem}", style="red", soft_wrap=True, emoji=False, markup=False
+        )
     if not health.problems:
         console.print("healthy", style="green")
 
@@ -306,6 +338,15 @@ def _unit_table(health: Health, compiled: Compiled) -> Table:
                 gigabytes(unit.free_bytes),
                 _yes_no(compiled.get(unit.address)),
             )
+    return table
+
+
+def _archiver_table(archive: ArchiveReport) -> Table:
+    table = plain_table("archiver", "role", "state", "free disk")
+    for number, each in enumerate(archive.archivers or ()):
+        role = "follower" if number else "worker"
+        address = name_cell(str(each.address))
+        table.add_row(address, role, archive.state_of(each), gigabytes(each.free_bytes))
     return table
 
 

@@ -46,6 +46,7 @@ from .polling import (
 )
 from .runner import run
 from .snapshot_json import snapshot_json
+from .status_archive import archive_summary, backup_text
 from .tables import (
     chain_text,
     counted,
@@ -132,6 +133,8 @@ def screen(
         _title(after),
         Text(_appends(before, after)),
         Text(_network(before, after, elapsed_s)),
+        *([] if after.archive is None else [Text(f"archive: {archive_summary(after.archive)}")]),
+        *([] if after.backup is None else [Text(backup_text(after.backup))]),
         *([] if kafka is None else [_kafka_summary(kafka)]),
         *_problems(after, in_full="problems" in view.sections),
         *(Text(rebuild_text(*each)) for each in rebuilds_of(before.health.best, best, elapsed_s)),

@@ -5,10 +5,11 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
+from corfu.escaping import escape_name
 from corfu.gateway.state.levels import parse_label
 from corfu.gateway.state.versions import gateway_version, stored_versions
 from corfu.health import Health, is_up
-from corfu.messages import Cell, MemberStatus
+from corfu.messages import ArchiverInfo, Cell, MemberStatus
 from corfu.types import Address
 from corfu.version import UNKNOWN_VERSION, VERSION_COUNTER_PREFIX
 
@@ -38,7 +39,9 @@ def find_versions(
     return Versions(servers, {parse_label(e)[0]: gateway_version(e, stored) for e in labels})
 
 
-def version_lines(health: Health, versions: Versions) -> list[str]:
+def version_lines(
+    health: Health, versions: Versions, archivers: Sequence[ArchiverInfo] = ()
+) -> list[str]:
     """Return one line per version, which lists the processes that run it."""
     replicas = [each for each in health.replicas if each.answer is not None]
     units = sorted(filter(is_up, health.best.units), key=lambda each: each.unit)
@@ -46,6 +49,7 @@ def version_lines(health: Health, versions: Versions) -> list[str]:
         *((versions.servers.get(each.address), "replica", str(each.id)) for each in replicas),
         *((versions.servers.get(each.address), "unit", str(each.unit)) for each in units),
         *((version, "gateway", name) for name, version in versions.gateways.items()),
+        *((escape_name(each.version), "archiver", str(each.address)) for each in archivers),
     ]
     grouped: dict[str, dict[str, list[str]]] = {}
     for version, role, name in processes:

@@ -75,6 +75,11 @@ def application(
     async def history(_request: Request) -> Response:
         return _JsonResponse(await monitor.history())
 
+    async def archive(_request: Request) -> Response:
+        backup = (await monitor.snapshots())[-1].backup
+        found = await monitor.archive()
+        return _JsonResponse({"archive": found, "backup": backup and asdict(backup)})
+
     async def metrics(_request: Request) -> Response:
         try:
             snapshots = await monitor.snapshots()
@@ -82,7 +87,8 @@ def application(
             # An error status would look like a failure of the console, not of the cluster.
             return Response(outage_exposition(), headers={"content-type": CONTENT_TYPE})
         listing, keys = await monitor.listing(), await monitor.keys()
-        text = exposition(snapshots[-1], listing, keys, await monitor.kafka())
+        kafka, sizes = await monitor.kafka(), await monitor.archive_sizes()
+        text = exposition(snapshots[-1], listing, keys, kafka, sizes)
         return Response(text, headers={"content-type": CONTENT_TYPE})
 
     async def live(_request: Request) -> Response:
@@ -95,6 +101,7 @@ def application(
     routes = [
         Route("/events", _with_json_errors(events)),
         Route("/history", _with_json_errors(history)),
+        Route("/archive", _with_json_errors(archive)),
         *_browser_routes(monitor),
         Route("/metrics", _with_json_errors(metrics)),
         Route("/livez", live),

@@ -18,6 +18,9 @@ from corfu.health import is_retired, is_up
 from corfu.messages import GroupSummary, KeysAre, RebuildStatus
 from corfu.tools.cli.chain import chain_units
 from corfu.tools.cli.polling import DROPPED, ClusterSnapshot
+from corfu.tools.cli.status_archive import ArchiveSizes
+
+from .archive_metrics import archive_gauges
 
 if TYPE_CHECKING:
     from corfu.gateway.core.monitor import GatewaySnapshot
@@ -64,6 +67,7 @@ def exposition(
     listing: Listing | None = None,
     keys: KeysAre | None = None,
     kafka: GatewaySnapshot | None = None,
+    sizes: ArchiveSizes | None = None,
 ) -> str:
     """Return all metrics in the text format. `listing` is None if no leader provided it."""
     gauges = [
@@ -73,6 +77,7 @@ def exposition(
         *_group_gauges(listing, snapshot.health.best.trim_mark),
         *_key_gauges(keys),
         *([] if kafka is None else _gateway_gauges(kafka) + _consumer_gauges(kafka)),
+        *archive_gauges(snapshot.archive, sizes, snapshot.backup),
     ]
     lines = _reachable(is_reachable=True) + [
         line for each in gauges for line in _family(*each, kind="gauge")

@@ -11,7 +11,6 @@ from typing import TYPE_CHECKING, Any
 
 import corfu
 from corfu.client.log_client import LogClient
-from corfu.client.stream_listing import StreamListing
 from corfu.errors import CorfuError
 from corfu.keys import AccessKey, Role
 from corfu.messages import (
@@ -20,11 +19,9 @@ from corfu.messages import (
     KeysAre,
     ListGroups,
     ListKeys,
-    ListStreams,
-    StreamsAre,
     is_internal,
 )
-from corfu.tools.cli.admin_client import KEYS_TIMEOUT_S, SERVER_TIMEOUT_S, AdminClient
+from corfu.tools.cli.admin_client import KEYS_TIMEOUT_S, AdminClient
 from corfu.tools.cli.failure import CommandError, Status
 from corfu.tools.cli.group_client import GroupClient
 from corfu.tools.cli.group_listing import (
@@ -40,6 +37,7 @@ from corfu.tools.cli.layout import epoch_details, history_json
 from corfu.tools.cli.options import STATUS_TIMEOUT_S
 from corfu.tools.cli.polling import KAFKA_TIMEOUT_S, ClusterPoller, ClusterSnapshot, GatewayPoller
 from corfu.tools.cli.snapshot_json import snapshot_json
+from corfu.tools.cli.status_archive import ArchiveSizes, archive_json, read_sizes
 from corfu.tools.cli.stream_stats import ReadBudget, StreamMeter, StreamReport
 from corfu.types import Address, ClusterId, Offset
 
@@ -55,6 +53,14 @@ _KEYS_FRESH_S = 5.0
 _STREAMS_FRESH_S = 1.9
 _STREAMS_BUDGET = ReadBudget(16 << 20, 2.0)
 """Limit on each measurement of the streams, which pages request every two seconds."""
+
+_SIZES_FRESH_S = 10.0
+"""An archiver visits the footer of every file to measure the archive."""
+
+_ARCHIVED_SAMPLE_S = 60.0
+"""Age at which a sample of the streams is discarded, if the archive may have deleted from it."""
+
+_ARCHIVED_SHOWN_MAX = 10
 
 _SHOWN_MAX = 200
 """Most streams and groups in a state event, and about the most groups fetched per second."""
@@ -85,6 +91,10 @@ class ClusterMonitor:
         self._meter: StreamMeter | None = None
         self._streams: StreamReport | None = None
         self._streams_until = 0.0
+        self._sampled_archive: tuple[int, int] | None = None
+        self._sampled_at = 0.0
+        self._sizes: ArchiveSizes | None = None
+        self._sizes_until = 0.0
 
     async def snapshots(self) -> tuple[ClusterSnapshot, ...]:
         """Return the recent snapshots, oldest first. The newest is less than a second old.
@@ -106,15 +116,34 @@ class ClusterMonitor:
             listing = await self.listing()
             keys = await self.keys()
             kafka = await self.kafka()
+            archive = await self.archive(_ARCHIVED_SHOWN_MAX)
         except (CommandError, CorfuError) as error:
             return {"error": str(error)}
         return {
             **state,
             "listing": listing and _listing_json(listing, state["trimmed"]),
+            "archive": archive,
             "kafka": kafka and kafka.as_json(),
             "keys": keys
             and {"summary": key_lines(keys), "used": has_keys(keys), "listed": listed_json(keys)},
         }
+
+    async def archive(self, streams_max: int | None = None) -> dict[str, object] | None:
+        """Return the archive as `corfu status -o json` prints it; None if it is off."""
+        archive = (await self.snapshots())[-1].archive
+        return archive and archive_json(archive, await self.archive_sizes(), streams_max)
+
+    async def archive_sizes(self) -> ArchiveSizes | None:
+        """Return the size of the archive's streams; None if no archiver reports it."""
+        async with self._lock:
+            snapshot = self._poller.snapshots[-1]
+            if snapshot.archive is None or not snapshot.archive.archivers:
+                self._sizes, self._sizes_until = None, 0.0
+            elif time.monotonic() >= self._sizes_until:
+                client = await self._poller.client()
+                self._sizes = await read_sizes(client, snapshot.health, snapshot.archive)
+                self._sizes_until = time.monotonic() + _SIZES_FRESH_S
+            return self._sizes
 
     async def keys(self) -> KeysAre | None:
         """Return the cluster's key status. With an admin key, it includes the list of keys."""
@@ -184,9 +213,15 @@ class ClusterMonitor:
     async def streams(self) -> StreamReport:
         """Return the streams' sizes and rates. Each call refines the estimates of a long log."""
         log = await self.log()
+        archive = (await self.snapshots())[-1].archive
+        # Retention and compaction delete records without raising the log's trim mark.
+        version = archive and (archive.status.revision, archive.status.number)
         async with self._streams_lock:
-            if self._meter is None or self._meter.log is not log:
+            is_old = time.monotonic() - self._sampled_at >= _ARCHIVED_SAMPLE_S
+            is_stale = is_old and version != self._sampled_archive
+            if self._meter is None or self._meter.log is not log or is_stale:
                 self._meter, self._streams = StreamMeter(log, time.time), None
+                self._sampled_archive, self._sampled_at = version, time.monotonic()
             if self._streams is None or time.monotonic() >= self._streams_until:
                 self._streams = await self._meter.measure(_STREAMS_BUDGET)
                 self._streams_until = time.monotonic() + _STREAMS_FRESH_S
@@ -242,17 +277,10 @@ async def _ask_listing(client: AdminClient, leader: Address) -> Listing | None:
     The timeout is short, because the rest of the page waits and a leader of an old version never
     replies.
     """
-    listing = StreamListing()
+    if (found := await client.streams(leader)) is None:
+        return None
+    streams = [each.name for each in found]
     groups: list[GroupSummary] = []
-    while True:
-        page = await client.ask(
-            leader, ListStreams(client.new_request(), listing.skip), SERVER_TIMEOUT_S
-        )
-        if not isinstance(page, StreamsAre):
-            return None
-        if listing.add_page(page):
-            break
-    streams = [each.name for each in listing.found]
     more = bool(streams)
     while more:
         after = groups[-1].name if groups else ""

@@ -19,6 +19,7 @@ from corfu.tools.cli.snapshot_json import snapshot_json
 from corfu.tools.console.metrics import exposition
 from corfu.types import Offset, UnitId
 from tests.rules import ROOT
+from tests.unit.tools.test_status_archive import SIZES, archive_snapshot
 from tests.unit.tools.test_top import snapshot_at
 
 SAMPLE = re.compile(r'(corfu_[a-z0-9_]+)(\{([a-z_]+="[^"\n]*",?)+\})? [0-9.e+-]+')
@@ -106,7 +107,7 @@ def test_alerts_and_dashboard_use_metrics_that_exist() -> None:
     panels = json.loads((folder / "grafana.json").read_text())["panels"]
     wanted = [rule["expr"] for rule in rules]
     wanted += [target["expr"] for panel in panels for target in panel["targets"]]
-    text = exposition(snapshot_at(1.0, 300, {}), kafka=GatewaySnapshot())
+    text = exposition(archive_snapshot(), kafka=GatewaySnapshot(), sizes=SIZES)
     there = set(re.findall(r"^# TYPE (\S+)", text, re.MULTILINE))
     used = {name for each in wanted for name in re.findall(r"corfu_\w+", each)}
     assert {name.removesuffix("_bucket") for name in used} <= there
@@ -116,9 +117,8 @@ def test_alerts_and_dashboard_use_metrics_that_exist() -> None:
 @pytest.mark.skipif(shutil.which("promtool") is None, reason="needs promtool: install prometheus")
 def test_promtool_accepts_metrics_and_rules() -> None:
     counts = {"datagrams_in": 7, "dropped_late": 2, "version_0.1.0": 1, "commit_total_us": 9}
-    text = exposition(
-        snapshot_at(1.0, 300, {**counts, "commit_within_us_inf": 1}), kafka=GatewaySnapshot()
-    )
+    snapshot = archive_snapshot({**counts, "commit_within_us_inf": 1})
+    text = exposition(snapshot, kafka=GatewaySnapshot(), sizes=SIZES)
     for arguments in (
         ["check", "metrics"],
         ["check", "rules", str(ROOT / "deploy" / "prometheus" / "alerts.yaml")],
@@ -135,6 +135,14 @@ def test_live_chains_fall_to_zero_when_no_unit_responds() -> None:
     silent = tuple(structs.replace(each, heard_ms=None) for each in snapshot.health.best.units)
     health = replace(snapshot.health, best=structs.replace(snapshot.health.best, units=silent))
     assert "corfu_live_chains 0" in exposition(replace(snapshot, health=health)).splitlines()
+
+
+def archive_series(archivers, copies, wanted=3):
+    return {
+        "corfu_archivers": f"{archivers}x20",
+        "corfu_archive_copies": f"{copies}x20",
+        "corfu_archive_copies_wanted": f"{wanted}x20",
+    }
 
 
 def kafka_series(lag, offsets):
@@ -158,6 +166,14 @@ def kafka_series(lag, offsets):
         (kafka_series("50x20", "50x20"), 'alertname="CorfuKafkaGroupBehind"'),
         (kafka_series("900000x20", "0+1000000x20"), None),
         (kafka_series("4x20", "50x20"), None),
+        (archive_series(3, 3), None),
+        (archive_series(3, 2), 'alertname="CorfuArchiveCopiesMissing"'),
+        (archive_series(0, 0, 0), 'alertname="CorfuArchiveUnavailable",severity="critical"'),
+        (archive_series(1, 0, 0), 'alertname="CorfuArchiveIncomplete",severity="critical"'),
+        ({"corfu_archive_lag_seconds": "900+60x20"}, 'alertname="CorfuArchiveBehind"'),
+        ({'corfu_archiver_problem{archiver="a"}': "1x20"}, 'alertname="CorfuArchiverProblem"'),
+        ({"corfu_backup_age_seconds": "86400+60x20"}, None),
+        ({"corfu_backup_age_seconds": "100000+60x20"}, 'alertname="CorfuBackupOld"'),
     ],
 )
 def test_alerts_fire_for_outages_and_for_kafka_groups_that_fall_behind(series, firing, tmp_path):

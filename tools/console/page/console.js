@@ -1,6 +1,7 @@
 // Cluster overview, updated from the state event that the console sends once a second.
 
 import { href, route } from "./api.js";
+import { showArchive } from "./archive.js";
 import { $, box, cell, duration, el, number, perSecond, put, row, tiles, when } from "./dom.js";
 import { showKafka } from "./kafka.js";
 import { refresh, turn } from "./records.js";
@@ -46,6 +47,7 @@ function show(state) {
   if (state.listing) {
     suggestStreams(state.listing.streams);
   }
+  showArchive(state);
   showKafka(state.kafka);
   showKeys(state.keys);
   showServers(state);
