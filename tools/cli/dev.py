@@ -12,16 +12,20 @@ import subprocess
 import sys
 import sysconfig
 import time
+from dataclasses import replace
 from pathlib import Path
 
 import click
 
+import corfu
 from corfu.display import timestamp_text
+from corfu.messages import ARCHIVERS_MAX
 from corfu.runtime.fast_path_notice import warn_if_fast_path_is_missing
 from corfu.types import SyncMode
 
+from .archive_settings import ArchiveChange, HotLimits, apply_plan, archive_options, plan_change
 from .failure import CommandError, Status
-from .local_cluster import LocalCluster, Shape, open_cluster, set_option
+from .local_cluster import SERVING_S_MAX, LocalCluster, Shape, open_cluster, set_option
 from .options import output_option, use_key
 from .processes import exit_text, last_line
 from .tables import counted
@@ -42,6 +46,7 @@ Examples:
   corfu dev --keys                        require access keys; yours is DIR/admin.key
   corfu dev --kafka                       Kafka clients connect to 127.0.0.1:9092
   corfu dev --gateways 3                  the same with three gateways, on consecutive ports
+  corfu dev --archive --hot 10m           archive the log, so that streams can have policies
   corfu dev --sequencers 1 --chains 1 --replicas 1
   corfu dev -- python my_program.py       run a program with CORFU_CLUSTER set, then stop
   corfu dev -o json                       print one line of JSON once the cluster is ready
@@ -51,6 +56,8 @@ the command's, or 128 plus the signal that ended it. A second run on the same fo
 its data. DIR/cluster.json lists each process's id, address, folder, pid and command line, and each
 process logs to DIR/<role>-<id>.log. With -o json, the contents of cluster.json are printed, with
 DIR as `folder`; with a COMMAND they go to stderr. Later events always go to stderr.
+
+The archive cannot be turned off again: later runs on the folder start its archivers by themselves.
 """
 
 
@@ -107,6 +114,14 @@ DIR as `folder`; with a COMMAND they go to stderr. Later events always go to std
     metavar="N",
     help=f"Use gateway ports from N upwards, 0 for any; implies --kafka.  [default: {KAFKA_PORT}]",
 )
+@click.option("--archive", is_flag=True, help="Run an archiver too, and turn the archive on.")
+@click.option(
+    "--archivers",
+    type=click.IntRange(1, ARCHIVERS_MAX),
+    metavar="N",
+    help="Run N archivers; implies --archive.  [default: 1]",
+)
+@archive_options("; implies --archive")
 @set_option
 @output_option
 @click.argument("command", nargs=-1, type=click.UNPROCESSED)
@@ -123,6 +138,10 @@ def dev(
     kafka: bool,
     gateways: int | None,
     kafka_port: int | None,
+    archive: bool,
+    archivers: int | None,
+    hot: HotLimits | None,
+    store: str | None,
     settings: tuple[str, ...],
     output: str,
     command: tuple[str, ...],
@@ -152,10 +171,23 @@ def dev(
     try:
         if kafka:
             cluster.add_gateways(gateways or 1, KAFKA_PORT if kafka_port is None else kafka_port)
-        status = asyncio.run(_run(cluster, command, as_json=output == "json"))
+        change = _add_archivers(cluster, ArchiveChange(hot, store, archivers), is_wanted=archive)
+        status = asyncio.run(_run(cluster, change, command, as_json=output == "json"))
     finally:
         cluster.close()
     sys.exit(status)
+
+
+def _add_archivers(
+    cluster: LocalCluster, change: ArchiveChange, *, is_wanted: bool
+) -> ArchiveChange | None:
+    """Add the requested archivers, or else the folder's. Return the archive's change, if any."""
+    is_wanted = is_wanted or change != ArchiveChange()
+    count = change.copies or cluster.stored_archivers() or int(is_wanted)
+    if count:
+        cluster.store_archivers(count)
+        cluster.add_archivers(count)
+    return replace(change, copies=count) if is_wanted else None
 
 
 def _given(requested: dict[str, object]) -> dict[str, object]:
@@ -182,12 +214,14 @@ def _shape(folder: Path, known: Shape | None, given: dict[str, object]) -> Shape
     return known
 
 
-async def _run(cluster: LocalCluster, command: tuple[str, ...], *, as_json: bool) -> int:
+async def _run(
+    cluster: LocalCluster, change: ArchiveChange | None, command: tuple[str, ...], *, as_json: bool
+) -> int:
     """Run the cluster until a signal arrives or `command` exits. Return the exit status."""
     stopped: asyncio.Future[int] = asyncio.get_running_loop().create_future()
     for number in (signal.SIGINT, signal.SIGTERM):
         asyncio.get_running_loop().add_signal_handler(number, _stop_once, stopped, number)
-    work = asyncio.create_task(_serve(cluster, command, stopped, as_json=as_json))
+    work = asyncio.create_task(_serve(cluster, change, command, stopped, as_json=as_json))
     try:
         # A signal during startup cancels the startup. After that, `_serve` checks `stopped`.
         return await work
@@ -203,6 +237,7 @@ def _stop_once(stopped: asyncio.Future[int], number: signal.Signals) -> None:
 
 async def _serve(
     cluster: LocalCluster,
+    change: ArchiveChange | None,
     command: tuple[str, ...],
     stopped: asyncio.Future[int],
     *,
@@ -210,19 +245,20 @@ async def _serve(
 ) -> int:
     watching = asyncio.create_task(_watch(cluster))
     try:
-        return await _start_and_run(cluster, command, stopped, as_json=as_json)
+        return await _start_and_run(cluster, change, command, stopped, as_json=as_json)
     finally:
         watching.cancel()
 
 
 async def _start_and_run(
     cluster: LocalCluster,
+    change: ArchiveChange | None,
     command: tuple[str, ...],
     stopped: asyncio.Future[int],
     *,
     as_json: bool,
 ) -> int:
-    starting = asyncio.create_task(_start(cluster))
+    starting = asyncio.create_task(_start(cluster, change))
     await asyncio.wait({starting, stopped}, return_when=asyncio.FIRST_COMPLETED)
     if not starting.done():
         starting.cancel()
@@ -241,19 +277,24 @@ async def _start_and_run(
     return Status.OK
 
 
-async def _start(cluster: LocalCluster) -> int:
+async def _start(cluster: LocalCluster, change: ArchiveChange | None) -> int:
     await cluster.start()
     await cluster.serving()
+    if change is not None:
+        async with corfu.connect(cluster.cluster, timeout=SERVING_S_MAX) as log:
+            await apply_plan(log, await plan_change(log, change, SERVING_S_MAX), SERVING_S_MAX)
     return Status.OK
 
 
 def _announce(cluster: LocalCluster, *, quiet: bool) -> None:
     shape = cluster.shape
     spares = f" and {counted(shape.spares, 'spare')}" if shape.spares else ""
+    count = sum(program.role == "archiver" for program in cluster.programs())
+    archivers = f"{counted(count, 'archiver')}, " if count else ""
     click.echo(
         f"cluster {cluster.cluster}: {counted(shape.sequencers, 'replica')}, "
         f"{counted(shape.chains, 'chain')} of {counted(shape.replicas, 'unit')}{spares}, "
-        f"sync {shape.sync}, data in {cluster.folder}",
+        f"{archivers}sync {shape.sync}, data in {cluster.folder}",
         err=quiet,
     )
     warn_if_fast_path_is_missing(lambda text: click.echo(f"note: {text}", err=True))

@@ -1,12 +1,13 @@
 """A local cluster in one folder: its shape, files and processes.
 
     DIR/lock              locked while a cluster runs in the folder
-    DIR/dev.json          the shape, written once
+    DIR/dev.json          the shape, and the number of archivers
     DIR/cluster.json      addresses and command lines, and the process ids while running
     DIR/cluster.key       the servers' key, if the cluster has keys
     DIR/admin.key         the user's key, if the cluster has keys
     DIR/sequencer-1/ ...  data folders
     DIR/storage-1/ ...
+    DIR/archiver-1/ ...
     DIR/*.log             output of each process
 
 `corfu dev`, the demo and the tests all run clusters through `LocalCluster`.
@@ -34,6 +35,7 @@ import click
 import corfu
 from corfu.config import parse_settings
 from corfu.errors import UnavailableError
+from corfu.messages import ARCHIVERS_MAX
 from corfu.sequencer.settings import SequencerSettings
 from corfu.storage_units.settings import JOURNAL_MB
 from corfu.types import Address, SyncMode
@@ -46,10 +48,13 @@ from .formatting import (
     reformat_unit,
     write_first_keys,
 )
-from .processes import Process, Program, Role, stop_all
+from .processes import READY_S_MAX, Process, Program, Role, stop_all
 
 HOST = "127.0.0.1"
 _PROTOCOLS = {socket.SOCK_DGRAM: "UDP", socket.SOCK_STREAM: "TCP"}
+_CLIENT_ROLES = ("archiver", "gateway")
+"""The processes that are started once the cluster serves."""
+
 FORMAT = 1
 WAITING_LOG_TEXT = "serving nothing until the cluster has dropped it"
 """Text in a unit's ready line when its folder may have lost entries."""
@@ -168,6 +173,34 @@ class LocalCluster:
         self.processes: list[Process] = []
         self._lock = lock
         self._gateways: list[Program] = []
+        self._archivers: list[Program] = []
+
+    def add_archivers(self, count: int, more: Sequence[str] = ()) -> None:
+        """Make `start` also run archivers on free ports, with `more` options."""
+        first_port = free_base_port(count)
+        key = ("--key", str(self.folder / CLUSTER_KEY_FILE)) if self.shape.keys else ()
+        for port in range(first_port, first_port + count):
+            id_, address = len(self._archivers) + 1, Address(HOST, port)
+            data = self.folder / f"archiver-{id_}"
+            argv = (
+                *(sys.executable, "-m", "corfu.tools", "archive", "serve", "--data", str(data)),
+                *("--listen", str(address), "--cluster", self.cluster, *key, *more),
+            )
+            self._archivers.append(Program("archiver", id_, address, data, argv))
+
+    def stored_archivers(self) -> int:
+        """Return the number that `store_archivers` has last stored in the folder, or 0."""
+        count = json.loads((self.folder / "dev.json").read_text()).get("archivers", 0)
+        if not isinstance(count, int) or not 0 <= count <= ARCHIVERS_MAX:
+            raise CommandError(
+                f"{self.folder / 'dev.json'}: archivers must be 0 to {ARCHIVERS_MAX}", Status.LOCAL
+            )
+        return count
+
+    def store_archivers(self, count: int) -> None:
+        """Store the number of archivers that later runs on this folder should start."""
+        path = self.folder / "dev.json"
+        _write_json(path, {**json.loads(path.read_text()), "archivers": count})
 
     def add_gateways(self, count: int, first_port: int = 0, more: Sequence[str] = ()) -> None:
         """Make `start` also run Kafka gateways, with `more` options. Port 0 picks free ports."""
@@ -210,7 +243,7 @@ class LocalCluster:
             server_program(self.folder, "sequencer", id_, address, chosen + key)
             for id_, address in self.shape.sequencer_addresses().items()
         ]
-        return storage + sequencers + self._gateways
+        return storage + sequencers + self._archivers + self._gateways
 
     async def start(self) -> None:
         """Start every process and wait until each is ready. On failure, all are stopped.
@@ -219,7 +252,7 @@ class LocalCluster:
             CommandError: A port is in use, a process failed to start, or a data folder belongs to
                 another cluster.
         """
-        programs = [each for each in self.programs() if each.role != "gateway"]
+        programs = [each for each in self.programs() if each.role not in _CLIENT_ROLES]
         hint = f"{self.folder} was made with --base-port {self.shape.base_port}"
         for program in programs:
             _check_port(program.address, hint)
@@ -229,19 +262,20 @@ class LocalCluster:
                 await process.ready()
             self._require_own_folders()
             self._require_a_serving_unit()
-            await self._start_gateways()
+            await self._start_clients()
         except BaseException:
             await self.stop()
             raise
         self._write_description()
 
-    async def _start_gateways(self) -> None:
-        if self._gateways:
+    async def _start_clients(self) -> None:
+        if self._gateways or self._archivers:
             await self.serving()
-        started = [Process(p, self._log(p)) for p in self.programs() if p.role == "gateway"]
+        started = [Process(p, self._log(p)) for p in self.programs() if p.role in _CLIENT_ROLES]
         self.processes += started
         for process in started:
-            await process.ready(GATEWAY_READY_S_MAX)
+            is_gateway = process.program.role == "gateway"
+            await process.ready(GATEWAY_READY_S_MAX if is_gateway else READY_S_MAX)
 
     def _require_own_folders(self) -> None:
         """Fail if a data folder belongs to another cluster or another server.
@@ -451,7 +485,7 @@ def _read_shape(folder: Path) -> Shape | None:
 def _format(folder: Path, shape: Shape) -> None:
     # Folders of an interrupted format never served anything, so start over.
     for path in folder.iterdir():
-        if path.is_dir() and path.name.startswith(("sequencer-", "storage-")):
+        if path.is_dir() and path.name.startswith(("sequencer-", "storage-", "archiver-")):
             shutil.rmtree(path)
         elif path.name in (CLUSTER_KEY_FILE, ADMIN_KEY_FILE):
             path.unlink()

@@ -30,6 +30,7 @@ SECTIONS: dict[str, dict[str, str]] = {
         "stream": "corfu.tools.cli.stream:stream",
         "group": "corfu.tools.cli.group:group",
         "retention": "corfu.tools.cli.retention:retention",
+        "archive": "corfu.tools.cli.archive:archive",
         "dict": "corfu.tools.cli.dictionary:dictionary_group",
     },
     "Cluster": {

@@ -6,6 +6,8 @@ import sys
 
 import click
 
+from .failure import CommandError, Status
+
 
 def on_terminal() -> bool:
     """Return True if stdin and stderr are terminals, so that a user can answer a prompt."""
@@ -20,3 +22,9 @@ def prompt(question: str) -> str:
         if isinstance(aborted.__context__, KeyboardInterrupt):
             raise KeyboardInterrupt from None
         return ""
+
+
+def confirm_or_fail(question: str, consequence: str) -> None:
+    """Ask a yes-or-no question. Unless the answer is yes, raise CommandError with `consequence`."""
+    if prompt(f"{question} [y/N]").lower() not in ("y", "yes"):
+        raise CommandError(f"not confirmed: {consequence}", Status.NO)

@@ -1,0 +1,217 @@
+"""An archiver with a real socket, folder and clock. `corfu archive serve` runs it."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import gc
+import os
+import random
+import signal
+from dataclasses import dataclass
+from pathlib import Path
+
+from msgspec.structs import replace
+
+from corfu.addresses import is_unspecified
+from corfu.errors import CorfuError, CorruptionError, UsageError
+from corfu.fastpath import native
+from corfu.keys import ClusterKey
+from corfu.messages import GetStatus, StatusIs
+from corfu.ports import DeniedError, UnansweredError
+from corfu.runtime.disk import FileDisk
+from corfu.runtime.disk_worker import ThreadDiskWorker
+from corfu.runtime.endpoint import client_driver
+from corfu.runtime.fast_path_notice import warn_if_fast_path_is_missing
+from corfu.runtime.resolver import resolve_host
+from corfu.runtime.server_log import ServerLog
+from corfu.runtime.serving import link_settings, locked, new_loop, reporting_drops
+from corfu.runtime.sockets import source_towards
+from corfu.runtime.udp import BoundDatagrams, bind_udp
+from corfu.types import Address, ClusterId, Incarnation
+
+from .identity import ArchiverIdentity, read_identity, write_identity
+from .process import ArchiverProcess
+from .settings import ArchiverSettings
+from .store import Store
+
+DEFAULT_PORT = 9900
+
+_STATUS_TIMEOUT_S = 1.0
+_RESOLVE_TIMEOUT_S = 5.0
+
+
+class StartError(CorfuError):
+    """The archiver cannot use its folder or its address."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ServerOptions:
+    """The options of an archiver.
+
+    Attributes:
+        folder: The data folder, which is created if necessary.
+        listen: None means `DEFAULT_PORT` at the local address that has a route to the replicas.
+        keys: The cluster keys, oldest first.
+        settings: All other settings. The link's are derived from the address.
+    """
+
+    folder: Path
+    listen: Address | None
+    keys: tuple[ClusterKey, ...]
+    settings: ArchiverSettings
+
+
+def serve(options: ServerOptions, log: ServerLog) -> None:
+    """Run an archiver until SIGINT or SIGTERM.
+
+    Raises:
+        StartError: The folder or the address cannot be used.
+        UsageError: The cluster does not accept the keys, or requires one.
+        CorfuError: The archiver cannot continue, for example because the cluster was replaced.
+        OSError: A disk operation failed.
+    """
+    folder = options.folder
+    if folder.exists() and not folder.is_dir():
+        raise StartError(f"cannot use {folder}: it is not a folder")
+    folder.mkdir(parents=True, exist_ok=True)
+    with (
+        locked(folder, StartError(f"{folder} is in use by another process")),
+        contextlib.closing(FileDisk(folder)) as disk,
+        asyncio.Runner(loop_factory=new_loop) as runner,
+    ):
+        warn_if_fast_path_is_missing(log.write_line)
+        runner.run(_serve_until_signal(options, disk, log))
+
+
+async def _serve_until_signal(options: ServerOptions, disk: FileDisk, log: ServerLog) -> None:
+    serving = asyncio.create_task(_serve(options, disk, log))
+    for number in (signal.SIGTERM, signal.SIGINT):
+        asyncio.get_running_loop().add_signal_handler(
+            number, lambda: serving.cancelling() or serving.cancel()
+        )
+    with contextlib.suppress(asyncio.CancelledError):
+        await serving
+
+
+async def _serve(options: ServerOptions, disk: FileDisk, log: ServerLog) -> None:
+    loop = asyncio.get_running_loop()
+    identity = await _identify(options, disk, log)
+    datagrams, advertise = await _bind(options, log)
+    failures: asyncio.Queue[BaseException] = asyncio.Queue()
+    worker = ThreadDiskWorker(disk, loop.call_soon_threadsafe, failures.put_nowait)
+    link = link_settings(datagrams.address, None)
+    process = ArchiverProcess(
+        identity=identity,
+        disk=disk,
+        worker=worker,
+        datagrams=datagrams,
+        loop=loop,
+        rng=random.SystemRandom(),
+        entropy=os.urandom,
+        settings=replace(options.settings, advertise=advertise, link=link),
+        open_store=_open_store,
+        log=log.write_line,
+        on_fatal=failures.put_nowait,
+        native=native(),
+        keys=options.keys,
+    )
+    announcing = asyncio.create_task(_announce(process, log))
+    try:
+        process.start()
+        # The imported modules are long-lived, so scanning them repeatedly would only cause pauses.
+        gc.freeze()
+        with reporting_drops(datagrams, log.write_line):
+            raise await failures.get()
+    finally:
+        announcing.cancel()
+        await process.stop()
+        datagrams.close()
+        worker.close()
+
+
+async def _announce(process: ArchiverProcess, log: ServerLog) -> None:
+    await process.ready.wait()
+    cluster, id_ = process.identity
+    # Programs that wait for this line match its prefix and the address at its end.
+    log.announce(
+        f"ready: archiver {id_.hex()[:8]} of cluster {cluster.hex()} "
+        f"since {log.now()} at {process.address}"
+    )
+
+
+def _open_store(url: str) -> Store:
+    # Imported late, because only an archive in S3 needs the `s3` extra.
+    from .s3 import open_s3
+
+    return open_s3(url)
+
+
+async def _identify(options: ServerOptions, disk: FileDisk, log: ServerLog) -> ArchiverIdentity:
+    """Return the folder's identity, after creating it or checking that it is of this cluster."""
+    folder, replicas = options.folder, options.settings.sequencers
+    try:
+        identity = read_identity(disk)
+    except (UsageError, CorruptionError) as error:
+        raise StartError(f"{folder}: {error}") from error
+    cluster = options.keys[0].cluster if options.keys else await _ask_cluster_id(replicas, log)
+    if identity is None:
+        identity = ArchiverIdentity(cluster, Incarnation(os.urandom(16)))
+        write_identity(disk, identity)
+    elif identity.cluster != cluster:
+        raise StartError(
+            f"{folder} belongs to cluster {identity.cluster.hex()}, not to {cluster.hex()}: "
+            "give this archiver another folder"
+        )
+    return identity
+
+
+async def _ask_cluster_id(replicas: tuple[Address, ...], log: ServerLog) -> ClusterId:
+    """Ask the replicas for the cluster id, until one replies."""
+    async with client_driver(replicas, None, key=None) as driver:
+        is_reported = False
+        while True:
+            for replica in replicas:
+                request = GetStatus(driver.new_request())
+                try:
+                    reply = await driver.ask(replica, request, _STATUS_TIMEOUT_S)
+                except DeniedError as error:
+                    raise UsageError(
+                        "this cluster uses keys: start the archiver with --key cluster.key"
+                    ) from error
+                except UnansweredError:
+                    continue
+                if isinstance(reply, StatusIs):
+                    return reply.layout.cluster
+            if not is_reported:
+                log.write_line(f"waiting for a replica at {', '.join(map(str, replicas))}")
+            is_reported = True
+            await asyncio.sleep(_STATUS_TIMEOUT_S)
+
+
+async def _bind(options: ServerOptions, log: ServerLog) -> tuple[BoundDatagrams, Address | None]:
+    """Open the socket. Return it, and the address to advertise if that is not the socket's."""
+    replicas, advertise = options.settings.sequencers, options.settings.advertise
+    listen = options.listen or Address(await _local_host(replicas, log), DEFAULT_PORT)
+    is_wildcard = advertise is None and is_unspecified(listen)
+    host = await _local_host(replicas, log) if is_wildcard else None
+    try:
+        datagrams = await bind_udp(listen.host, listen.port, warn=log.write_line, native=native())
+    except OSError as error:
+        why = error.strerror or error
+        raise StartError(f"cannot listen on {listen}: {why}; choose another --listen") from error
+    return datagrams, advertise if host is None else Address(host, datagrams.address.port)
+
+
+async def _local_host(replicas: tuple[Address, ...], log: ServerLog) -> str:
+    """Return the IP address from which this machine reaches the replicas, once it has a route."""
+    is_reported = False
+    while True:
+        for replica in replicas:
+            for address in await resolve_host(replica, _RESOLVE_TIMEOUT_S):
+                if (source := source_towards(address)) is not None:
+                    return source
+        if not is_reported:
+            log.write_line(f"waiting for a route to {', '.join(map(str, replicas))}")
+        is_reported = True
+        await asyncio.sleep(_STATUS_TIMEOUT_S)

@@ -1,0 +1,135 @@
+"""`corfu archive`: turn the archive on, inspect it and operate it."""
+
+from __future__ import annotations
+
+import json
+
+import click
+
+import corfu
+from corfu.keys import Role
+from corfu.messages import ARCHIVERS_MAX
+
+from .archive_serve import serve
+from .archive_settings import (
+    ArchiveChange,
+    ArchivePlan,
+    HotLimits,
+    apply_plan,
+    archive_options,
+    config_json,
+    hot_text,
+    plan_change,
+    store_text,
+)
+from .options import cluster_option, output_option, require_role, timeout_option, warn
+from .prompts import confirm_or_fail, on_terminal
+from .runner import run
+from .tables import counted
+
+_WARNING = (
+    "the archive cannot be turned off again, and clients of earlier versions cannot read "
+    "the offsets that the storage units have dropped"
+)
+
+
+@click.group(
+    epilog="""\
+\b
+Examples:
+  corfu archive serve --data /data/archive     on each machine that is to keep a copy
+  corfu archive on --hot 1h,4G
+  corfu archive show
+  corfu archive run --purge clicks
+"""
+)
+def archive() -> None:
+    """Move old entries from the storage units into files, in folders or S3.
+
+    Clients read across the archive and the units at the same positions. With the archive on, each
+    stream can have its own retention, and can be compacted, trimmed and deleted.
+    """
+
+
+archive.add_command(serve)
+
+
+@archive.command(
+    epilog="""\
+\b
+Examples:
+  corfu archive on --dry-run                  check the archivers, and change nothing
+  corfu archive on --hot 1h,4G
+  corfu archive on --store s3://bucket/shop
+  corfu archive on --hot 10m --copies 2       change an archive that is on
+
+Upgrade every server and gateway, and start the archivers, before you turn the archive on. Each
+archiver first writes, reads and deletes a file in the store. Nothing changes if that fails.
+
+The archive cannot be turned off, and its store cannot be changed. If it is already on, an omitted
+option keeps its value, and retention and compaction resume if a restore has paused them.
+"""
+)
+@archive_options()
+@click.option(
+    "--copies",
+    type=click.IntRange(1, ARCHIVERS_MAX),
+    metavar="N",
+    help="Expect N archivers to be running.  [default: the number that is running now]",
+)
+@click.option("--dry-run", is_flag=True, help="Run the checks, and change nothing.")
+@click.option("--yes", is_flag=True, help="Skip the confirmation prompt.")
+@cluster_option
+@timeout_option
+@output_option
+def on(
+    hot: HotLimits | None,
+    store: str | None,
+    copies: int | None,
+    dry_run: bool,
+    yes: bool,
+    cluster: str,
+    timeout: float,
+    output: str,
+) -> None:
+    """Turn the archive on, or change its settings."""
+    require_role(Role.ADMIN, "configuring the archive")
+
+    async def check() -> ArchivePlan:
+        async with corfu.connect(cluster, timeout=timeout) as log:
+            return await plan_change(log, ArchiveChange(hot, store, copies, resumes=True), timeout)
+
+    async def apply() -> None:
+        async with corfu.connect(cluster, timeout=timeout) as log:
+            await apply_plan(log, plan, timeout)
+
+    plan = run(check())
+    warnings = _warnings(plan)
+    for warning in warnings:
+        warn(warning)
+    if not dry_run:
+        if not yes and on_terminal() and (plan.old is None or plan.old.is_paused):
+            question = "Turn the archive on?" if plan.old is None else "Resume them?"
+            confirm_or_fail(question, "the archive is unchanged")
+        run(apply())
+    if output == "json":
+        report = {"dry_run": dry_run, "was_on": plan.old is not None, **config_json(plan.new)}
+        click.echo(json.dumps(report))
+        return
+    is_, keep = ("would be", "would keep") if dry_run else ("is", "keep")
+    copies_text = counted(plan.new.copies, "archiver")
+    click.echo(f"the archive {is_} on, in {store_text(plan.new)}, with {copies_text}")
+    click.echo(f"the storage units {keep} {hot_text(plan.new)}")
+
+
+def _warnings(plan: ArchivePlan) -> list[str]:
+    warnings, running = [], len(plan.archivers)
+    if plan.old is None:
+        warnings.append(_WARNING)
+    elif plan.old.is_paused:
+        warnings.append("retention and compaction are paused, and delete records once they resume")
+    if plan.new.copies == 1 and running <= 1 and not plan.new.store:
+        warnings.append("with one archiver, its folder has the only copy of the older entries")
+    if running < plan.new.copies:
+        warnings.append(f"only {running} of {plan.new.copies} archivers are running")
+    return warnings
