@@ -94,6 +94,10 @@ class OrderReceived(Struct, frozen=True):
     sender: Address
 
 
+class BackupChanged(Struct, frozen=True):
+    """A newer backup was reported, and the report should be stored."""
+
+
 class ReplicaRemoved(Struct, frozen=True):
     """This replica has been replaced by another, so its process must exit."""
 
@@ -122,6 +126,7 @@ ReplicaEvent = (
     | ReplicaMoveReported
     | KeysRequested
     | OrderReceived
+    | BackupChanged
     | ReplicaRemoved
     | Alarm
 )

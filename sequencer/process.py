@@ -26,6 +26,7 @@ from corfu.types import Address, Ballot, Epoch, Incarnation, ReplicaId, Slot
 from .events import (
     Alarm,
     ArchiveRequested,
+    BackupChanged,
     GoalRequested,
     GroupScanRequested,
     KeysRequested,
@@ -48,8 +49,10 @@ from .paxos.storage import (
     ExpelledError,
     ReplicaIdentity,
     format_folder,
+    last_backup_operations,
     past_operations,
     read_identity,
+    read_last_backup,
     read_past,
     restore,
     snapshot_operations,
@@ -175,7 +178,7 @@ class ReplicaProcess:
             native: The fast-path module; None selects the Python fallback.
             source_towards: Returns the local IP address used to reach an address. None if the
                 machine has only one.
-            wall: Returns the Unix time, for the stored epoch history. None disables that history.
+            wall: Returns the Unix time, to store past epochs and the last backup; None for neither.
             keys: The cluster keys, oldest first.
         """
         self._disk = disk
@@ -202,6 +205,7 @@ class ReplicaProcess:
         self._driver: Driver | None = None
         self._address_updater: AddressUpdater | None = None
         self._applied = asyncio.Event()
+        self._backup_changed = asyncio.Event()
         self._epoch_begins = asyncio.Event()
         self._past_epoch: Epoch | None = None
         """The newest epoch that was saved to the epoch history."""
@@ -285,6 +289,9 @@ class ReplicaProcess:
         if self._wall is not None:
             core.epoch_times.restore(read_past(self._disk), self._loop.time() - self._wall())
             self._spawn(self._save_past(self._wall), "past epochs")
+            began = self._loop.time() - self._wall()
+            core.backup_handler.restore(read_last_backup(self._disk), began)
+            self._spawn(self._save_last_backup(self._wall), "last backup")
         self._spawn(self._address_updater.announce(), "announce")
 
     async def drain(self) -> None:
@@ -317,7 +324,7 @@ class ReplicaProcess:
 
     # Events from the core.
 
-    def _handle_event(self, event: ReplicaEvent) -> None:
+    def _handle_event(self, event: ReplicaEvent) -> None:  # noqa: C901 - one case each
         assert self._key_handler is not None
         match event:
             case TermStarted(ballot):
@@ -355,6 +362,8 @@ class ReplicaProcess:
                 self._key_handler.handle(request, sender)
             case OrderReceived(order, sender):
                 self._key_handler.log_order(order, sender)
+            case BackupChanged():
+                self._backup_changed.set()
             case ReplicaRemoved():
                 self._loop.call_soon(self._failed, ExpelledError())
             case Alarm(text):
@@ -434,6 +443,15 @@ class ReplicaProcess:
             past = core.epoch_times.export(driver.now() - wall())
             # A failed write is made up for with the next epoch.
             await self._run_disk_operations(past_operations(past))
+
+    async def _save_last_backup(self, wall: Callable[[], float]) -> None:
+        """Save each report of a backup, so that its age survives a restart."""
+        while True:
+            await self._backup_changed.wait()
+            self._backup_changed.clear()
+            last = self.core.backup_handler.export(self._loop.time() - wall())
+            if error := await self._run_disk_operations(last_backup_operations(last)):
+                self._log(f"the time of the last backup could not be written: {error}")
 
     async def _run_disk_operations(self, operations: tuple[DiskOperation, ...]) -> OSError | None:
         """Run disk operations alongside the journal's; return the error, or None."""

@@ -48,6 +48,7 @@ from corfu.messages import (
     Rejected,
     Rejection,
     RelayAppend,
+    ReportBackup,
     ReportLatency,
     SetGoal,
     StateIs,
@@ -88,6 +89,7 @@ from .events import (
 )
 from .handlers import tokens
 from .handlers.archive import ArchiveHandler
+from .handlers.backup import BackupHandler
 from .handlers.context import Handler
 from .handlers.directory import DirectoryHandler
 from .handlers.groups import ConsumerGroupHandler
@@ -204,6 +206,7 @@ class ReplicaCore:
         self._add_timers()
         self.group_handler = ConsumerGroupHandler(self, self._out, settings)
         self.archive_handler = ArchiveHandler(self, self._out, self.directory_handler)
+        self.backup_handler = BackupHandler(self._out)
         self._handlers = self._table()
 
     def _table(self) -> dict[type[Message], Handler]:
@@ -219,6 +222,7 @@ class ReplicaCore:
             Moved: self._on_moved,
             Trim: self._on_trim,
             ReportLatency: self._on_report_latency,
+            ReportBackup: self.backup_handler.on_report,
             SetGoal: self._on_set_goal,
             Probed: self._on_probed,
             **dict.fromkeys(members_of(PaxosMessage), self._on_paxos),
@@ -297,6 +301,7 @@ class ReplicaCore:
             "trim_held": int(bool(holds.descriptions(retention))),
             "tokens_issued": issued,
             "write_p50_us": self._median_latency.usual_us(now),
+            **self.backup_handler.counts(now),
             REPAIR_COUNTER: int(self._settings.repair_placement),
             **{f"{PINNED_COUNTER}{id_}": 1 for id_ in sorted(pinned_units(self.state))},
             **{f"{SPACE_COUNTER}{id_}": size for id_, size in self.placement_bytes_needed.items()},

@@ -229,14 +229,15 @@ class GetArchive(SequencerMessage, frozen=True):
 class ArchiveIs(SequencerMessage, frozen=True):
     """Replica to client or archiver. `status` is None while the archive is off.
 
-    Only a leader knows the live `archivers`. The first of them is the worker. `accepted` is the
-    `ReadArchive.accepted` of the requested group.
+    Only a replica that `leads` knows the live `archivers`. The first of them is the worker.
+    `accepted` is the `ReadArchive.accepted` of the requested group.
     """
 
     epoch: Epoch
     status: ArchiveStatus | None
     archivers: tuple[ArchiverInfo, ...]
     accepted: int = 0
+    leads: bool = True
 
 
 @numbered(212, Role.ADMIN)
@@ -560,3 +561,19 @@ class CheckArchiveStore(ArchiveQuery, frozen=True):
     """Tool to archiver: write, read, list and delete a file in the store at `url`."""
 
     url: str
+
+
+# Backups.
+
+
+@numbered(240, Role.ADMIN)
+class ReportBackup(SequencerMessage, frozen=True):
+    """Backup to each replica: it has the log below `offset`, as that was `age_ms` ago."""
+
+    offset: Offset
+    age_ms: int
+
+
+@numbered(241, reply=True)
+class BackupReported(SequencerMessage, frozen=True):
+    """Reply to `ReportBackup`."""

@@ -11,9 +11,10 @@ from __future__ import annotations
 
 import enum
 import struct
+from typing import Annotated
 
 import xxhash
-from msgspec import MsgspecError, Struct, field, json
+from msgspec import Meta, MsgspecError, Struct, field, json
 
 from corfu import schema
 from corfu.errors import CorfuError, CorruptionError, WireError
@@ -34,7 +35,16 @@ from corfu.runtime.key_manager import REQUIRED, rules_operations
 from corfu.sequencer.settings import SequencerSettings
 from corfu.sequencer.state.directory import KEYS_VERSION, Directory
 from corfu.sequencer.state.model import ReplicaState, decode_image, encode_image
-from corfu.types import NO_BALLOT, Ballot, ClusterId, Epoch, Incarnation, ReplicaId, Slot
+from corfu.types import (
+    NO_BALLOT,
+    OFFSET_MAX,
+    Ballot,
+    ClusterId,
+    Epoch,
+    Incarnation,
+    ReplicaId,
+    Slot,
+)
 
 from .acceptor import AcceptedRecord, Acceptor, AcceptorDoubt, PromisedRecord
 from .learner import Learner
@@ -486,3 +496,30 @@ def read_past(disk: Disk) -> EpochHistory:
 def past_operations(past: EpochHistory) -> tuple[DiskOperation, ...]:
     """Return the operations that replace the epoch history file."""
     return replace_file(PAST_NAME, json.encode(past))
+
+
+# The last backup, which is also kept only for operators.
+
+BACKUP_NAME = "backup"
+
+
+class LastBackup(Struct, frozen=True):
+    """A backup that has the log below `offset`, as it was at `time`. Files have a Unix time."""
+
+    offset: Annotated[int, Meta(ge=0, le=OFFSET_MAX)]
+    time: float
+
+
+def read_last_backup(disk: Disk) -> LastBackup | None:
+    """Return the stored report; None if it is missing or invalid. Raises OSError."""
+    if BACKUP_NAME not in disk.names():
+        return None
+    try:
+        return json.decode(disk.read(BACKUP_NAME, 0, disk.size(BACKUP_NAME)), type=LastBackup)
+    except (MsgspecError, UnicodeDecodeError):
+        return None
+
+
+def last_backup_operations(last: LastBackup) -> tuple[DiskOperation, ...]:
+    """Return the operations that replace the file with the last backup."""
+    return replace_file(BACKUP_NAME, json.encode(last))
