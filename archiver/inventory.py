@@ -13,6 +13,7 @@ from operator import itemgetter
 
 from corfu.archive_results import ArchiveUsage, StreamUsage
 from corfu.compression import EntryCodec
+from corfu.gateway.state.topics import stream_of
 from corfu.messages import UNKNOWN_STREAM, AgesAre, PolicyOwner
 from corfu.types import OFFSET_MAX, Offset, StreamId
 
@@ -86,10 +87,12 @@ class Inventory:
     async def usage(self, cutoffs: Mapping[StreamId, Offset]) -> ArchiveUsage:
         """Return the size of each stream, and what these cutoffs would delete."""
         files, streams = self.view.manifest.files, []
+        keys = {key for summary in self.summaries.values() for key in summary.partitions}
+        generations = {stream_of(generation): generation for generation, _ in sorted(keys)}
         for stream in sorted(self.ranges):
             start = max(self.view.start_of(stream), cutoffs.get(stream, Offset(0)))
             kept, due = await self.kept_bytes(stream), await self.kept_bytes(stream, 0, start)
-            streams.append(StreamUsage(stream, kept, due, start))
+            streams.append(StreamUsage(stream, kept, due, start, generations.get(stream, 0)))
         dead = sum([await self.dead_bytes(file) for file in files])
         return ArchiveUsage(len(files), sum(f.stored.size for f in files), dead, tuple(streams))
 

@@ -74,13 +74,15 @@ class PartitionPage(_Result, frozen=True, tag=5):
 class StreamUsage(Struct, frozen=True, array_like=True):
     """A stream's kept bytes in the archive, and those that its policy would delete now.
 
-    `start` is the start that the stream would then have.
+    `start` is the start that the stream would then have. `generation` is that of the newest Kafka
+    topic with records in the stream, or 0.
     """
 
     stream: StreamId
     kept_bytes: int
     due_bytes: int
     start: Offset
+    generation: int = 0
 
 
 class ArchiveUsage(_Result, frozen=True, tag=6):

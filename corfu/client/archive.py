@@ -79,7 +79,8 @@ class ArchiveClient:
         self._preferred: Address | None = None
         self._is_on = False
         self._off_in_epoch = 0
-        self._silent_until = 0.0
+        self._silent = 0, 0.0
+        """The epoch in which no replica has answered a survey, and until when that is valid."""
 
     # The archive's state.
 
@@ -89,28 +90,34 @@ class ArchiveClient:
         Turning the archive on starts a new epoch. Unless `fresh`, the answer is therefore cached
         until this client learns of one.
         """
-        epoch = self._cluster.layout.epoch
-        is_cached = not fresh and self._off_in_epoch == epoch
-        if self._is_on or self._cluster.archived_until or is_cached:
-            return self._is_on or self._cluster.archived_until > 0
-        if self._endpoint.now() < self._silent_until and self._off_in_epoch == epoch:
-            return False
-        replicas = self._cluster.layout.replicas
-        asks = [asyncio.ensure_future(self._ask_replica(each.address)) for each in replicas]
-        replies: list[ArchiveIs] = []
+        self._is_on |= self._cluster.archived_until > 0
+        epoch, now = self._cluster.layout.epoch, self._endpoint.now()
+        is_cached = (not fresh and epoch == self._off_in_epoch) or (epoch, now) < self._silent
+        if not (self._is_on or is_cached):
+            if await self._survey():
+                self._off_in_epoch = epoch
+            else:
+                self._silent = epoch, now + _SILENT_S
+        return self._is_on
+
+    async def _survey(self) -> bool:
+        """Ask all replicas whether the archive is on. Return False if none has replied."""
+        cluster, replied, has_leader = self._cluster, 0, False
+        asks = [
+            asyncio.ensure_future(self._ask_replica(e.address)) for e in cluster.layout.replicas
+        ]
         try:
             for ask in asyncio.as_completed(asks):
-                replies += filter(None, [await ask])
-                self._is_on |= any(reply.status for reply in replies)
-                if self._is_on or 2 * len(replies) > len(replicas):
-                    break
+                if (reply := await ask) is not None:
+                    replied, has_leader = replied + 1, has_leader or reply.leads
+                    self._is_on |= reply.status is not None
+                    # The leader is the first to apply a change.
+                    if self._is_on or (has_leader and 2 * replied > len(asks)):
+                        break
         finally:
             for task in asks:
                 task.cancel()
-        self._off_in_epoch = epoch
-        if not replies:
-            self._silent_until = self._endpoint.now() + _SILENT_S
-        return self._is_on
+        return replied > 0
 
     async def _ask_replica(self, replica: Address) -> ArchiveIs | None:
         with suppress(UnansweredError):
@@ -131,7 +138,7 @@ class ArchiveClient:
         if (status := reply.status) is not None:
             cluster, self._is_on = self._cluster, True
             cluster.trim_mark = max(cluster.trim_mark, status.log_start)
-            cluster.archived_until = max(cluster.archived_until, status.trim_mark)
+            self.prefer_archive_below(status.trim_mark)
         return reply
 
     async def status(self, deadline: float) -> ArchiveStatus:
@@ -189,8 +196,16 @@ class ArchiveClient:
 
     async def state_of(self, stream: StreamId, deadline: float) -> StreamState:
         """Return the current state of one stream."""
-        message = GetStreamStates(self._endpoint.new_request(), 0, (stream,))
-        return (await self._states(message, deadline, "get a stream's policy")).states[0]
+        return (await self.states_of([stream], deadline))[0]
+
+    async def states_of(self, streams: Sequence[StreamId], deadline: float) -> list[StreamState]:
+        """Return the current states of some streams."""
+        states: list[StreamState] = []
+        for at in range(0, len(streams), STATES_PER_MESSAGE_MAX):
+            part = tuple(streams[at : at + STATES_PER_MESSAGE_MAX])
+            message = GetStreamStates(self._endpoint.new_request(), 0, part)
+            states += (await self._states(message, deadline, "get a stream's policy")).states
+        return states
 
     async def states(self, deadline: float, after: int = 0) -> tuple[list[StreamState], int]:
         """Return the states that changed after a revision, and the revision that they reach."""
@@ -303,6 +318,10 @@ class ArchiveClient:
         if isinstance(result, ArchiveProblem):
             return replace(result, text=f"the archiver at {to} reports: {result.text}")
         return result
+
+    def prefer_archive_below(self, offset: Offset) -> None:
+        """Stop reading the archived offsets below `offset` from the units."""
+        self._cluster.archived_until = max(self._cluster.archived_until, offset)
 
     def may_have(self, offset: Offset) -> bool:
         """Return True if an offset must be read from the archive, and not from the units."""

@@ -92,7 +92,7 @@ class ArchiveReader:
             return False
         archived = (await self.archive.status(deadline)).archived
         if offset < archived:
-            self.cluster.archived_until = max(self.cluster.archived_until, archived)
+            self.archive.prefer_archive_below(archived)
         return offset < archived
 
     async def seek(self, end: Offset, time_us: int, deadline: float) -> Offset:

@@ -64,6 +64,7 @@ from corfu.labels import (
 )
 from corfu.types import Offset, State
 
+from .archive_watch import skip_uncounted, watch_archive
 from .checkpoints import REQUEST_TIMEOUT_S, request_deadline
 from .full_disk import TRIAL_S, FullDiskDetector
 from .membership import GatewayMembership, live_gateways
@@ -221,8 +222,13 @@ class Broker:
 
     @property
     def trim_mark(self) -> Offset:
-        """The lowest untrimmed log offset. It is up to date after `catch_up`."""
+        """The lowest log offset on the units. Without an archive, `catch_up` updates it."""
         return self._replayer.trim_mark
+
+    @property
+    def has_evicted(self) -> bool:
+        """Whether the archive may have records below `trim_mark`. Otherwise they are deleted."""
+        return self._replayer.trim_mark > self.log._backend.known.trim_mark
 
     @property
     def is_disconnected(self) -> bool:
@@ -276,6 +282,7 @@ class Broker:
     async def _run_tasks(self) -> None:
         await self._replayer.open()
         await self._trim_limit.hold()
+        await skip_uncounted(self.log)
         tail = await self.log.tail(timeout=REQUEST_TIMEOUT_S)
         await run_until_first(
             self._replayer.run(),
@@ -538,6 +545,7 @@ class Broker:
             ).run(),
             retry_until_available(self.log, self._claim),
             retry_until_available(self.log, self._run_maintenance),
+            retry_until_available(self.log, lambda: watch_archive(self)),
             run_stream_removal(self),
         )
         try:

@@ -11,6 +11,7 @@ from bisect import bisect_left, bisect_right
 from collections import OrderedDict
 from collections.abc import Iterator, Sequence
 from contextlib import aclosing, suppress
+from functools import partial
 from itertools import islice
 from operator import attrgetter
 from typing import NamedTuple, cast
@@ -44,6 +45,7 @@ from corfu.labels import Columns, decode_columns, summary_of
 from corfu.large import is_main
 from corfu.types import Offset, State
 
+from .archived_partitions import ArchivedPartitions, PageRequest
 from .broker import Broker
 from .index_pages import READ_TIMEOUT_S, read_index_page
 from .tasks import LOG, run_until_first
@@ -156,11 +158,13 @@ class ReadCache:
         self._pending_reads: dict[_CacheKey, PendingRead] = {}
         self._jobs: asyncio.Queue[_LoadJob] = asyncio.Queue()
         self._warned = ""
+        self.archived = ArchivedPartitions(broker.log)
         broker.on_applied.append(self._on_applied)
 
     async def run(self) -> None:
         """Execute the reads that `load` queues, until cancelled."""
-        await run_until_first(*[self._read_loop() for _ in range(_READS_IN_FLIGHT_MAX)])
+        loops = [self._read_loop() for _ in range(_READS_IN_FLIGHT_MAX)]
+        await run_until_first(self.archived.run(), *loops)
 
     def walk(self, led: LedPartition, offset: int) -> Iterator[Extent]:
         """Yield extents from the one that contains `offset` on. Cached pages are expanded."""
@@ -224,10 +228,33 @@ class ReadCache:
 
     def start(self, led: LedPartition) -> int:
         """Return a partition's start offset, or a lower bound if that would need a read."""
+        if self._broker.has_evicted:
+            return max(led.partition.start, self.archived.known_start(led.key))
         return self._find_start(led)[0]
 
     async def read_start(self, led: LedPartition) -> int:
         """Return the first offset that is neither deleted nor trimmed. May raise RefusedError."""
+        units_start = await self.read_units_start(led)
+        if not self._broker.has_evicted or units_start == led.partition.start:
+            return units_start
+        try:
+            return max(led.partition.start, await self.archived.read_start(led.key))
+        except CorfuError as error:
+            raise self.storage_error(led, error) from error
+
+    def load_archived(self, led: LedPartition, offset: int, bytes_max: int) -> PendingRead:
+        """Start reading the page of the archive that `archived.page` then returns."""
+        units_start, on_error = (
+            partial(self.read_units_start, led),
+            partial(self.storage_error, led),
+        )
+        end = led.partition.end
+        return self.archived.load(
+            PageRequest(led.key, offset, end, bytes_max, units_start, on_error)
+        )
+
+    async def read_units_start(self, led: LedPartition) -> int:
+        """Return the first undeleted offset that the units have. May raise RefusedError."""
         while True:
             start, page = self._find_start(led)
             if page is None:

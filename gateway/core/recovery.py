@@ -277,6 +277,7 @@ class _StateRebuild:
         self._draft = draft
         self._pointer = pointer
         self._has_missed = True
+        self._lacks_checkpoint = pointer.era > 0 and not draft.at
         self._inferred: set[int] = set()
 
     async def advance(self) -> None:
@@ -284,6 +285,11 @@ class _StateRebuild:
         tail = await log.tail(timeout=REQUEST_TIMEOUT_S)
         await self._directory.streams(request_deadline(log))
         await self._directory.refresh_shapes(request_deadline(log))
+        if self._lacks_checkpoint and await log.archive.is_on():
+            # Under any other generation, a topic would not find its records in the archive.
+            for usage in (await log.archive.usage(request_deadline(log))).streams:
+                self._infer_topic(usage.generation)
+        self._lacks_checkpoint = False
         async with aclosing(log.heads(draft.at, tail, whole=[draft.streams.notes])) as heads:
             async for values in heads:
                 for value in values:

@@ -74,8 +74,8 @@ class StateReplayer:
 
     @property
     def trim_mark(self) -> Offset:
-        """The lowest untrimmed log offset. It is up to date after `catch_up`."""
-        return self.log._backend.known.trim_mark
+        """The lowest log offset that the units are known to have."""
+        return self.log._backend.archived_until
 
     async def run(self) -> None:
         """Replay the log until cancelled.

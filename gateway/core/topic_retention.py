@@ -1,6 +1,6 @@
 """The retention that topics set for themselves, checked against and published to the sequencer.
 
-Retention applies to the whole log, so a topic config that keeps more than the log does is refused.
+Without an archive, retention applies to the whole log, so a config that keeps more is refused.
 The sequencer in turn refuses a retention that keeps less than a topic does. If both are set at the
 same time, or an older gateway accepted the config, the sequencer keeps what the topic asks for.
 """
@@ -22,6 +22,7 @@ from corfu.messages import RETENTION_IS_SET, Cell
 from corfu.trim_holds import LISTED_MAX, TOPICS_CELL, UNLIMITED, TopicRetention, TopicRetentions
 
 from .checkpoints import request_deadline
+from .topic_policies import protect_topics
 
 _POLICY, _TIME, _SIZE = "cleanup.policy", "retention.ms", "retention.bytes"
 
@@ -60,7 +61,7 @@ async def check_retention(
         new.time_ms if new.time_ms > old.time_ms else 0,
         new.size_bytes if new.size_bytes > old.size_bytes else 0,
     )
-    if not (increased.time_ms or increased.size_bytes):
+    if not (increased.time_ms or increased.size_bytes) or await log.archive.is_on():
         return
     retention = (await log.directory.retention(request_deadline(log))).retention
     if not increased.exceeds(retention):
@@ -95,6 +96,16 @@ def topic_retentions(state: GatewayState) -> TopicRetentions:
 
 
 async def publish_retention(log: LogClient, state: GatewayState) -> None:
-    """Store the topics' retention in the directory, unless that of a later state is there."""
-    cell = Cell(TOPICS_CELL, state.at, schema.pack(topic_retentions(state)))
+    """Store the topics' retention in the directory, unless that of a later state is there.
+
+    With an archive, each topic's stream gets its own policy, and the log's retention is set free.
+    """
+    number: int = state.at
+    if await log.archive.is_on(fresh=False):
+        await protect_topics(log, state)
+        published = (await log.directory.cells(request_deadline(log))).get(TOPICS_CELL)
+        number, summary = 1 + (0 if published is None else published.number), TopicRetentions()
+    else:
+        summary = topic_retentions(state)
+    cell = Cell(TOPICS_CELL, number, schema.pack(summary))
     await log.directory.raise_cell(cell, request_deadline(log))

@@ -25,12 +25,20 @@ from corfu.gateway.state.commands import (
 from corfu.gateway.state.errors import Code, RefusedError
 from corfu.gateway.state.topics import NATIVE_PARTITIONS, PARTITIONS_MAX, Topic
 from corfu.labels import SLOTS
-from corfu.messages import KeyHash, Shape, is_internal
+from corfu.messages import KeyHash, Shape, StreamPolicy, is_internal
+from corfu.types import StreamId
 
 from .checkpoints import request_deadline
 from .scheduler import SliceScheduler, WorkBudget
 from .stream_removal import StreamRemover, remove_streams
 from .tasks import LOG
+from .topic_policies import (
+    POLICY_CONFIGS,
+    check_policy_change,
+    hold_records,
+    policy_of,
+    store_policy,
+)
 from .topic_retention import check_retention, is_compacted, publish_retention, topic_retention
 
 _NATIVE_SHAPE = Shape(NATIVE_PARTITIONS, KeyHash.NATIVE, False, 0)
@@ -99,7 +107,7 @@ async def create_topic(
         await check_retention(broker.log, name, {}, configs)
         shape = Shape(partitions, hash, is_compacted(configs), broker.state.at)
         if topic := await _try_create(broker, name, shape, configs):
-            await _publish_if_changed(broker, {}, configs)
+            await _publish(broker, topic.stream, {}, configs)
             return topic
 
 
@@ -116,6 +124,10 @@ async def _try_create(
         await remove_streams(broker, 1)
         return None
     stream = broker.log.directory.known[name]
+    has_archive = await broker.log.archive.is_on()
+    is_default = policy_of(configs, shape.partitions) == StreamPolicy()
+    if has_archive and not is_default and name not in broker.state.names:
+        await hold_records(broker.log, broker.state, stream)
     generation = broker.state.next_generation(stream)
     create = CreateTopic(name, generation, shape.partitions, shape.hash, dict(configs))
     command = CreateTopicIfCurrent(create, seen) if broker.state.level >= 2 else create
@@ -134,10 +146,17 @@ async def _try_create(
 
 
 async def delete_topic(broker: StateWriter, topic: Topic) -> None:
-    """Delete a topic for Kafka clients. Raise RefusedError if it is already deleted."""
+    """Delete a topic. Raise RefusedError if it is already deleted.
+
+    Its records are deleted too if its configs decide its stream's policy.
+    """
+    if await broker.log.archive.is_on():
+        await broker.catch_up()
+    # If the command succeeds, no record below this offset belongs to a later topic of that name.
+    deleted_at = broker.state.at
     if not await broker.write(DeleteTopic(topic.generation)):
         raise _deleted_error(topic.name)
-    await _publish_if_changed(broker, topic.configs, {})
+    await _publish(broker, topic.stream, topic.configs, {}, deleted_at)
     await repair_shapes(broker, [topic.name])
 
 
@@ -148,6 +167,9 @@ async def add_partitions(broker: StateWriter, topic: Topic, partitions: int) -> 
             raise _deleted_error(topic.name)
         _check_partition_limit(broker, partitions - len(topic.partitions))
         raise RefusedError(Code.INVALID_PARTITIONS, f"Topic already has {partitions} partitions.")
+    # The policy has retention.bytes for all partitions together.
+    if "retention.bytes" in topic.configs and await broker.log.archive.is_on():
+        await store_policy(broker.log, broker.state, topic.stream)
     await repair_shapes(broker, [topic.name])
 
 
@@ -157,15 +179,27 @@ async def configure_topic(
     """Change a topic's configs; see `ConfigureTopic`. May raise RefusedError."""
     command = ConfigureTopic(topic.generation, dict(changes), replace)
     before, after = topic.configs, command.apply_to(topic.configs)
-    await check_retention(broker.log, topic.name, before, after)
+    if is_new_policy := await check_configs(broker, topic, after):
+        await hold_records(broker.log, broker.state, topic.stream)
     if is_compacted(after):
         shape = Shape(len(topic.partitions), topic.hash, True, broker.state.at)
         await _set_shape(broker, topic.name, shape)
     exists_now = await broker.write(command)
-    await _publish_if_changed(broker, before, after)
+    # Other requests must not store the policy, because a state rebuild may have lost its configs.
+    has_archive = await broker.log.archive.is_on(fresh=False)
+    if not has_archive or is_new_policy or not POLICY_CONFIGS.isdisjoint(changes):
+        await _publish(broker, topic.stream, before, after)
     await repair_shapes(broker, [topic.name])
     if not exists_now:
         raise _deleted_error(topic.name)
+
+
+async def check_configs(broker: StateWriter, topic: Topic, after: Mapping[str, str]) -> bool:
+    """Raise RefusedError if a topic may not get these configs. Return True for a new policy."""
+    if await broker.log.archive.is_on():
+        return await check_policy_change(broker.log, topic, after)
+    await check_retention(broker.log, topic.name, topic.configs, after)
+    return False
 
 
 def stale_shapes(broker: StateWriter) -> frozenset[str]:
@@ -214,11 +248,17 @@ def _check_partition_limit(broker: StateWriter, more: int) -> None:
         )
 
 
-async def _publish_if_changed(
-    broker: StateWriter, before: Mapping[str, str], after: Mapping[str, str]
+async def _publish(
+    broker: StateWriter,
+    stream: StreamId,
+    before: Mapping[str, str],
+    after: Mapping[str, str],
+    deleted_at: int = 0,
 ) -> None:
     """Tell the sequencer of a change in a topic's retention, before the client learns of it."""
-    if topic_retention("", before) != topic_retention("", after):
+    if await broker.log.archive.is_on(fresh=False):
+        await store_policy(broker.log, broker.state, stream, deleted_at)
+    elif topic_retention("", before) != topic_retention("", after):
         # The summary visits every topic, and many changes may get here in the same turn.
         await WorkBudget(broker.scheduler).spend(len(broker.state.topics))
         await publish_retention(broker.log, broker.state)

@@ -115,7 +115,9 @@ class TrimLimitPublisher:
         if not self._is_raised_by(needed):
             return
         # First, because retention may pass a topic's records once the limit is raised.
-        if topic_retentions(state) != _published_topics(self._cells):
+        has_archive = await self._log.archive.is_on(fresh=False)
+        wanted = TopicRetentions() if has_archive else topic_retentions(state)
+        if wanted != _published_topics(self._cells):
             await publish_retention(self._log, state)
         while self._is_raised_by(needed):
             await self._store(needed)

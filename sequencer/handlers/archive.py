@@ -114,7 +114,8 @@ class ArchiveHandler:
         core = self._core
         archivers = self.archivers(now) if core.leads else ()
         accepted = accepted_revision(core.directory, group) if group else 0
-        return ArchiveIs(request, core.state.active.epoch, self._status(now), archivers, accepted)
+        epoch, status = core.state.active.epoch, self._status(now)
+        return ArchiveIs(request, epoch, status, archivers, accepted, core.leads)
 
     def _status(self, now: float) -> ArchiveStatus | None:
         state, directory = self._core.state, self._core.directory

@@ -108,16 +108,18 @@ GROUP_DEFS = {
 }
 _BOOLEAN_OFF = ConfigDef(ConfigType.BOOLEAN, "false", choices=("true", "false"))
 _RETENTION = (
-    "Records are kept at least this long, but deleted only by the retention of the whole log: "
-    "see corfu retention."
+    "Records are kept at least this long. They are deleted by this limit if the archive is on (see "
+    "corfu archive), and otherwise only by the retention of the whole log."
 )
+_COMPACTION = "It takes effect if the archive is on: see corfu archive."
 TOPIC_DEFS = {
     "cleanup.policy": ConfigDef(
         ConfigType.LIST,
         "delete",
         choices=("compact", "delete"),
         broker_name="log.cleanup.policy",
-        effect="A compacted topic keeps every record, so the log can have no retention.",
+        effect="Compaction needs the archive. Without it, a compacted topic keeps every record, so "
+        "the log can have no retention.",
     ),
     "compression.gzip.level": ConfigDef(ConfigType.INT, -1, -1),
     "compression.lz4.level": ConfigDef(ConfigType.INT, 9, 1),
@@ -128,7 +130,7 @@ TOPIC_DEFS = {
         broker_name="compression.type",
     ),
     "compression.zstd.level": ConfigDef(ConfigType.INT, 3, -131072),
-    "delete.retention.ms": ConfigDef(ConfigType.LONG, 86_400_000),
+    "delete.retention.ms": ConfigDef(ConfigType.LONG, 86_400_000, effect=_COMPACTION),
     "file.delete.delay.ms": ConfigDef(ConfigType.LONG, 60_000),
     "flush.messages": ConfigDef(ConfigType.LONG, _LONG_MAX, 1),
     "flush.ms": ConfigDef(ConfigType.LONG, _LONG_MAX),
@@ -137,7 +139,7 @@ TOPIC_DEFS = {
     "leader.replication.throttled.replicas": ConfigDef(ConfigType.LIST, ""),
     "local.retention.bytes": ConfigDef(ConfigType.LONG, -2, -2),
     "local.retention.ms": ConfigDef(ConfigType.LONG, -2, -2),
-    "max.compaction.lag.ms": ConfigDef(ConfigType.LONG, _LONG_MAX, 1),
+    "max.compaction.lag.ms": ConfigDef(ConfigType.LONG, _LONG_MAX, 1, effect=_COMPACTION),
     "max.message.bytes": ConfigDef(
         ConfigType.INT,
         1_048_588,
@@ -159,7 +161,7 @@ TOPIC_DEFS = {
         effect="Use the producer's or the gateway's timestamp. Native records keep their own.",
     ),
     "min.cleanable.dirty.ratio": ConfigDef(ConfigType.DOUBLE, 0.5),
-    "min.compaction.lag.ms": ConfigDef(ConfigType.LONG, 0),
+    "min.compaction.lag.ms": ConfigDef(ConfigType.LONG, 0, effect=_COMPACTION),
     "min.insync.replicas": ConfigDef(
         ConfigType.INT,
         1,

@@ -6,8 +6,8 @@ from collections.abc import Sequence
 
 from corfu.gateway.core.broker import Broker
 from corfu.gateway.core.scheduler import WorkBudget
-from corfu.gateway.core.topic_retention import check_retention
-from corfu.gateway.core.topics import configure_topic, discover_topics
+from corfu.gateway.core.topic_policies import configs_in_force, stream_states
+from corfu.gateway.core.topics import check_configs, configure_topic, discover_topics
 from corfu.gateway.kafka.connection import CONNECTIONS_MAX, REQUEST_BYTES_MAX, RESERVED_BYTES_MAX
 from corfu.gateway.kafka.messages import (
     AlterConfigsRequest,
@@ -23,7 +23,8 @@ from corfu.gateway.kafka.messages import (
 from corfu.gateway.state.commands import ConfigureBroker, ConfigureGroup, ConfigureTopic
 from corfu.gateway.state.errors import Code, RefusedError
 from corfu.gateway.state.groups import CONFIGS
-from corfu.messages import Retention
+from corfu.messages import Retention, StreamState
+from corfu.types import StreamId
 
 from .admin_common import (
     REPLICAS_MAX,
@@ -76,6 +77,9 @@ class ConfigHandler:
             (each.resource_type, each.resource_name): each
             async for each in context.budget.paced(request.resources, 1)
         }
+        topics = (self._broker.state.topic(n) for kind, n in distinct if kind == ResourceType.TOPIC)
+        with report_errors():
+            states = await stream_states(self._broker.log, [each.stream for each in topics if each])
         for (kind, name), requested in distinct.items():
             await context.budget.spend(_RESOURCE_US)
             keys = set(requested.configuration_keys or ())
@@ -83,7 +87,7 @@ class ConfigHandler:
             with report_errors(result):
                 result.configs = [
                     each
-                    for each in self._configs(kind, name, retention)
+                    for each in self._configs(kind, name, retention, states)
                     if not keys or each.name in keys
                 ]
             for each in result.configs:
@@ -92,12 +96,15 @@ class ConfigHandler:
             results.append(result)
         return DescribeConfigsResponse(results)
 
-    def _configs(self, kind: int, name: str, retention: Retention) -> list[Config]:
+    def _configs(
+        self, kind: int, name: str, retention: Retention, states: dict[StreamId, StreamState]
+    ) -> list[Config]:
         match kind:
             case ResourceType.TOPIC:
                 check_topic_name(name)
                 topic = require_topic(self._broker, name)
-                return describe_topic_configs(topic.configs, topic.hash, retention)
+                configs = configs_in_force(topic, states.get(topic.stream))
+                return describe_topic_configs(configs, topic.hash, retention)
             case ResourceType.GROUP:
                 return self._group_configs(name)
             case ResourceType.BROKER:
@@ -287,7 +294,7 @@ class ConfigHandler:
                 if validate_only:
                     command = ConfigureTopic(topic.generation, values, replace)
                     after = command.apply_to(topic.configs)
-                    await check_retention(broker.log, name, topic.configs, after)
+                    await check_configs(broker, topic, after)
                 else:
                     await configure_topic(broker, topic, values, replace=replace)
             case ResourceType.GROUP if name:

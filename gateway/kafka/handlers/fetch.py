@@ -52,6 +52,9 @@ _AHEAD_BYTES, _AHEAD_EXTENTS, _AHEAD_PAGES = 8 << 20, 2048, 8
 _AHEAD_REQUESTS = 4
 """Read-ahead in each partition is also limited to this many times the requested size."""
 
+_ARCHIVE_BYTES_MIN = 64 << 10
+"""A partition's share of the read-ahead from the archive, however many partitions are fetched."""
+
 _LINGER_S = 0.01
 """A response that has enough data waits this long for partitions whose first read is pending."""
 
@@ -280,9 +283,7 @@ class FetchHandler:
             if part.is_full:
                 continue
             if pending_read := self._cache.pending_read(part.led, extent):
-                part.pending_read = pending_read
-                fetch.watched.append((pending_read, notify := partial(fetch.notify, part)))
-                pending_read.add_done_callback(notify)
+                self._await_read(fetch, part, pending_read)
             else:
                 # Another request has loaded the extent between the steps.
                 fetch.notify(part)
@@ -303,6 +304,9 @@ class FetchHandler:
             raise RefusedError(Code.OFFSET_OUT_OF_RANGE)
         end = led.partition.last_stable_offset if fetch.read_committed else led.partition.end
         for extent in cache.walk(led, part.offset):
+            if extent.at < trim_mark and self._broker.has_evicted:
+                self._add_archived_batches(fetch, part)
+                break
             if extent.at < trim_mark:
                 raise RefusedError(Code.OFFSET_OUT_OF_RANGE)
             if part.offset >= end or cost_us >= ALLOWANCE_US:
@@ -330,6 +334,39 @@ class FetchHandler:
             fetch.bytes_needed -= size
             fetch.is_empty = False
         return cost_us, None
+
+    def _add_archived_batches(self, fetch: _Fetch, part: _PartitionFetch) -> None:
+        """Add one page of the archive, or start reading it. It is all that the partition gets."""
+        led, cache, offset = part.led, self._cache, part.offset
+        share = max(_ARCHIVE_BYTES_MIN, _AHEAD_BYTES // len(fetch.parts))
+        bytes_max = max(1, min(share, part.requested.partition_max_bytes))
+        page = None if part.records else cache.archived.page(led.key, offset)
+        if page is not None and offset < page.start:
+            raise RefusedError(Code.OFFSET_OUT_OF_RANGE)
+        if not part.records and (page is None or page.reached <= offset):
+            cache.archived.drop(led.key, offset)
+            self._await_read(fetch, part, cache.load_archived(led, offset, bytes_max))
+            return
+        # The archive has no aborted batches or markers, so it must not share a response's list of
+        # aborted transactions with the units.
+        part.is_full, fetch.bytes_needed = True, 0
+        if page is None or (len(page.batches) > fetch.bytes_left and not fetch.is_empty):
+            return
+        cache.archived.drop(led.key, offset)
+        # Without batches, an empty one takes the consumer to the first offset on the units.
+        part.records += (
+            [page.batches] if page.batches else at_offset(make_empty(), page.reached - 1)
+        )
+        part.offset, fetch.is_empty = page.reached, False
+        fetch.bytes_left -= len(page.batches)
+        following = next(cache.walk(led, page.reached), None)
+        if following is not None and following.at < self._broker.trim_mark:
+            cache.load_archived(led, page.reached, bytes_max)
+
+    def _await_read(self, fetch: _Fetch, part: _PartitionFetch, pending_read: PendingRead) -> None:
+        part.pending_read = pending_read
+        fetch.watched.append((pending_read, notify := partial(fetch.notify, part)))
+        pending_read.add_done_callback(notify)
 
     def _read_ahead_misses(self, part: _PartitionFetch, partition_count: int) -> list[CacheMiss]:
         """Return the uncached extents within a partition's read-ahead window."""

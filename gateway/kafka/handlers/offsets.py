@@ -84,7 +84,7 @@ class OffsetHandler:
     async def delete_records(
         self, request: DeleteRecordsRequest, context: RequestContext
     ) -> DeleteRecordsResponse:
-        """Handle DeleteRecords: hide records from Kafka clients. Only a trim frees their space."""
+        """Handle DeleteRecords: hide records from Kafka clients. The archive frees their space."""
         await self._catch_up()
         topics = []
         async for topic in context.budget.paced(request.topics, _PARTITION_US):
@@ -160,10 +160,38 @@ class OffsetHandler:
             return NO_TIME, max(start, end)
         if time_ms in (EARLIEST, EARLIEST_LOCAL):
             return NO_TIME, start
+        while True:
+            trim_mark = self._broker.trim_mark
+            found = await self._search(led, start, time_ms, budget)
+            # A search of the units misses the records that are evicted meanwhile.
+            if trim_mark == self._broker.trim_mark or not self._broker.has_evicted:
+                return found if found and found[1] < end else _NOT_FOUND
+
+    async def _search(
+        self, led: LedPartition, start: int, time_ms: int, budget: WorkBudget
+    ) -> _TimestampAndOffset | None:
+        """Find a timestamp or the maximum timestamp, in the archive and then on the units."""
+        units_start = max(start, await self._cache.read_units_start(led))
+        has_archived = self._broker.has_evicted and start < units_start
         if time_ms == MAX_TIMESTAMP:
-            time_ms = max(0, await self._newest_ms(led, partition.extents(), start, budget))
-        found = await self._first_at_or_after(led, partition.extents(), start, time_ms, budget)
-        return found if found and found[1] < end else _NOT_FOUND
+            time_ms = max(
+                0, await self._newest_ms(led, led.partition.extents(), units_start, budget)
+            )
+            if has_archived and (newest := await self._search_archive(led, start, None)):
+                time_ms = max(time_ms, newest[0])
+        if has_archived and (found := await self._search_archive(led, start, time_ms)):
+            return found
+        extents = led.partition.extents()
+        return await self._first_at_or_after(led, extents, units_start, time_ms, budget)
+
+    async def _search_archive(
+        self, led: LedPartition, start: int, time_ms: int | None
+    ) -> _TimestampAndOffset | None:
+        try:
+            found = await self._cache.archived.seek(led.key, start, time_ms)
+        except UnavailableError as error:
+            raise self._cache.storage_error(led, error) from error
+        return None if found.offset is None else (found.time, found.offset)
 
     async def _first_at_or_after(
         self,
