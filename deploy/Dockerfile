@@ -17,13 +17,13 @@ COPY . /usr/src/corfu-log
 ARG VERSION=
 RUN python3 -m venv /opt/corfu \
     && CORFU_REQUIRE_FAST_PATH=1 SETUPTOOLS_SCM_PRETEND_VERSION="$VERSION" \
-        /opt/corfu/bin/pip install --no-cache-dir "/usr/src/corfu-log[compression,console,kafka]" \
+        /opt/corfu/bin/pip install --no-cache-dir "/usr/src/corfu-log[compression,console,kafka,s3]" \
     && install -m 755 /usr/src/corfu-log/deploy/bootstrap.sh /opt/corfu/bin/corfu-bootstrap
 
 FROM ${PYTHON_IMAGE}
 COPY --from=build /opt/corfu /opt/corfu
 ENV PATH=/opt/corfu/bin:$PATH PYTHONUNBUFFERED=1
-RUN python -c "import corfu.fastpath._native" \
+RUN python -c "import corfu.fastpath._native, corfu.archiver.process" \
     && groupadd --gid 10001 corfu \
     && useradd --uid 10001 --gid corfu --no-create-home corfu \
     && install -d -o corfu -g corfu /data

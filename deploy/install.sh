@@ -2,7 +2,7 @@
 # Formats, installs and starts this machine's servers of a cluster. Run it as root, in the folder
 # that `corfu deploy init` created for this machine. A second run keeps all data, keys and options.
 #
-#   sh install.sh                       for the first installation, and after adding gateway.key
+#   sh install.sh                       for the first installation, and after adding gateway.key or s3.env
 #   sh install.sh --replace SERVER...   after the disk of these servers was lost, such as storage-3
 #
 #   CORFU   where corfu-log is installed (/opt/corfu)
@@ -26,7 +26,7 @@ if [ $# -gt 0 ]; then
     for name in "$@"; do
         case " $SERVERS" in
         *" $name:/"*) replaced="$replaced $name" ;;
-        *) refuse "$name is not a replica or unit of this machine, which has: $SERVERS" ;;
+        *) refuse "$name is not a replica, unit or archiver of this machine, which has: $SERVERS" ;;
         esac
     done
 fi
@@ -37,6 +37,8 @@ fi
 command -v systemctl > /dev/null || refuse "systemctl not found: start the servers with another service manager"
 [ ! -e services/corfu-gateway@.service ] || "$corfu/bin/python" -c 'import kio' 2> /dev/null ||
     refuse "a gateway needs the kafka extra: run $corfu/bin/pip install 'WHEEL[kafka]'"
+[ "${S3:-false}" = false ] || "$corfu/bin/python" -c 'import obstore' 2> /dev/null ||
+    refuse "an archive in S3 needs the s3 extra: run $corfu/bin/pip install 'WHEEL[s3]'"
 
 CORFU_KEY=
 for key in cluster.key gateway.key; do
@@ -47,8 +49,10 @@ for file in /etc/corfu/cluster.key cluster.key; do
     [ ! -e $file ] || CORFU_KEY=$file
 done
 export CORFU_KEY
-[ "$KEYS" = false ] || [ ! -e bootstrap.json ] || [ -n "$CORFU_KEY" ] ||
-    refuse "cluster.key not found: copy /etc/corfu/cluster.key from another server into $PWD"
+if [ -e bootstrap.json ] || [ -e services/corfu-archiver@.service ]; then
+    [ "$KEYS" = false ] || [ -n "$CORFU_KEY" ] ||
+        refuse "cluster.key not found: copy /etc/corfu/cluster.key from another server into $PWD"
+fi
 for server in $SERVERS; do
     name=${server%%:*}
     if [ -e "first-start/$name" ] && [ ! -e "${server#*:}/identity" ] && [ -e "/etc/corfu/$name.env" ]; then
@@ -66,9 +70,17 @@ for server in $SERVERS; do
     set -- --first-start "first-start/$name" --journal-mb "$JOURNAL_MB"
     case "$replaced " in *" $name "*) set -- "$@" --replace ;; esac
     # The user corfu must be able to reach the folder, whatever root's umask is.
-    (umask 022 && "$corfu/bin/corfu" deploy format "$@" bootstrap.json "$name" "$folder")
+    if [ "${name%-*}" = archiver ]; then
+        (umask 022 && mkdir -p "$folder")
+    else
+        (umask 022 && "$corfu/bin/corfu" deploy format "$@" bootstrap.json "$name" "$folder")
+    fi
     chmod 750 "$folder"
-    chown -R corfu:corfu "$folder"
+    # A running archiver renames and deletes files, which would make a recursive chown fail.
+    case $name in
+    archiver-*) chown corfu:corfu "$folder" ;;
+    *) chown -R corfu:corfu "$folder" ;;
+    esac
 done
 
 install -m 644 services/60-corfu.conf /etc/sysctl.d/
@@ -86,6 +98,16 @@ for key in cluster.key gateway.key; do
     rm $key
     echo "moved $key to /etc/corfu"
 done
+has_new_credentials=false
+if [ -e s3.env ]; then
+    install -m 600 s3.env /etc/corfu/
+    sync /etc/corfu/s3.env /etc/corfu
+    rm s3.env
+    echo "moved s3.env to /etc/corfu"
+    has_new_credentials=true
+elif [ "${S3:-false}" = true ] && [ ! -e /etc/corfu/s3.env ]; then
+    echo "the archiver needs credentials for S3: write the AWS_* variables into $PWD/s3.env, and run this script again"
+fi
 
 started=
 for server in $SERVERS; do
@@ -101,6 +123,7 @@ for server in $SERVERS; do
     fi
 done
 systemctl daemon-reload
+[ $has_new_credentials = false ] || systemctl try-restart 'corfu-archiver@*'
 if [ -n "$started" ]; then
     # shellcheck disable=SC2086 # word splitting is intended
     systemctl enable --now $started

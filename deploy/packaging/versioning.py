@@ -29,7 +29,7 @@ from setuptools_scm import ScmVersion, get_version
 LAST_RELEASE = Version("0.1.0")
 """Update this after tagging a release, because shallow clones and archives may lack the tag."""
 
-_SOURCE_FOLDERS = ("corfu", "deploy", "gateway", "sequencer", "storage_units", "tools")
+_SOURCE_FOLDERS = ("archiver", "corfu", "deploy", "gateway", "sequencer", "storage_units", "tools")
 _GENERATED_FOLDERS = {"__pycache__", "target"}
 _HASH_DIGITS = 7
 

@@ -17,13 +17,29 @@ from corfu.tools.cli.failure import Status
 ROOT = Path(__file__).parents[2]
 OPERATIONS = (ROOT / "docs" / "operations.md").read_text()
 LOG_MESSAGES = (ROOT / "docs" / "reference" / "log-messages.md").read_text()
-FOLDERS = ("sequencer", "storage_units", "corfu/runtime")
+FOLDERS = ("archiver", "sequencer", "storage_units", "corfu/runtime")
 
-LOG_FUNCTIONS = {"log", "_log", "_say", "_log_once", "warn", "tell", "write_line"}
+LOG_FUNCTIONS = {
+    "log",
+    "_log",
+    "_say",
+    "_log_once",
+    "_log_line",
+    "warn",
+    "_warn",
+    "tell",
+    "write_line",
+}
 ALARM_FUNCTIONS = {"alarm", "SealProblem"}
 """Callables whose first argument is logged with the prefix "ALARM: "."""
 
-PASSED_ON = {"text", "line", "'; '.join((problem.text for problem in problems))"}
+PASSED_ON = {
+    "text",
+    "line",
+    "str(error)",
+    "self._failures[task].text",
+    "'; '.join((problem.text for problem in problems))",
+}
 """Expressions that forward the text of another call, which is checked separately."""
 
 NOT_SERVING = {"sequencer/server.py", "storage_units/server.py"}
@@ -46,6 +62,8 @@ def _texts(node: ast.expr) -> Iterator[str]:
         case ast.Subscript(value=ast.Name(id="_DOUBT_TEXTS")):
             yield "a new folder: it asks the other replicas before it votes"
             yield "its journal does not end whole: it asks the other replicas before it votes"
+        case ast.Attribute(value=ast.Name(id="compaction"), attr="unreadable"):
+            yield "offset … is not compacted, and holds back tombstones: …"
         case _ if ast.unparse(node) in PASSED_ON:
             yield "…"
         case _:

@@ -18,7 +18,15 @@ from .deploy_format import EmptyFolder, format_server, remove_durably
 from .deploy_hosts import check_hosts
 from .deploy_kubernetes import kubernetes_warnings, pods, write_for_kubernetes
 from .deploy_machines import check_for_systemd, write_for_compose, write_for_systemd
-from .deploy_plan import ClusterPlan, Placement, parse_plan, place, placement_lines, zone_warnings
+from .deploy_plan import (
+    ClusterPlan,
+    Placement,
+    archive_warnings,
+    parse_plan,
+    place,
+    placement_lines,
+    zone_warnings,
+)
 from .deploy_steps import files_to_delete, next_steps
 from .deploy_toml import PlanError, decode_text, line_of
 from .failure import CommandError, Status
@@ -37,6 +45,7 @@ def _as_json(plan: ClusterPlan, placement: Placement, folder: Path | None) -> di
         "chains": placement.chains,
         "spares": placement.spares,
         "gateways": [{"id": id_, "address": str(at)} for id_, at in placement.gateways.items()],
+        "archivers": [{"id": id_, "address": str(at)} for id_, at in placement.archivers.items()],
         "zones": placement.zones,
         "delete": [str(each) for each in files_to_delete(folder)] if folder else [],
     }
@@ -77,7 +86,7 @@ cluster.toml:
   "10.0.0.3" = {replica = true, units = 2, zone = "c"}
 
 Hosts are names or IP addresses that all other machines can reach. Units that are in no chain are
-spares. Zones and Kafka gateways are optional.
+spares. Zones, Kafka gateways and archivers (archiver = true) are optional.
 
 \b
 Other settings, above [machines]:
@@ -85,13 +94,16 @@ Other settings, above [machines]:
   journal_mb = 32       # size of a unit's journal files
   together = true       # units of a chain may share a machine
   image = "corfu-log"   # the container image
+  archive_store = "s3://bucket/prefix"         # in place of the archivers' folders
 Above [machines], or for one machine:
   replica_port = 9700   # UDP
   unit_port = 9710      # UDP; a machine's further units use 9711 and up
   gateway_port = 9092   # TCP
+  archiver_port = 9900  # UDP
   data = "/srv/corfu"   # holds a data folder for each server
 For one machine:
   unit_data = ["/mnt/disk1", "/mnt/disk2"]     # in place of data, one for each unit
+  archiver_data = "/mnt/large"                 # in place of data, for the archiver
   gateway_advertise = "kafka1.example:9092"    # if clients use another address
 
 \b
@@ -102,7 +114,7 @@ For Kubernetes, only the numbers of servers and the zones in [machines] matter:
   kubectl apply -f cluster/kubernetes.yaml
   [kubernetes]          # in the file, after [machines]
   namespace = "default"
-  disk = "100Gi"        # per unit; you can also set storage_class
+  disk = "100Gi"        # per unit; you can also set archiver_disk and storage_class
 """
 )
 @click.argument("file", type=click.Path(dir_okay=False, path_type=Path), metavar="FILE")
@@ -127,8 +139,10 @@ def init(file: Path, how: str, output: Path | None, dry_run: bool, as_json: bool
     """Validate a cluster description and write the files that each machine needs."""
     folder = output or file.with_suffix("")
     plan, placement = _load(file, how, folder.name)
-    for text in zone_warnings(placement) + (
-        kubernetes_warnings(plan) if how == "kubernetes" else []
+    for text in (
+        zone_warnings(placement)
+        + archive_warnings(plan, placement)
+        + (kubernetes_warnings(plan) if how == "kubernetes" else [])
     ):
         warn(text)
     if plan.keys is None:
@@ -168,7 +182,7 @@ def _load(file: Path, how: str, name: str) -> tuple[ClusterPlan, Placement]:
         check_hosts(
             host
             for host, each in plan.machines.items()
-            if each.replica or each.units or each.gateway
+            if each.replica or each.units or each.gateway or each.archiver
         )
         if how == "systemd":
             check_for_systemd(plan)

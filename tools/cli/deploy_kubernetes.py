@@ -26,7 +26,16 @@ FIRST_START_HOURS = 24
 _NAME = re.compile(r"[a-z]([a-z0-9-]{0,38}[a-z0-9])?")
 _SET_NAME_CHARACTERS_MAX = 52
 """Kubernetes appends 11 characters to a StatefulSet's name to form a label of at most 63."""
-_UNUSED = ("data", "unit_data", "replica_port", "unit_port", "gateway_port", "gateway_advertise")
+_UNUSED = (
+    "data",
+    "unit_data",
+    "replica_port",
+    "unit_port",
+    "gateway_port",
+    "gateway_advertise",
+    "archiver_port",
+    "archiver_data",
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -71,13 +80,20 @@ def pods(plan: ClusterPlan, name: str) -> Placement:
             if group.zone:
                 zones[host] = group.zone
     chains = (range(1 + n * plan.copies, 1 + (n + 1) * plan.copies) for n in range(plan.chains))
-    domain = _domain(plan, f"{name}-gateway")
-    gateways = {
-        id_: Address(f"{name}-gateway-{id_}.{domain}", plan.gateway_port)
-        for id_ in range(1, 1 + sum(machine.gateway for machine in plan.machines.values()))
-    }
+    machines = plan.machines.values()
+    gateways = _numbered(
+        plan, f"{name}-gateway", sum(e.gateway for e in machines), plan.gateway_port
+    )
+    archivers = _numbered(
+        plan, f"{name}-archiver", sum(e.archiver for e in machines), plan.archiver_port
+    )
     chain_ids = tuple(map(tuple, chains))
-    return Placement(found["sequencer"], found["storage"], chain_ids, gateways, zones)
+    return Placement(found["sequencer"], found["storage"], chain_ids, gateways, zones, archivers)
+
+
+def _numbered(plan: ClusterPlan, name: str, count: int, port: int) -> dict[int, Address]:
+    """Return the addresses of the pods of a StatefulSet that has its own service."""
+    return {n: Address(f"{name}-{n}.{_domain(plan, name)}", port) for n in range(1, count + 1)}
 
 
 def kubernetes_warnings(plan: ClusterPlan) -> list[str]:
@@ -133,7 +149,28 @@ def write_for_kubernetes(plan: ClusterPlan, placement: Placement, folder: Path) 
         text += template("kubernetes/gateways").substitute(
             values, count=len(placement.gateways), port=plan.gateway_port
         )
+    if placement.archivers:
+        own = _archiver_values(plan, placement, folder.name)
+        text += template("kubernetes/archivers").substitute(values | own)
     (folder / "kubernetes.yaml").write_text(text)
+
+
+def _archiver_values(plan: ClusterPlan, placement: Placement, name: str) -> dict[str, object]:
+    """Return the template values of the archivers. With S3, their volumes hold no records."""
+    has_store, settings = plan.archive_store is not None, plan.kubernetes
+    return {
+        "count": len(placement.archivers),
+        "port": plan.archiver_port,
+        "lacks_store": json.dumps(not has_store),
+        "apart": "" if plan.together or has_store else _anti_affinity(f"{name}-archiver"),
+        "disk": settings.archiver_disk or ("2Gi" if has_store else settings.disk),
+        "storage_class": _storage_class(plan),
+    }
+
+
+def _storage_class(plan: ClusterPlan) -> str:
+    name = plan.kubernetes.storage_class
+    return f"        storageClassName: {name}\n" if name else ""
 
 
 def _stateful_sets(plan: ClusterPlan, name: str) -> Iterator[_StatefulSet]:
@@ -189,7 +226,6 @@ def _template_values(
     if is_unit:
         command += ["--sequencers", placement.cluster, "--journal-mb", str(plan.journal_mb)]
         command += ["--machine", "$(NODE)", *(("--zone", group.zone) if group.zone else ())]
-    storage_class = plan.kubernetes.storage_class
     selector = {"corfu-log/set": group.group}
     zone_label = node_selector = ""
     if group.zone:
@@ -215,7 +251,7 @@ def _template_values(
         "cpu": "500m" if is_unit else "250m",
         "memory": "512Mi" if is_unit else "128Mi",
         "disk": plan.kubernetes.disk if is_unit else "2Gi",
-        "storage_class": f"        storageClassName: {storage_class}\n" if storage_class else "",
+        "storage_class": _storage_class(plan),
     }
 
 

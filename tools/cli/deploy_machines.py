@@ -23,6 +23,8 @@ from .deploy_toml import KeyPath, PlanError
 from .formatting import CLUSTER_KEY_FILE, new_bootstrap, write_first_keys
 
 GATEWAY_KEY_FILE = "gateway.key"
+S3_ENVIRONMENT_FILE = "s3.env"
+"""Holds the credentials for S3. The operator writes it; no generated file has them."""
 FIRST_START_FOLDER = "first-start"
 """Holds an empty file for each server that has not been formatted. Formatting deletes the file."""
 
@@ -47,6 +49,13 @@ class _Server(NamedTuple):
     local: Address
     data: str | None = None
 
+    @property
+    def command(self) -> tuple[str, ...]:
+        """The command that starts a server with a data folder, up to the path of that folder."""
+        if self.role == "archiver":
+            return "corfu", "archive", "serve", "--data"
+        return f"corfu-{self.role}", "start"
+
     def folder(self, default: str) -> str:
         """Return the path of its data folder."""
         return f"{(self.data or default).rstrip('/')}/{self.name}"
@@ -57,6 +66,7 @@ def check_for_systemd(plan: ClusterPlan) -> None:
     folders: list[tuple[KeyPath, str | None]] = [(("data",), plan.data)]
     for host, machine in plan.machines.items():
         folders.append((("machines", host, "data"), machine.data))
+        folders.append((("machines", host, "archiver_data"), machine.archiver_data))
         folders += [(("machines", host, "unit_data"), each) for each in machine.unit_data or ()]
     for path, folder in folders:
         for hidden in _HIDDEN_BY_SYSTEMD:
@@ -84,7 +94,7 @@ def write_for_systemd(plan: ClusterPlan, placement: Placement, folder: Path) -> 
         for server in servers:
             _copy(_FILES / "systemd" / f"corfu-{server.role}@.service", services)
             options = f"CORFU_OPTIONS={' '.join(server.options)}\n"
-            if server.role == "gateway":
+            if server.role in ("gateway", "archiver"):
                 options = f"CORFU_CLUSTER={placement.cluster}\n{options}"
             (machine / "etc" / f"{server.name}.env").write_text(options)
             data = "" if server.role == "gateway" else server.folder(_SYSTEMD_DATA)
@@ -93,12 +103,15 @@ def write_for_systemd(plan: ClusterPlan, placement: Placement, folder: Path) -> 
                 drop_in = services / f"corfu-{server.role}@{server.name}.service.d"
                 drop_in.mkdir()
                 text = Template((_FILES / "systemd" / "data.conf").read_text())
-                (drop_in / "data.conf").write_text(text.substitute(role=server.role, folder=data))
+                command = " ".join(server.command)
+                (drop_in / "data.conf").write_text(text.substitute(command=command, folder=data))
+        uses_s3 = bool(plan.archive_store) and any(each.role == "archiver" for each in servers)
         (machine / "install.env").write_text(
             "# Read by install.sh. SERVERS lists NAME:DATA-FOLDER.\n"
             f"SERVERS='{' '.join(lines)}'\n"
             f"JOURNAL_MB={plan.journal_mb}\n"
             f"KEYS={json.dumps(bool(plan.keys))}\n"
+            f"S3={json.dumps(uses_s3)}\n"
         )
 
 
@@ -116,15 +129,18 @@ def write_for_compose(plan: ClusterPlan, placement: Placement, folder: Path) -> 
             secrets[GATEWAY_KEY_FILE] = GATEWAY_KEY_FILE
         for name in secrets.values():
             (machine / name).touch(0o600)
+        if any(server.role == "archiver" for server in servers):
+            (machine / S3_ENVIRONMENT_FILE).touch(0o600)
         stateful = [server for server in servers if server.role != "gateway"]
         owned = [f"./{name}:/owned/{name}" for name in secrets.values()]
         owned += [f"{server.folder('./data')}:/owned/{server.name}" for server in stateful]
         formatted = {"condition": "service_completed_successfully"}
+        formats = [f"format-{server.name}" for server in stateful if server.role != "archiver"]
         text = template("compose/machine").substitute(
             image=plan.image,
             cluster=placement.cluster,
             secrets=json.dumps({name: {"file": f"./{file}"} for name, file in secrets.items()}),
-            formats=json.dumps({f"format-{server.name}": formatted for server in stateful}),
+            formats=json.dumps(dict.fromkeys(formats, formatted)),
             owned=json.dumps(owned),
         )
         text += "".join(_compose_service(plan, server) for server in servers)
@@ -144,9 +160,11 @@ def _compose_service(plan: ClusterPlan, server: _Server) -> str:
             host=server.local.host,
             port=server.local.port,
         )
-    return template("compose/server").substitute(
+    return template(
+        "compose/archiver" if server.role == "archiver" else "compose/server"
+    ).substitute(
         server=server.name,
-        command=json.dumps([f"corfu-{server.role}", "start", "/data", *server.options]),
+        command=json.dumps([*server.command, "/data", *server.options]),
         probed=server.local,
         data=server.data or "./data",
         folder=server.folder("./data"),
@@ -176,7 +194,8 @@ def _write_common(
     found: dict[Path, list[_Server]] = {}
     for host in plan.machines:
         machine, stateful = folder / host, list(_replicas_and_units(plan, placement, host))
-        servers = [*stateful, *_gateways(plan, placement, host)]
+        archivers = list(_archivers(plan, placement, host))
+        servers = [*stateful, *archivers, *_gateways(plan, placement, host)]
         if not servers:
             continue
         machine.mkdir()
@@ -187,8 +206,8 @@ def _write_common(
             (machine / FIRST_START_FOLDER).mkdir()
             for server in stateful:
                 (machine / FIRST_START_FOLDER / server.name).touch()
-            if key is not None:
-                write_key_file(machine / CLUSTER_KEY_FILE, key)
+        if key is not None and (stateful or archivers):
+            write_key_file(machine / CLUSTER_KEY_FILE, key)
     return found
 
 
@@ -205,6 +224,14 @@ def _replicas_and_units(plan: ClusterPlan, placement: Placement, host: str) -> I
         options, local = _listen(plan, address, address)
         parent = machine.unit_data[number] if machine.unit_data else data
         yield _Server("storage", f"storage-{id_}", (*options, *shared, *zone), local, parent)
+
+
+def _archivers(plan: ClusterPlan, placement: Placement, host: str) -> Iterator[_Server]:
+    machine, own = plan.machines[host], address_of(host, 1).host
+    data = machine.archiver_data or machine.data or plan.data
+    for id_, address in placement.archivers.items():
+        if address.host == own:
+            yield _Server("archiver", f"archiver-{id_}", *_listen(plan, address, address), data)
 
 
 def _gateways(plan: ClusterPlan, placement: Placement, host: str) -> Iterator[_Server]:

@@ -23,6 +23,7 @@ class Machine(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     Attributes:
         unit_data: A folder for each unit, in place of `data`.
         gateway_advertise: The gateway's address for clients, if it is not the machine's.
+        archiver_data: A folder for the archiver, in place of `data`.
     """
 
     replica: bool = False
@@ -35,14 +36,18 @@ class Machine(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     data: str | None = None
     unit_data: tuple[str, ...] | None = None
     gateway_advertise: str | None = None
+    archiver: bool = False
+    archiver_port: int | None = None
+    archiver_data: str | None = None
 
 
 class Kubernetes(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """Kubernetes settings. `disk` is the volume size per unit, as a Kubernetes quantity."""
+    """Kubernetes settings. The disks are the volume sizes per unit and per archiver."""
 
     namespace: str = "default"
     disk: str = "100Gi"
     storage_class: str | None = None
+    archiver_disk: str | None = None
 
 
 class ClusterPlan(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -54,6 +59,7 @@ class ClusterPlan(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         keys: Whether the cluster requires keys. None means no, and causes a warning.
         unit_port: The port of a machine's first unit. Further units use the next ports.
         data: The parent of the servers' data folders. None means the platform's default.
+        archive_store: The URL of the archive in S3. None means the archivers' folders.
     """
 
     machines: dict[str, Machine]
@@ -69,6 +75,8 @@ class ClusterPlan(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     gateway_port: int = 9092
     data: str | None = None
     kubernetes: Kubernetes = Kubernetes()
+    archiver_port: int = 9900
+    archive_store: str | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -85,6 +93,7 @@ class Placement:
     chains: tuple[tuple[int, ...], ...]
     gateways: Mapping[int, Address] = field(default_factory=dict)
     zones: Mapping[str, str] = field(default_factory=dict)
+    archivers: Mapping[int, Address] = field(default_factory=dict)
 
     @property
     def cluster(self) -> str:
@@ -111,6 +120,11 @@ def parse_plan(text: str) -> ClusterPlan:
         address_of(host, plan.replica_port)
         _check_ports(plan, host)
         _check_machine(plan, host)
+    if plan.archive_store and not any(each.archiver for each in plan.machines.values()):
+        raise PlanError(
+            "there is an archive_store but no archiver: set archiver = true on two machines",
+            ("archive_store",),
+        )
     return plan
 
 
@@ -134,6 +148,13 @@ def _check_ports(plan: ClusterPlan, host: str) -> None:
             f"use {first} to {ports[-1]}: change replica_port or unit_port",
             path,
         )
+    archiver = machine.archiver_port or plan.archiver_port
+    if machine.archiver and (archiver in ports or (machine.replica and archiver == replica)):
+        raise PlanError(
+            f"the archiver and another server of {host} would both use port {archiver}: change "
+            "archiver_port",
+            ("machines", host, "archiver_port"),
+        )
 
 
 def _check_machine(plan: ClusterPlan, host: str) -> None:
@@ -145,9 +166,10 @@ def _check_machine(plan: ClusterPlan, host: str) -> None:
             f"{counted(len(machine.unit_data), 'folder')}: list one folder for each unit",
             (*path, "unit_data"),
         )
-    for name in ("gateway_port", "gateway_advertise"):
-        if getattr(machine, name) and not machine.gateway:
-            text = f"{host} has {name} but no gateway: add gateway = true, or remove {name}"
+    for name in ("gateway_port", "gateway_advertise", "archiver_port", "archiver_data"):
+        role = name.partition("_")[0]
+        if getattr(machine, name) and not getattr(machine, role):
+            text = f"{host} has {name} but no {role}: add {role} = true, or remove {name}"
             raise PlanError(text, (*path, name))
     zoned = next((other for other, each in plan.machines.items() if each.zone), None)
     if zoned and not machine.zone and (machine.replica or machine.units):
@@ -201,7 +223,15 @@ def place(plan: ClusterPlan) -> Placement:
             "so that a failure loses only one copy: add machines, or set together = true",
             ("machines",),
         )
-    return Placement(replicas, units, chains, _gateways(plan), zones)
+    return Placement(replicas, units, chains, _gateways(plan), zones, _archivers(plan))
+
+
+def _archivers(plan: ClusterPlan) -> dict[int, Address]:
+    machines = [(host, each) for host, each in plan.machines.items() if each.archiver]
+    return {
+        id_: address_of(host, machine.archiver_port or plan.archiver_port)
+        for id_, (host, machine) in enumerate(machines, 1)
+    }
 
 
 def _gateways(plan: ClusterPlan) -> dict[int, Address]:
@@ -281,10 +311,26 @@ def zone_warnings(placement: Placement) -> list[str]:
     return found
 
 
+def archive_warnings(plan: ClusterPlan, placement: Placement) -> list[str]:
+    """Return a warning if archived records would have fewer copies than those on the units."""
+    count = len(placement.archivers)
+    if plan.archive_store or not 0 < count < plan.copies:
+        return []
+    return [
+        f"archived records will be on {counted(count, 'archiver')}, but new ones on {plan.copies} "
+        "units: set archiver = true on more machines, or set archive_store"
+    ]
+
+
 def placement_lines(placement: Placement) -> list[str]:
     """Return text lines that list the servers of each machine and the units of each chain."""
     servers: dict[str, list[str]] = {}
-    for role, places in (("replica", placement.replicas), ("unit", placement.units)):
+    roles = {
+        "replica": placement.replicas,
+        "unit": placement.units,
+        "archiver": placement.archivers,
+    }
+    for role, places in roles.items():
         for id_, address in places.items():
             zone = placement.zones.get(address.host)
             machine = f"{address.host} (zone {zone})" if zone else address.host

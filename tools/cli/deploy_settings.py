@@ -9,6 +9,8 @@ from difflib import get_close_matches
 from typing import NamedTuple
 
 from corfu.addresses import parse_reachable
+from corfu.archiver.s3 import parse_s3_url
+from corfu.archiver.store import StoreError
 from corfu.errors import UsageError
 from corfu.storage_units.settings import JOURNAL_MB
 from corfu.types import SyncMode
@@ -58,6 +60,16 @@ def _is_address(value: object) -> bool:
     return True
 
 
+def _is_store(value: object) -> bool:
+    if not isinstance(value, str):
+        return False
+    try:
+        parse_s3_url(value)
+    except StoreError:
+        return False
+    return True
+
+
 _BOOLEAN = _Rule(lambda value: isinstance(value, bool), "true or false")
 _PORT = _integer(_PORT_MIN, PORT_MAX)
 # Other characters have a special meaning in unit files, Compose files or the shell.
@@ -66,7 +78,17 @@ _FOLDER = _text(
     'an absolute path of letters, digits and _ . + -, such as "/mnt/disk1/corfu"',
 )
 
-_DEFAULTS = {"replica_port": _PORT, "unit_port": _PORT, "gateway_port": _PORT, "data": _FOLDER}
+_QUANTITY = _text(
+    r"\d+(\.\d+)?([KMGTPE]i|[kMGTPE]|[eE]\d+)?", 'a Kubernetes quantity, such as "100Gi"'
+)
+
+_DEFAULTS = {
+    "replica_port": _PORT,
+    "unit_port": _PORT,
+    "gateway_port": _PORT,
+    "archiver_port": _PORT,
+    "data": _FOLDER,
+}
 """Settings of the whole cluster that a machine can override."""
 
 _CLUSTER = {
@@ -77,6 +99,7 @@ _CLUSTER = {
     "journal_mb": _one_of(*JOURNAL_MB),
     "together": _BOOLEAN,
     "image": _text(r"\S+", 'the name of a container image, such as "corfu-log:1"'),
+    "archive_store": _Rule(_is_store, 'a URL without credentials, such as "s3://bucket/prefix"'),
     **_DEFAULTS,
     "machines": _Rule(
         lambda value: isinstance(value, dict),
@@ -91,6 +114,7 @@ _MACHINE = {
     "replica": _BOOLEAN,
     "units": _integer(0, _UNITS_MAX),
     "gateway": _BOOLEAN,
+    "archiver": _BOOLEAN,
     "zone": _text(
         r"[A-Za-z0-9]([A-Za-z0-9_.-]{0,61}[A-Za-z0-9])?",
         'a name of up to 63 letters, digits and _ . -, such as "eu-west-1a"',
@@ -100,6 +124,7 @@ _MACHINE = {
         lambda value: isinstance(value, list) and all(map(_FOLDER.accepts, value)),
         f"a list with a folder for each unit, each {_FOLDER.expected}",
     ),
+    "archiver_data": _FOLDER,
     "gateway_advertise": _Rule(
         _is_address, 'the HOST:PORT that clients connect to, such as "kafka1.example:9092"'
     ),
@@ -109,9 +134,8 @@ _KUBERNETES = {
     "namespace": _text(
         r"[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?", 'a name of a-z, 0-9 and -, such as "logs"'
     ),
-    "disk": _text(
-        r"\d+(\.\d+)?([KMGTPE]i|[kMGTPE]|[eE]\d+)?", 'a Kubernetes quantity, such as "100Gi"'
-    ),
+    "disk": _QUANTITY,
+    "archiver_disk": _QUANTITY,
     "storage_class": _text(r"[a-z0-9.-]*", 'a name of a-z, 0-9, . and -, such as "fast-ssd"'),
 }
 
@@ -127,6 +151,8 @@ _SYNONYMS = {
     "sequencer": "replica",
     "storage": "units",
     "kafka": "gateway",
+    "store": "archive_store",
+    "bucket": "archive_store",
     "rack": "zone",
     "data_dir": "data",
     "hosts": "machines",
@@ -200,17 +226,18 @@ def _unknown(name: str, value: object, rules: Mapping[str, _Rule]) -> str:
     similar = [_SYNONYMS.get(name.lower(), ""), *get_close_matches(name.lower(), rules, cutoff=0.7)]
     if choices := [each for each in similar if each in rules]:
         return f"unknown setting {name!r}: did you mean {' or '.join(dict.fromkeys(choices))}?"
-    if isinstance(value, dict) and value.keys() & {"replica", "units", "gateway"}:
+    if isinstance(value, dict) and value.keys() & {"replica", "units", "gateway", "archiver"}:
         return f"machine {name} is outside [machines]: move it under the line [machines]"
     return f"unknown setting {name!r}: remove it, or use one of {', '.join(rules)}"
 
 
 def _invalid(name: str, value: object, rule: _Rule) -> str:
-    if name in ("machines", "kubernetes"):
+    # An invalid URL is not repeated, because it may contain a password.
+    if name in ("machines", "kubernetes", "archive_store"):
         return f"{name} must be {rule.expected}"
     text = f"{name} must be {rule.expected}, not {json.dumps(value, default=str)}"
     if isinstance(value, str) and re.fullmatch("true|false|[1-9][0-9]{0,9}", value):
         return f"{text}: remove the quotes" if rule.accepts(json.loads(value)) else text
-    if type(value) is int and rule.accepts(str(value)) and name != "disk":
+    if type(value) is int and rule.accepts(str(value)) and rule is not _QUANTITY:
         return f"{text}: put it in quotes"
     return text

@@ -6,7 +6,7 @@ import shlex
 from pathlib import Path
 
 from .deploy_kubernetes import FIRST_START_HOURS
-from .deploy_machines import FIRST_START_FOLDER, GATEWAY_KEY_FILE
+from .deploy_machines import FIRST_START_FOLDER, GATEWAY_KEY_FILE, S3_ENVIRONMENT_FILE
 from .deploy_plan import ClusterPlan, Placement
 from .formatting import ADMIN_KEY_FILE, CLUSTER_KEY_FILE
 
@@ -23,7 +23,33 @@ def next_steps(plan: ClusterPlan, placement: Placement, how: str, folder: Path) 
     if plan.keys:
         lines.append(f"keep {folder / ADMIN_KEY_FILE}: it is your key, and no server needs it")
         lines.append(f"export CORFU_KEY={shlex.quote(str(folder.absolute() / ADMIN_KEY_FILE))}")
-    return [*lines, f"export CORFU_CLUSTER={placement.cluster}"]
+    archive = _archive_steps(plan, placement, how, folder) if placement.archivers else []
+    return [*lines, *archive, f"export CORFU_CLUSTER={placement.cluster}"]
+
+
+def _archive_steps(plan: ClusterPlan, placement: Placement, how: str, folder: Path) -> list[str]:
+    kubectl, file = f"kubectl -n {plan.kubernetes.namespace}", S3_ENVIRONMENT_FILE
+    command, lines = f"corfu archive on --copies {len(placement.archivers)}", []
+    if plan.archive_store:
+        command += f" --store {plan.archive_store}"
+        lines = [
+            f"give the archivers credentials for S3, in a file {file} that only you can read:",
+            "  write AWS_ACCESS_KEY_ID=..., AWS_SECRET_ACCESS_KEY=... and AWS_REGION=... on "
+            "separate lines, and AWS_ENDPOINT_URL=... unless the store is Amazon's",
+        ]
+        if how == "kubernetes":
+            secret = f"{kubectl} create secret generic {folder.name}-s3 --from-env-file={file}"
+            lines.append(f"  {secret} && rm {file}")
+        else:
+            hosts = ", ".join(host for host, machine in plan.machines.items() if machine.archiver)
+            lines.append(f"  copy it into the folder on {hosts} before you run {_START[how]}")
+    if how == "kubernetes":
+        command = f"{kubectl} exec {folder.name}-archiver-1 -c server -- {command} --yes"
+    return [
+        *lines,
+        "once the cluster runs, turn on the archive, which cannot be undone:",
+        f"  {command}",
+    ]
 
 
 def files_to_delete(folder: Path) -> list[Path]:

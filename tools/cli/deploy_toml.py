@@ -17,7 +17,10 @@ MACHINE_EXAMPLE = '"10.0.0.1" = {replica = true, units = 2}'
 
 _POSITION = re.compile(r" \(at (?:line (\d+), column \d+|end of document)\)$")
 _STRING_OR_COMMENT = re.compile(r""""(?:[^"\\]|\\.)*"|'[^']*'|#.*""")
-_TEXT_SETTINGS = "sync|image|data|zone|gateway_advertise|namespace|disk|storage_class"
+_TEXT_SETTINGS = (
+    "sync|image|data|zone|gateway_advertise|namespace|disk|storage_class"
+    "|archive_store|archiver_data|archiver_disk"
+)
 
 _SYNTAX_FIXES = (
     (r"[\u2018\u2019\u201c-\u201e]", 'replace the typographic quotes with straight ones (")'),
