@@ -7,6 +7,7 @@ That one loop is replication, repair and rebuild. An object store is shared, and
 from __future__ import annotations
 
 import asyncio
+import io
 from collections.abc import Callable, Sequence
 from functools import partial
 
@@ -268,7 +269,7 @@ def _check_listed(file: StoredFile, sizes: dict[str, int]) -> None:
 
 async def read_file(log: LogClient, source: Address, file: StoredFile) -> bytes:
     """Return a whole, verified file from an archiver. May raise UnansweredError and StoreError."""
-    chunks = []
+    buffer = io.BytesIO()
     for position in range(0, file.size, CHUNK_BYTES):
         length = min(CHUNK_BYTES, file.size - position)
         make = partial(ReadArchiveFile, name=file.name, position=position, length=length)
@@ -277,7 +278,7 @@ async def read_file(log: LogClient, source: Address, file: StoredFile) -> bytes:
             raise StoreError(f"the archiver at {source} reports: {result.text}")
         if not isinstance(result, FileChunk):
             raise BadFileError(file.name, f"is missing at the archiver at {source}")
-        chunks.append(result.data)
-    data = b"".join(chunks)
+        buffer.write(result.data)
+    data = buffer.getvalue()
     check_digest(file, data)
     return data

@@ -14,6 +14,7 @@ from corfu.archived_entry import NO_DETAILS, EntryDetails, Row, encode_joined
 from corfu.client.log_client import LogClient
 from corfu.client.value import Value, data_value
 from corfu.compression import EntryCodec
+from corfu.entry import headers_of
 from corfu.errors import ConflictError, MissingCodecError, UnavailableError, WireError
 from corfu.gateway.state.model import GatewayState
 from corfu.labels import BatchLabel, batch_labels
@@ -96,10 +97,10 @@ class Cutter:
         if value.state is State.LOST:
             return Row(value.offset, NO_DETAILS, b"")
         row = Row(value.offset, NO_DETAILS, value.records[0])
-        headers = head_of_row(row)[1]
-        if headers and is_main(headers):
-            return await self._joined(row)
-        return None if headers and is_part(headers) else row
+        headers = headers_of(row.entry)
+        if not (is_main(headers) or is_part(headers)) or head_of_row(row)[1] is None:
+            return row
+        return await self._joined(row) if is_main(headers) else None
 
     async def _joined(self, main: Row) -> Row:
         try:
@@ -200,7 +201,7 @@ class Cutter:
             if not (len(sizes) == 1 and sizes[0][0] in internal):
                 is_compacted = compacts and any(stream in compacts for stream, _ in sizes)
                 (compacted if is_compacted else general).add(row, sizes, timestamp_us)
-        return general.finish() + compacted.finish()
+        return await general.finish() + await compacted.finish()
 
 
 def _is_awaited(status: ArchiveStatus) -> bool:

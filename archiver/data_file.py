@@ -8,6 +8,8 @@ the manifest has its position and digest. No I/O.
 
 from __future__ import annotations
 
+import asyncio
+import io
 import struct
 from collections.abc import Iterable, Iterator, Sequence
 from typing import NamedTuple
@@ -18,13 +20,17 @@ from xxhash import xxh3_64_intdigest
 from corfu.archived_entry import ROW_HEAD, Row, decode_rows
 from corfu.types import OFFSET_MAX, ClusterId, Offset, StreamId
 
-from .manifest import DATA, DataFile, PartitionKey, check_digest, stored_file
+from .manifest import DATA, DataFile, PartitionKey, stored_file
+from .pacer import Pacer
 from .store import BadFileError
 
 _HEAD = struct.pack("<8sH", b"CORFUARC", 1)
 
 _SHARED_STREAMS_MIN = 3
 """Entries with this many streams share their blocks, or each combination would need its own."""
+
+_SHARED_BLOCK_DIVISOR = 8
+"""Shared blocks are smaller, so that a reader of one stream reads less of the others."""
 
 StreamSizes = tuple[tuple[StreamId, int], ...]
 """The streams of an entry in ascending order, each with its share of the row's bytes."""
@@ -182,9 +188,9 @@ class NewFile(NamedTuple):
             stored, self.start, self.end, self.footer_at, digest, self.is_for_compaction
         )
 
-    def check_stored(self, file: DataFile, data: bytes) -> None:
-        """Raise BadFileError unless a reader of `data` finds all rows (`checked-before-named`)."""
-        check_digest(file.stored, data)
+    async def check(self, file: DataFile) -> None:
+        """Raise BadFileError unless a reader would find all rows (`checked-before-named`)."""
+        data, pacer = self.data, Pacer()
         rows = offsets = size = 0
         for block in decode_footer(file, data[file.footer_at :]):
             found = BlockRows(
@@ -194,16 +200,18 @@ class NewFile(NamedTuple):
             size += found.bounds[-1]
             if (found.offsets[0], found.offsets[-1]) != (block.contents.first, block.contents.last):
                 raise BadFileError(file.name, "was written with a wrong footer")
+            if pacer.is_due(block.length, len(found.offsets)):
+                await asyncio.sleep(0)
         if (rows, offsets, size) != self.tally:
             raise BadFileError(file.name, f"was written with {rows} of {self.tally.rows} entries")
 
 
 class _OpenBlock:
-    __slots__ = ("contents", "rows", "size")
+    __slots__ = ("contents", "parts", "size")
 
     def __init__(self, first: Offset) -> None:
         self.contents = Contents(first)
-        self.rows: list[bytes] = []
+        self.parts: list[bytes] = []
         self.size = 0
 
 
@@ -218,19 +226,21 @@ class FileWriter:
 
     def add(self, row: Row, sizes: StreamSizes, timestamp_us: int) -> None:
         """Add a row, given its streams and its append time."""
-        offset, spans, data = row.offset, row.details.spans, row.encode()
+        (offset, details, entry), prefix = row, row.encode_prefix()
+        spans, row_bytes = details.spans, len(prefix) + len(entry)
         streams = tuple([each for each, _ in sizes]) if len(sizes) < _SHARED_STREAMS_MIN else ()
         partition = (spans[0].generation, spans[0].partition) if len(spans) == 1 else (0, 0)
         blocks = self._blocks.setdefault((streams, partition), [])
-        if not blocks or blocks[-1].size >= self._block_bytes:
+        block_bytes = self._block_bytes if streams else self._block_bytes // _SHARED_BLOCK_DIVISOR
+        if not blocks or blocks[-1].size >= block_bytes:
             blocks.append(_OpenBlock(offset))
         block = blocks[-1]
-        block.rows.append(data)
-        block.size += len(data)
+        block.parts += prefix, entry
+        block.size += row_bytes
         contents = block.contents
         contents.last = offset
         contents.newest_us = max(contents.newest_us, timestamp_us)
-        contents.has_tombstones |= bool(row.details.tombstones)
+        contents.has_tombstones |= bool(details.tombstones)
         for stream, size in sizes:
             contents.add_stream(stream, offset, offset, size)
         for span in spans:
@@ -238,22 +248,25 @@ class FileWriter:
             contents.add_partition(key, span.offset, span.end, span.newest_ms)
         self._rows += 1
         self._offsets += offset
-        self._size += len(data)
+        self._size += row_bytes
 
-    def finish(self) -> list[NewFile]:
+    async def finish(self) -> list[NewFile]:
         """Return the file, or nothing if no row was added. The writer must not be used again."""
-        parts, listed, position = [_HEAD], [], len(_HEAD)
+        # Unlike a join, this buffer grows block by block, and returns its bytes without a copy.
+        buffer, listed, pacer = io.BytesIO(), [], Pacer()
+        position = buffer.write(_HEAD)
         for key in sorted(self._blocks):
             for block in self._blocks.pop(key):
-                parts.append(data := b"".join(block.rows))
+                data = b"".join(block.parts)
                 listed.append(Block(position, len(data), xxh3_64_intdigest(data), block.contents))
-                position += len(data)
+                position += buffer.write(data)
+                if pacer.is_due(len(data), len(block.parts)):
+                    await asyncio.sleep(0)
+                block.parts.clear()
         if not listed:
             return []
         start = min(block.contents.first for block in listed)
         end = Offset(max(block.contents.last for block in listed) + 1)
-        data, tally = (
-            b"".join((*parts, msgpack.encode(listed))),
-            Tally(self._rows, self._offsets, self._size),
-        )
-        return [NewFile(data, start, end, position, self._is_for_compaction, tally)]
+        buffer.write(msgpack.encode(listed))
+        tally = Tally(self._rows, self._offsets, self._size)
+        return [NewFile(buffer.getvalue(), start, end, position, self._is_for_compaction, tally)]

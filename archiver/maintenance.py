@@ -74,7 +74,7 @@ class Maintenance:
         """Do all work that is due. Return the size of the inventory, which planning visits."""
         view = await self._follower.current()
         if view.status.abandoned:
-            view = await self._publisher.publish(self._rewriter.abandon(view))
+            view = await self._publisher.publish(await self._rewriter.abandon(view))
         run, is_paused = pending_run(view.status), view.status.config.is_paused
         if not is_paused:
             await self._raise_starts(await self._inventory())

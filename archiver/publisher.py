@@ -20,11 +20,11 @@ from corfu.messages import (
 )
 from corfu.types import Address, Offset, StreamId
 
-from .copies import Copies
+from .copies import CHUNK_BYTES, Copies
 from .data_file import NewFile
 from .follower import StateFollower, request_deadline
 from .manifest import MANIFEST, CompactionProgress, DataFile, Manifest, PartitionKey, stored_file
-from .store import StoreError
+from .store import BadFileError, StoreError
 from .view import ArchiveView
 
 
@@ -113,8 +113,9 @@ class Publisher:
             added = [each.named(copies.cluster, number) for each in edit.added]
             manifest = edit.apply(view, added)
             for new, file in zip(edit.added, added, strict=True):
+                await new.check(file)
                 await copies.put(file.stored, new.data, frees_space=frees_space)
-                new.check_stored(file, await copies.store.get(file.name, 0, file.stored.size))
+                await self._read_back(file.name, new.data)
             own = stored_file(copies.cluster, number, MANIFEST, data := manifest.encode())
             await copies.put(own, data, frees_space=frees_space)
             Manifest.decode(own, await copies.store.get(own.name, 0, own.size))
@@ -129,6 +130,13 @@ class Publisher:
             view = await self._follower.current()
             await copies.delete_garbage(view)
             return view
+
+    async def _read_back(self, name: str, data: bytes) -> None:
+        """Raise BadFileError unless the store returns what was written (`checked-before-named`)."""
+        for position in range(0, len(data), CHUNK_BYTES):
+            length = min(CHUNK_BYTES, len(data) - position)
+            if not data.startswith(await self._copies.store.get(name, position, length), position):
+                raise BadFileError(name, "is damaged: it differs from what was just written")
 
     async def update_streams(self, updates: StreamUpdates) -> None:
         """Raise the starts of streams, or change their states otherwise."""

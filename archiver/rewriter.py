@@ -42,7 +42,7 @@ class Rewriter:
                 starts[key] = max(starts.get(key, 0), found.end)
         return ManifestEdit(removed=dead, partition_starts=starts) if dead else None
 
-    def abandon(self, view: ArchiveView) -> ManifestEdit:
+    async def abandon(self, view: ArchiveView) -> ManifestEdit:
         """Return the step that replaces each abandoned file with a record of its loss."""
         names, added = view.status.abandoned, []
         files = [file for file in view.manifest.files if file.name in names]
@@ -52,7 +52,7 @@ class Rewriter:
             for offset in sorted({file.start, Offset(file.end - 1)}):
                 row = Row(offset, NO_DETAILS, b"")
                 writer.add(row, *describe(row, self._codec))
-            added += writer.finish()
+            added += await writer.finish()
         return ManifestEdit(added=added, removed=files, abandoned=names)
 
     async def rewrite(
@@ -80,7 +80,7 @@ class Rewriter:
                     await asyncio.sleep(0)
         if not has_changed:
             return None
-        return ManifestEdit(added=writer.finish(), removed=files, partition_starts=starts)
+        return ManifestEdit(added=await writer.finish(), removed=files, partition_starts=starts)
 
     def _without_deleted(
         self, view: ArchiveView, row: Row, starts: dict[PartitionKey, int]

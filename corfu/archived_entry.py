@@ -94,8 +94,12 @@ class Row(NamedTuple):
 
     def encode(self) -> bytes:
         """Return the row's bytes."""
+        return self.encode_prefix() + self.entry
+
+    def encode_prefix(self) -> bytes:
+        """Return the row's bytes before the entry."""
         details = b"" if self.details == NO_DETAILS else msgpack.encode(self.details)
-        return ROW_HEAD.pack(self.offset, len(details), len(self.entry)) + details + self.entry
+        return ROW_HEAD.pack(self.offset, len(details), len(self.entry)) + details
 
     def value(self, codec: EntryCodec) -> Value:
         """Decode the entry. Raises WireError if it is malformed."""

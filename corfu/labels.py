@@ -486,7 +486,14 @@ def summary_of(headers: bytes) -> Summary:
         raise WireError("entry headers whose beginning is malformed")
     if not count:
         return Summary(None, slots)
-    return Summary(_runs(headers[_SUMMARY.size : _SUMMARY.size + _RUN.size * count]), slots)
+    listed = bytes(headers[_SUMMARY.size : _SUMMARY.size + _RUN.size * count])
+    return Summary(_listed_runs(listed), slots)
+
+
+@lru_cache(maxsize=1024)
+def _listed_runs(data: bytes) -> tuple[tuple[StreamId, int], ...]:
+    """Decode the runs of a summary, which many entries have in common."""
+    return _runs(data)
 
 
 def columns_of(headers: bytes) -> Compressed:
