@@ -1,5 +1,6 @@
 """Downloads and builds third-party software once, in `$CORFU_DOWNLOADS` (or build/downloads)."""
 
+import fcntl
 import json
 import os
 import shutil
@@ -11,6 +12,7 @@ FOLDER = Path(os.environ.get("CORFU_DOWNLOADS") or Path(__file__).parents[2] / "
 
 KAFKA = "4.1.0"
 FRANZ_GO = "v1.22.3"
+SEAWEEDFS = "4.18"
 RDKAFKA_SYS = "4.11.1"
 """This crate has the sources of librdkafka 2.16.0, with its tests."""
 
@@ -73,3 +75,16 @@ def librdkafka_suite():
         flags = " ".join(f"--disable-{part}" for part in without)
         _run(sources, f"./configure {flags} && make libs && make -C tests build")
     return sources / "tests"
+
+
+def seaweedfs():
+    """Return the program `weed`, an S3-compatible server, from conda-forge."""
+    folder = FOLDER / "seaweedfs"
+    FOLDER.mkdir(parents=True, exist_ok=True)
+    # Several test processes may need it at the same time.
+    with (FOLDER / "seaweedfs.lock").open("w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        if not (folder / "bin/weed").exists():
+            source = f"--override-channels -c conda-forge seaweedfs={SEAWEEDFS}"
+            _run(FOLDER, f"micromamba create -y -q -p ./{folder.name} {source}")
+    return folder / "bin/weed"
