@@ -54,6 +54,8 @@ class ScanRules(NamedTuple):
 
 
 STRICT = ScanRules()
+KEPT = ScanRules(accepts_starts=True)
+"""Scans whatever the policies have kept."""
 
 
 class KnownEdges(Protocol):

@@ -11,7 +11,7 @@ from corfu.config import RECEIVE_BUFFER_BYTES_MIN, RECEIVE_BUFFER_COUNTER
 from corfu.display import duration_text, retention_text, size_text
 from corfu.messages import RebuildStatus, ReplicaRole, StatusIs, UnitStatus
 from corfu.placement import UnitLocation
-from corfu.types import Address, Range, ReplicaId, UnitId
+from corfu.types import Address, Offset, Range, ReplicaId, UnitId
 
 SILENT_MS = 2000
 """A server that is silent for longer counts as down. Probes are sent several times a second."""
@@ -100,7 +100,7 @@ def assess(asked: Sequence[Address], answers: Sequence[StatusIs]) -> Health:
         *_short_chains(best),
         *rebuild_problems(best),
     ]
-    lost = (*(f"lost: {_range_text(each)}" for each in best.lost), *_abandoned(best))
+    lost = lost_texts(best, best.trim_mark)
     remarks = _stale_addresses(asked, best)
     return Health(best, leader, replicas, (*problems, *lost), remarks, lost)
 
@@ -407,13 +407,19 @@ def percent(done: int, all_: int) -> int:
     return 100 * done // all_ if all_ else 100
 
 
-def _abandoned(best: StatusIs) -> list[str]:
-    """Describe the untrimmed offsets that were lost when chains were abandoned."""
+def lost_texts(best: StatusIs, start: Offset) -> tuple[str, ...]:
+    """Describe the offsets from `start` on that the units have lost."""
+    ranges = (Range(max(each.start, start), each.end) for each in best.lost if each.end > start)
+    return *(f"lost: {_range_text(each)}" for each in ranges), *_abandoned(best, start)
+
+
+def _abandoned(best: StatusIs, start: Offset) -> list[str]:
+    """Describe the offsets from `start` on that were lost when chains were abandoned."""
     return [
-        f"lost: {_range_text(Range(max(segment.start, best.trim_mark), segment.end))}, "
+        f"lost: {_range_text(Range(max(segment.start, start), segment.end))}, "
         f"those of chain {number} of {len(segment.chains)}, which was abandoned"
         for segment in best.layout.segments
-        if segment.end is not None and segment.end > best.trim_mark
+        if segment.end is not None and segment.end > start
         for number, chain in enumerate(segment.chains)
         if not chain
     ]

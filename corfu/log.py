@@ -135,6 +135,8 @@ class Log(abc.ABC):
         self._backend = backend
         self._client_id = client_id
         self._now = now
+        self._accepts_starts = False
+        """Whether every scan skips what its streams have deleted, as one from EARLIEST does."""
         self._opened = 0.0
         """The time at which the log was opened, by `now`. Set by the code that opens it."""
         self._read = ThroughputCounter()
@@ -888,7 +890,7 @@ class Log(abc.ABC):
         begin, stop = await self._scan_range(start, end, timeout_s)
         if begin >= stop:
             return
-        values = self._backend.scan(begin, stop, timeout_s, rules=_scan_rules(start, end))
+        values = self._backend.scan(begin, stop, timeout_s, rules=self._scan_rules(start, end))
         batches = self._batches(values, start, on_lost, timeout_s, raw=raw, follow=False)
         async with aclosing(batches):
             async for chunk in batches:
@@ -896,6 +898,10 @@ class Log(abc.ABC):
                 if kept := list(filter(None, cut)):
                     self._count_read(kept)
                     yield kept
+
+    def _scan_rules(self, start: Place | Edge, end: Place | Edge | None) -> ScanRules:
+        accepts_starts = start is EARLIEST or self._accepts_starts
+        return ScanRules(accepts_starts=accepts_starts, extends_end=end in (None, LATEST))
 
     async def _scan_range(
         self, start: Place | Edge, end: Place | Edge | None, timeout_s: float
@@ -933,7 +939,9 @@ class Log(abc.ABC):
     ) -> AsyncGenerator[list[Batch], None]:
         self._enter()
         begin = await self._follow_begin(start)
-        values = self._backend.scan(begin, None, self._timeout_s, rules=_scan_rules(start, None))
+        values = self._backend.scan(
+            begin, None, self._timeout_s, rules=self._scan_rules(start, None)
+        )
         batches = self._batches(values, start, on_lost, self._timeout_s, raw=raw, follow=True)
         async with aclosing(batches):
             async for chunk in batches:
@@ -976,7 +984,9 @@ class Log(abc.ABC):
         # Units see only the stored slots.
         by_stored_slot = slots is not None and mapping is SlotMapping.STORED
         only = Filter(frozenset(wanted), slot_bits(slots or ()) if by_stored_slot else ALL_SLOTS)
-        values = self._backend.scan(begin, stop, timeout_s, only, rules or _scan_rules(start, end))
+        values = self._backend.scan(
+            begin, stop, timeout_s, only, rules or self._scan_rules(start, end)
+        )
         values = self._with_joined(values, timeout_s, waits=follow)
         # A stream can get a shape at any time, and a member must not depend on hearing of it.
         may_be_shaped = slots is not None or self._has_shape(names)
@@ -1041,7 +1051,7 @@ class Log(abc.ABC):
         if stop is not None and begin >= stop:
             return
         only = None if names is None else Filter(frozenset(wanted))
-        values = self._backend.scan(begin, stop, timeout_s, only, _scan_rules(start, end))
+        values = self._backend.scan(begin, stop, timeout_s, only, self._scan_rules(start, end))
         if names is None:
             values = self._backend.without_internal(values)
         values = self._with_joined(values, timeout_s, waits=follow)
@@ -1186,10 +1196,6 @@ async def close_with_loop(log: Log) -> None:
     if not log._closed:
         await log.close()
         log._fatal_error = log._fatal_error or UsageError(OTHER_LOOP)
-
-
-def _scan_rules(start: Place | Edge, end: Place | Edge | None) -> ScanRules:
-    return ScanRules(accepts_starts=start is EARLIEST, extends_end=end in (None, LATEST))
 
 
 def _is_skipped(state: State, on_lost: OnLost, may_skip_trimmed: bool) -> bool:

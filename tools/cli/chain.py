@@ -26,6 +26,7 @@ from .goals import GOAL_HELP, GoalOptions, goal_options, new_goal, run_goal, wan
 from .options import STATUS_TIMEOUT_S, cluster_option, output_option, timeout_option
 from .prompts import prompt
 from .runner import run
+from .status_archive import find_archive
 from .tables import (
     chain_text,
     counted,
@@ -292,10 +293,16 @@ async def _check(
     cluster: str, budget_s: float, number: int | None, start: Offset | None, end: Offset | None
 ) -> tuple[Range, list[Difference], list[UnitId]]:
     async with connect_admin(parse_addresses(cluster)) as client:
-        status = (await client.health(cluster, budget_s)).best
+        health = await client.health(cluster, budget_s)
+        status, archive = health.best, await find_archive(client, health)
         last = min(status.closed_until, status.closed_until if end is None else end)
         newest = Offset(max(0, last - CHECKED_OFFSETS))
         first = max(status.trim_mark, newest if start is None else start)
+        if archive is not None and first < archive.status.trim_mark:
+            first = archive.status.trim_mark
+            click.echo(
+                f"offsets below {first:,} are not compared: only the archive has them", err=True
+            )
         span = Range(first, max(first, last))
         with Progress(
             console=new_console(stderr=True), transient=True, disable=not sys.stderr.isatty()

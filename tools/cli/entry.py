@@ -6,11 +6,13 @@ import asyncio
 import json
 from collections import Counter
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 import click
 
 from corfu.addresses import parse_addresses
+from corfu.archive_results import ArchiveProblem, EntryPage
+from corfu.archived_entry import Row, decode_rows, joined_head
 from corfu.client.stream_listing import StreamListing
 from corfu.client.value import Value
 from corfu.compression import Compression, EntryCodec, MissingCodec
@@ -27,20 +29,23 @@ from corfu.entry import (
 )
 from corfu.entry_ids import client_of
 from corfu.errors import WireError
+from corfu.escaping import escape_name
 from corfu.health import Health
 from corfu.labels import NO_STREAM, BatchLabel, batch_indexes, batch_labels, summary_of
 from corfu.large import is_main, is_part, parts_of
 from corfu.layout import Layout, Unit
 from corfu.messages import (
+    EVERY_START,
     Copy,
     Entries,
     GetHoles,
     HolesAre,
     InspectedOffset,
     ListStreams,
+    ReadArchive,
     StreamsAre,
 )
-from corfu.types import JUNK_ID, Offset, Position, Range, State, StreamId, UnitId
+from corfu.types import JUNK_ID, Offset, Position, Range, RequestId, State, StreamId, UnitId
 
 from .admin_client import AdminClient, connect_admin
 from .arguments import OffsetCommand, PlaceArgument, PlaceType
@@ -48,6 +53,7 @@ from .hole_search import Age, Diagnosis, HoleState, age_of, diagnose, inspect
 from .holes import age_text
 from .options import STATUS_TIMEOUT_S, cluster_option, output_option, timeout_option
 from .runner import run
+from .status_archive import ArchiveReport, find_archive, query_archivers
 from .tables import counted, offsets_text, place_text, plain_table, table_console
 
 _CODECS = {
@@ -70,6 +76,8 @@ class UnitCopy:
     unit: UnitId
     responded: bool
     inspected: InspectedOffset | None
+    uses_archive: bool = False
+    """Whether the archive has the offset, so that a unit without it has only evicted it."""
 
     @property
     def state(self) -> State | None:
@@ -91,6 +99,8 @@ class UnitCopy:
             return "tentative"
         if self.inspected is not None and self.inspected.doubtful:
             return "in doubt"
+        if self.uses_archive and self.state is State.TRIMMED:
+            return "evicted"
         assert self.state is not None
         return self.state.name.lower()
 
@@ -130,15 +140,42 @@ class EntryInfo:
     batches: tuple[BatchLabel, ...] = ()
     large: str = ""
     """The entry's role in a large append, as text; empty for other entries."""
+    indexes: tuple[int, ...] | None = None
+    """The record indexes that the archive has kept, if it has removed others."""
 
     def has(self, index: int) -> bool:
         """Return True if the entry, or a Kafka batch in it, has a record with this index."""
+        if self.indexes is not None:
+            return index in self.indexes
         return index < self.records or any(index in each for each in batch_indexes(self.batches))
 
 
 @dataclass(frozen=True, slots=True)
+class ArchivedCopy:
+    """What the archive has at an offset.
+
+    Attributes:
+        state: DATA, JUNK or LOST; TRIMMED if a policy may have deleted it; None if unknown.
+        is_evicted: Whether the units have dropped the offset.
+        content: The summary of the entry.
+        problem: Why the state is unknown.
+    """
+
+    state: State | None
+    is_evicted: bool
+    content: EntryInfo | None = None
+    problem: str = ""
+
+    @property
+    def state_text(self) -> str:
+        """The state as display text."""
+        names = {State.DATA: "data", State.LOST: "lost", None: "unknown"}
+        return names.get(self.state, "no records")
+
+
+@dataclass(frozen=True, slots=True)
 class OffsetReport:
-    """Everything that the replicas and units report about an offset."""
+    """Everything that the replicas, the units and the archive report about an offset."""
 
     offset: Offset
     layout: Layout
@@ -149,6 +186,7 @@ class OffsetReport:
     content: EntryInfo | None
     age: Age | None
     names: Mapping[StreamId, str] = field(default_factory=dict)
+    archived: ArchivedCopy | None = None
 
     @property
     def client(self) -> str | None:
@@ -165,7 +203,7 @@ def entry_info(entry: bytes, offset: Offset = _FIRST_OFFSET) -> EntryInfo | None
             decode_compressed(entry)
     except (IndexError, WireError):
         return None
-    streams = _streams_of(entry)
+    streams = _streams_of(headers_of(entry), entry)
     return EntryInfo(
         record_count_of(entry),
         len(entry),
@@ -175,6 +213,23 @@ def entry_info(entry: bytes, offset: Offset = _FIRST_OFFSET) -> EntryInfo | None
         tuple(batch_labels(headers_of(entry))) if streams else (),
         _large_text(entry, offset),
     )
+
+
+def archived_info(row: Row) -> EntryInfo | None:
+    """Return the summary of an archived entry; None if its format is unknown."""
+    if row.details.is_joined:
+        timestamp_us, records, headers = joined_head(row.entry)
+        role = "a large append, which the archive has joined with its parts"
+        streams = _streams_of(headers, None)
+        info: EntryInfo | None = EntryInfo(
+            records, len(row.entry), _CODECS[CODEC_NONE], timestamp_us, streams, large=role
+        )
+    else:
+        info = entry_info(row.entry, row.offset)
+    if info is None or row.details.indexes is None:
+        return info
+    # The positions in a batch no longer follow from its labels.
+    return replace(info, batches=(), indexes=row.details.indexes)
 
 
 def _large_text(entry: bytes, offset: Offset) -> str:
@@ -195,13 +250,15 @@ def _large_text(entry: bytes, offset: Offset) -> str:
     )
 
 
-def _streams_of(entry: bytes) -> tuple[tuple[StreamId, int], ...] | None:
+def _streams_of(headers: bytes, entry: bytes | None) -> tuple[tuple[StreamId, int], ...] | None:
     counts: Counter[StreamId] = Counter()
     try:
-        runs = summary_of(headers).runs if (headers := headers_of(entry)) else ()
+        runs = summary_of(headers).runs if headers else ()
         if batches := batch_labels(headers):
             runs = tuple((batch.stream, batch.count) for batch in batches)
         elif runs is None:
+            if entry is None:
+                return None
             labels = EntryCodec(Compression()).decode_labels(entry)
             if isinstance(labels, MissingCodec):
                 return None
@@ -239,6 +296,8 @@ def read_outcome_text(report: OffsetReport) -> str:
     chain = [each.unit for each in report.units]
     if offset < report.trim_mark:
         return f"nothing: everything below {report.trim_mark:,} is trimmed"
+    if (archived := report.archived) is not None and _reads_archive(report.units, archived):
+        return _archived_text(archived)
     if tail is not None and offset >= tail:
         return f"nothing yet: the tail is {tail:,}; followers wait for it"
     if not chain:
@@ -256,6 +315,27 @@ def read_outcome_text(report: OffsetReport) -> str:
             return "nothing: it is trimmed"
         case _:
             return "an error: it is lost (--skip-lost skips it)"
+
+
+def _reads_archive(copies: Sequence[UnitCopy], archived: ArchivedCopy) -> bool:
+    """Return True if readers get an archived offset from the archive, and not from its chain."""
+    return archived.is_evicted or not copies or copies[-1].state is State.LOST
+
+
+def _archived_text(archived: ArchivedCopy) -> str:
+    match archived.state:
+        case State.DATA if archived.content and archived.content.indexes is not None:
+            return "the records that policies have kept of the entry, from the archive"
+        case State.DATA:
+            return "the entry, from the archive"
+        case State.JUNK:
+            return "nothing, and skip it: it held junk, or an internal entry that is not archived"
+        case State.TRIMMED:
+            return "nothing: a policy has deleted its records, or it had none"
+        case State.LOST:
+            return "an error: the archive has recorded it as lost (--skip-lost skips it)"
+        case _:
+            return f"nothing yet: it is archived, but {escape_name(archived.problem)}"
 
 
 def _incomplete_text(report: OffsetReport, diagnosis: Diagnosis) -> str:
@@ -305,6 +385,11 @@ async def inspect_offset(
         None,
     )
     content = None if holder is None else await _content(client, holder, layout, offset, budget_s)
+    # Asked last, so that it covers whatever the units had evicted when they replied.
+    archived = await _archived_copy(client, await find_archive(client, health), offset)
+    if archived is not None:
+        copies = [replace(each, uses_archive=True) for each in copies]
+        content = archived.content if _reads_archive(copies, archived) else content
     return OffsetReport(
         offset,
         layout,
@@ -315,7 +400,33 @@ async def inspect_offset(
         content,
         await _age(client, health, offset, budget_s),
         await _names(client, health, budget_s) if content and content.streams else {},
+        archived,
     )
+
+
+async def _archived_copy(
+    client: AdminClient, archive: ArchiveReport | None, offset: Offset
+) -> ArchivedCopy | None:
+    """Return what the archive has at an offset; None if it does not cover the offset."""
+    if archive is None or not archive.status.log_start <= offset < archive.status.archived:
+        return None
+
+    def make(request: RequestId, burst_bytes: int) -> ReadArchive:
+        return ReadArchive(request, burst_bytes, offset, Offset(offset + 1), 1, EVERY_START, None)
+
+    is_evicted = offset < archive.status.trim_mark
+    page = await query_archivers(client, archive, make)
+    if isinstance(page, ArchiveProblem):
+        return ArchivedCopy(None, is_evicted, problem=page.text)
+    if not isinstance(page, EntryPage):
+        return ArchivedCopy(State.TRIMMED, is_evicted)
+    if not (rows := list(decode_rows(page.rows))):
+        return ArchivedCopy(
+            State.TRIMMED if offset < page.deleted_until else State.JUNK, is_evicted
+        )
+    if not rows[-1].entry:
+        return ArchivedCopy(State.LOST, is_evicted)
+    return ArchivedCopy(State.DATA, is_evicted, archived_info(rows[-1]))
 
 
 async def _names(client: AdminClient, health: Health, budget_s: float) -> dict[StreamId, str]:
@@ -368,7 +479,7 @@ Each unit of the chain is queried, from head to tail. Durable "here" means that 
 unit's disk, but not known to be on the disks of all earlier units, so readers do not see it yet.
 Times come from the appending client's clock. The client id matches `log.client_id`, which the
 logger corfu.client prints when a log is opened. This command changes nothing; use `corfu fill` to
-close a hole.
+close a hole. An "evicted" entry is no longer on a unit, and is read from the archive.
 """,
 )
 @click.argument("place", metavar="OFFSET", type=PlaceType())
@@ -434,6 +545,8 @@ def as_json(report: OffsetReport) -> dict[str, object]:
                 if id_ != NO_STREAM
             ],
         },
+        "archive": report.archived
+        and {"state": report.archived.state_text, "evicted": report.archived.is_evicted},
         "readers_get": read_outcome_text(report),
     }
 
@@ -462,7 +575,8 @@ def _print(report: OffsetReport) -> None:
             console.print(content.large, soft_wrap=True)
         if content.batches:
             console.print(batches_text(offset, content.batches), soft_wrap=True)
-        console.print(f"client {report.client or _NO_CLIENT}", soft_wrap=True)
+        if report.client or report.archived is None:
+            console.print(f"client {report.client or _NO_CLIENT}", soft_wrap=True)
     if report.units:
         table = plain_table("unit", "place", "state", "entry id", "digest", "durable")
         chain = tuple(each.unit for each in report.units)
@@ -470,4 +584,6 @@ def _print(report: OffsetReport) -> None:
             place = place_text(number, index, chain)
             table.add_row(str(each.unit), place, each.state_text, *each.name, each.durable)
         console.print(table)
-    console.print(f"readers get {read_outcome_text(report)}", soft_wrap=True)
+    if report.archived is not None:
+        console.print(f"archive: {report.archived.state_text}")
+    console.print(f"readers get {read_outcome_text(report)}", soft_wrap=True, markup=False)

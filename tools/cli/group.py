@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import json
-from collections.abc import AsyncGenerator, Awaitable, Callable
+from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping
 from contextlib import aclosing, suppress
 from dataclasses import dataclass
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import click
 
@@ -38,11 +38,15 @@ from .group_listing import (
     kafka_summary_json,
     list_groups,
 )
+from .group_starts import PassedStart
 from .options import Command, cluster_option, output_option, timeout_option, warn
 from .position_json import position_fields
 from .prompts import on_terminal, prompt
 from .runner import Result, run
 from .tables import counted, name_cell, plain_table, table_console
+
+if TYPE_CHECKING:
+    from corfu.gateway.core.monitor import KafkaGroupStatus
 
 
 @dataclass(frozen=True, slots=True)
@@ -115,11 +119,20 @@ def _lag_text(offsets: int, lag_ms: int) -> str:
     return f"{counted(offsets, 'offset')}, {duration_text(lag_ms / 1000)}" if offsets else "none"
 
 
-def _warn_if_trimmed(summary: GroupSummary, trim_mark: Offset) -> None:
+def _warn_if_trimmed(
+    summary: GroupSummary, trim_mark: Offset, passed: Mapping[str, PassedStart]
+) -> None:
     if summary.cursor.offset < trim_mark:
         click.echo(
             f"group {summary.name} is at {summary.cursor}, but the log is trimmed below "
             f"{trim_mark}; to continue from there: corfu group reset {summary.name} --to beginning"
+        )
+    elif (found := passed.get(summary.name)) is not None:
+        # A reset accepts the present starts, so it need not move the cursor.
+        click.echo(
+            f"group {summary.name} is at {summary.cursor}, but stream {found.stream} is trimmed "
+            f"below {found.start}; to skip the deleted records: corfu group reset {summary.name} "
+            f"--to {summary.cursor}"
         )
 
 
@@ -180,7 +193,7 @@ def _print_listing(listing: GroupListing) -> None:
             console.line()
         console.print(table)
     for each in listing.native:
-        _warn_if_trimmed(each, listing.trim_mark)
+        _warn_if_trimmed(each, listing.trim_mark, listing.passed)
 
 
 @group.command(
@@ -195,12 +208,19 @@ def show(name: str, kind: str | None, **given: Any) -> None:
     If a native group and a Kafka group have the same name, add --kind kafka for the second.
     """
     options = _Options(**given)
-    info = options.run(lambda groups: find_group(groups.log, name, kind))
-    details = group_json(info) if isinstance(info, GroupIs) else kafka_group_json(info)
+
+    async def find(
+        groups: GroupClient,
+    ) -> tuple[GroupIs | KafkaGroupStatus, dict[str, PassedStart]]:
+        info = await find_group(groups.log, name, kind)
+        return info, await groups.passed_starts([info.summary] if isinstance(info, GroupIs) else [])
+
+    info, passed = options.run(find)
+    details = group_json(info, passed) if isinstance(info, GroupIs) else kafka_group_json(info)
     if options.output == "json":
         click.echo(json.dumps(details))
     elif isinstance(info, GroupIs):
-        _print_group(info)
+        _print_group(info, passed)
     else:
         _print_kafka_group(details)
 
@@ -244,7 +264,7 @@ def _slots_text(first: int, end: int) -> str:
     return {0: "none (leaving)", 1: str(first)}.get(end - first, f"{first}-{end - 1}")
 
 
-def _print_group(info: GroupIs) -> None:
+def _print_group(info: GroupIs, passed: Mapping[str, PassedStart]) -> None:
     from rich.markup import escape
 
     summary, console = info.summary, table_console()
@@ -253,7 +273,7 @@ def _print_group(info: GroupIs) -> None:
         f"{counted(summary.members, 'member')}; "
         f"lag: {_lag_text(summary.lag_offsets, summary.lag_ms)}"
     )
-    _warn_if_trimmed(summary, info.trim_mark)
+    _warn_if_trimmed(summary, info.trim_mark, passed)
     members = plain_table("member", "assigned slots", "last heartbeat")
     runs = plain_table("slots", "member", "fence", "cursor", "lag")
     in_progress = plain_table("record in progress", "for", "slot", "member")
@@ -332,15 +352,18 @@ def reset(name: str, to: _ResetTarget, **given: Any) -> None:
     """
     options = _Options(**given)
 
-    async def plan(groups: GroupClient) -> tuple[GroupIs, Position]:
+    async def plan(groups: GroupClient) -> tuple[GroupIs, Position, PassedStart | None]:
         info = await _native_group(groups, name)
-        return info, await _cursor_for(groups.log, info, to)
+        passed = await groups.passed_starts([info.summary])
+        return info, await _cursor_for(groups.log, info, to), passed.get(name)
 
-    info, cursor = options.run(plan)
+    info, cursor, passed = options.run(plan)
     lowest, highest = info.summary.cursor, max(each.slots.cursor for each in info.ranges)
     effects = [f"records from there up to {highest} are redelivered"] if cursor < highest else []
     if lowest < cursor:
         effects.append(f"records from {lowest} up to there are skipped")
+    if passed is not None and cursor.offset < passed.start:
+        effects.append(f"the deleted records of stream {passed.stream} are skipped")
     options.execute(
         lambda groups: groups.reset(info, cursor),
         ("reset", "reset"),

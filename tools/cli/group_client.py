@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import secrets
+from collections.abc import Sequence
 from typing import TypeVar
 
 from corfu.client.directory import VersionSurvey, checked_name, nearest
@@ -12,6 +13,8 @@ from corfu.messages import (
     BY_KEY_NONCE,
     GROUP_SLOTS,
     REMOVAL_VERSION,
+    CountsAre,
+    GetCounts,
     GetGroup,
     GetGroupMapping,
     GroupDone,
@@ -31,6 +34,7 @@ from corfu.messages import (
 from corfu.types import Offset, Position
 
 from .failure import CommandError, Status
+from .group_starts import PassedStart, passed_starts
 
 Reply = TypeVar("Reply", bound=Message)
 
@@ -68,6 +72,23 @@ class GroupClient:
         if (info := await self.find(name)) is None:
             raise no_such_group(name, [each.name for each in await self.all()])
         return info
+
+    async def passed_starts(self, groups: Sequence[GroupSummary]) -> dict[str, PassedStart]:
+        """Return the groups whose unread records a stream's policy or trim has deleted."""
+        if not groups:
+            return {}
+        # Unlike a request about the archive, this one is also answered by an old leader.
+        reply = await self.ask(GetCounts(self._request()), "get the leader's counters")
+        counts = reply.counts if isinstance(reply, CountsAre) else ()
+        if not any(each.name == "has_archive" and each.value for each in counts):
+            return {}
+        ids = await self.log.directory.streams(self._deadline())
+        found = await passed_starts(
+            lambda message: self.ask(message, "get the streams' starts"), self._request, groups, ids
+        )
+        if found is None:
+            raise CommandError("the leader did not report the streams' starts", Status.NO)
+        return found
 
     async def mapping(self, name: str) -> SlotMapping:
         """Return how a group maps records to hash slots."""

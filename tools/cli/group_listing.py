@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
 from corfu.client.directory import checked_name
@@ -14,6 +14,7 @@ from corfu.types import Offset
 
 from .failure import CommandError, Status
 from .group_client import GroupClient, no_such_group
+from .group_starts import PassedStart
 from .position_json import position_fields
 from .tables import counted
 
@@ -35,6 +36,8 @@ class GroupListing:
     native: Sequence[GroupSummary]
     trim_mark: Offset
     gateways: GatewaySnapshot | None
+    passed: Mapping[str, PassedStart] = field(default_factory=dict)
+    """The native groups whose unread records a stream has deleted."""
 
     @property
     def kafka(self) -> Sequence[KafkaGroupStatus]:
@@ -53,7 +56,7 @@ class GroupListing:
 
     def as_json(self) -> list[dict[str, Any]]:
         """Return the summaries of all groups as JSON values, sorted by name."""
-        native = [summary_json(each, self.trim_mark) for each in self.native]
+        native = [summary_json(each, self.trim_mark, self.passed) for each in self.native]
         return sorted([*native, *map(kafka_summary_json, self.kafka)], key=lambda x: x["name"])
 
 
@@ -61,7 +64,8 @@ async def list_groups(log: LogClient, kind: str | None = None) -> GroupListing:
     """Fetch the groups of one kind, or of both. Raises the errors of the directory."""
     client = GroupClient(log)
     native = [] if kind == KAFKA else await client.all()
-    return GroupListing(native, client.trim_mark, None if kind == NATIVE else await _gateways(log))
+    gateways = None if kind == NATIVE else await _gateways(log)
+    return GroupListing(native, client.trim_mark, gateways, await client.passed_starts(native))
 
 
 async def find_group(
@@ -102,7 +106,9 @@ async def _gateways(log: LogClient) -> GatewaySnapshot | None:
         await monitor.close()
 
 
-def summary_json(summary: GroupSummary, trim_mark: Offset) -> dict[str, Any]:
+def summary_json(
+    summary: GroupSummary, trim_mark: Offset, passed: Mapping[str, PassedStart]
+) -> dict[str, Any]:
     """Return a native group's summary as JSON values."""
     return {
         "name": summary.name,
@@ -115,7 +121,7 @@ def summary_json(summary: GroupSummary, trim_mark: Offset) -> dict[str, Any]:
         "lag_offsets": summary.lag_offsets,
         "lag_s": summary.lag_ms / 1000,
         "in_hand_s": summary.in_progress_ms / 1000,
-        "trimmed": summary.cursor.offset < trim_mark,
+        "trimmed": summary.cursor.offset < trim_mark or summary.name in passed,
     }
 
 
@@ -123,7 +129,7 @@ def _member_id(member: MemberId) -> str | None:
     return None if member == NO_MEMBER else f"{member:016x}"
 
 
-def group_json(info: GroupIs) -> dict[str, Any]:
+def group_json(info: GroupIs, passed: Mapping[str, PassedStart]) -> dict[str, Any]:
     """Return a native group with its members and slot ranges."""
     members = [
         {
@@ -148,7 +154,7 @@ def group_json(info: GroupIs) -> dict[str, Any]:
         }
         for each in info.ranges
     ]
-    summary = summary_json(info.summary, info.trim_mark)
+    summary = summary_json(info.summary, info.trim_mark, passed)
     return {**summary, "tail": info.tail, "members": members, "runs": runs}
 
 

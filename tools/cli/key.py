@@ -335,6 +335,7 @@ Examples:
   corfu key require --undo       accept programs without a key again
 
 Until keys are required they protect nothing, and servers talk to each other unencrypted.
+Archivers need cluster.key too. The leader does not check that: restart them with it first.
 """
 )
 @click.option("--undo", is_flag=True, help="Accept programs without a key again.")
@@ -359,7 +360,8 @@ Examples:
   corfu key revoke shop --undo
   corfu key revoke 1a2b3c4d          an old cluster key, and all keys issued under it
 
-No key can revoke itself: use another admin's, or cluster.key.
+No key can revoke itself: use another admin's, or cluster.key. Before you revoke an old cluster key,
+restart the archivers with the new one.
 """
 )
 @click.argument("name")

@@ -20,8 +20,15 @@ def has_keys(found: KeysAre) -> bool:
     return any(each.cluster_keys for each in found.servers)
 
 
-def key_lines(found: KeysAre) -> list[str]:
+def key_lines(found: KeysAre, *, has_archive: bool = False) -> list[str]:
     """Describe the progress of a key rollout or rotation, and the next step."""
+    lines = _server_lines(found)
+    if has_archive and has_keys(found) and lines != ["required"]:
+        lines.append("archivers are not counted here: restart them with the servers' cluster.key")
+    return lines
+
+
+def _server_lines(found: KeysAre) -> list[str]:
     if not has_keys(found):
         if all(is_loopback(each.address) for each in found.servers):
             return ["none"]

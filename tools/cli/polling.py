@@ -32,7 +32,14 @@ from .hole_search import HoleRun, HoleSearch, age_of
 from .options import STATUS_TIMEOUT_S
 from .placement_status import with_placement
 from .status import DepartedUnit, missing_units
-from .status_archive import ArchiveReport, LastBackup, last_backup, read_archive, with_archive
+from .status_archive import (
+    ArchiveReport,
+    LastBackup,
+    last_backup,
+    read_archive,
+    read_loss,
+    with_archive,
+)
 
 if TYPE_CHECKING:
     from corfu.gateway.core.monitor import GatewayMonitor, GatewaySnapshot
@@ -285,6 +292,7 @@ async def _take_snapshot(
     health = with_socket_buffers(with_placement(health, counts, client.driver.resolve), counts)
     health = await client.with_trim_holds(health, counts)
     archive = await read_archive(client, health, counts)
+    archive = await read_loss(client, archive, before and before.archive)
     health = with_archive(health, archive)
     return ClusterSnapshot(time.monotonic(), health, tail_reply, tuple(found), holes, left, archive)
 

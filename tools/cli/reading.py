@@ -71,6 +71,8 @@ async def read_records(cluster: str, options: ReadOptions, timeout_s: float) -> 
     """Connect to the cluster and print the records that `options` selects."""
     async with corfu.connect(cluster, timeout=timeout_s, dictionary=options.dictionaries) as log:
         began = time.monotonic()
+        # A time or a count asks for the records that are kept. Only a position can miss some.
+        log._accepts_starts = options.start is None
         try:
             if options.until is not None:
                 options = replace(options, end=await end_at_time(log, options.until))
@@ -124,11 +126,15 @@ async def end_at_time(log: corfu.Log, until: float) -> Offset:
     end = max(start, await log.tail(linearizable=False))
     # Near a long run of filled offsets, `seek` may return too early an offset. That is safe for
     # the start of a range, but at its end it would omit records.
-    async with aclosing(log.scan_batches(start, end, on_lost="skip", raw=True)) as batches:
-        async for batch in batches:
-            for record in batch:
-                if time_us(record.time) >= time_us(until):
-                    return record.position.offset
+    accepted, log._accepts_starts = log._accepts_starts, True
+    try:
+        async with aclosing(log.scan_batches(start, end, on_lost="skip", raw=True)) as batches:
+            async for batch in batches:
+                for record in batch:
+                    if time_us(record.time) >= time_us(until):
+                        return record.position.offset
+    finally:
+        log._accepts_starts = accepted
     return end
 
 

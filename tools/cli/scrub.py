@@ -93,7 +93,7 @@ Examples:
 
 Units also scrub continuously in the background, at a slow rate. Damage is repaired from the other
 units of the chain. An entry with no intact copy is declared lost. Ctrl-C stops the progress
-display, not the scrub.
+display, not the scrub. The archive is not checked: each archiver scrubs its own files once a day.
 
 Exit status: 0 all data is intact or was repaired, 1 damage remains or records are lost, 2 invalid
 usage, 3 no replica responds, or a unit does not.

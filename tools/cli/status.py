@@ -46,6 +46,7 @@ from .status_archive import (
     backup_text,
     last_backup,
     read_archive,
+    read_loss,
     read_sizes,
     with_archive,
 )
@@ -137,7 +138,7 @@ async def _collect(client: AdminClient, cluster: str, budget_s: float) -> Status
     level = None if cells is None else gateway_level(cells)
     versions = find_versions(counts, gateways, cells or ())
     health = await client.with_trim_holds(with_level(health, level), counts)
-    archive = await read_archive(client, health, counts)
+    archive = await read_loss(client, await read_archive(client, health, counts))
     health, sizes = with_archive(health, archive), await read_sizes(client, health, archive)
     if client.key is None and own_key() is not None:
         health = replace(health, remarks=(*health.remarks, _UNAUTHENTICATED_NOTE))
@@ -272,7 +273,7 @@ def _print(report: StatusReport) -> None:
         *version_lines(health, report.versions, archivers),
     ):
         console.print(line, soft_wrap=True, emoji=False, markup=False)
-    for line in () if report.keys is None else key_lines(report.keys):
+    for line in () if report.keys is None else key_lines(report.keys, has_archive=bool(archive)):
         console.print(f"keys: {line}", soft_wrap=True, emoji=False)
     if report.gateway_level is not None:
         console.print(f"gateway level: {report.gateway_level}")

@@ -5,22 +5,25 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, replace
 
-from corfu.archive_results import ArchiveUsage
-from corfu.client.archiver_connection import ArchiverConnection
+from corfu.archive_results import ArchiveProblem, ArchiveResult, ArchiveUsage, EntryPage
+from corfu.archived_entry import decode_rows
+from corfu.client.archiver_connection import ArchiverConnection, MakeQuery
 from corfu.client.settings import ClientSettings
 from corfu.display import duration_text, size_text
 from corfu.escaping import escape_name
-from corfu.health import Health
+from corfu.health import Health, lost_texts
 from corfu.messages import (
+    EVERY_START,
     UNKNOWN_STREAM,
     ArchiveIs,
     ArchiverInfo,
     ArchiveStatus,
     GetArchive,
     GetArchiveUsage,
+    ReadArchive,
 )
 from corfu.ports import UnansweredError
-from corfu.types import Address, StreamId
+from corfu.types import Address, Offset, RequestId, StreamId
 
 from .admin_client import SERVER_TIMEOUT_S, AdminClient
 from .tables import counted
@@ -33,9 +36,18 @@ LAG_S_MAX = 20 * 60
 _MANIFESTS_BEHIND_MAX = 16
 """Archivers store a manifest's files before its commit, but report its number seconds later."""
 
-_USAGE_TIMEOUT_S = 2.0
-_USAGE_TRIES = 2
+_QUERY_TIMEOUT_S = 2.0
+_QUERY_TRIES = 2
+_LOSS_PAGE_BYTES = 64 << 10
 _STREAMS_IN_TEXT_MAX = 5
+
+
+@dataclass(frozen=True, slots=True)
+class ArchiveLoss:
+    """The offsets that the archive has recorded as lost. There may be more, unless `is_all`."""
+
+    offsets: tuple[Offset, ...] = ()
+    is_all: bool = True
 
 
 @dataclass(frozen=True, slots=True)
@@ -45,10 +57,12 @@ class ArchiveReport:
     Attributes:
         status: The replicated state.
         archivers: The live archivers, the worker first. None if no leader has reported them.
+        loss: What the archive has recorded as lost. None if no archiver was asked, or has replied.
     """
 
     status: ArchiveStatus
     archivers: tuple[ArchiverInfo, ...] | None
+    loss: ArchiveLoss | None = None
 
     @property
     def copies(self) -> int | None:
@@ -122,26 +136,68 @@ async def read_archive(client: AdminClient, health: Health, counts: Counts) -> A
     return ArchiveReport(reply.status, reply.archivers if asked == leader else None)
 
 
+async def find_archive(client: AdminClient, health: Health) -> ArchiveReport | None:
+    """Like `read_archive`, for a caller that has not fetched the replicas' counters."""
+    replicas = [each.address for each in health.replicas if each.answer is not None]
+    return await read_archive(client, health, await client.counts(replicas))
+
+
+async def query_archivers(
+    client: AdminClient, archive: ArchiveReport, make: MakeQuery
+) -> ArchiveResult:
+    """Return the result of a query from one of the healthiest archivers, or else their problem."""
+    settings, archivers = ClientSettings(), archive.archivers or ()
+    connection = ArchiverConnection(client.driver, settings.read_bytes, settings.part_gap_s)
+    # The worker is asked last, because it is the busiest.
+    ranked = sorted(archivers, key=lambda e: (archive.state_of(e) != "up", e is archivers[0]))
+    result: ArchiveResult = ArchiveProblem("no archiver responds")
+    for archiver in ranked[:_QUERY_TRIES]:
+        try:
+            result = await connection.query(archiver.address, make, _QUERY_TIMEOUT_S)
+        except UnansweredError:
+            continue
+        if not isinstance(result, ArchiveProblem):
+            break
+    return result
+
+
+async def read_loss(
+    client: AdminClient, archive: ArchiveReport | None, before: ArchiveReport | None = None
+) -> ArchiveReport | None:
+    """Return `archive` with its `loss`. That of `before` is reused if nothing has changed."""
+    if archive is None:
+        return None
+    start, end = archive.status.log_start, archive.status.archived
+    if start >= end:
+        return replace(archive, loss=ArchiveLoss())
+    if before is not None and before.loss is not None and _version(before) == _version(archive):
+        return replace(archive, loss=before.loss)
+
+    def make(request: RequestId, burst_bytes: int) -> ReadArchive:
+        # A read of no stream returns only the lost offsets and the unreadable entries.
+        return ReadArchive(request, burst_bytes, start, end, _LOSS_PAGE_BYTES, EVERY_START, ())
+
+    page = await query_archivers(client, archive, make)
+    if not isinstance(page, EntryPage):
+        return archive
+    offsets = tuple(row.offset for row in decode_rows(page.rows) if not row.entry)
+    return replace(archive, loss=ArchiveLoss(offsets, page.reached >= end))
+
+
+def _version(archive: ArchiveReport) -> tuple[int, ...]:
+    return archive.status.number, archive.status.revision, archive.status.log_start
+
+
 async def read_sizes(
     client: AdminClient, health: Health, archive: ArchiveReport | None
 ) -> ArchiveSizes | None:
     """Ask an archiver for the size of each stream. Return None if none reports it in time."""
-    if archive is None or not archive.archivers or (leader := health.leader_address) is None:
+    if archive is None or (leader := health.leader_address) is None:
         return None
-    settings = ClientSettings()
-    connection = ArchiverConnection(client.driver, settings.read_bytes, settings.part_gap_s)
-    # The worker is asked last, because it is the busiest.
-    worker = archive.archivers[0]
-    archivers = sorted(archive.archivers, key=lambda e: (archive.state_of(e) != "up", e is worker))
-    for archiver in archivers[:_USAGE_TRIES]:
-        try:
-            usage = await connection.query(archiver.address, GetArchiveUsage, _USAGE_TIMEOUT_S)
-        except UnansweredError:
-            continue
-        if isinstance(usage, ArchiveUsage):
-            streams = await client.streams(leader)
-            return None if streams is None else sizes_of(usage, {e.id: e.name for e in streams})
-    return None
+    usage = await query_archivers(client, archive, GetArchiveUsage)
+    if not isinstance(usage, ArchiveUsage) or (streams := await client.streams(leader)) is None:
+        return None
+    return sizes_of(usage, {each.id: each.name for each in streams})
 
 
 def sizes_of(usage: ArchiveUsage, names: Mapping[StreamId, str]) -> ArchiveSizes:
@@ -162,13 +218,29 @@ def last_backup(counts: Counts) -> LastBackup | None:
 
 
 def with_archive(health: Health, archive: ArchiveReport | None) -> Health:
-    """Return `health` with missing copies, a high lag and the archivers' own problems."""
+    """Return `health` with missing copies, a high lag and the archivers' own problems.
+
+    An offset that the units have lost does not count as lost if the archive has it.
+    """
     if archive is None:
         return health
     remarks = health.remarks
     if archive.status.config.is_paused:
         remarks += ("retention and compaction are paused: resume them with corfu archive on",)
-    return replace(health, problems=(*health.problems, *_problems(archive)), remarks=remarks)
+    lost = _lost_texts(health, archive)
+    problems = (*health.missing, *_problems(archive), *lost)
+    return replace(health, problems=problems, remarks=remarks, lost=lost)
+
+
+def _lost_texts(health: Health, archive: ArchiveReport) -> tuple[str, ...]:
+    status, loss = archive.status, archive.loss
+    if loss is None:
+        return lost_texts(health.best, status.trim_mark)
+    on_units = lost_texts(health.best, status.archived)
+    if not loss.offsets:
+        return on_units
+    count = f"{'' if loss.is_all else 'at least '}{counted(len(loss.offsets), 'offset')}"
+    return f"lost: {count} of the archive, beginning with offset {loss.offsets[0]}", *on_units
 
 
 def _problems(archive: ArchiveReport) -> Iterator[str]:

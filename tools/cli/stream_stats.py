@@ -8,16 +8,18 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from contextlib import aclosing
 from dataclasses import asdict, dataclass
 from typing import Any
 
+from corfu.backend import KEPT, ScanRules
 from corfu.client.log_client import LogClient
 from corfu.client.value import Value
 from corfu.errors import ConflictError, MissingCodecError, UnavailableError, WireError
 from corfu.labels import NO_STREAM
 from corfu.large import is_main, is_part, parts_of
+from corfu.messages import StreamState
 from corfu.types import Offset, State, StreamId
 
 from .stream_sample import CountedRange, LogSample, StreamTotals, count_entry
@@ -34,6 +36,11 @@ _BLOCK_COST = 512 << 10
 
 _BLOCK_OFFSETS_MIN, _BLOCK_OFFSETS_MAX = 8, 4096
 _EXACT_BLOCK_OFFSETS = 16_384
+
+_EXACT_ARCHIVE_COST = 32 << 20
+"""Cost of one range of an exact count in the archive, where most offsets may be empty."""
+
+_SKIP_DELETED = ScanRules(accepts_starts=True)
 
 _STALLED_S = 0.9
 """A range that has been read for this long when the time ends is reported as a problem."""
@@ -82,13 +89,19 @@ class StreamStats:
 class StreamReport:
     """The figures of all streams, sorted by name, and of the records that have no stream.
 
-    `notes` says why figures are estimates. `problems` says why they are incomplete.
+    `notes` says why figures are estimates. `problems` says why they are incomplete. `states`
+    has the streams whose policy or start was ever changed, and is None while the archive is off.
     """
 
     streams: tuple[StreamStats, ...]
     no_stream: StreamStats
     notes: tuple[str, ...]
     problems: tuple[str, ...]
+    states: Mapping[StreamId, StreamState] | None = None
+
+    def state_of(self, stream: int) -> StreamState:
+        """Return a stream's policy and start."""
+        return (self.states or {}).get(StreamId(stream)) or StreamState(StreamId(stream))
 
     def streams_json(self) -> list[dict[str, Any]]:
         """Return the streams as JSON values."""
@@ -109,6 +122,9 @@ class StreamMeter:
         self._trim_mark = 0
         self._old_until = 0
         """Entries below this offset are known to be older than the rate window."""
+        self._states: dict[StreamId, StreamState] | None = None
+        self._revision = self._manifest = self._evicted_until = 0
+        """The revision of `_states`, and the archive's manifest number and trim mark then."""
 
     async def measure(self, budget: ReadBudget, progress: Progress | None = None) -> StreamReport:
         """Read within the budget, and return the figures. Calls must not overlap.
@@ -120,6 +136,9 @@ class StreamMeter:
         trim_mark, tail = await log._backend.edges(clock() + log.settings.timeout_s)
         ids = await log.directory.streams(clock() + log.settings.timeout_s)
         self._discard_trimmed(trim_mark)
+        if await log.archive.is_on(fresh=False):
+            hidden = await self._follow_archive()
+            ids = {name: id_ for name, id_ in ids.items() if id_ not in hidden}
         now, began, cost_before = self._wall_clock(), clock(), self.cost
         recent: int | None = None
         problems = []
@@ -140,6 +159,21 @@ class StreamMeter:
         sample.compact(0, split)
         return self._report(ids, recent, tail, now, problems)
 
+    async def _follow_archive(self) -> set[StreamId]:
+        """Discard the counts that a policy may have outdated. Return the deleted streams."""
+        archive, deadline = self.log.archive, self.log.endpoint.now() + self.log.settings.timeout_s
+        status = await archive.status(deadline)
+        changed, self._revision = await archive.states(deadline, self._revision)
+        states = self._states = {**(self._states or {}), **{e.stream: e for e in changed}}
+        stale = {each.stream: each.start for each in changed}
+        # The units show a trimmed stream's records until they have evicted them.
+        stale |= {e.stream: e.start for e in states.values() if e.start > self._evicted_until}
+        if status.number != self._manifest:
+            stale |= {e.stream: status.trim_mark for e in states.values() if e.policy.compacts}
+        self._sample.discard_streams(stale)
+        self._manifest, self._evicted_until = status.number, status.trim_mark
+        return {each.stream for each in states.values() if each.is_hidden}
+
     async def _first_recent(self, now: float, tail: int, budget: ReadBudget) -> int:
         """Return the offset at which the rate window starts, by binary search.
 
@@ -152,7 +186,9 @@ class StreamMeter:
         try:
             async with asyncio.timeout(timeout_s):
                 while start < end:
-                    middle = (start + end) // 2
+                    # Try the units' first offset first, since the window is rarely archived.
+                    is_split = start < self._evicted_until < end
+                    middle = self._evicted_until if is_split else (start + end) // 2
                     value = await self._next_entry(Offset(middle), Offset(end))
                     if value is None or value.timestamp_us >= cutoff_us:
                         end = middle
@@ -168,7 +204,8 @@ class StreamMeter:
         value = await log._read_value(start, log.endpoint.now() + log.settings.timeout_s)
         if value.state not in skipped:
             return value
-        async with aclosing(log._backend.scan(start, end, log.settings.timeout_s)) as scan:
+        scan = log._backend.scan(start, end, log.settings.timeout_s, rules=KEPT)
+        async with aclosing(scan):
             async for values in scan:
                 if found := next((each for each in values if each.state not in skipped), None):
                     return found
@@ -220,7 +257,9 @@ class StreamMeter:
     async def _read(self, found: CountedRange, end: int, cost_max: float) -> None:
         """Extend an empty range up to `end`, or until its cost reaches `cost_max`."""
         backend, cost_before = self.log._backend, self.cost
-        scan = backend.scan(Offset(found.start), Offset(end), self.log.settings.timeout_s)
+        scan = backend.scan(
+            Offset(found.start), Offset(end), self.log.settings.timeout_s, rules=KEPT
+        )
         async with aclosing(scan):
             async for values in scan:
                 for value in values:

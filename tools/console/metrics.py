@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from itertools import islice
 from math import isinf
 from typing import TYPE_CHECKING
@@ -17,6 +17,7 @@ from corfu.escaping import escape_label
 from corfu.health import is_retired, is_up
 from corfu.messages import GroupSummary, KeysAre, RebuildStatus
 from corfu.tools.cli.chain import chain_units
+from corfu.tools.cli.group_starts import PassedStart
 from corfu.tools.cli.polling import DROPPED, ClusterSnapshot
 from corfu.tools.cli.status_archive import ArchiveSizes
 
@@ -60,6 +61,8 @@ class Listing:
 
     streams: tuple[str, ...]
     groups: tuple[GroupSummary, ...]
+    passed: Mapping[str, PassedStart] = field(default_factory=dict)
+    """The groups whose unread records a stream has deleted."""
 
 
 def exposition(
@@ -292,6 +295,7 @@ def _load_gauges(snapshot: ClusterSnapshot) -> list[tuple[str, str, list[Sample]
 def _group_gauges(listing: Listing | None, trim_mark: int) -> list[tuple[str, str, list[Sample]]]:
     groups = [] if listing is None else [({"group": each.name}, each) for each in listing.groups]
     streams = None if listing is None else len(listing.streams)
+    passed = {} if listing is None else listing.passed
     return [
         ("corfu_streams", "Number of streams.", _optional_sample(streams)),
         (
@@ -318,8 +322,11 @@ def _group_gauges(listing: Listing | None, trim_mark: int) -> list[tuple[str, st
         ),
         (
             "corfu_group_trimmed",
-            "Whether a group's lowest cursor is below the trim mark.",
-            [(name, each.cursor.offset < trim_mark) for name, each in groups],
+            "Whether a group's lowest cursor is below the trim mark, or a stream's start.",
+            [
+                (name, each.cursor.offset < trim_mark or each.name in passed)
+                for name, each in groups
+            ],
         ),
     ]
 

@@ -21,7 +21,7 @@ from corfu.messages import (
     ListKeys,
     is_internal,
 )
-from corfu.tools.cli.admin_client import KEYS_TIMEOUT_S, AdminClient
+from corfu.tools.cli.admin_client import KEYS_TIMEOUT_S, SERVER_TIMEOUT_S, AdminClient
 from corfu.tools.cli.failure import CommandError, Status
 from corfu.tools.cli.group_client import GroupClient
 from corfu.tools.cli.group_listing import (
@@ -32,6 +32,7 @@ from corfu.tools.cli.group_listing import (
     kafka_group_json,
     summary_json,
 )
+from corfu.tools.cli.group_starts import passed_starts
 from corfu.tools.cli.key_status import has_keys, key_lines, listed_json
 from corfu.tools.cli.layout import epoch_details, history_json
 from corfu.tools.cli.options import STATUS_TIMEOUT_S
@@ -39,7 +40,7 @@ from corfu.tools.cli.polling import KAFKA_TIMEOUT_S, ClusterPoller, ClusterSnaps
 from corfu.tools.cli.snapshot_json import snapshot_json
 from corfu.tools.cli.status_archive import ArchiveSizes, archive_json, read_sizes
 from corfu.tools.cli.stream_stats import ReadBudget, StreamMeter, StreamReport
-from corfu.types import Address, ClusterId, Offset
+from corfu.types import ClusterId, Offset
 
 from .metrics import Listing
 
@@ -125,7 +126,11 @@ class ClusterMonitor:
             "archive": archive,
             "kafka": kafka and kafka.as_json(),
             "keys": keys
-            and {"summary": key_lines(keys), "used": has_keys(keys), "listed": listed_json(keys)},
+            and {
+                "summary": key_lines(keys, has_archive=archive is not None),
+                "used": has_keys(keys),
+                "listed": listed_json(keys),
+            },
         }
 
     async def archive(self, streams_max: int | None = None) -> dict[str, object] | None:
@@ -165,8 +170,7 @@ class ClusterMonitor:
         """Return the streams and groups; None if the last known leader does not provide them."""
         async with self._lock:
             if time.monotonic() >= self._listing_until:
-                leader = self._poller.snapshots[-1].health.leader_address
-                found = await _ask_listing(await self._poller.client(), leader) if leader else None
+                found = await _ask_listing(await self._poller.client(), self._poller.snapshots[-1])
                 count = 0 if found is None else len(found.groups) + len(found.streams) / 10
                 self._listing = found
                 self._listing_until = time.monotonic() + max(_FRESH_S, count / _SHOWN_MAX)
@@ -191,7 +195,7 @@ class ClusterMonitor:
         trim_mark = (await self.snapshots())[-1].health.best.trim_mark
         if (listing := await self.listing()) is None:
             raise CommandError("no leader responds", Status.UNAVAILABLE)
-        return GroupListing(listing.groups, trim_mark, await self.kafka())
+        return GroupListing(listing.groups, trim_mark, await self.kafka(), listing.passed)
 
     async def group(self, name: str, kind: str) -> dict[str, Any]:
         """Return one group as `corfu group show -o json` prints it.
@@ -200,8 +204,9 @@ class ClusterMonitor:
             ValueError: There is no such group.
         """
         if kind == NATIVE:
-            if info := await GroupClient(await self.log()).find(name):
-                return group_json(info)
+            groups = GroupClient(await self.log())
+            if info := await groups.find(name):
+                return group_json(info, await groups.passed_starts([info.summary]))
         elif kind == KAFKA:
             listing = await self.groups()
             if listing.problem:
@@ -271,13 +276,14 @@ class ClusterMonitor:
             await log.close()
 
 
-async def _ask_listing(client: AdminClient, leader: Address) -> Listing | None:
+async def _ask_listing(client: AdminClient, snapshot: ClusterSnapshot) -> Listing | None:
     """Fetch the streams and groups; None on failure.
 
     The timeout is short, because the rest of the page waits and a leader of an old version never
     replies.
     """
-    if (found := await client.streams(leader)) is None:
+    leader = snapshot.health.leader_address
+    if leader is None or (found := await client.streams(leader)) is None:
         return None
     streams = [each.name for each in found]
     groups: list[GroupSummary] = []
@@ -289,7 +295,14 @@ async def _ask_listing(client: AdminClient, leader: Address) -> Listing | None:
             return None
         groups += page.groups
         more = page.more
-    return Listing(tuple(sorted(each for each in streams if not is_internal(each))), tuple(groups))
+    passed = await passed_starts(
+        lambda message: client.ask(leader, message, SERVER_TIMEOUT_S),
+        client.new_request,
+        () if snapshot.archive is None else groups,
+        {each.name: each.id for each in found},
+    )
+    names = tuple(sorted(each for each in streams if not is_internal(each)))
+    return None if passed is None else Listing(names, tuple(groups), passed)
 
 
 def _listing_json(listing: Listing, trim_mark: Offset) -> dict[str, object]:
@@ -298,6 +311,9 @@ def _listing_json(listing: Listing, trim_mark: Offset) -> dict[str, object]:
     return {
         "streams": listing.streams[:_SHOWN_MAX],
         "stream_count": len(listing.streams),
-        "groups": [summary_json(each, trim_mark) for each in sorted(behind, key=lambda g: g.name)],
+        "groups": [
+            summary_json(each, trim_mark, listing.passed)
+            for each in sorted(behind, key=lambda g: g.name)
+        ],
         "group_count": len(listing.groups),
     }

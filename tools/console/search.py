@@ -14,7 +14,7 @@ from dataclasses import dataclass, field
 from itertools import chain, repeat
 from typing import NamedTuple
 
-from corfu.backend import Edges
+from corfu.backend import KEPT, Edges
 from corfu.client.log_client import LogClient
 from corfu.client.value import Value
 from corfu.errors import (
@@ -189,7 +189,7 @@ class RecordSearch:
         self._cost += _OFFSET_COST * (last - first)
         cost_max = self._cost + _WINDOW_COST_MAX
         found: deque[Match] = deque(maxlen=count)
-        scan = self._backend.scan(first, last, _TIMEOUT_S, self._unit_filter)
+        scan = self._backend.scan(first, last, _TIMEOUT_S, self._unit_filter, KEPT)
         async with aclosing(scan if self._raw else self._backend.without_internal(scan)) as lists:
             async for values in lists:
                 for value in values:
@@ -251,9 +251,10 @@ class RecordSearch:
     def _stored_records(self, value: Value, streams: Iterator[str]) -> list[StreamRecord]:
         self._cost += _RECORD_COST * len(value.records)
         time = value.timestamp_us / 1e6
+        indexes = range(len(value.records)) if value.indexes is None else value.indexes
         return [
             StreamRecord(stream, Position(value.offset, index), data, time=time)
-            for index, (data, stream) in enumerate(zip(value.records, streams, strict=False))
+            for index, data, stream in zip(indexes, value.records, streams, strict=False)
         ]
 
     def _labelled_records(

@@ -8,6 +8,7 @@ from msgspec import structs
 
 from corfu.archive_results import ArchiveUsage, StreamUsage
 from corfu.health import assess
+from corfu.layout import Segment
 from corfu.messages import (
     UNKNOWN_STREAM,
     ArchiveConfig,
@@ -19,6 +20,7 @@ from corfu.messages import (
 from corfu.tools.cli.snapshot_json import snapshot_json
 from corfu.tools.cli.status_archive import (
     LAG_S_MAX,
+    ArchiveLoss,
     ArchiveReport,
     LastBackup,
     archive_json,
@@ -31,7 +33,7 @@ from corfu.tools.cli.status_archive import (
 from corfu.tools.cli.version_status import Versions, version_lines
 from corfu.tools.console.archive_metrics import STREAM_SERIES_MAX
 from corfu.tools.console.metrics import exposition
-from corfu.types import Address
+from corfu.types import Address, Range
 from tests.unit.tools.test_health import ASKED, HEALTHY
 from tests.unit.tools.test_top import shown, snapshot_at
 
@@ -196,3 +198,32 @@ def test_metrics_have_no_duplicate_series_and_a_bounded_number_of_streams():
     lines = exposition(replace(archive_snapshot(), archive=twice), sizes=sizes).splitlines()
     assert len(lines) == len(set(lines))
     assert sum(each.startswith("corfu_archive_stream_bytes") for each in lines) == STREAM_SERIES_MAX
+
+
+@pytest.mark.parametrize(
+    ("loss", "lost"),
+    [
+        (ArchiveLoss(), ["lost: offsets 80 to 89"]),
+        (None, ["lost: offsets 60 to 89"]),
+        (
+            ArchiveLoss((7, 8), is_all=False),
+            [
+                "lost: at least 2 offsets of the archive, beginning with offset 7",
+                "lost: offsets 80 to 89",
+            ],
+        ),
+    ],
+)
+def test_offsets_that_units_lost_after_they_were_archived_are_not_lost(loss, lost):
+    answers = [structs.replace(each, lost=(Range(60, 90),)) for each in HEALTHY]
+    health = with_archive(assess(ASKED, answers), replace(report(), loss=loss))
+    assert list(health.problems) == list(health.lost) == lost
+
+
+def test_abandoned_chain_is_not_reported_once_its_offsets_are_archived():
+    layout = HEALTHY[0].layout
+    segments = Segment(0, 70, ((),)), structs.replace(layout.open_segment, start=70)
+    layout = structs.replace(layout, segments=segments)
+    health = assess(ASKED, [structs.replace(each, layout=layout) for each in HEALTHY])
+    assert health.lost
+    assert not with_archive(health, replace(report(), loss=ArchiveLoss())).problems

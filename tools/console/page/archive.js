@@ -38,7 +38,7 @@ function showStreams(sizes) {
   put($("archived-streams").tBodies[0], ...streams.map((each) => row(
     el("td", { className: "wraps" }, each.name === null ? each.label : link(each.name, href("records", { stream: each.name }))),
     cell(size(each.bytes), "count"),
-    el("td", { className: "wide" }, el("progress", { max: streams[0].bytes, value: each.bytes, ariaHidden: "true" })))));
+    el("td", {}, el("progress", { max: streams[0].bytes, value: each.bytes, ariaHidden: "true" })))));
   $("archive-unlisted").textContent = sizes?.stream_count > streams.length
     ? `Showing the largest of ${number(sizes.stream_count)} streams.` : "";
 }
