@@ -1,4 +1,4 @@
-"""The form in which the archive stores and serves entries, and the stop entry. No I/O.
+"""The form in which the archive stores and serves entries. No I/O.
 
 A *row* is one entry with its offset. All integers are big-endian:
 
@@ -18,14 +18,12 @@ from typing import NamedTuple
 
 from msgspec import DecodeError, Struct, msgpack
 from msgspec.structs import replace
-from xxhash import xxh3_64_intdigest
 
 from corfu.client.value import Value, data_value
 from corfu.compression import EntryCodec
 from corfu.entry import ENTRY_HEAD_BYTES, RECORD_LENGTH_BYTES
 from corfu.errors import WireError
-from corfu.messages import Entries, Entry
-from corfu.types import Digest, EntryId, Offset, RequestId, State, StreamId
+from corfu.types import Offset, State, StreamId
 
 ROW_HEAD = struct.Struct(">QII")
 
@@ -33,10 +31,6 @@ NATIVE_SPAN = -1
 
 _JOINED_HEAD = struct.Struct(">QII")
 """The timestamp, record count and length of the labels of an entry that is too large for a unit."""
-
-_STOP = struct.Struct(">8s16sQQ")
-_STOP_MAGIC = b"\xfearchive"
-_STOP_ID = EntryId(b"archive stop id.")
 
 
 class KafkaSpan(Struct, frozen=True, array_like=True, gc=False):
@@ -157,22 +151,3 @@ def _decode_joined(offset: Offset, entry: bytes) -> Value:
     records = tuple([entry[start:end] for start, end in pairwise(ends)])
     size = len(entry) - _JOINED_HEAD.size + ENTRY_HEAD_BYTES
     return Value(offset, State.DATA, records, size, timestamp_us, None, headers)
-
-
-def stop_entry(request: RequestId, offset: Offset, trim_mark: Offset) -> Entry:
-    """Return a unit's answer to a Read of offsets that only the archive has (rule `stop-entry`).
-
-    Its format version is reserved, so a client that cannot read the archive raises an error. It
-    includes the request id, so no stored entry can be mistaken for it.
-    """
-    entry = _STOP.pack(_STOP_MAGIC, *request, trim_mark)
-    return Entry(offset, State.DATA, _STOP_ID, Digest(xxh3_64_intdigest(entry)), entry)
-
-
-def stop_mark(reply: Entries) -> Offset | None:
-    """Return the unit's trim mark if its reply is a stop entry, and otherwise None."""
-    entries = reply.entries
-    if len(entries) != 1 or entries[0].entry_id != _STOP_ID or len(entries[0].entry) != _STOP.size:
-        return None
-    magic, *request, trim_mark = _STOP.unpack(entries[0].entry)
-    return Offset(trim_mark) if (magic, *request) == (_STOP_MAGIC, *reply.request) else None

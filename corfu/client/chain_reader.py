@@ -16,7 +16,6 @@ from functools import partial
 import xxhash
 from msgspec import Struct, field
 
-from corfu.archived_entry import stop_mark
 from corfu.chain_span import ChainSpan
 from corfu.client.cluster import Cluster, Spawn
 from corfu.client.read_ahead import ReplyLimit
@@ -40,6 +39,7 @@ from corfu.messages import (
     ReadFiltered,
 )
 from corfu.ports import UnansweredError
+from corfu.stop_entry import stop_mark
 from corfu.types import JUNK_ID, Address, Offset, Range, RequestId, State, UnitId
 
 _CONCURRENT_FILLS_MAX = 32

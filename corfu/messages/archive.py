@@ -1,4 +1,4 @@
-"""Messages about the archive and the policies of streams, numbered 210 to 249.
+"""Messages about the archive and the policies of streams, numbered 210 to 239.
 
 A replica older than `ARCHIVE_VERSION` does not reply to them. docs/archive.md describes the design.
 """
@@ -436,6 +436,22 @@ class ArchiveUsed(UnitMessage, frozen=True):
     incarnation: Incarnation
 
 
+# Backups.
+
+
+@numbered(226, Role.ADMIN)
+class ReportBackup(SequencerMessage, frozen=True):
+    """Backup to each replica: it has the log below `offset`, as that was `age_ms` ago."""
+
+    offset: Offset
+    age_ms: int
+
+
+@numbered(227, reply=True)
+class BackupReported(SequencerMessage, frozen=True):
+    """Reply to `ReportBackup`."""
+
+
 # Requests to archivers.
 
 
@@ -561,19 +577,3 @@ class CheckArchiveStore(ArchiveQuery, frozen=True):
     """Tool to archiver: write, read, list and delete a file in the store at `url`."""
 
     url: str
-
-
-# Backups.
-
-
-@numbered(240, Role.ADMIN)
-class ReportBackup(SequencerMessage, frozen=True):
-    """Backup to each replica: it has the log below `offset`, as that was `age_ms` ago."""
-
-    offset: Offset
-    age_ms: int
-
-
-@numbered(241, reply=True)
-class BackupReported(SequencerMessage, frozen=True):
-    """Reply to `ReportBackup`."""

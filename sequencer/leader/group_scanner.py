@@ -14,7 +14,6 @@ from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from typing import NamedTuple
 
-from corfu.archived_entry import stop_mark
 from corfu.chain_span import ChainSpan, spans_of
 from corfu.config import PART_BYTES_MAX
 from corfu.filters import ALL_SLOTS, Filter, streams_in
@@ -24,6 +23,7 @@ from corfu.sequencer.handlers.group_sessions import GroupSessions
 from corfu.sequencer.handlers.groups import REPORT_WAIT_S
 from corfu.sequencer.state.directory import Kind
 from corfu.sequencer.state.groups import consumer_groups
+from corfu.stop_entry import stop_mark
 from corfu.types import Offset, Range, State, StreamId
 
 from .context import RetryBackoff, TermContext
