@@ -152,15 +152,17 @@ def _offences(allowed: dict[str, set[str]]) -> list[str]:
 def test_imports_across_parts_follow_the_rules() -> None:
     """The library imports no server, servers import only the library, and nothing imports tools.
 
-    The embedded log is a storage unit without a network: it reuses the unit's store.
+    The embedded log is a storage unit without a network: it reuses the unit's store. The
+    archiver takes Kafka offsets from the gateways' checkpoint.
     """
     allowed = {
+        "archiver": {"corfu", "gateway"},
         "corfu": {"embedded"},
         "embedded": {"corfu", "storage_units"},
         "gateway": {"corfu"},
         "sequencer": {"corfu"},
         "storage_units": {"corfu"},
-        "tools": {"corfu", "gateway", "sequencer", "storage_units"},
+        "tools": {"archiver", "corfu", "gateway", "sequencer", "storage_units"},
     }
     assert _offences(allowed) == []
 

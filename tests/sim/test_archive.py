@@ -299,7 +299,7 @@ async def test_damaged_file_is_repaired_and_without_a_copy_named_until_abandoned
         await read(log, "a")
 
 
-@pytest.mark.rule("trim-behind-archive")
+@pytest.mark.rule("trim-behind-archive", "stored-before-named")
 @archive_test(archivers=2, units_per_chain=2)
 async def test_units_keep_everything_while_too_few_archivers_run(scenario):
     log = await scenario.archive_on()

@@ -12,6 +12,8 @@ from typing import Any
 
 import pytest
 
+import corfu.archived_entry
+import corfu.archiver.identity
 import corfu.embedded.folder
 import corfu.embedded.group_file
 import corfu.embedded.names
@@ -58,6 +60,8 @@ LAYOUTS: dict[str, tuple[struct.Struct, ...]] = {
     "Snapshot": (storage._SNAPSHOT,),
     "Directory": (state._IMAGE_HEAD, state._IMAGE_BODY),
     "Row of the directory": (directory._ROW,),
+    "Identity of an archiver": (corfu.archiver.identity._FILE,),
+    "Row of a data file": (corfu.archived_entry.ROW_HEAD,),
     "Identity of an embedded log": (corfu.embedded.folder._IDENTITY,),
 }
 
@@ -87,8 +91,9 @@ def _text(kind: Any) -> str:
     """Return the document's notation for a type."""
     arguments = typing.get_args(kind)
     if typing.get_origin(kind) is tuple:
-        (element,) = [each for each in arguments if each is not Ellipsis]
-        return f"[{_text(element)}]"
+        if Ellipsis not in arguments:
+            return f"({' '.join(map(_text, arguments))})"
+        return f"[{_text(arguments[0])}]"
     if types.NoneType in arguments:
         return f"{_text(next(each for each in arguments if each is not types.NoneType))}?"
     name: str = kind.__name__
@@ -173,6 +178,7 @@ def test_data_messages_are_listed_with_their_numbers() -> None:
         corfu.messages.Rejection,
         corfu.goals.GoalKind,
         corfu.goals.GoalStatus,
+        corfu.messages.PolicyOwner,
         corfu.journal.format.Origin,
     ],
 )
@@ -237,6 +243,7 @@ def test_files_of_a_folder_have_the_names_of_the_code() -> None:
         f"`{storage.SNAPSHOT_NAME}`",
         f"`{storage.DIRECTORY_NAME}`",
         f"`{storage.PAST_NAME}`",
+        f"`{storage.BACKUP_NAME}`",
         f"`{corfu.embedded.names.STREAMS_NAME}`",
         f"`{corfu.embedded.group_file.GROUPS_NAME}`",
         f"`{key_manager.RULES_NAME}`",

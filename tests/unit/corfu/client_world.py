@@ -30,6 +30,7 @@ from corfu.messages import (
     FEATURE_FAN_OUT,
     FEATURE_RELAY,
     AlreadyWritten,
+    ArchiveIs,
     Copy,
     Entries,
     Entry,
@@ -38,6 +39,7 @@ from corfu.messages import (
     Fill,
     Filled,
     FindStreams,
+    GetArchive,
     GetFeatures,
     GetLayout,
     GetTail,
@@ -369,6 +371,8 @@ class FakeCluster:
                 return Relayed(message.request, epoch, grant.offset, grant.window_end, 1000, 0)
             case FindStreams() | ListStreams():
                 return self.tell_streams(message)
+            case GetArchive():
+                return ArchiveIs(message.request, epoch, None, ())
             case GetTail():
                 mark = Offset(self.trim_mark)
                 return TailIs(message.request, epoch, Offset(self.tail), mark, mark, 1000, 0)

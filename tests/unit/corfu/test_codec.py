@@ -49,6 +49,7 @@ ID = EntryId(b"e" * 16)
 MUTATIONS = some(200_000)
 ENDLESS = (
     "ImagePart",
+    "ArchivePart",
     "Write",
     "Forward",
     "FanOutWrite",

@@ -249,9 +249,9 @@ def _let_all_straggle(patch: pytest.MonkeyPatch) -> None:
     lost: set[tuple[UnitId, Epoch]] = set()
 
     def begin_unsealed(
-        self: EpochRunner, context: TermContext, layout: Layout, _sealed: object, *others: Any
+        self: EpochRunner, context: TermContext, layout: Layout, _: object, *others: Any, **named
     ) -> None:
-        begin(self, context, layout, {}, *others)
+        begin(self, context, layout, {}, *others, **named)
 
     async def seal_unheard(
         self: Reconfigurator, unit: Unit, epoch: Epoch

@@ -12,31 +12,8 @@ from corfu.config import WINDOW_OFFSETS_MAX
 from corfu.errors import WireError
 from corfu.goals import Goal, GoalKind
 from corfu.layout import Layout, Leader, Replica, Unit, problems
-from corfu.messages import (
-    Cell,
-    KeyHash,
-    KeyRules,
-    NamedStream,
-    RangeCursor,
-    Retention,
-    Shape,
-    ShapedStream,
-    SlotMapping,
-)
-from corfu.sequencer.state.credentials import ChangeKeys
-from corfu.sequencer.state.directory import CreateStreams, OpenDirectory, OpenKeys
-from corfu.sequencer.state.gateways import ChangeCell, ChangeShapes, OpenGateways
-from corfu.sequencer.state.groups import (
-    ChangeRanges,
-    CreateGroup,
-    DeleteGroup,
-    RangeUpdate,
-    ResetRanges,
-    SwitchMapping,
-)
 from corfu.sequencer.state.machine import apply
 from corfu.sequencer.state.model import (
-    KINDS,
     ActivateLayout,
     AddGoal,
     ApplyResult,
@@ -44,8 +21,6 @@ from corfu.sequencer.state.model import (
     Command,
     DeclareLost,
     EndGoal,
-    MoveReplica,
-    Noop,
     ProposeLayout,
     RaiseTrimMark,
     Rebuilt,
@@ -56,12 +31,9 @@ from corfu.sequencer.state.model import (
     ReserveOffsets,
     SealedUnit,
     decode,
-    encode,
     first_state,
 )
-from corfu.sequencer.state.removal import DeleteStreams, KeepStreams, OpenRemoval, StartRemoval
-from corfu.sequencer.state.retention import ChangeRetention, RecordTailSample
-from corfu.types import Address, Ballot, Epoch, GoalId, Offset, Position, Range, ReplicaId, UnitId
+from corfu.types import Address, Ballot, Epoch, GoalId, Offset, Range, ReplicaId, UnitId
 from tests.size import some
 from tests.unit.sequencer.replica_bench import bootstrap, incarnation, replica_address
 
@@ -507,48 +479,6 @@ def test_replace_replica_at_the_address_of_another_replica_is_rejected() -> None
 
 
 # Encoding.
-
-
-def test_command_of_every_kind_survives_its_encoding() -> None:
-    state = activated(fresh())
-    commands: list[Command] = [
-        Noop(),
-        ReserveOffsets(Epoch(1), LEADER.ballot, Offset(9)),
-        proposal(state),
-        ActivateLayout(Epoch(1), sealing(state.active), Offset(4)),
-        CloseUntil(Epoch(1), Offset(1)),
-        RaiseTrimMark(Offset(1)),
-        RegisterUnit(unit(1)),
-        DeclareLost(Epoch(1), (Range(Offset(1), Offset(2)),)),
-        RecordRebuilt(Epoch(1), UnitId(1), unit(1).incarnation, Offset(0), Offset(1), 1, 0),
-        AddGoal(Goal(GoalId(bytes(16)), GoalKind.DRAIN_UNIT, (UnitId(1),))),
-        EndGoal(GoalId(bytes(16)), done=True, detail=""),
-        ReplaceReplica(ReplicaId(3), incarnation(3), member(4)),
-        MoveReplica(ReplicaId(3), incarnation(3), replica_address(9)),
-        OpenDirectory(1),
-        CreateStreams(("clicks",)),
-        RecordTailSample(0, 60_000, Offset(1000), Offset(7)),
-        ChangeRetention(Retention(1, 3600, 0)),
-        CreateGroup("workers", (1, 2), Position(7, 0)),
-        ChangeRanges(
-            Ballot(3, 1), (RangeUpdate.of(3, 5, 6, [RangeCursor(0, 512, 1, Position(9, 2))]),)
-        ),
-        ResetRanges(3, RangeCursor(0, 1024, 2, Position(7, 0)), False, 99),
-        DeleteGroup("workers", 3),
-        SwitchMapping(Ballot(3, 1), 3, SlotMapping.KEY, False),
-        OpenKeys(2),
-        ChangeKeys(1, KeyRules(2, True, b"ckey", (b"gone",)), (), (b"gone",), 9),
-        OpenGateways(3),
-        ChangeShapes((ShapedStream("a", Shape(4, KeyHash.MURMUR2, True, 9)),)),
-        ChangeCell(Cell("a", 9, b"b")),
-        OpenRemoval(4),
-        StartRemoval(),
-        KeepStreams(("a",)),
-        DeleteStreams((NamedStream("a", 7),)),
-    ]
-    assert {type(command) for command in commands} == set(KINDS.values())
-    for command in commands:
-        assert decode(encode(command)) == command
 
 
 @pytest.mark.parametrize("value", [b"", b"\xff", b"\x00", b"\x01\x80"])

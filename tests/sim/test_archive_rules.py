@@ -1,0 +1,116 @@
+"""The rules that keep the archive's worker from losing or reviving records."""
+
+import asyncio
+
+import pytest
+from msgspec.structs import replace
+
+from corfu.archiver.data_file import FileWriter
+from corfu.archiver.manifest import DATA, stored_file
+from corfu.errors import UsageError
+from corfu.messages import (
+    CommitManifest,
+    ManifestCommit,
+    PolicyVersions,
+    StoredFile,
+    StreamUpdates,
+    UpdateStreams,
+)
+from corfu.types import State
+from tests.sim.archive import archive_test
+from tests.sim.test_archive import fill, read
+
+
+async def send(scenario, log, kind, value):
+    message = kind(log.endpoint.new_request(), value)
+    return await log.archive.expect_report(message, scenario.deadline(), "commit")
+
+
+@pytest.mark.rule("commit-compares")
+@archive_test()
+async def test_commit_on_an_old_manifest_or_policy_is_refused(scenario):
+    log = await scenario.archive_on()
+    records = await fill(log, rounds=3)
+    await log.stream("a").retain(time=86400)
+    await scenario.run_archive(log)
+    stream = (await log.directory.streams(scenario.deadline()))["a"]
+    old = await log.archive.state_of(stream, scenario.deadline())
+    await log.stream("a").retain(time=2 * 86400)
+    based_on = PolicyVersions(None, ((stream, old.version),))
+    status = await log.archive.status(scenario.deadline())
+
+    commit = ManifestCommit(status.number, StoredFile("other", 1, 1), status.archived)
+    with pytest.raises(UsageError, match="the current manifest is number"):
+        await send(scenario, log, CommitManifest, commit)
+    commit = replace(commit, number=status.number + 1, based_on=based_on)
+    with pytest.raises(UsageError, match=r"the policy of stream \d+ has changed"):
+        await send(scenario, log, CommitManifest, commit)
+    updates = StreamUpdates(based_on, ((stream, status.archived),))
+    with pytest.raises(UsageError, match=r"the policy of stream \d+ has changed"):
+        await send(scenario, log, UpdateStreams, updates)
+    assert await read(log, "a", "b") == records
+
+
+@pytest.mark.rule("checked-before-named")
+@archive_test()
+async def test_file_that_lacks_a_block_is_not_committed(scenario, monkeypatch):
+    finish = FileWriter.finish
+
+    def finish_without_a_block(self):
+        if len(self._blocks) > 1:
+            self._blocks.popitem()
+        return finish(self)
+
+    log = await scenario.archive_on()
+    with monkeypatch.context() as patch:
+        patch.setattr(FileWriter, "finish", finish_without_a_block)
+        records = await fill(log, rounds=3)
+        await asyncio.sleep(60)
+        report = await log.archive.report(scenario.deadline())
+        assert report.status.archived <= records[0].position.offset
+        assert "was written with" in report.archivers[0].problem
+    await scenario.run_archive(log)
+    assert await read(log, "a", "b") == records
+
+
+@pytest.mark.rule("garbage-by-number")
+@archive_test()
+async def test_unlisted_file_is_deleted_only_once_its_number_is_committed(scenario):
+    log = await scenario.archive_on()
+    await fill(log, rounds=1)
+    await scenario.run_archive(log)
+    number = (await log.archive.status(scenario.deadline())).number
+    copies = scenario.archivers[0].process.archive.copies
+    next_one, later = (stored_file(copies.cluster, number + n, DATA, b"x") for n in (1, 100))
+    for file in (next_one, later):
+        await copies.put(file, b"x", frees_space=False)
+    await asyncio.sleep(60)
+    assert {next_one.name, later.name} <= set(scenario.data_files())
+    await fill(log, rounds=1)
+    await scenario.run_archive(log)
+    assert {next_one.name, later.name} & set(scenario.data_files()) == {later.name}
+
+
+@pytest.mark.rule("read-confirms")
+@archive_test(archiver={"heartbeat_s": 3.0})
+async def test_read_right_after_a_deletion_gets_no_deleted_record(scenario):
+    log = await scenario.archive_on()
+    records = [record for record in await fill(log, rounds=10) if record.stream == "a"]
+    await scenario.run_archive(log)
+    for kept in records[3::6]:
+        await log.stream("a").trim(kept.position.offset)
+        assert await read(log, "a") == [
+            each for each in records if each.position.offset >= kept.position.offset
+        ]
+
+
+@pytest.mark.rule("counters-read-units")
+@archive_test()
+async def test_stored_entries_never_come_from_the_archive(scenario):
+    log = await scenario.archive_on()
+    records = await fill(log, rounds=2)
+    await scenario.run_archive(log)
+    start, end = records[0].position.offset, records[-1].position.offset + 1
+    states = {value.state async for values in log.stored_entries(start, end) for value in values}
+    assert states == {State.TRIMMED}
+    assert await read(log, "a", "b") == records
