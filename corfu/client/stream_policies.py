@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from corfu.client.archive import NO_ARCHIVER, ArchiveClient
 from corfu.errors import UnavailableError
-from corfu.messages import PolicyOwner, StreamChange, StreamPolicy
+from corfu.messages import PolicyOwner, StreamChange, StreamPolicy, StreamState
 from corfu.types import Offset, StreamId
 
 
@@ -17,20 +17,29 @@ async def set_policy(
     await archive.change_stream(StreamChange(stream, old.version, owner, policy), deadline)
 
 
-async def delete_below(
+async def store_deletion(
     archive: ArchiveClient, stream: StreamId, start: Offset, deadline: float, *, hides: bool
-) -> Offset:
-    """Delete a stream's records below `start`, and return its new start.
+) -> StreamState:
+    """Raise a stream's start, and return its new state. The units may still have the records.
 
     With `hides`, also hide its name and reset its policy, unless a Kafka topic's configs set that.
-    Units cannot delete by stream, so this returns once they have evicted those offsets.
     """
     old = await archive.state_of(stream, deadline)
     owner, policy = old.owner, old.policy
     if hides and owner is PolicyOwner.ADMIN:
         owner, policy = PolicyOwner.NOBODY, StreamPolicy()
     change = StreamChange(stream, old.version, owner, policy, start, hides)
-    new = await archive.change_stream(change, deadline)
+    return await archive.change_stream(change, deadline)
+
+
+async def delete_below(
+    archive: ArchiveClient, stream: StreamId, start: Offset, deadline: float, *, hides: bool
+) -> Offset:
+    """Delete a stream's records below `start`, as `store_deletion` does, and return its new start.
+
+    Units cannot delete by stream, so this returns once they have evicted those offsets.
+    """
+    new = await store_deletion(archive, stream, start, deadline, hides=hides)
     try:
         if await archive.wait_for(lambda status: status.trim_mark >= start, deadline):
             return new.start

@@ -7,9 +7,13 @@ import json
 import click
 
 import corfu
+from corfu.client.directory import checked_name
 from corfu.keys import Role
-from corfu.messages import ARCHIVERS_MAX
+from corfu.messages import ARCHIVERS_MAX, ArchiveStatus
 
+from .archive_abandon import abandon
+from .archive_adopt import adopt
+from .archive_progress import wait_for_worker
 from .archive_serve import serve
 from .archive_settings import (
     ArchiveChange,
@@ -22,10 +26,15 @@ from .archive_settings import (
     plan_change,
     store_text,
 )
+from .archive_show import show
+from .completion import complete_stream
 from .options import cluster_option, output_option, require_role, timeout_option, warn
 from .prompts import confirm_or_fail, on_terminal
 from .runner import run
+from .stream_policy import PAUSED, read_state, request_deadline
 from .tables import counted
+
+_EVERY_STREAM = "*"
 
 _WARNING = (
     "the archive cannot be turned off again, and clients of earlier versions cannot read "
@@ -51,7 +60,8 @@ def archive() -> None:
     """
 
 
-archive.add_command(serve)
+for _command in (serve, show, adopt, abandon):
+    archive.add_command(_command)
 
 
 @archive.command(
@@ -133,3 +143,57 @@ def _warnings(plan: ArchivePlan) -> list[str]:
     if running < plan.new.copies:
         warnings.append(f"only {running} of {plan.new.copies} archivers are running")
     return warnings
+
+
+@archive.command(
+    "run",
+    epilog="""\
+\b
+Examples:
+  corfu archive run                   archive everything, and apply the policies
+  corfu archive run --purge           also remove every deleted record from the files
+  corfu archive run --purge clicks    the same, for the deleted records of one stream
+
+The archivers do this work by themselves, but later. Policies delete only what the storage units
+have evicted. With --purge the units evict all offsets now, whatever --hot says.
+
+The command waits for as long as the work takes. If no archiver can work for --timeout seconds, it
+exits with status 4. After that, or after Ctrl-C, the archivers still carry out the run.
+""",
+)
+@click.option(
+    "--purge",
+    is_flag=False,
+    flag_value=_EVERY_STREAM,
+    metavar="[STREAM]",
+    shell_complete=complete_stream,
+    help="Evict everything, and rewrite each file that has deleted records of this or any stream.",
+)
+@cluster_option
+@timeout_option
+@output_option
+def run_(purge: str | None, cluster: str, timeout: float, output: str) -> None:
+    """Archive the log up to its tail, and apply retention and compaction now."""
+    require_role(Role.ADMIN, "starting a run")
+    status = run(_run(cluster, timeout, purge))
+    if status.config.is_paused:
+        warn(PAUSED)
+    if output == "json":
+        click.echo(
+            json.dumps({"archived_until": status.archived, "evicted_until": status.trim_mark})
+        )
+    else:
+        click.echo(f"archived below {status.archived:,}, evicted below {status.trim_mark:,}")
+
+
+async def _run(cluster: str, timeout_s: float, purge: str | None) -> ArchiveStatus:
+    async with corfu.connect(cluster, timeout=timeout_s) as log:
+        stream = None
+        if purge is not None and purge != _EVERY_STREAM:
+            stream = (await read_state(log, checked_name(purge))).stream
+        request = await log.archive.request_run(
+            request_deadline(log), purges=purge is not None, stream=stream
+        )
+        return await wait_for_worker(
+            log, request.until, lambda status: status.finished_run >= request.number, "the run"
+        )

@@ -47,7 +47,7 @@ def complete_stream(context: click.Context, _parameter: click.Parameter, start: 
     """Return the names of the streams that begin with `start`."""
 
     async def streams(log: LogClient) -> Iterable[str]:
-        return await log.directory.streams(log.endpoint.now() + LOOKUP_S)
+        return await log.streams()
 
     return _matching_names(context, streams, start)
 

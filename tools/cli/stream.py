@@ -1,4 +1,4 @@
-"""`corfu stream`: create, list and show streams."""
+"""`corfu stream`: create, list, show, trim and delete streams."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ import json
 import sys
 import time
 from collections.abc import Callable, Sequence
+from contextlib import aclosing
 from typing import Any
 
 import click
@@ -14,9 +15,10 @@ import corfu
 from corfu.client.directory import checked_name
 from corfu.client.log_client import LogClient
 from corfu.display import duration_text, retention_text, size_text, timestamp_text
-from corfu.errors import TrimmedError
+from corfu.errors import TrimmedError, UnknownStreamError
 from corfu.escaping import escape_name
-from corfu.messages import Shape
+from corfu.messages import PolicyOwner, Shape, StreamState
+from corfu.types import Offset
 
 from .completion import complete_stream
 from .compression_options import dictionary_option
@@ -24,6 +26,8 @@ from .group_listing import KAFKA, NATIVE, GroupListing, kafka_lag_text, list_gro
 from .options import cluster_option, output_option, timeout_option, warn
 from .position_json import position_fields
 from .runner import run
+from .stream_deletion import rm, trim
+from .stream_policy import policy_json, policy_text, read_state
 from .stream_stats import UNLIMITED, ReadBudget, StreamMeter, StreamReport
 from .tables import counted, new_console, plain_table, table_console
 
@@ -38,10 +42,16 @@ Examples:
   corfu stream create clicks orders
   corfu stream ls
   corfu stream show clicks
+  corfu stream trim clicks 1700
+  corfu stream rm scratch
 """
 )
 def stream() -> None:
-    """Create, list and show streams, which are named parts of the log."""
+    """Create, list, show and delete streams, which are named parts of the log."""
+
+
+stream.add_command(trim)
+stream.add_command(rm)
 
 
 @stream.command(epilog="\b\nExamples:\n  corfu stream create clicks orders")
@@ -53,7 +63,7 @@ def create(names: tuple[str, ...], cluster: str, timeout: float, output: str) ->
     """Create streams, so that they can be read before their first append.
 
     An existing stream is left unchanged. A name has up to 249 letters, digits, '.', '_' or '-'.
-    Streams cannot be deleted or renamed.
+    Streams cannot be renamed.
     """
     made = run(_create([checked_name(name) for name in dict.fromkeys(names)], cluster, timeout))
     lines = (f"stream {each['name']} {'created' if each['created'] else 'exists'}" for each in made)
@@ -62,7 +72,7 @@ def create(names: tuple[str, ...], cluster: str, timeout: float, output: str) ->
 
 async def _create(names: Sequence[str], cluster: str, timeout_s: float) -> list[dict[str, object]]:
     async with corfu.connect(cluster, timeout=timeout_s) as log:
-        before = await log.directory.streams(log.endpoint.now() + timeout_s)
+        before = set(await log.streams())
         ids = await log.directory.stream_ids(names, log.endpoint.now() + timeout_s, create=True)
     return [
         {"name": name, "id": id_, "created": name not in before}
@@ -102,12 +112,13 @@ def ls(
 
     A size is that of the untrimmed records' values, before compression and replication. Rates are
     averages over the last minute. The figures come from reading about 128 MB of the log, for at
-    most 5 seconds. For a longer log they are estimates, marked with ~.
+    most 5 seconds. For a longer log they are estimates, marked with ~. With the archive on, the
+    table also shows what each stream keeps.
     """
 
     async def names() -> list[str]:
         async with corfu.connect(cluster, timeout=timeout) as log:
-            return sorted(await log.directory.streams(log.endpoint.now() + timeout))
+            return await log.streams()
 
     async def measured() -> StreamReport:
         async with corfu.connect(cluster, timeout=timeout, dictionary=dictionaries) as log:
@@ -120,7 +131,10 @@ def ls(
         return
     report = run(measured())
     if output == "json":
-        click.echo(json.dumps(report.streams_json()))
+        rows = report.streams_json()
+        for row in rows if report.states is not None else ():
+            row["policy"] = policy_json(report.state_of(row["id"]))
+        click.echo(json.dumps(rows))
     elif report.streams:
         _print_streams(report)
     else:
@@ -158,6 +172,8 @@ def _print_streams(report: StreamReport) -> None:
     table = plain_table("stream", "records", "size", "records/s", "bytes/s")
     for column in table.columns[1:]:
         column.justify = "right"
+    if report.states is not None:
+        table.add_column("keeps", overflow="fold")
     for each in report.streams:
         table.add_row(
             each.name,
@@ -165,6 +181,7 @@ def _print_streams(report: StreamReport) -> None:
             figure(each.bytes, each.estimated, size),
             figure(each.records_s, each.rate_estimated, number),
             figure(each.bytes_s, each.rate_estimated, size),
+            *([] if report.states is None else [policy_text(report.state_of(each.id))]),
         )
     table_console().print(table)
     for note in report.notes:
@@ -181,7 +198,7 @@ def _print_streams(report: StreamReport) -> None:
 @output_option
 def show(name: str, count: bool, cluster: str, timeout: float, output: str) -> None:
     """Show a stream's last record, and the groups that read it."""
-    details = run(_show(checked_name(name), cluster, timeout, count=count))
+    details, state = run(_show(checked_name(name), cluster, timeout, count=count))
     if output == "json":
         click.echo(json.dumps(details))
         return
@@ -199,7 +216,12 @@ def show(name: str, count: bool, cluster: str, timeout: float, output: str) -> N
         click.echo(f"last record at {last['position']}, of {_time_text(last['time'])}")
     else:
         click.echo(f"no record from offset {details['looked_from']:,} on")
-    click.echo(f"the log keeps {retention_text(kept['time_s'] or 0, kept['bytes'] or 0)}")
+    if state is not None and state.owner is not PolicyOwner.NOBODY:
+        click.echo(f"it keeps {policy_text(state)}")
+    if state is None or state.policy.inherits:
+        click.echo(f"the log keeps {retention_text(kept['time_s'] or 0, kept['bytes'] or 0)}")
+    if state is not None and state.start:
+        click.echo(f"its records below offset {state.start:,} are deleted")
     for group in details["groups"]:
         members = counted(group["members"], "member")
         if group["kind"] == KAFKA:
@@ -212,24 +234,31 @@ def show(name: str, count: bool, cluster: str, timeout: float, output: str) -> N
         click.echo("no group reads it")
 
 
-async def _show(name: str, cluster: str, timeout_s: float, *, count: bool) -> dict[str, Any]:
+async def _show(
+    name: str, cluster: str, timeout_s: float, *, count: bool
+) -> tuple[dict[str, Any], StreamState | None]:
+    """Return what `-o json` prints, and the stream's state if the archive is on."""
     async with corfu.connect(cluster, timeout=timeout_s) as log:
         deadline = log.endpoint.now() + timeout_s
         (id_,) = await log.directory.stream_ids([name], deadline, create=False)
         kept = await log.directory.retention(deadline)
-        return {
+        state = await read_state(log, name) if await log.archive.is_on() else None
+        if state is not None and state.is_hidden:
+            raise UnknownStreamError(name, None)
+        start = kept.trim_mark if state is None else max(kept.trim_mark, state.start)
+        details = {
             "name": name,
             "id": id_,
+            **({} if state is None else {"policy": policy_json(state)}),
             **_shape_json(log.directory.shapes.get(name)),
             "retention": {
                 "time_s": kept.retention.time_s or None,
                 "bytes": kept.retention.size_bytes or None,
             },
             "groups": _groups_json(await list_groups(log), name),
-            **await (
-                _count(log, name, kept.trim_mark) if count else _last(log, name, kept.trim_mark)
-            ),
+            **await (_count(log, name, start) if count else _last(log, name, start)),
         }
+    return details, state
 
 
 def _groups_json(listing: GroupListing, name: str) -> list[dict[str, Any]]:
@@ -275,10 +304,34 @@ async def _last(log: LogClient, name: str, trim_mark: int) -> dict[str, Any]:
     end: int = await log.tail()
     step, deadline, last = 16, log.endpoint.now() + _SEARCH_S, None
     while last is None and end > trim_mark and log.endpoint.now() < deadline:
+        if log.archive.may_have(Offset(end - 1)):
+            return {
+                "last": await _last_archived(log, name, trim_mark, end),
+                "looked_from": trim_mark,
+            }
         start = max(trim_mark, end - step)
         last = (await _count(log, name, start, end))["last"]
         end, step = start, min(2 * step, _STEP_MAX)
     return {"last": last, "looked_from": end}
+
+
+async def _last_archived(log: LogClient, name: str, start: int, end: int) -> object:
+    """Find the last record by binary search. The archive finds a stream's next record quickly."""
+    found: int | None = None
+    while start < end:
+        middle = (start + end) // 2
+        try:
+            async with aclosing(log.stream(name).scan_batches(middle, end, on_lost="skip")) as scan:
+                batch = await anext(scan, None)
+        except TrimmedError as error:
+            found, start = None, error.trim_mark
+            continue
+        if batch is None:
+            end = middle
+        else:
+            found = batch[-1].position.offset
+            start = found + 1
+    return None if found is None else (await _count(log, name, found, found + 1))["last"]
 
 
 def _time_text(seconds: float) -> str:

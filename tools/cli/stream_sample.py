@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from bisect import insort
 from collections import defaultdict
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 from itertools import islice, pairwise
 from typing import NamedTuple
@@ -177,6 +177,16 @@ class LogSample:
     def discard_below(self, offset: int) -> None:
         """Drop the ranges that start below a trim mark. Their remainder becomes a gap."""
         self.ranges = [each for each in self.ranges if each.start >= offset]
+
+    def discard_streams(self, ends: Mapping[StreamId, int]) -> None:
+        """Drop the ranges that have counted records of a stream below its offset in `ends`."""
+
+        def is_stale(each: CountedRange) -> bool:
+            counts = (*each.ordinary.records.items(), *each.large.records.items())
+            return any(count and each.start < ends.get(stream, 0) for stream, count in counts)
+
+        if ends:
+            self.ranges = [each for each in self.ranges if not is_stale(each)]
 
     def discard_across(self, offset: int) -> None:
         """Drop the range that has offsets on both sides of `offset`, if there is one."""

@@ -8,15 +8,15 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Callable, Mapping
-from contextlib import aclosing
+from collections.abc import AsyncGenerator, Callable, Mapping
+from contextlib import aclosing, suppress
 from dataclasses import asdict, dataclass
 from typing import Any
 
-from corfu.backend import KEPT, ScanRules
+from corfu.backend import KEPT
 from corfu.client.log_client import LogClient
 from corfu.client.value import Value
-from corfu.errors import ConflictError, MissingCodecError, UnavailableError, WireError
+from corfu.errors import ConflictError, MissingCodecError, TrimmedError, UnavailableError, WireError
 from corfu.labels import NO_STREAM
 from corfu.large import is_main, is_part, parts_of
 from corfu.messages import StreamState
@@ -39,8 +39,6 @@ _EXACT_BLOCK_OFFSETS = 16_384
 
 _EXACT_ARCHIVE_COST = 32 << 20
 """Cost of one range of an exact count in the archive, where most offsets may be empty."""
-
-_SKIP_DELETED = ScanRules(accepts_starts=True)
 
 _STALLED_S = 0.9
 """A range that has been read for this long when the time ends is reported as a problem."""
@@ -202,14 +200,28 @@ class StreamMeter:
         """Return the first entry or trimmed offset in a range. The latter has the timestamp 0."""
         log, skipped = self.log, (State.JUNK, State.LOST)
         value = await log._read_value(start, log.endpoint.now() + log.settings.timeout_s)
-        if value.state not in skipped:
+        # A policy deletes single entries, so older ones may precede such an offset.
+        is_deleted = value.state is State.TRIMMED and start >= log._backend.known.trim_mark
+        if value.state not in skipped and not is_deleted:
             return value
-        scan = log._backend.scan(start, end, log.settings.timeout_s, rules=KEPT)
-        async with aclosing(scan):
+        async with aclosing(self._scan(start, end)) as scan:
             async for values in scan:
                 if found := next((each for each in values if each.state not in skipped), None):
                     return found
         return None
+
+    async def _scan(self, start: int, end: int) -> AsyncGenerator[list[Value], None]:
+        """Yield the values of a range, without what the streams' policies have deleted."""
+        backend, timeout_s = self.log._backend, self.log.settings.timeout_s
+        while start < end:
+            scan = backend.scan(Offset(start), Offset(end), timeout_s, rules=KEPT)
+            # The error means that a start has risen during the scan. A new scan accepts that.
+            with suppress(TrimmedError):
+                async with aclosing(scan):
+                    async for values in scan:
+                        start = values[-1].offset + 1 if values else start
+                        yield values
+                return
 
     def _discard_trimmed(self, trim_mark: int) -> None:
         self._trim_mark = max(self._trim_mark, trim_mark)
@@ -225,12 +237,14 @@ class StreamMeter:
             gaps = sample.gaps(max(region.start, self._trim_mark), region.stop)
             if not gaps:
                 return
-            # An exact count goes backwards, so that retention cannot keep overtaking it.
-            block = gaps[-1][-_EXACT_BLOCK_OFFSETS:] if is_exact else self._pick(gaps, continue_at)
+            if is_exact:
+                block, block_cost = self._pick_exact(gaps[-1])
+            else:
+                block, block_cost = self._pick(gaps, continue_at), 2 * _BLOCK_COST
             found, began = CountedRange(block.start, block.start), clock()
             try:
                 async with asyncio.timeout(None if is_exact else deadline - clock()):
-                    await self._read(found, block.stop, math.inf if is_exact else 2 * _BLOCK_COST)
+                    await self._read(found, block.stop, block_cost)
             except TimeoutError:
                 if clock() - began < _STALLED_S:
                     return
@@ -246,21 +260,28 @@ class StreamMeter:
                 total = max(0, tail - self._trim_mark)
                 progress(total - sum(map(len, sample.gaps(self._trim_mark, tail))), total)
 
+    def _pick_exact(self, gap: range) -> tuple[range, float]:
+        """Return the next range of an exact count, and the cost at which to end it."""
+        if gap.stop <= self._evicted_until:
+            return gap, _EXACT_ARCHIVE_COST
+        # On the units the count goes backwards, so that retention cannot keep overtaking it.
+        return gap[-_EXACT_BLOCK_OFFSETS:], math.inf
+
     def _pick(self, gaps: list[range], continue_at: int | None) -> range:
         """Return the next range to read: the middle of the largest gap, for an even sample."""
-        length = self._block_offsets
+        length = min(self._block_offsets, _BLOCK_OFFSETS_MAX)
         if following := [gap for gap in gaps if gap.start == continue_at]:
             return following[0][:length]
         gap = max(gaps, key=len)
+        if (gap.start + gap.stop + self._block_offsets) // 2 <= self._evicted_until:
+            # Empty offsets cost nothing in the archive, so a range there can be much longer.
+            length = self._block_offsets
         return gap if len(gap) <= 2 * length else gap[(len(gap) - length) // 2 :][:length]
 
     async def _read(self, found: CountedRange, end: int, cost_max: float) -> None:
         """Extend an empty range up to `end`, or until its cost reaches `cost_max`."""
         backend, cost_before = self.log._backend, self.cost
-        scan = backend.scan(
-            Offset(found.start), Offset(end), self.log.settings.timeout_s, rules=KEPT
-        )
-        async with aclosing(scan):
+        async with aclosing(self._scan(found.start, end)) as scan:
             async for values in scan:
                 for value in values:
                     if value.state is State.TRIMMED:
@@ -274,7 +295,8 @@ class StreamMeter:
                 if self.cost - cost_before >= cost_max:
                     break
         fitting = int(_BLOCK_COST * (found.end - found.start) / (self.cost - cost_before))
-        limit = min(_BLOCK_OFFSETS_MAX, 4 * self._block_offsets)
+        longest = max(_BLOCK_OFFSETS_MAX, self._evicted_until - self._trim_mark)
+        limit = min(longest, 4 * self._block_offsets)
         self._block_offsets = max(_BLOCK_OFFSETS_MIN, min(limit, fitting))
 
     async def _add(self, found: CountedRange, value: Value) -> None:
@@ -365,4 +387,6 @@ class StreamMeter:
         if unreadable := sum(each.unreadable for each in ranges):
             problems.append(f"Not counted: {counted(unreadable, 'offset')} with lost or bad data.")
         streams = tuple(stats(name, id_) for name, id_ in sorted(ids.items()))
-        return StreamReport(streams, stats("", NO_STREAM), tuple(notes), tuple(problems))
+        return StreamReport(
+            streams, stats("", NO_STREAM), tuple(notes), tuple(problems), self._states
+        )

@@ -21,6 +21,7 @@ from .failure import CommandError, Status
 from .options import STATUS_TIMEOUT_S, cluster_option, output_option, timeout_option
 from .prompts import on_terminal, prompt
 from .runner import run
+from .stream_policy import read_states, request_deadline
 from .tables import counted, mebibytes
 
 
@@ -40,6 +41,9 @@ nothing. The result says "at least" if a unit is still freeing files or did not 
 
 Kafka gateways store their state in the log, so a trim stops at their newest checkpoint and at open
 transactions, with exit status 1. A running gateway writes a checkpoint when a trim needs one.
+
+With the archive on, a trim also deletes archived entries, whatever the policies of their streams
+say. The archivers free that space afterwards. `corfu stream trim` deletes from one stream only.
 """,
 )
 @click.argument("offset", type=OFFSET)
@@ -91,6 +95,29 @@ async def _warn(cluster: str, offset: Offset, timeout_s: float) -> None:
 
 
 async def trim_warnings(log: LogClient, offset: Offset, timeout_s: float) -> list[str]:
+    """Return warnings about a trim's effect on Kafka clients and on the archive."""
+    return await _kafka_warnings(log, offset, timeout_s) + await _archive_warnings(log, offset)
+
+
+async def _archive_warnings(log: LogClient, offset: Offset) -> list[str]:
+    if not await log.archive.is_on():
+        return []
+    if offset <= (await log.archive.status(request_deadline(log))).log_start:
+        return []
+    states, warnings = await read_states(log), ["a trim also deletes the entries in the archive"]
+    ids = await log.directory.streams(request_deadline(log))
+    own = (each for each in states.values() if not each.policy.inherits and each.start < offset)
+    keeping = {each.stream for each in own}
+    if names := sorted(name for name, id_ in ids.items() if id_ in keeping):
+        more = f" and {len(names) - 1:,} more" if len(names) > 1 else ""
+        warnings.append(
+            f"a trim ignores the policies of streams ({names[0]}{more}): corfu stream trim "
+            "affects only one stream"
+        )
+    return warnings
+
+
+async def _kafka_warnings(log: LogClient, offset: Offset, timeout_s: float) -> list[str]:
     """Return warnings about a trim's effect on Kafka clients; none if there are no gateways."""
     directory, deadline = log.directory, log.endpoint.now() + timeout_s
     try:

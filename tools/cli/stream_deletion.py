@@ -1,0 +1,182 @@
+"""`corfu stream trim` and `corfu stream rm`: delete the records of one stream."""
+
+from __future__ import annotations
+
+import json
+from dataclasses import dataclass
+
+import click
+from msgspec.structs import replace
+
+import corfu
+from corfu.client.directory import checked_name
+from corfu.client.log_client import LogClient
+from corfu.client.stream_policies import store_deletion
+from corfu.display import size_text
+from corfu.escaping import escape_name
+from corfu.keys import Role
+from corfu.messages import KEEP_FOREVER, PolicyOwner, StreamState
+from corfu.places import trim_end
+from corfu.types import Offset
+
+from .archive_progress import wait_for_worker
+from .arguments import OFFSET, OffsetCommand
+from .completion import complete_stream
+from .failure import CommandError, Status
+from .group_listing import list_groups
+from .options import cluster_option, output_option, require_role, timeout_option, warn
+from .prompts import confirm_or_fail, on_terminal
+from .runner import run
+from .stream_policy import StreamBytes, measure, read_state, request_deadline
+
+_EPILOG = """\
+The archive must be on. The command returns once the storage units have evicted those offsets, so
+that no reader gets the records any more. A file of the archive is rewritten once half of it is
+deleted; `corfu archive run --purge NAME` rewrites all that have deleted records of the stream.
+"""
+
+
+@click.command(
+    cls=OffsetCommand,
+    epilog=f"""\
+\b
+Examples:
+  corfu stream trim clicks 1700              asks first on a terminal
+  corfu stream trim clicks 1700 --dry-run    show the effect without applying it
+  corfu stream trim clicks $(corfu tail) --yes
+
+{_EPILOG}""",
+)
+@click.argument("name", shell_complete=complete_stream)
+@click.argument("offset", type=OFFSET)
+@click.option("--dry-run", is_flag=True, help="Print the effect without applying it.")
+@click.option("--yes", is_flag=True, help="Skip the confirmation prompt.")
+@cluster_option
+@timeout_option
+@output_option
+def trim(
+    name: str, offset: Offset, dry_run: bool, yes: bool, cluster: str, timeout: float, output: str
+) -> None:
+    """Permanently delete a stream's records below the log offset OFFSET."""
+    _delete(name, offset, cluster, timeout, output, dry_run=dry_run, yes=yes)
+
+
+@click.command(
+    epilog=f"""\
+\b
+Examples:
+  corfu stream rm scratch              asks first on a terminal
+  corfu stream rm scratch --dry-run    show the effect without applying it
+
+This is refused while a consumer group reads the stream. A later append brings the name back.
+
+{_EPILOG}"""
+)
+@click.argument("name", shell_complete=complete_stream)
+@click.option("--dry-run", is_flag=True, help="Print the effect without applying it.")
+@click.option("--yes", is_flag=True, help="Skip the confirmation prompt.")
+@cluster_option
+@timeout_option
+@output_option
+def rm(name: str, dry_run: bool, yes: bool, cluster: str, timeout: float, output: str) -> None:
+    """Permanently delete a stream, with its records and its policy."""
+    _delete(name, None, cluster, timeout, output, dry_run=dry_run, yes=yes)
+
+
+@dataclass(frozen=True, slots=True)
+class _Deletion:
+    """A planned deletion of the records in `[before, start)`. With `hides`, the name goes too."""
+
+    name: str
+    state: StreamState
+    before: Offset
+    start: Offset
+    hides: bool
+    size: StreamBytes
+    is_all_archived: bool
+
+    @property
+    def text(self) -> str:
+        """What is deleted, as the object of the verb "delete"."""
+        what = f"the records of stream {self.name} below offset {self.start:,}"
+        if self.hides:
+            what = f"stream {self.name} with all its records"
+        if self.size.due is None:
+            return what
+        more = "" if self.is_all_archived else ", and those that are not archived yet"
+        return f"{what}: {size_text(self.size.due)} in the archive{more}"
+
+
+def _delete(
+    name: str,
+    offset: Offset | None,
+    cluster: str,
+    timeout_s: float,
+    output: str,
+    *,
+    dry_run: bool,
+    yes: bool,
+) -> None:
+    async def make_plan() -> _Deletion:
+        async with corfu.connect(cluster, timeout=timeout_s) as log:
+            return await _plan(log, checked_name(name), offset)
+
+    async def apply() -> None:
+        async with corfu.connect(cluster, timeout=timeout_s) as log:
+            deadline, start = request_deadline(log), plan.start
+            await store_deletion(log.archive, plan.state.stream, start, deadline, hides=plan.hides)
+            await wait_for_worker(log, start, lambda now: now.trim_mark >= start, "the deletion")
+
+    if not dry_run:
+        require_role(Role.ADMIN, "deleting records")
+    plan = run(make_plan())
+    is_change = plan.hides or plan.start > plan.before
+    if not dry_run:
+        if is_change and not yes and on_terminal():
+            question = f"This permanently deletes {plan.text}.\nDelete them?"
+            confirm_or_fail(question, "nothing was deleted")
+        # Even without a change, an earlier deletion may still wait for the eviction.
+        run(apply())
+    if output == "json":
+        starts = {"start_before": plan.before, "start": plan.start}
+        report = {"dry_run": dry_run, "stream": name, **starts, "archived_bytes": plan.size.due}
+        click.echo(json.dumps(report))
+    elif is_change:
+        click.echo(f"{'would delete' if dry_run else 'deleted'} {plan.text}")
+    else:
+        click.echo(f"nothing to delete: stream {name} already begins at offset {plan.before:,}")
+
+
+async def _plan(log: LogClient, name: str, offset: Offset | None) -> _Deletion:
+    """Plan a trim at `offset`, or the stream's deletion if that is None."""
+    state = await read_state(log, name)
+    status, tail = await log.archive.status(request_deadline(log)), await log.tail()
+    before = max(state.start, status.log_start)
+    start = max(before, tail if offset is None else trim_end(offset, status.log_start, tail))
+    await _check_readers(log, name, start, hides=offset is None)
+    # Without a policy, the measurement counts only what this deletion removes.
+    trial = replace(state, owner=PolicyOwner.ADMIN, policy=KEEP_FOREVER, start=start)
+    size = StreamBytes.of(await measure(log, trial), state.stream)
+    return _Deletion(name, state, before, start, offset is None, size, start <= status.archived)
+
+
+async def _check_readers(log: LogClient, name: str, start: Offset, *, hides: bool) -> None:
+    """Warn about groups and Kafka clients. Raise CommandError if a group prevents a deletion."""
+    listing = await list_groups(log)
+    for group in (each for each in listing.native if name in each.streams):
+        if hides:
+            raise CommandError(
+                f"the group {group.name} reads stream {name}: remove it first "
+                f"(corfu group rm {group.name})",
+                Status.USAGE,
+            )
+        if group.cursor.offset < start:
+            warn(f"the group {group.name} is at {group.cursor}, and may miss records")
+    for kafka in listing.kafka:
+        if any(lag for (topic, _), lag in kafka.lag.items() if topic == name):
+            warn(f"the Kafka group {escape_name(kafka.name)} is behind, and may miss records")
+    if (shape := log.directory.shapes.get(name)) is not None:
+        if shape.compacted:
+            warn(f"{name} is a compacted Kafka topic, in which a program may keep its state")
+        if hides:
+            warn(f"the Kafka topic {name} remains, without records: a Kafka client can delete it")
