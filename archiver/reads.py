@@ -5,6 +5,7 @@ from __future__ import annotations
 from contextlib import aclosing
 
 from corfu.archive_results import EntryPage, FoundOffset, StartPassed
+from corfu.archived_entry import NO_DETAILS, Row
 from corfu.compression import EntryCodec
 from corfu.labels import NO_STREAM
 from corfu.messages import UNKNOWN_STREAM, ReadArchive, SeekArchive
@@ -38,6 +39,8 @@ async def read_page(
         return any(r and r.last >= max(query.start, view.start_of(each)) for each, r in ranges)
 
     parts: list[bytes | memoryview] = []
+    if await _is_within_loss(catalog, view, query.start, end):
+        parts.append(Row(query.start, NO_DETAILS, b"").encode())
     size, last = 0, -1
     async with aclosing(catalog.runs(view.manifest.files, wants, query.start, end)) as runs:
         try:
@@ -64,6 +67,23 @@ async def read_page(
     return EntryPage(
         end, view.revision, view.deleted_until, max(compacted, default=Offset(0)), rows
     )
+
+
+async def _is_within_loss(catalog: Catalog, view: ArchiveView, start: Offset, end: Offset) -> bool:
+    """Return True if a range lies between the first and the last offset of an abandoned file.
+
+    Only those two offsets have rows, so the range would look empty (rule `missing-is-loud`).
+    """
+    if end <= view.start_of(UNKNOWN_STREAM):
+        return False
+    files = [file for file in view.manifest.files if file.start < start and end < file.end]
+    runs = catalog.runs(files, lambda contents: UNKNOWN_STREAM in contents.streams, end)
+    async with aclosing(runs):
+        async for run in runs:
+            firsts = (row.details.lost_from for row in run.rows())
+            if any(first is not None and first < start for first in firsts):
+                return True
+    return False
 
 
 def _passed_start(view: ArchiveView, query: ReadArchive) -> StartPassed | None:

@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Callable, Sequence
 from contextlib import aclosing
 
-from corfu.archived_entry import NO_DETAILS, Row
+from corfu.archived_entry import NO_DETAILS, EntryDetails, Row
 from corfu.compression import EntryCodec
 from corfu.gateway.state.topics import stream_of
 from corfu.types import Offset
@@ -47,10 +47,12 @@ class Rewriter:
         names, added = view.status.abandoned, []
         files = [file for file in view.manifest.files if file.name in names]
         for file in files:
-            # A reader that starts within the range still meets its last offset.
+            # A reader that starts within the range still meets its last offset. One that also ends
+            # within it is told by `lost_from`.
             writer = FileWriter(self._settings.block_bytes)
-            for offset in sorted({file.start, Offset(file.end - 1)}):
-                row = Row(offset, NO_DETAILS, b"")
+            rows = {file.start: NO_DETAILS, file.end - 1: EntryDetails(lost_from=file.start)}
+            for offset, details in rows.items():
+                row = Row(Offset(offset), details, b"")
                 writer.add(row, *describe(row, self._codec))
             added += await writer.finish()
         return ManifestEdit(added=added, removed=files, abandoned=names)

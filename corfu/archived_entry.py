@@ -65,6 +65,7 @@ class EntryDetails(Struct, frozen=True, array_like=True, gc=False):
         deltas: For a sparse entry with spans, each record's Kafka offset relative to its span.
         tombstones: The compacted streams that have a tombstone in the entry. Each has the cluster
             time since which no earlier record of those keys is left, or 0.
+        lost_from: For the last offset of an abandoned file, the file's first offset.
     """
 
     is_joined: bool = False
@@ -72,6 +73,7 @@ class EntryDetails(Struct, frozen=True, array_like=True, gc=False):
     spans: tuple[KafkaSpan, ...] = ()
     deltas: tuple[int, ...] | None = None
     tombstones: tuple[tuple[StreamId, int], ...] = ()
+    lost_from: Offset | None = None
 
 
 NO_DETAILS = EntryDetails()

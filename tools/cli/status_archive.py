@@ -6,7 +6,7 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, replace
 
 from corfu.archive_results import ArchiveProblem, ArchiveResult, ArchiveUsage, EntryPage
-from corfu.archived_entry import decode_rows
+from corfu.archived_entry import Row, decode_rows
 from corfu.client.archiver_connection import ArchiverConnection, MakeQuery
 from corfu.client.settings import ClientSettings
 from corfu.display import duration_text, size_text
@@ -23,10 +23,10 @@ from corfu.messages import (
     ReadArchive,
 )
 from corfu.ports import UnansweredError
-from corfu.types import Address, Offset, RequestId, StreamId
+from corfu.types import Address, Offset, Range, RequestId, StreamId
 
 from .admin_client import SERVER_TIMEOUT_S, AdminClient
-from .tables import counted
+from .tables import counted, offset_range_text
 
 Counts = Mapping[Address, Mapping[str, int]]
 
@@ -46,7 +46,7 @@ _STREAMS_IN_TEXT_MAX = 5
 class ArchiveLoss:
     """The offsets that the archive has recorded as lost. There may be more, unless `is_all`."""
 
-    offsets: tuple[Offset, ...] = ()
+    ranges: tuple[Range, ...] = ()
     is_all: bool = True
 
 
@@ -180,8 +180,16 @@ async def read_loss(
     page = await query_archivers(client, archive, make)
     if not isinstance(page, EntryPage):
         return archive
-    offsets = tuple(row.offset for row in decode_rows(page.rows) if not row.entry)
-    return replace(archive, loss=ArchiveLoss(offsets, page.reached >= end))
+    # Imported late, so that a cluster without an archive does not wait for the import.
+    from corfu.sequencer.state.machine import join_ranges
+
+    ranges = [_lost_range(row, start) for row in decode_rows(page.rows) if not row.entry]
+    return replace(archive, loss=ArchiveLoss(join_ranges(ranges), page.reached >= end))
+
+
+def _lost_range(row: Row, log_start: Offset) -> Range:
+    first = row.offset if row.details.lost_from is None else row.details.lost_from
+    return Range(max(first, log_start), Offset(row.offset + 1))
 
 
 def _version(archive: ArchiveReport) -> tuple[int, ...]:
@@ -237,10 +245,10 @@ def _lost_texts(health: Health, archive: ArchiveReport) -> tuple[str, ...]:
     if loss is None:
         return lost_texts(health.best, status.trim_mark)
     on_units = lost_texts(health.best, status.archived)
-    if not loss.offsets:
+    if not loss.ranges:
         return on_units
-    count = f"{'' if loss.is_all else 'at least '}{counted(len(loss.offsets), 'offset')}"
-    return f"lost: {count} of the archive, beginning with offset {loss.offsets[0]}", *on_units
+    more = ", and later ones" if len(loss.ranges) > 1 or not loss.is_all else ""
+    return f"lost in the archive: {offset_range_text(*loss.ranges[0])}{more}", *on_units
 
 
 def _problems(archive: ArchiveReport) -> Iterator[str]:

@@ -206,9 +206,9 @@ def test_metrics_have_no_duplicate_series_and_a_bounded_number_of_streams():
         (ArchiveLoss(), ["lost: offsets 80 to 89"]),
         (None, ["lost: offsets 60 to 89"]),
         (
-            ArchiveLoss((7, 8), is_all=False),
+            ArchiveLoss((Range(7, 9),), is_all=False),
             [
-                "lost: at least 2 offsets of the archive, beginning with offset 7",
+                "lost in the archive: offsets 7 to 8, and later ones",
                 "lost: offsets 80 to 89",
             ],
         ),
