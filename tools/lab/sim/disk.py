@@ -303,6 +303,14 @@ class SimDisk:
         restored = {name: _File(bytearray(data), len(data)) for name, data in copy.files.items()}
         self._replace_folder(restored)
 
+    def is_durable(self, name: str) -> bool:
+        """Return True if a file exists, and its name and content would survive a power cut."""
+        file = self._files.get(name)
+        if file is None or file.dirty or file.stuck or file.durable_length < len(file.content):
+            return False
+        # A file that replaces another of the same name leaves one of the two.
+        return name in self._durable_names
+
     def wipe(self) -> None:
         """Durably remove all files, as when the disk is replaced."""
         self._replace_folder({})

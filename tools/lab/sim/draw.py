@@ -7,12 +7,15 @@ change the generators' names.
 
 from __future__ import annotations
 
+import importlib.util
 import random
 from dataclasses import replace
 
 from msgspec import structs
 
+from corfu.archiver.settings import ArchiverSettings
 from corfu.client.settings import ClientSettings
+from corfu.compression import Compression
 from corfu.config import HELD_MAX
 from corfu.gateway.state.levels import FIRST_LEVEL, LATEST_LEVEL
 from corfu.sequencer.settings import SequencerSettings
@@ -23,14 +26,19 @@ from corfu.types import SyncMode
 from .disk_worker import DiskLatency
 from .network import NetworkSettings
 from .options import (
+    ARCHIVE_STEPS,
+    ARCHIVER_KINDS,
     BASE_KINDS,
     EXTRA_KINDS,
+    FOLDER_KINDS,
     GATEWAY_KINDS,
     GROUP_KINDS,
     KEY_STEPS,
     KEYS,
     OUTAGE_KINDS,
     RESTORE_KINDS,
+    SMALL_ARCHIVER,
+    STORE_KINDS,
     STORM_KINDS,
     Options,
 )
@@ -91,6 +99,10 @@ LARGE_SHARE = 0.3
 
 KEYS_SHARES = (0.55, 0.1, 0.1, 0.25)
 """Fraction of the seeds for each value of `KEYS`."""
+
+
+HISTORY_SHARE = 0.15
+"""Fraction of the seeds with an archive that keep the usual clients and the history checker."""
 
 
 def draw(seed: int) -> Options:
@@ -158,6 +170,74 @@ def draw_with_gateways(seed: int) -> Options:
         append_gap_s=0.3,
         read_gap_s=0.5,
     )
+
+
+def with_archive(options: Options, seed: int) -> Options:
+    """Return the options with archivers, and a run long enough for policies to take effect."""
+    rng = random.Random(f"archive-{seed}")  # noqa: S311
+    object_store = rng.random() < 0.4
+    kinds = (*ARCHIVER_KINDS, *(STORE_KINDS if object_store else FOLDER_KINDS))
+    options = replace(
+        options,
+        archivers=rng.choice((1, 2, 2, 3)),
+        archiver=_archiver_settings(rng),
+        object_store=object_store,
+        hot_s=rng.choice((0, 0, 0, 1, 2)),
+        archive_late=rng.random() < 0.25,
+        archive_groups=rng.random() < 0.4,
+        archive_steps=_archive_steps(rng),
+        archive_step_gap_s=rng.choice((0.15, 0.5)),
+        archive_kinds=rng.choice((kinds, tuple(rng.sample(kinds, rng.randint(1, 3))))),
+        archive_fault_share=rng.choice((0.3, 0.7, 1.0)),
+        seconds=rng.uniform(3, 7),
+        fault_gap_s=rng.choice((0.5, 1.0, 2.0)),
+        client=structs.replace(options.client, part_bytes=1024, compression=_compression(rng)),
+        # The archive ends at `closed_until`, and ages come from the samples.
+        sequencer=structs.replace(
+            options.sequencer, hole_sweep_s=rng.choice((0.1, 0.3)), sample_s=0.5
+        ),
+        # Only the initial keys are tested with an archive. The other features need more CPU time.
+        keys="on" if options.keys == "on" else "off",
+        key_steps=(),
+        key_kinds=(),
+        kinds=tuple(kind for kind in options.kinds if kind != "reader_storm"),
+        read_stall_s_max=0.0,
+        minority_stops=False,
+        gateway_level=LATEST_LEVEL,
+        gateway_upgrade=False,
+        large_writers=0,
+    )
+    if rng.random() < HISTORY_SHARE:
+        # The history checker knows no deletion other than a trim.
+        steps = "request_run", "change_hot"
+        return replace(options, archive_steps=steps, clients=1, append_gap_s=0.2, read_gap_s=0.3)
+    return replace(options, clients=0, members=0, streams=False)
+
+
+def _archiver_settings(rng: random.Random) -> ArchiverSettings:
+    return structs.replace(
+        SMALL_ARCHIVER,
+        file_bytes=rng.choice((2500, 8000, 100_000)),
+        cut_s=rng.choice((0, 0, 1)),
+        block_bytes=rng.choice((1, 500, 5000)),
+        merge_files=rng.choice((2, 3, 8)),
+        cache_bytes=rng.choice((1000, 64 << 20)),
+        keys_max=rng.choice((4, 12, 1000)),
+    )
+
+
+def _archive_steps(rng: random.Random) -> tuple[str, ...]:
+    """Draw the admin's commands. Trims are rare, because they leave little for policies to do."""
+    some = tuple(rng.sample(ARCHIVE_STEPS, rng.randint(2, 5)))
+    policies = "limit_time", "limit_size", "compact", "compact", "keep"
+    return rng.choice(((*ARCHIVE_STEPS, *policies), (*some, "compact"), some, policies))
+
+
+def _compression(rng: random.Random) -> Compression:
+    """Draw the writers' compression. Without the `compression` extra, there is none."""
+    compression = Compression(rng.choice((None, "zstd", "lz4")))
+    is_installed = all(map(importlib.util.find_spec, ("zstandard", "lz4")))
+    return compression if is_installed else Compression()
 
 
 def with_keys(options: Options, seed: int, keys: str) -> Options:

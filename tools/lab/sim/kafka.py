@@ -136,7 +136,7 @@ class SimulatedGateways:
             await self._counting.begin(self._client("admin"), self.launch)
 
     def launch(self, name: str, program: Callable[[Client], Awaitable[None]]) -> None:
-        """Run `program` with a new client. `finish` asks it to stop and waits for it."""
+        """Run `program` with a new client. `end_work` asks it to stop and waits for it."""
 
         async def run(client: Client) -> None:
             try:
@@ -146,13 +146,16 @@ class SimulatedGateways:
 
         self._tasks.append(asyncio.create_task(run(self._client(name)), name=name))
 
-    async def finish(self) -> None:
-        """After healing, stop the clients, read the whole topic, and stop the gateways."""
+    async def end_work(self) -> None:
+        """After healing, stop the clients."""
         for client in self._clients:
             client.ends = True
         await self._trims.finish()
         await asyncio.gather(*self._tasks)
         self._world.check()
+
+    async def finish(self) -> None:
+        """After `end_work`, read the whole topic, and stop the gateways."""
         client = self._client("last")
         await self._changes.finish(client)
         for partition in PARTITIONS:

@@ -208,6 +208,7 @@ class MachineFaults:
         """
         world = self._world
         is_safe = world.options.sync is SyncMode.ALWAYS or host in world.replicas
+        is_safe |= host in world.archiver_hosts
         if is_safe or is_redundant(world, host):
             host.cut_power()
         else:

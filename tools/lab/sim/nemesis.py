@@ -104,6 +104,9 @@ class Nemesis:
             has_gateway_faults = options.gateways and options.gateway_kinds
             if has_gateway_faults and self._rng.random() < options.gateway_fault_share:
                 kind = self._rng.choice(options.gateway_kinds)
+            has_archive_faults = options.archivers and options.archive_kinds
+            if has_archive_faults and self._rng.random() < options.archive_fault_share:
+                kind = self._rng.choice(options.archive_kinds)
             number += 1
             if options.only_faults is not None and number not in options.only_faults:
                 continue

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
+from corfu.archiver.settings import ArchiverSettings
 from corfu.client.settings import ClientSettings
 from corfu.gateway.state.levels import LATEST_LEVEL
 from corfu.sequencer.settings import SequencerSettings
@@ -84,6 +85,42 @@ GATEWAY_KINDS = (
     "trim_to_tail",
     "short_retention",
     "gateway_state_trimmed",
+)
+
+ARCHIVER_KINDS = (
+    "archiver_killed",
+    "archiver_paused",
+    "archiver_cut_off",
+    "all_archivers_lose_power",
+    "archiver_wiped",
+    "worker_changes",
+    "file_missing",
+)
+FOLDER_KINDS = ("archiver_loses_power", "archiver_disk_full", "file_damaged")
+STORE_KINDS = ("store_errors", "store_errors", "store_outage")
+
+ARCHIVE_STEPS = (
+    "limit_time",
+    "limit_size",
+    "compact",
+    "keep",
+    "limit_log",
+    "trim_stream",
+    "delete_stream",
+    "trim_log",
+    "request_run",
+    "change_hot",
+)
+
+SMALL_ARCHIVER = ArchiverSettings(
+    file_bytes=8000,
+    cut_s=0,
+    block_bytes=500,
+    merge_files=3,
+    policy_s=0.5,
+    heartbeat_s=0.3,
+    reserve_bytes=8000,
+    scrub_rest_s=2.0,
 )
 
 KEY_KINDS = (
@@ -236,6 +273,30 @@ class Options:
     gateway_fault_share: float = 0.7
     """Fraction of the faults drawn from `gateway_kinds`, if there are gateways."""
 
+    archivers: int = 0
+    """Number of archivers. If nonzero, the archive is turned on, and has clients of its own."""
+
+    archiver: ArchiverSettings = SMALL_ARCHIVER
+    object_store: bool = False
+    """Whether the archive is in an object store, instead of the archivers' folders."""
+
+    hot_s: int = 0
+    archive_late: bool = False
+    """Whether the archive is turned on during the faults, instead of before them."""
+
+    archive_groups: bool = False
+    """Whether two consumer groups read the archive's workload."""
+
+    archive_steps: tuple[str, ...] = ARCHIVE_STEPS
+    """Commands that the archive's admin runs. With `clients`, they must delete nothing."""
+
+    archive_step_gap_s: float = 0.4
+    archive_append_gap_s: float = 0.15
+    archive_read_gap_s: float = 0.4
+    archive_kinds: tuple[str, ...] = (*ARCHIVER_KINDS, *FOLDER_KINDS)
+    archive_fault_share: float = 0.6
+    """Fraction of the faults drawn from `archive_kinds`, if there are archivers."""
+
     keys: str = "off"
     """Initial key setup, one of `KEYS`.
 
@@ -267,6 +328,9 @@ class Options:
             raise ValueError(f"invalid keys {self.keys!r}: expected one of {', '.join(KEYS)}")
         if not set(self.key_steps) <= set(KEY_STEPS):
             raise ValueError(f"invalid key_steps {self.key_steps}: expected {', '.join(KEY_STEPS)}")
+        if not set(self.archive_steps) <= set(ARCHIVE_STEPS):
+            expected = ", ".join(ARCHIVE_STEPS)
+            raise ValueError(f"invalid archive_steps {self.archive_steps}: expected {expected}")
 
     @property
     def workload(self) -> WorkloadOptions:

@@ -23,6 +23,7 @@ from corfu.tools.lab.workload.records import create_streams
 from corfu.tools.lab.workload.workload import Workload
 from corfu.types import Incarnation, Offset, UnitId
 
+from .archive import SimulatedArchive
 from .bit_rot import BitRot
 from .draw import draw
 from .group_faults import GroupFaults
@@ -108,10 +109,11 @@ def simulate(seed: int, options: Options | None = None) -> SeedReport:
 
         gateways = SimulatedGateways(world, recorder)
         kinds |= gateways.kinds()
-    nemesis = Nemesis(world, kinds)
+    archive = SimulatedArchive(world) if options.archivers else None
+    nemesis = Nemesis(world, kinds | ({} if archive is None else archive.kinds()))
     problem: str | None = None
     try:
-        world.loop.run(_run(world, nemesis, groups, keys, gateways, history))
+        world.loop.run(_run(world, nemesis, groups, keys, gateways, archive, history))
     except (RuleBroken, FinalLogError, SimulationError) as error:
         problem = f"{type(error).__name__}: {error}"
     except Exception as error:  # noqa: BLE001 - any escaping exception fails the seed
@@ -122,11 +124,12 @@ def simulate(seed: int, options: Options | None = None) -> SeedReport:
         problem=problem,
         virtual_s=world.loop.now,
         events=world.loop.events,
-        operations=len(history),
+        operations=len(history) + (0 if archive is None else len(archive.model.scans)),
         appended=sum(
             sum(place is not None for place in getattr(operation, "places", ()))
             for operation in history
-        ),
+        )
+        + (0 if archive is None else len(list(archive.model.placed()))),
         trace_hash=world.loop.trace_hash(),
         faults=world.faults,
         injected=tuple(nemesis.injected),
@@ -144,15 +147,11 @@ async def _run(
     groups: SimulatedGroups,
     keys: KeyOperator | None,
     gateways: SimulatedGateways | None,
+    archive: SimulatedArchive | None,
     history: list[Operation],
 ) -> None:
     options, recorder = world.options, groups.recorder
-    world.start()
-    await _run_servers_alone(world, world.rng.uniform(0, options.alone_s))
-    if options.streams and options.streams_first:
-        await _create_streams(world)
-    if gateways is not None:
-        await gateways.begin()
+    await _prepare(world, gateways, archive)
     groups.begin()
     large = LargeWorkload(world)
     await large.begin()
@@ -171,8 +170,7 @@ async def _run(
             await large.finish()
             if keys is not None:
                 await keys.finish()
-            if gateways is not None:
-                await gateways.finish()
+            await _finish_services(gateways, archive)
             await groups.finish()
             await _wait_for_redundancy(world)
             await _wait_for_repair(nemesis.bit_rot)
@@ -189,10 +187,43 @@ async def _run(
         pending = ", ".join([*world.loop.pending(), missing, *nemesis.bit_rot.unrepaired()])
         raise RuleBroken(f"liveness: not recovered in {options.settle_s} s: {pending}") from None
     _compare_replicas(world)
-    _check_history(history, final, groups, operator)
+    if options.clients:
+        _check_history(history, final, groups, operator)
     large.check(final)
     if gateways is not None:
         gateways.check(final)
+
+
+async def _prepare(
+    world: World, gateways: SimulatedGateways | None, archive: SimulatedArchive | None
+) -> None:
+    """Start the servers, and do what needs a cluster without faults."""
+    options = world.options
+    world.start()
+    await _run_servers_alone(world, world.rng.uniform(0, options.alone_s))
+    if options.streams and options.streams_first:
+        await _create_streams(world)
+    if archive is not None:
+        await archive.prepare()
+    if gateways is not None:
+        await gateways.begin()
+    if archive is not None:
+        await archive.begin(gateways)
+
+
+async def _finish_services(
+    gateways: SimulatedGateways | None, archive: SimulatedArchive | None
+) -> None:
+    """Stop the clients of the gateways and of the archive. The archive needs running gateways."""
+    if gateways is not None:
+        await gateways.end_work()
+    if archive is not None:
+        await archive.end_work()
+        await archive.finish()
+    if gateways is not None:
+        await gateways.finish()
+    if archive is not None:
+        await archive.check_cleanup()
 
 
 async def _end_work(
@@ -219,7 +250,7 @@ def _check_history(
         allow_lost_unshown=options.may_lose,
         lost_chains=() if operator is None else operator.lost_chains(),
         leases_hold=groups.leases_hold,
-        appends_complete=not (options.gateways or options.large_writers),
+        appends_complete=not (options.gateways or options.large_writers or options.archivers),
     )
     violations = check(history, final, options=known)
     if violations:
@@ -470,7 +501,8 @@ async def _final_log(world: World) -> FinalLog:
     await log.open()
     final = await read_final_log(log)
     world.check()
-    await compare_units(driver, _newest_state(world).active, final)
+    if not world.archiver_hosts:
+        await compare_units(driver, _newest_state(world).active, final)
     await log.close()
     return final
 

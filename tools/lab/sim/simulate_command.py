@@ -24,7 +24,7 @@ from corfu.tools.cli.gateway import require_extra
 from corfu.tools.cli.processes import interrupts_deferred, pool_initializer
 from corfu.tools.cli.tables import new_console
 
-from .draw import draw, draw_with_gateways
+from .draw import draw, draw_with_gateways, with_archive
 from .options import Options
 from .overrides import OverrideError, apply_overrides, override_texts, parse_overrides
 from .seed import SeedReport
@@ -75,15 +75,22 @@ class Totals:
 
 @dataclass(frozen=True, slots=True)
 class SeedChoices:
-    """Command-line choices (`--mode`, `--set`, `--kafka`) that adjust each seed's options."""
+    """Command-line choices (`--mode`, `--set`, `--kafka`, `--archive`) that adjust each seed."""
 
     mode: str
     sets: tuple[str, ...]
     kafka: bool = False
+    archive: bool = False
+
+    @property
+    def flags(self) -> list[str]:
+        """The flags that select the kind of seeds."""
+        return ["--kafka"] * self.kafka + ["--archive"] * self.archive
 
     def drawn(self, seed: int) -> Options:
         """Return a seed's options before the mode and the overrides are applied."""
-        return draw_with_gateways(seed) if self.kafka else draw(seed)
+        options = draw_with_gateways(seed) if self.kafka else draw(seed)
+        return with_archive(options, seed) if self.archive else options
 
     def options(self, seed: int) -> Options:
         """Return a seed's final options."""
@@ -95,7 +102,7 @@ class SeedChoices:
     def arguments(self) -> str:
         """Return the command-line arguments that reproduce these choices."""
         words = [] if self.mode == "both" else ["--mode", self.mode]
-        words += ["--kafka"] * self.kafka
+        words += self.flags
         return "".join(f" {shlex.quote(word)}" for word in [*words, *_set_arguments(self.sets)])
 
 
@@ -112,6 +119,7 @@ Examples:
   corfu simulate --seeds 1 --start 17 --trace         replay seed 17, with its event list
   corfu simulate --set keys=on                        or off, half-way, open (default: random)
   corfu simulate --kafka                              with Kafka gateways and their clients
+  corfu simulate --archive                            with archivers, retention and compaction
   corfu simulate --hours 2                            run seeds for two hours
   corfu simulate --shrink 17                          minimize the failing seed 17
 
@@ -153,6 +161,7 @@ failing seed is then shrunk to the fewest faults, machines and settings that sti
     help="Override an option of every seed; VALUE is JSON, or `default`.",
 )
 @click.option("--kafka", is_flag=True, help="Add Kafka gateways, their clients and their faults.")
+@click.option("--archive", is_flag=True, help="Add archivers, stream policies and their faults.")
 @click.option("--shrink", "to_shrink", type=int, metavar="SEED", help="Minimize a failing seed.")
 @click.option("--no-shrink", is_flag=True, help="Do not minimize a failing seed.")
 @click.option("--trace", is_flag=True, help="Print every run's event list and trace hash.")
@@ -169,13 +178,14 @@ def simulate(
     trace: bool,
     output: str,
     kafka: bool = False,
+    archive: bool = False,
 ) -> None:
     """Simulate whole clusters with faults in virtual time, and check the log's guarantees."""
     if seeds is not None and hours is not None:
         raise click.UsageError("--seeds and --hours cannot be used together")
     if kafka:
         require_extra()
-    choices = SeedChoices(mode, sets, kafka)
+    choices = SeedChoices(mode, sets, kafka, archive)
     try:
         choices.options(start)
     except (OverrideError, ValueError) as error:
@@ -250,7 +260,7 @@ def _shrink(seed: int, choices: SeedChoices) -> None:
 def _describe_shrunk(seed: int, shrunk: ShrinkResult, choices: SeedChoices) -> Iterable[str]:
     report = shrunk.report
     sets = override_texts(shrunk.options, choices.drawn(seed))
-    words = shlex.join(["--kafka"] * choices.kafka + _set_arguments(sets))
+    words = shlex.join(choices.flags + _set_arguments(sets))
     yield f"seed {seed}, shrunk in {shrunk.runs} runs to {len(report.injected)} faults:"
     yield from report.event_list
     yield f"violation: {report.problem}"

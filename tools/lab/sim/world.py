@@ -88,6 +88,7 @@ class World:
         self.log_drivers: list[Driver] = []
         self.host_at: dict[Address, Host] = {}
         self.joining: list[Host] = []
+        self.archiver_hosts: list[Host] = []
         self._replica_ids = options.replicas
         self.replicas = [self._replica_host(n) for n in range(1, options.replicas + 1)]
         count = options.chains * options.units_per_chain + options.spares
@@ -106,7 +107,7 @@ class World:
     @property
     def hosts(self) -> list[Host]:
         """All machines of the cluster."""
-        return [*self.replicas, *self.joining, *self.units]
+        return [*self.replicas, *self.joining, *self.units, *self.archiver_hosts]
 
     @property
     def sequencers(self) -> tuple[Address, ...]:

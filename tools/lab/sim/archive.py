@@ -1,0 +1,195 @@
+"""The archive in `corfu simulate`: its archivers, clients and final checks.
+
+`archive_audit.py` checks what the archive stores and deletes. `archive_model.py` checks what
+readers get.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Coroutine
+from typing import TYPE_CHECKING
+
+from corfu.client.log_client import LogClient
+
+from .archive_admin import ArchiveAdmin
+from .archive_audit import ArchiveAuditor
+from .archive_clients import (
+    STREAMS,
+    GroupReader,
+    Reader,
+    Writer,
+    open_log,
+    resume_position,
+    start_task,
+)
+from .archive_faults import ArchiveFaults
+from .archive_files import ArchiveFiles
+from .archive_model import ArchiveModel, Written
+from .archivers import archiver_host
+from .invariants import RuleBroken
+from .object_store import STORE_URL, SimObjectStore
+from .world import World
+
+if TYPE_CHECKING:
+    from .faults import FaultFunction
+    from .kafka import SimulatedGateways
+
+RULES = {
+    "stored": "each file of the current manifest has its durable copies",
+    "manifest": "each manifest follows the previous one, and changes no record",
+    "evicted": "the units drop only what the archive has",
+    "deletion": "nothing is deleted unless a user or the policy in force allows it",
+    "start": "a reader gets TrimmedError only below a start, which follows the last removed record",
+    "compaction": "a record is removed only if each of its views has a later one of its key",
+    "tombstone": "a tombstone outlives the earlier records of its key, and its retention",
+    "table": "a complete scan of a compacted stream misses no key",
+    "kept": "a reader gets each kept record once and in order, or else an error",
+    "position": "a record keeps its position, its Kafka offset and its content",
+    "revived": "no read gets a record after a trim or delete of it has returned",
+    "garbage": "in the end, only the manifest's files are left, without deleted records",
+}
+
+_POLL_S = 0.25
+_CLEANUP_S = 30.0
+
+
+class SimulatedArchive:
+    """Runs the archivers and their clients, and provides the archive's faults."""
+
+    def __init__(self, world: World) -> None:
+        self._world = world
+        options = world.options
+        store = SimObjectStore(world) if options.object_store else None
+        stores = {} if store is None else {STORE_URL: store}
+        world.archiver_hosts += [
+            archiver_host(world, number + 1, options.archiver, stores)
+            for number in range(options.archivers)
+        ]
+        self._files = ArchiveFiles(world, store)
+        self.auditor = ArchiveAuditor(world, self._files)
+        self.model = ArchiveModel(world, self.auditor)
+        self._admin = ArchiveAdmin(world, self.model, self.auditor)
+        self._writers = [Writer(world, self.model, f"writer{number}") for number in range(2)]
+        self._groups: list[GroupReader] = []
+        if options.archive_groups:
+            self._groups = [GroupReader(world, self.model, each) for each in ("raise", "skip")]
+        self._writing: list[asyncio.Task[None]] = []
+        self._reading: list[asyncio.Task[None]] = []
+
+    def kinds(self) -> dict[str, FaultFunction]:
+        """Return the fault functions by name."""
+        return ArchiveFaults(self._world, self._files, self.auditor).kinds()
+
+    async def prepare(self) -> None:
+        """Create the streams and groups, and turn the archive on if that is due."""
+        world, model = self._world, self.model
+        async with await open_log(world) as log:
+            deadline = log.endpoint.now() + world.options.settle_s
+            ids = await log.directory.stream_ids(STREAMS, deadline, create=True)
+            model.ids |= zip(STREAMS, ids, strict=True)
+            self.auditor.audited.update(ids)
+            for group in self._groups:
+                await group.create(log)
+            if not world.options.archive_late:
+                await self._admin.turn_on(log)
+
+    async def begin(self, gateways: SimulatedGateways | None) -> None:
+        """Start the admin, the writers and the readers."""
+        world, model = self._world, self.model
+        writing = [self._admin.run(), *(writer.run() for writer in self._writers)]
+        self._writing = [start_task(world, each, "archive writer") for each in writing]
+        reading: list[Coroutine[object, object, None]] = [
+            self._watch_copies(),
+            Reader(world, model, "follower").follow(),
+            *(Reader(world, model, f"reader{number}").run() for number in range(2)),
+            *(group.run() for group in self._groups),
+        ]
+        self._reading = [start_task(world, each, "archive reader") for each in reading]
+
+    async def _watch_copies(self) -> None:
+        while True:
+            await asyncio.sleep(_POLL_S)
+            self.auditor.check_copies()
+
+    async def end_work(self) -> None:
+        """After healing, stop the admin and the writers, and then all retention."""
+        self._admin.ends = True
+        for writer in self._writers:
+            writer.ends = True
+        await asyncio.wait(self._writing)
+        self._world.check()
+        async with await open_log(self._world) as log:
+            await self._admin.stop_retention(log)
+
+    async def _purge(self) -> None:
+        """Have everything archived, evicted and purged, and check that it is."""
+        world = self._world
+        async with await open_log(world) as log:
+            deadline = log.endpoint.now() + world.options.settle_s
+            run = await log.archive.request_run(deadline, purges=True)
+            while (await log.archive.status(deadline)).finished_run < run.number:
+                world.check()
+                await asyncio.sleep(_POLL_S)
+        self._check_purged(run.until)
+
+    def _check_purged(self, until: int) -> None:
+        auditor = self.auditor
+        records = [
+            each
+            for each in auditor.records.values()
+            if each.stream in self.model.ids.values() and each.position.offset < until
+        ]
+        for record in records:
+            if record.position.offset < auditor.start_of(record.stream):
+                raise RuleBroken(f"garbage: a purge has left {record}")
+        compacted = [each for each in records if auditor.state_of(each.stream).policy.compacts]
+        for (view, key), positions in auditor.by_key(compacted).items():
+            if len(positions) > 1 and isinstance(view, int):
+                raise RuleBroken(f"garbage: a purge has left {key!r} at {positions}")
+
+    async def finish(self) -> None:
+        """Purge the archive, stop the readers, and read everything."""
+        world = self._world
+        await self._purge()
+        for task in self._reading:
+            task.cancel()
+        await asyncio.wait(self._reading)
+        world.check()
+        async with await open_log(world) as log:
+            kept = await self._read_all(log, None) | await self._read_all(log, STREAMS)
+            for group in self._groups:
+                await group.finish(log, {each for each in kept if each.data is not None})
+        self.model.check_scans()
+
+    async def check_cleanup(self) -> None:
+        """Wait until each archiver has all files of the manifest, and no others."""
+        world = self._world
+        until = world.loop.now + _CLEANUP_S
+        while (problem := self._cleanup_problem()) is not None:
+            if world.loop.now > until:
+                raise RuleBroken(problem)
+            await asyncio.sleep(_POLL_S)
+            world.check()
+
+    async def _read_all(self, log: LogClient, streams: tuple[str, ...] | None) -> set[Written]:
+        reader, start, found = Reader(self._world, self.model, "last"), None, set[Written]()
+        while True:
+            scan = await reader.scan(log, streams, start)
+            found.update(written for _, written in scan.delivered)
+            if scan.ended is not None and scan.error is None:
+                return found
+            start = resume_position(scan)
+
+    def _cleanup_problem(self) -> str | None:
+        """Describe a file that is missing or left over in some place, or return None."""
+        files, listed = self._files, {file.name for file in self.auditor.files}
+        if files.store is not None and files.store.writes_pending:
+            return "garbage: the store has not yet applied all writes"
+        for place, names in files.names_by_place().items():
+            if extra := sorted(names - listed):
+                return f"garbage: {place} still has {extra[:3]} at manifest {self.auditor.number}"
+        for file in self.auditor.files if files.store is None else ():
+            if len(files.holders(file)) < len(self._world.archiver_hosts):
+                return f"stored: not every archiver has an intact {file.name}"
+        return None

@@ -1,0 +1,261 @@
+"""Checks each change of a simulated archive at the moment when Paxos chooses it.
+
+The auditor decodes every committed file, and so knows exactly which records each commit removes.
+It compares that with the policies in force. Its history then tells `archive_model.py` which records
+a reader may have missed.
+"""
+
+from __future__ import annotations
+
+import math
+from bisect import bisect_right
+from collections import defaultdict
+from collections.abc import Callable, Hashable
+from operator import itemgetter
+
+from corfu.archiver.manifest import Manifest
+from corfu.labels import NO_STREAM
+from corfu.messages import UNKNOWN_STREAM, PolicyOwner, Retention, StoredFile, StreamState
+from corfu.sequencer.state.archive import config_of, progress_of
+from corfu.sequencer.state.directory import STREAMS_REVISION, Directory, Kind
+from corfu.sequencer.state.marks import ARCHIVED, log_start_of, mark_of
+from corfu.sequencer.state.policies import states_after
+from corfu.sequencer.state.retention import retention_of
+from corfu.types import Offset, Position, Slot, StreamId
+
+from .archive_files import ArchiveFiles, FileContents, StoredRecord
+from .invariants import RuleBroken
+from .world import World
+
+_COPY_DESTROYING_FAULTS = "archiver_wiped", "file_damaged", "file_missing"
+
+_TOMBSTONE_SLACK_S = 1.0
+"""How much the cluster clock may differ between two leaders, given frequent samples."""
+
+Permit = Callable[[StreamId, int], bool]
+"""Returns True if a user has asked to delete a stream's records below an offset."""
+
+
+class Timeline:
+    """The history of an offset that only rises."""
+
+    def __init__(self) -> None:
+        self._steps: list[tuple[float, int]] = [(-math.inf, 0)]
+
+    @property
+    def last(self) -> int:
+        """The current value."""
+        return self._steps[-1][1]
+
+    def raise_to(self, now: float, offset: int) -> None:
+        """Record that the value is at least `offset` from now on."""
+        if offset > self.last:
+            self._steps.append((now, offset))
+
+    def at(self, time: float) -> int:
+        """Return the value at a time."""
+        return self._steps[bisect_right(self._steps, time, key=itemgetter(0)) - 1][1]
+
+    def passed_at(self, offset: int) -> float:
+        """Return when the value rose above `offset`; infinity if it has not."""
+        index = bisect_right(self._steps, offset, key=itemgetter(1))
+        return self._steps[index][0] if index < len(self._steps) else math.inf
+
+
+class ArchiveAuditor:
+    """Follows the chosen commands, and fails the run when one violates a rule.
+
+    Attributes:
+        permits: The deletions that users have asked for.
+        audited: The streams whose starts are checked.
+        states: The current state of each stream that has one.
+        files: The current manifest's own file, and those that it lists.
+        records: The records in those files, including those below their stream's start.
+        compacted_at: When compaction removed each record.
+    """
+
+    def __init__(self, world: World, files: ArchiveFiles) -> None:
+        self._world = world
+        self._files = files
+        self._earlier_hook = world.on_chosen
+        world.on_chosen = self._on_chosen
+        self.permits: list[Permit] = []
+        self.audited: set[StreamId] = {NO_STREAM}
+        self.states: dict[StreamId, StreamState] = {}
+        self.files: list[StoredFile] = []
+        self.records: dict[Position, StoredRecord] = {}
+        self.compacted_at: dict[StoredRecord, float] = {}
+        self.log_start, self.trim_mark = Timeline(), Timeline()
+        self.number = 0
+        self._starts: defaultdict[StreamId, Timeline] = defaultdict(Timeline)
+        self._closed_until = Timeline()
+        self._revision = self._manifest_end = 0
+        self._copies_min = 1
+        self._contents: dict[str, FileContents] = {}
+        self._sizes: dict[tuple[StreamId, int], int] = {}
+        """The largest stored size that each stream has had at each offset."""
+
+    def start_of(self, stream: StreamId, time: float = math.inf) -> int:
+        """Return the offset below which a stream's records were deleted at a time."""
+        return max(self.log_start.at(time), self._starts[stream].at(time))
+
+    def state_of(self, stream: StreamId) -> StreamState:
+        """Return a stream's current state."""
+        return self.states.get(stream) or StreamState(stream)
+
+    def check_copies(self) -> None:
+        """Raise RuleBroken unless each file of the current manifest has its copies."""
+        files, is_reduced = self._files, self._world.faults.keys() & _COPY_DESTROYING_FAULTS
+        for file in self.files:
+            if files.store is not None or is_reduced:
+                count, needed = int(files.read(file) is not None), 1
+            else:
+                count, needed = len(files.holders(file)), self._copies_min
+            if count < needed:
+                raise RuleBroken(f"stored: {file.name} has {count} of {needed} durable copies")
+
+    def _on_chosen(self, slot: Slot, value: bytes, directory: Directory) -> None:
+        if self._earlier_hook is not None:
+            self._earlier_hook(slot, value, directory)
+        try:
+            self._audit(directory)
+        except RuleBroken as error:
+            self._world.fail(error)
+
+    def _audit(self, directory: Directory) -> None:
+        now, states = self._world.loop.now, self._world.states()
+        for state in states:
+            self.trim_mark.raise_to(now, state.trim_mark)
+            self._closed_until.raise_to(now, state.closed_until)
+        self.log_start.raise_to(now, log_start_of(directory, Offset(self.trim_mark.last)))
+        if (config := config_of(directory)) is None or not states:
+            return
+        self._copies_min = min(config.copies, states[0].active.min_replicas)
+        if (revision := directory.number(Kind.ARCHIVE, STREAMS_REVISION)) != self._revision:
+            for new in states_after(directory, self._revision, revision):
+                self._on_state(new, retention_of(directory))
+            self._revision = revision
+        progress = progress_of(directory)
+        if progress.manifest is not None and [progress.manifest] != self.files[:1]:
+            self._on_commit(progress.number, progress.manifest)
+        archived = min(mark_of(directory, ARCHIVED), max(self._manifest_end, self.log_start.last))
+        if self.trim_mark.last > archived:
+            raise RuleBroken(f"evicted: the trim mark has passed the archive's end at {archived}")
+
+    # Starts.
+
+    def _on_state(self, new: StreamState, retention: Retention) -> None:
+        stream, old_start = new.stream, self._starts[new.stream].last
+        self.states[stream] = new
+        if new.start < old_start:
+            raise RuleBroken(f"deletion: the start of stream {stream} fell to {new.start}")
+        if new.start > old_start:
+            self._world.note("archive", f"stream {stream} starts at {new.start}")
+            is_permitted = any(permit(stream, new.start) for permit in self.permits)
+            if stream in self.audited and not is_permitted:
+                self._check_retention(new, retention)
+            self._starts[stream].raise_to(self._world.loop.now, new.start)
+
+    def _check_retention(self, new: StreamState, retention: Retention) -> None:
+        policy, what = new.policy, f"stream {new.stream} was deleted below {new.start}"
+        if new.start > self.trim_mark.last:
+            raise RuleBroken(f"deletion: {what}, which nobody asked for and the units still have")
+        streams = {stream for stream, _ in self._sizes} - {UNKNOWN_STREAM}
+        by_log = self._exceeds(streams, new.start, retention.time_s, retention.size_bytes)
+        is_allowed = by_log
+        if not policy.inherits:
+            is_allowed = self._exceeds({new.stream}, new.start, policy.time_s, policy.size_bytes)
+        if not is_allowed or (new.owner is PolicyOwner.UNADOPTED and not by_log):
+            raise RuleBroken(f"deletion: {what}, under {new.owner.name} {policy} and {retention}")
+        if (new.stream, new.start - 1) not in self._sizes:
+            raise RuleBroken(f"start: {what}, but has no record just below that")
+        self._world.count("deletions by retention")
+
+    def _exceeds(self, streams: set[StreamId], start: int, time_s: int, size_bytes: int) -> bool:
+        """Return True if a limit allows the deletion of these streams' records below `start`."""
+        if time_s and self._age_s(start - 1) >= time_s:
+            return True
+        sizes = self._sizes.items()
+        return 0 < size_bytes <= sum(n for (s, at), n in sizes if s in streams and at >= start)
+
+    def _age_s(self, offset: int) -> float:
+        """Return for how long an offset has been closed, by the fastest clock of any replica."""
+        world = self._world
+        return (world.loop.now - self._closed_until.passed_at(offset)) * world.fastest_replica_clock
+
+    # Manifests.
+
+    def _on_commit(self, number: int, own: StoredFile) -> None:
+        world = self._world
+        world.note("archive", f"manifest {number}")
+        world.count("manifests")
+        if number != self.number + 1:
+            raise RuleBroken(f"manifest: number {number} replaces number {self.number}")
+        self.number, self.files = number, [own]
+        manifest = Manifest.decode(own, self._read(own))
+        self.files += [file.stored for file in manifest.files]
+        self.check_copies()
+        self._contents = {
+            file.name: self._contents.get(file.name)
+            or self._files.decode(file, self._read(file.stored))
+            for file in manifest.files
+        }
+        listed = [record for each in self._contents.values() for record in each.records]
+        old, self.records = self.records, {record.position: record for record in listed}
+        if len(self.records) < len(listed):
+            raise RuleBroken(f"manifest: number {number} has a position twice")
+        for contents in self._contents.values():
+            for place, size in contents.sizes.items():
+                self._sizes[place] = max(size, self._sizes.get(place, 0))
+        for position, record in self.records.items():
+            if position.offset < self._manifest_end and old.get(position) != record:
+                raise RuleBroken(f"manifest: {old.get(position)} has become {record}")
+        self._manifest_end = manifest.end
+        self._check_removed([record for at, record in old.items() if at not in self.records])
+
+    def _read(self, file: StoredFile) -> bytes:
+        if (data := self._files.read(file)) is None:
+            raise RuleBroken(f"stored: {file.name} is committed without a durable copy")
+        return data
+
+    def _check_removed(self, removed: list[StoredRecord]) -> None:
+        """Check that compaction explains each removed record that is not below its start."""
+        compacted = [r for r in removed if r.position.offset >= self.start_of(r.stream) and r.views]
+        if not compacted:
+            return
+        staying, going = self.by_key(list(self.records.values())), self.by_key(compacted)
+        for record in compacted:
+            state = self.state_of(record.stream)
+            is_allowed = state.policy.compacts and state.owner is not PolicyOwner.UNADOPTED
+            if not is_allowed or record.key is None:
+                raise RuleBroken(f"deletion: {record} was removed under {state}")
+            for view in record.views:
+                self._check_view(record, staying[view, record.key], going[view, record.key])
+            self.compacted_at[record] = self._world.loop.now
+            self._world.count("records compacted")
+
+    def _check_view(
+        self, record: StoredRecord, staying: list[Position], going: list[Position]
+    ) -> None:
+        """Check a removal against the other records of its key in one view."""
+        if any(record.position < each and each.offset < self.trim_mark.last for each in staying):
+            return
+        if record.data is not None:
+            raise RuleBroken(f"compaction: {record} was the last of its key for some readers")
+        if min(staying + going) < record.position:
+            raise RuleBroken(f"tombstone: {record} did not outlive an earlier record of its key")
+        kept_s = self.state_of(record.stream).policy.tombstones_s
+        if self._age_s(record.position.offset) < kept_s - _TOMBSTONE_SLACK_S:
+            raise RuleBroken(f"tombstone: {record} was not kept for {kept_s} s")
+        self._world.count("tombstones dropped")
+
+    def by_key(
+        self, records: list[StoredRecord]
+    ) -> defaultdict[tuple[Hashable, bytes | None], list[Position]]:
+        """Return the positions of the records that are not below their start, by view and key."""
+        found: defaultdict[tuple[Hashable, bytes | None], list[Position]] = defaultdict(list)
+        for record in records:
+            if record.key is not None and record.position.offset >= self.start_of(record.stream):
+                for view in record.views:
+                    found[view, record.key].append(record.position)
+        return found

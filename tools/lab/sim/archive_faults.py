@@ -1,0 +1,215 @@
+"""Faults of archivers and of the object store.
+
+Archivers are also subject to the faults in `machine_faults.py` and `network_faults.py`. Those here
+are aimed at the worker, while it commits a step.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import random
+
+from corfu.archiver.manifest import number_in
+from corfu.archiver.process import ArchiverProcess
+from corfu.messages import StoredFile
+from corfu.sequencer.handlers.archive import ARCHIVER_DEAD_S
+
+from .archive_audit import ArchiveAuditor
+from .archive_files import ArchiveFiles
+from .disk import Crashed, FolderCopy, SimDisk
+from .faults import FaultFunction
+from .world import Host, World
+
+
+class ArchiveFaults:
+    """The method names are the fault names in options and reports."""
+
+    def __init__(self, world: World, files: ArchiveFiles, auditor: ArchiveAuditor) -> None:
+        self._world = world
+        self._files = files
+        self._auditor = auditor
+
+    def kinds(self) -> dict[str, FaultFunction]:
+        """Return the fault functions by name."""
+        steps = (
+            self.archiver_killed,
+            self.archiver_paused,
+            self.archiver_cut_off,
+            self.archiver_loses_power,
+            self.all_archivers_lose_power,
+            self.archiver_disk_full,
+            self.archiver_wiped,
+            self.worker_changes,
+            self.file_damaged,
+            self.file_missing,
+            self.store_errors,
+            self.store_outage,
+        )
+        return {step.__name__: step for step in steps}
+
+    async def archiver_killed(self, rng: random.Random) -> None:
+        """Kill an archiver, and restart it."""
+        host = await self._busy_host(rng)
+        host.kill()
+        await asyncio.sleep(_absence_s(rng))
+        host.start()
+
+    async def archiver_paused(self, rng: random.Random) -> None:
+        """Pause an archiver. If that lasts, it resumes as a second worker."""
+        host = await self._busy_host(rng)
+        host.pause()
+        await asyncio.sleep(_absence_s(rng))
+        host.resume()
+
+    async def archiver_cut_off(self, rng: random.Random) -> None:
+        """Block one direction between an archiver and the replicas, or the other archivers."""
+        world, host = self._world, await self._busy_host(rng)
+        others = rng.choice((world.replicas, world.replicas, world.archiver_hosts))
+        ends = [[host.address], [each.address for each in others if each is not host]]
+        rng.shuffle(ends)
+        world.network.block(*ends)
+        await asyncio.sleep(_absence_s(rng))
+        world.network.unblock(*ends)
+
+    async def worker_changes(self, rng: random.Random) -> None:
+        """Restart the leader during a commit. The next leader may choose another worker."""
+        worker = await self._busy_host(rng)
+        worker.pause()
+        for host in self._world.leaders():
+            host.kill()
+            host.start()
+        await asyncio.sleep(rng.uniform(0.5, 2.5))
+        worker.resume()
+
+    async def archiver_loses_power(self, rng: random.Random) -> None:
+        """Cut an archiver's power at one of its next disk operations."""
+        host, left = rng.choice(self._world.archiver_hosts), rng.randint(1, 12)
+
+        def before(_operation: str, _name: str) -> None:
+            nonlocal left
+            if (left := left - 1) == 0:
+                raise Crashed
+
+        host.may_crash, host.disk.before_operation = True, before
+        for _ in range(100):
+            await asyncio.sleep(0.02)
+            if not host.running:
+                break
+        host.cut_power()
+        await asyncio.sleep(rng.uniform(0, 0.5))
+        host.start()
+
+    async def all_archivers_lose_power(self, rng: random.Random) -> None:
+        """Cut the power of all archivers at once."""
+        await self._busy_host(rng)
+        for host in self._world.archiver_hosts:
+            host.cut_power()
+        await asyncio.sleep(rng.uniform(0, 0.5))
+        for host in self._world.archiver_hosts:
+            host.start()
+
+    async def archiver_disk_full(self, rng: random.Random) -> None:
+        """Leave an archiver little or no free space for a while."""
+        host = rng.choice(self._world.archiver_hosts)
+        host.may_crash = True
+        host.disk.capacity_bytes = host.disk.used_bytes + rng.choice((0, 500, 5000))
+        await asyncio.sleep(rng.uniform(0.5, 4))
+        host.disk.capacity_bytes = None
+        host.start()
+
+    async def archiver_wiped(self, rng: random.Random) -> None:
+        """Replace an archiver's disk, if others have its files that are or may be committed."""
+        host, world = rng.choice(self._world.archiver_hosts), self._world
+        others = [each.disk for each in world.archiver_hosts if each is not host]
+        pending = [
+            name
+            for name in host.disk.names()
+            if (number_in(name, world.cluster) or 0) > self._auditor.number
+        ]
+        if all(any(disk.is_durable(name) for disk in others) for name in pending) and all(
+            self._has_other_copy(file, host) for file in self._auditor.files
+        ):
+            host.kill()
+            world.note(host.name, "is wiped")
+            host.disk = SimDisk()
+            await asyncio.sleep(rng.uniform(0, 0.5))
+            host.start()
+
+    async def file_damaged(self, rng: random.Random) -> None:
+        """Flip a bit in one copy of a committed file that has another."""
+        if self._auditor.files and self._files.store is None:
+            file = rng.choice(self._auditor.files)
+            if len(holders := self._files.holders(file)) > 1:
+                host = rng.choice(holders)
+                self._world.note(host.name, f"has a damaged {file.name}")
+                host.disk.flip(file.name, rng.randrange(file.size), rng.randrange(8))
+
+    async def file_missing(self, rng: random.Random) -> None:
+        """Remove all copies of a committed file. An operator then puts one back."""
+        files, world = self._files, self._world
+        file = rng.choice(self._auditor.files) if self._auditor.files else None
+        if file is None or file.name in files.hidden or (data := files.read(file)) is None:
+            return
+        world.note("nemesis", f"removes {file.name}")
+        files.hidden[file.name] = data
+        self._replace_file(file.name, None, world.archiver_hosts)
+        try:
+            await asyncio.sleep(rng.uniform(0.5, 3))
+        finally:
+            self._replace_file(file.name, data, [rng.choice(world.archiver_hosts)])
+            del files.hidden[file.name]
+
+    def _replace_file(self, name: str, data: bytes | None, hosts: list[Host]) -> None:
+        """Write or remove a file, and restart the archivers, so that no cache has it."""
+        store = self._files.store
+        for host in hosts:
+            host.kill()
+            files = {**host.disk.copy().files, name: data} if store is None else {}
+            if files:
+                host.disk.restore(FolderCopy({k: v for k, v in files.items() if v is not None}))
+            host.start()
+        if store is not None and data is not None:
+            store.objects[name] = data
+        elif store is not None:
+            del store.objects[name]
+
+    async def store_errors(self, rng: random.Random) -> None:
+        """Fail some requests to the object store. Failed writes may take effect later."""
+        if (store := self._files.store) is not None:
+            store.error_share = rng.choice((0.05, 0.2, 0.5))
+            try:
+                await asyncio.sleep(rng.uniform(0.5, 4))
+            finally:
+                store.error_share = 0.0
+
+    async def store_outage(self, rng: random.Random) -> None:
+        """Fail all requests to the object store."""
+        if (store := self._files.store) is not None:
+            await self._busy_host(rng)
+            store.outages += 1
+            try:
+                await asyncio.sleep(_absence_s(rng))
+            finally:
+                store.outages -= 1
+
+    def _has_other_copy(self, file: StoredFile, host: Host) -> bool:
+        files = self._files
+        return files.store is not None or any(each is not host for each in files.holders(file))
+
+    async def _busy_host(self, rng: random.Random) -> Host:
+        """Return a worker that commits a step within a second, or else any archiver."""
+        for _ in range(200 if rng.random() < 0.8 else 0):
+            for host in self._world.archiver_hosts:
+                archive = (
+                    host.process.archive if isinstance(host.process, ArchiverProcess) else None
+                )
+                if archive is not None and archive.publisher._lock.locked():
+                    await asyncio.sleep(rng.expovariate(1 / 0.01))
+                    return host
+            await asyncio.sleep(0.005)
+        return rng.choice(self._world.archiver_hosts)
+
+
+def _absence_s(rng: random.Random) -> float:
+    """Draw an absence, which is sometimes long enough for the leader to replace the worker."""
+    return rng.uniform(*rng.choice(((0, 0.3), (0.3, 2), (ARCHIVER_DEAD_S, ARCHIVER_DEAD_S + 1))))

@@ -1,0 +1,134 @@
+"""Direct access to the files of a simulated archive, on the archivers' disks or in the store."""
+
+from __future__ import annotations
+
+from collections.abc import Hashable, Iterator
+from typing import NamedTuple
+
+from xxhash import xxh3_64_intdigest
+
+from corfu.archived_entry import Row, decode_rows
+from corfu.archiver.data_file import decode_footer
+from corfu.archiver.entries import OpenEntry, describe
+from corfu.archiver.manifest import DataFile, number_in
+from corfu.compression import Compression, EntryCodec
+from corfu.labels import NO_STREAM
+from corfu.messages import StoredFile
+from corfu.types import Position, StreamId
+
+from .object_store import SimObjectStore
+from .world import Host, World
+
+NAME_HEADER = "name"
+"""The header in which the archive's workload gives each record of a stream a unique name."""
+
+
+class StoredRecord(NamedTuple):
+    """A record in an archive file.
+
+    Attributes:
+        position: Its position in the log.
+        stream: Its stream, or the stream of its topic.
+        key: Its key.
+        data: Its data, or None for a tombstone.
+        name: The value of its `NAME_HEADER`, if any.
+        views: Who reads it: its stream's id for native readers, and its partition for Kafka's.
+        kafka_offset: Its offset in that partition.
+    """
+
+    position: Position
+    stream: StreamId
+    key: bytes | None
+    data: bytes | None
+    name: bytes | None
+    views: tuple[Hashable, ...]
+    kafka_offset: int | None
+
+
+class FileContents(NamedTuple):
+    """The records of a data file, and the stored size of each stream in each of its entries."""
+
+    records: list[StoredRecord]
+    sizes: dict[tuple[StreamId, int], int]
+
+
+class ArchiveFiles:
+    """Finds and decodes files, without a request to any server.
+
+    Attributes:
+        store: The object store, or None if the archive is in folders.
+        hidden: The content of the files that a fault has removed everywhere for a while.
+    """
+
+    def __init__(self, world: World, store: SimObjectStore | None) -> None:
+        self._world = world
+        self._codec = EntryCodec(Compression())
+        self.store = store
+        self.hidden: dict[str, bytes] = {}
+
+    def holders(self, file: StoredFile) -> list[Host]:
+        """Return the archivers that have an intact copy, which would survive a power cut."""
+        return [
+            host
+            for host in self._world.archiver_hosts
+            if host.disk.is_durable(file.name)
+            and xxh3_64_intdigest(host.disk.read(file.name, 0, file.size)) == file.digest
+        ]
+
+    def read(self, file: StoredFile) -> bytes | None:
+        """Return a file's content; None if there is no intact and durable copy."""
+        if file.name in self.hidden:
+            return self.hidden[file.name]
+        if self.store is not None:
+            return self.store.objects.get(file.name)
+        holders = self.holders(file)
+        return holders[0].disk.read(file.name, 0, file.size) if holders else None
+
+    def names_by_place(self) -> dict[str, set[str]]:
+        """Return the names of the archive's files in the store, or on each archiver's disk."""
+        world = self._world
+        places = {host.name: host.disk.names() for host in world.archiver_hosts}
+        if self.store is not None:
+            places = {"the store": list(self.store.objects)}
+        return {
+            place: {
+                name
+                for name in names
+                if number_in(name.removesuffix(".tmp"), world.cluster) is not None
+            }
+            for place, names in places.items()
+        }
+
+    def decode(self, file: DataFile, data: bytes) -> FileContents:
+        """Decode a whole data file."""
+        contents = FileContents([], {})
+        for block in decode_footer(file, data[file.footer_at :]):
+            for row in decode_rows(data[block.position : block.position + block.length]):
+                if row.entry:
+                    contents.records.extend(self._records_of(row))
+                    sizes = describe(row, self._codec)[0]
+                    contents.sizes.update(((each, row.offset), size) for each, size in sizes)
+        return contents
+
+    def _records_of(self, row: Row) -> Iterator[StoredRecord]:
+        entry = OpenEntry(row, self._codec)
+        if not entry.value.headers:
+            for index, plain in enumerate(entry.value.records):
+                position = Position(row.offset, entry.original_index(index))
+                yield StoredRecord(position, NO_STREAM, None, plain, None, (NO_STREAM,), None)
+            return
+        for group in entry.groups():
+            span = group.span
+            views: tuple[Hashable, ...] = (group.stream,) if group.is_native else ()
+            views += () if span is None else ((span.generation, span.partition),)
+            fields = zip(group.indexes, group.deltas, group.kafka_records(), strict=True)
+            for index, delta, (key, data, headers, _) in fields:
+                yield StoredRecord(
+                    Position(row.offset, entry.original_index(index)),
+                    group.stream,
+                    key,
+                    data,
+                    dict(headers).get(NAME_HEADER),
+                    views,
+                    None if span is None else span.offset + delta,
+                )
