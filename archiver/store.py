@@ -55,6 +55,8 @@ class Store(Protocol):
 
 async def check_store(store: Store, name: str) -> None:
     """Write, list, read and delete a file. Raises StoreError if the store cannot be used."""
+    # Some S3 servers answer a write to a missing bucket by creating it, or by denying access.
+    await store.sizes(name)
     await store.put(name, _CHECK_TEXT)
     try:
         is_listed = name in await store.sizes(name)

@@ -87,6 +87,7 @@ async def test_missing_bucket_is_neither_a_missing_file_nor_an_empty_store():
     store = open_s3("s3://no-such-bucket/shop")
     for name in ("get", "sizes", "delete"):
         assert "the bucket does not exist" in await failure_of(CALLS[name](store))
+    assert "the bucket does not exist" in await failure_of(check_store(store, "check"))
     assert "s3://no-such-bucket/shop" in await failure_of(CALLS["put"](store))
 
 
