@@ -383,7 +383,7 @@ def abandon(
     Use this when no unit of a chain will ever return. Its entries then read as LOST, and the log
     continues on the other chains or on spares. Make sure that the units are off: one that still
     serves a client would not learn that it was abandoned. They must be formatted before they
-    rejoin.
+    rejoin. Entries that are already in the archive stay readable.
     """
     ids = " ".join(map(str, units))
 

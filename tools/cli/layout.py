@@ -7,19 +7,21 @@ from collections.abc import Mapping
 from typing import NamedTuple
 
 import click
+from msgspec.structs import replace
 
 from corfu.addresses import parse_addresses
 from corfu.display import timestamp_text
 from corfu.health import Health
 from corfu.layout import Layout
 from corfu.messages import StatusIs
-from corfu.types import Epoch
+from corfu.types import Epoch, Range
 
 from .admin_client import AdminClient, connect_admin
 from .failure import CommandError, Status
 from .layout_changes import changes
 from .options import STATUS_TIMEOUT_S, cluster_option, output_option, timeout_option
 from .runner import run
+from .status_archive import lost_ranges
 from .tables import (
     chain_text,
     counted,
@@ -54,6 +56,7 @@ Examples:
 
 A chain lists its units from head to tail. Within a segment, an offset belongs to chain number
 (offset modulo the number of chains). LOST means that the chain and its data were abandoned.
+With an archive, the units lack the evicted offsets, and archived ones outlive their chain.
 """,
 )
 @click.option(
@@ -70,6 +73,8 @@ def show(epoch: int | None, cluster: str, timeout: float, output: str) -> None:
     budget_s = min(timeout, STATUS_TIMEOUT_S)
     health, past = run(_fetch(cluster, budget_s, wants_past=epoch is not None))
     best = health.best
+    if best.lost:
+        best = replace(best, lost=run(_lost_ranges(cluster, budget_s)))
     shown = best.layout if epoch is None else _find(past, best.layout, Epoch(epoch))
     status = best if shown is best.layout else None
     if output == "json":
@@ -152,6 +157,11 @@ def history_json(past: tuple[Layout, ...], known: EpochDetails) -> list[dict[str
         status = {"activated_at": at, "reason": why, "changes": list(what)}
         found.append(layout_json(each) | status)
     return found
+
+
+async def _lost_ranges(cluster: str, budget_s: float) -> tuple[Range, ...]:
+    async with connect_admin(parse_addresses(cluster)) as client:
+        return await lost_ranges(client, await client.health(cluster, budget_s))
 
 
 async def _fetch(

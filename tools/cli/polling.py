@@ -292,7 +292,7 @@ async def _take_snapshot(
     health = with_socket_buffers(with_placement(health, counts, client.driver.resolve), counts)
     health = await client.with_trim_holds(health, counts)
     archive = await read_archive(client, health, counts)
-    archive = await read_loss(client, archive, before and before.archive)
+    archive = await read_loss(client, archive, None if before is None else before.archive)
     health = with_archive(health, archive)
     return ClusterSnapshot(time.monotonic(), health, tail_reply, tuple(found), holes, left, archive)
 

@@ -15,7 +15,7 @@ from rich.progress_bar import ProgressBar
 from rich.table import Table
 
 from corfu.addresses import parse_addresses
-from corfu.health import leader_of
+from corfu.health import assess, leader_of
 from corfu.messages import Scrub, ScrubIs, StatusIs, UnitStatus
 from corfu.types import Address, Range
 
@@ -23,6 +23,7 @@ from .admin_client import AdminClient, connect_admin
 from .failure import CommandError, Status
 from .options import cluster_option, output_option, timeout_option
 from .runner import run
+from .status_archive import lost_ranges
 from .tables import new_console, offset_range_text
 
 _POLL_S = 0.25
@@ -129,7 +130,8 @@ async def _scrub(
         else:
             for tracker in trackers:
                 tracker.silent = tracker.reply is None
-        return trackers, (await _best_status(client, replicas)).lost
+        health = assess(replicas, [await _best_status(client, replicas)])
+        return trackers, await lost_ranges(client, health)
 
 
 async def start_scrub(

@@ -23,7 +23,7 @@ from corfu.messages import (
     ReadArchive,
 )
 from corfu.ports import UnansweredError
-from corfu.types import Address, Offset, Range, RequestId, StreamId
+from corfu.types import OFFSET_MAX, Address, Offset, Range, RequestId, StreamId
 
 from .admin_client import SERVER_TIMEOUT_S, AdminClient
 from .tables import counted, offset_range_text
@@ -190,6 +190,23 @@ async def read_loss(
 def _lost_range(row: Row, log_start: Offset) -> Range:
     first = row.offset if row.details.lost_from is None else row.details.lost_from
     return Range(max(first, log_start), Offset(row.offset + 1))
+
+
+async def lost_ranges(client: AdminClient, health: Health) -> tuple[Range, ...]:
+    """Return the ranges that the units have lost, without the offsets that the archive has."""
+    on_units = health.best.lost
+    archive = await read_loss(client, await find_archive(client, health)) if on_units else None
+    return on_units if archive is None else without_archived(on_units, archive)
+
+
+def without_archived(lost: tuple[Range, ...], archive: ArchiveReport) -> tuple[Range, ...]:
+    """Return the parts of the units' lost ranges that the archive is not known to have."""
+    loss = archive.loss
+    if loss is None or not loss.is_all:
+        return lost
+    lacking = (*loss.ranges, Range(archive.status.archived, OFFSET_MAX))
+    parts = (Range(max(a.start, b.start), min(a.end, b.end)) for a in lost for b in lacking)
+    return tuple(each for each in parts if each.start < each.end)
 
 
 def _version(archive: ArchiveReport) -> tuple[int, ...]:

@@ -135,8 +135,9 @@ class ClusterMonitor:
 
     async def archive(self, streams_max: int | None = None) -> dict[str, object] | None:
         """Return the archive as `corfu status -o json` prints it; None if it is off."""
-        archive = (await self.snapshots())[-1].archive
-        return archive and archive_json(archive, await self.archive_sizes(), streams_max)
+        if (archive := (await self.snapshots())[-1].archive) is None:
+            return None
+        return archive_json(archive, await self.archive_sizes(), streams_max)
 
     async def archive_sizes(self) -> ArchiveSizes | None:
         """Return the size of the archive's streams; None if no archiver reports it."""
@@ -220,7 +221,7 @@ class ClusterMonitor:
         log = await self.log()
         archive = (await self.snapshots())[-1].archive
         # Retention and compaction delete records without raising the log's trim mark.
-        version = archive and (archive.status.revision, archive.status.number)
+        version = None if archive is None else (archive.status.revision, archive.status.number)
         async with self._streams_lock:
             is_old = time.monotonic() - self._sampled_at >= _ARCHIVED_SAMPLE_S
             is_stale = is_old and version != self._sampled_archive

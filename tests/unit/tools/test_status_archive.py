@@ -2,6 +2,7 @@
 
 import asyncio
 from dataclasses import replace
+from types import SimpleNamespace
 
 import pytest
 from msgspec import structs
@@ -17,6 +18,8 @@ from corfu.messages import (
     ArchiveRun,
     ArchiveStatus,
 )
+from corfu.messages.keys import Presence, ServerKeys
+from corfu.tools.cli.key_status import key_lines
 from corfu.tools.cli.snapshot_json import snapshot_json
 from corfu.tools.cli.status_archive import (
     LAG_S_MAX,
@@ -29,6 +32,7 @@ from corfu.tools.cli.status_archive import (
     read_archive,
     sizes_of,
     with_archive,
+    without_archived,
 )
 from corfu.tools.cli.version_status import Versions, version_lines
 from corfu.tools.console.archive_metrics import STREAM_SERIES_MAX
@@ -227,3 +231,19 @@ def test_abandoned_chain_is_not_reported_once_its_offsets_are_archived():
     health = assess(ASKED, [structs.replace(each, layout=layout) for each in HEALTHY])
     assert health.lost
     assert not with_archive(health, replace(report(), loss=ArchiveLoss())).problems
+
+
+def test_lost_ranges_omit_only_what_the_archive_is_known_to_have():
+    lost = (Range(52, 55), Range(60, 90))
+    archive = replace(report(), loss=ArchiveLoss((Range(3, 5), Range(61, 63))))
+    assert without_archived(lost, archive) == (Range(61, 63), Range(80, 90))
+    assert without_archived(lost, report()) == lost
+
+
+def test_unfinished_key_rollout_mentions_the_archivers():
+    server = ServerKeys("unit 1", Address("a", 1), Presence.ANSWERS, (bytes(4),), True)
+    keys = SimpleNamespace(servers=[server], required=True, current=bytes(4), retired=())
+    assert key_lines(keys, has_archive=True) == ["required"]
+    keys.required, keys.keyless, keys.watched_s = False, (), 5
+    assert "archivers" in key_lines(keys, has_archive=True)[-1]
+    assert "archivers" not in key_lines(keys)[-1]
