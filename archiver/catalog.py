@@ -9,25 +9,25 @@ from bisect import bisect_left
 from collections import OrderedDict
 from collections.abc import AsyncGenerator, Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
-from typing import Generic, NamedTuple, TypeVar
+from typing import Generic, TypeVar
+
+from msgspec import Struct
 
 from corfu.types import OFFSET_MAX, Offset
 
-from .data_file import Block, BlockRows, Contents, RowRun, decode_footer, summarize
+from .data_file import Block, BlockRows, Contents, RowRun, decode_footer
 from .manifest import DataFile
+from .pacer import Pacer
 from .store import BadFileError, Store
 
 K = TypeVar("K")
 V = TypeVar("V")
 
-_READ_BYTES = 4 << 20
+READ_BYTES = 4 << 20
 """Adjacent blocks are read together, up to this size. An object store has a high latency."""
 
 _FOOTER_COST = 12
 """The memory of a decoded footer, in multiples of its stored size."""
-
-_YIELD_BYTES, _RUN_COST_BYTES = 1 << 20, 4096
-"""A scan lets other tasks run after this many bytes. Each run of rows counts as some more."""
 
 _BEGINNING = Offset(0)
 
@@ -35,12 +35,13 @@ Wants = Callable[[Contents], bool]
 """Returns True if a file or block may have a wanted row."""
 
 
-class _WantedBlock(NamedTuple):
-    """The block `wanted[number]` of a file."""
+class _WantedBlock(Struct, gc=False):
+    """The block `wanted[number]` of a file, and its key in the cache."""
 
     file: DataFile
     wanted: Sequence[Block]
     number: int
+    key: tuple[str, int]
 
 
 class _LruCache(Generic[K, V]):
@@ -62,7 +63,8 @@ class _LruCache(Generic[K, V]):
         self.drop(key)
         self._bytes += size
         self._items[key] = value, size
-        while self._bytes > self._bytes_max:
+        # The newest item stays even if it is too large, or each page would decode a footer again.
+        while self._bytes > self._bytes_max and len(self._items) > 1:
             self._bytes -= self._items.popitem(last=False)[1][1]
 
 
@@ -78,7 +80,7 @@ class Catalog:
     ) -> None:
         self._store = store
         self._on_damage = on_damage
-        self._read_bytes = min(_READ_BYTES, cache_bytes // 8)
+        self._read_bytes = min(READ_BYTES, cache_bytes // 8)
         self._summaries: dict[str, Contents] = {}
         self._footers = _LruCache[str, list[Block]](cache_bytes // 2)
         self._blocks = _LruCache[tuple[str, int], bytes | BlockRows](cache_bytes)
@@ -92,7 +94,12 @@ class Catalog:
     async def summary(self, file: DataFile) -> Contents:
         """Return what a file holds. This stays in memory."""
         if (found := self._summaries.get(file.name)) is None:
-            found = self._summaries[file.name] = summarize(await self.blocks(file))
+            found, pacer = Contents(), Pacer()
+            for block in await self.blocks(file):
+                found.add(block.contents)
+                if pacer.is_due(0, len(block.contents.streams)):
+                    await asyncio.sleep(0)
+            self._summaries[file.name] = found
         return found
 
     async def blocks(self, file: DataFile) -> list[Block]:
@@ -104,27 +111,26 @@ class Catalog:
             self._footers.put(file.name, found, _FOOTER_COST * length)
         return found
 
-    async def rows_of(self, file: DataFile, wanted: Sequence[Block], number: int = 0) -> BlockRows:
-        """Return the rows of the block `wanted[number]`, reading the following ones ahead."""
-        block = wanted[number]
+    async def _load(self, item: _WantedBlock, ahead_bytes: int) -> BlockRows:
+        """Verify and cache the rows of a block, reading the following ones ahead."""
+        file, block = item.file, item.wanted[item.number]
         with self._reporting_damage():
-            found = self._blocks.get((file.name, block.position))
-            if found is None:
-                found = await self._read_ahead(file, wanted, number)
-            if isinstance(found, bytes):
-                # Drop the bytes first, so that a repaired file is read again.
-                self._blocks.drop((file.name, block.position))
-                found = BlockRows(file.name, block, found)
-                cost = block.length + 80 * len(found.offsets)
-                self._blocks.put((file.name, block.position), found, cost)
-        return found
+            data = self._blocks.get(item.key)
+            if not isinstance(data, bytes):
+                data = await self._read_ahead(item, min(ahead_bytes, self._read_bytes))
+            # Drop the bytes first, so that a repaired file is read again.
+            self._blocks.drop(item.key)
+            rows = BlockRows(file.name, block, data)
+        self._blocks.put(item.key, rows, block.length + 80 * len(rows.offsets))
+        return rows
 
-    async def _read_ahead(self, file: DataFile, wanted: Sequence[Block], number: int) -> bytes:
+    async def _read_ahead(self, item: _WantedBlock, ahead_bytes: int) -> bytes:
+        file, wanted, number = item.file, item.wanted, item.number
         adjacent = [first := wanted[number]]
         end = first.position + first.length
-        for block in itertools.islice(wanted, number + 1, None):
+        for block in map(wanted.__getitem__, range(number + 1, len(wanted))):
             is_cached = self._blocks.get((file.name, block.position)) is not None
-            if is_cached or block.position != end or end - first.position >= self._read_bytes:
+            if is_cached or block.position != end or end - first.position >= ahead_bytes:
                 break
             adjacent.append(block)
             end += block.length
@@ -154,12 +160,15 @@ class Catalog:
         wants: Wants,
         start: Offset = _BEGINNING,
         end: Offset = OFFSET_MAX,
+        *,
+        ahead_bytes: int = READ_BYTES,
     ) -> AsyncGenerator[RowRun, None]:
         """Yield the rows in `[start, end)` of the wanted blocks, in log order.
 
-        A file or block is read only when the scan reaches its first offset.
+        A file or block is read only when the scan reaches its first offset. A short scan must limit
+        `ahead_bytes`, or many of them would evict each other's blocks before they are used.
         """
-        numbers, work = itertools.count(), 0
+        numbers, pacer = itertools.count(), Pacer()
         heap: list[tuple[Offset, int, DataFile | _WantedBlock | RowRun]] = [
             (file.start, next(numbers), file)
             for file in files
@@ -167,27 +176,29 @@ class Catalog:
         ]
         heapq.heapify(heap)
         while heap:
-            item = heapq.heappop(heap)[2]
+            item, size, items = heapq.heappop(heap)[2], 0, 1
             if isinstance(item, DataFile):
                 wanted = await self._wanted_blocks(item, wants, start, end)
                 for number, block in enumerate(wanted):
-                    found = _WantedBlock(item, wanted, number)
+                    found = _WantedBlock(item, wanted, number, (item.name, block.position))
                     heapq.heappush(heap, (block.contents.first, next(numbers), found))
-                continue
-            if isinstance(item, _WantedBlock):
-                rows = await self.rows_of(*item)
-                run = RowRun(rows, bisect_left(rows.offsets, start), bisect_left(rows.offsets, end))
+                items += len(wanted)
             else:
-                # Take the rows up to the next item. The first is due even if that has its offset.
-                until = heap[0][0] if heap else end
-                stop = bisect_left(item.block.offsets, until, item.first + 1, item.end)
-                yield (taken := item._replace(end=stop))
-                run = item._replace(first=stop)
-                if (work := work + _RUN_COST_BYTES + len(taken.data)) >= _YIELD_BYTES:
-                    work = 0
-                    await asyncio.sleep(0)
-            if run.first < run.end:
-                heapq.heappush(heap, (run.block.offsets[run.first], next(numbers), run))
+                if isinstance(item, _WantedBlock):
+                    if not isinstance(rows := self._blocks.get(item.key), BlockRows):
+                        rows = await self._load(item, ahead_bytes)
+                    first, last = bisect_left(rows.offsets, start), bisect_left(rows.offsets, end)
+                else:
+                    # Take the rows up to the next item. One is due even if that has its offset.
+                    rows, last, until = item.block, item.end, heap[0][0] if heap else end
+                    first = bisect_left(rows.offsets, until, item.first + 1, last)
+                    yield RowRun(rows, item.first, first)
+                    size, items = rows.bounds[first] - rows.bounds[item.first], first - item.first
+                if first < last:
+                    rest = RowRun(rows, first, last)
+                    heapq.heappush(heap, (rows.offsets[first], next(numbers), rest))
+            if pacer.is_due(size, items):
+                await asyncio.sleep(0)
 
     async def _wanted_blocks(
         self, file: DataFile, wants: Wants, start: Offset, end: Offset

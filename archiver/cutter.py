@@ -25,14 +25,13 @@ from corfu.types import Offset, State
 from .data_file import FileWriter, NewFile
 from .entries import describe, head_of_row
 from .kafka_offsets import CheckpointReader, KafkaOffsets, decided_until
+from .pacer import Pacer
 from .publisher import ManifestEdit, OutdatedError, Publisher
 from .settings import REQUEST_TIMEOUT_S, ArchiverSettings
 from .view import ArchiveView
 
 _ROW_COST_BYTES = 150
 """The memory of a buffered row, beyond its entry. It counts towards the size of a file."""
-
-_ROWS_PER_TURN = 500
 
 _GATEWAY_PATIENCE_S = 120
 """After this much lag, a wait for the gateways is reported as a problem."""
@@ -189,11 +188,10 @@ class Cutter:
         )
         compacts = {stream for stream, each in view.states.items() if each.policy.compacts}
         internal = () if state is None else (state.streams.notes, state.streams.checkpoints)
-        for count, stored in enumerate(self._rows, 1):
+        pacer = Pacer()
+        for stored in self._rows:
             if stored.offset >= end:
                 break
-            if not count % _ROWS_PER_TURN:
-                await asyncio.sleep(0)
             row = stored if state is None else _with_offsets(stored, offsets)
             if row is None:
                 continue
@@ -201,6 +199,8 @@ class Cutter:
             if not (len(sizes) == 1 and sizes[0][0] in internal):
                 is_compacted = compacts and any(stream in compacts for stream, _ in sizes)
                 (compacted if is_compacted else general).add(row, sizes, timestamp_us)
+            if pacer.is_due(len(row.entry), len(sizes)):
+                await asyncio.sleep(0)
         return await general.finish() + await compacted.finish()
 
 

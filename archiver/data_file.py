@@ -11,7 +11,8 @@ from __future__ import annotations
 import asyncio
 import io
 import struct
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
+from operator import itemgetter
 from typing import NamedTuple
 
 from msgspec import DecodeError, Struct, field, msgpack
@@ -35,6 +36,8 @@ _SHARED_BLOCK_DIVISOR = 8
 StreamSizes = tuple[tuple[StreamId, int], ...]
 """The streams of an entry in ascending order, each with its share of the row's bytes."""
 
+_STREAM = itemgetter(0)
+
 
 class StreamRange(Struct, array_like=True, gc=False):
     """The first and last offset at which a stream has records, and their size in bytes."""
@@ -52,7 +55,7 @@ class PartitionRange(Struct, array_like=True, gc=False):
     newest_ms: int
 
 
-class Contents(Struct, array_like=True):
+class Contents(Struct, array_like=True, gc=False):
     """What a block or a whole file holds. `newest_us` is the latest append time."""
 
     first: Offset = OFFSET_MAX
@@ -61,6 +64,16 @@ class Contents(Struct, array_like=True):
     has_tombstones: bool = False
     streams: dict[StreamId, StreamRange] = field(default_factory=dict)
     partitions: dict[PartitionKey, PartitionRange] = field(default_factory=dict)
+
+    def add(self, other: Contents) -> None:
+        """Account for everything that a block holds."""
+        self.first, self.last = min(self.first, other.first), max(self.last, other.last)
+        self.newest_us = max(self.newest_us, other.newest_us)
+        self.has_tombstones |= other.has_tombstones
+        for stream, found in other.streams.items():
+            self.add_stream(stream, found.first, found.last, found.size)
+        for key, offsets in other.partitions.items():
+            self.add_partition(key, offsets.offset, offsets.end, offsets.newest_ms)
 
     def add_stream(self, stream: StreamId, first: Offset, last: Offset, size: int) -> None:
         """Account for records of a stream."""
@@ -79,7 +92,7 @@ class Contents(Struct, array_like=True):
             known.newest_ms = max(known.newest_ms, newest_ms)
 
 
-class Block(Struct, array_like=True):
+class Block(Struct, array_like=True, gc=False):
     """The position, length and xxh3_64 digest of a block, and what it holds."""
 
     position: int
@@ -89,21 +102,6 @@ class Block(Struct, array_like=True):
 
 
 _FOOTER = msgpack.Decoder(list[Block])
-
-
-def summarize(blocks: Iterable[Block]) -> Contents:
-    """Return what all these blocks hold together."""
-    total = Contents()
-    for block in blocks:
-        each = block.contents
-        total.first, total.last = min(total.first, each.first), max(total.last, each.last)
-        total.newest_us = max(total.newest_us, each.newest_us)
-        total.has_tombstones |= each.has_tombstones
-        for stream, found in each.streams.items():
-            total.add_stream(stream, found.first, found.last, found.size)
-        for key, offsets in each.partitions.items():
-            total.add_partition(key, offsets.offset, offsets.end, offsets.newest_ms)
-    return total
 
 
 def decode_footer(file: DataFile, data: bytes) -> list[Block]:
@@ -139,7 +137,7 @@ class BlockRows:
             self.bounds.append(at)
 
 
-class RowRun(NamedTuple):
+class RowRun(Struct, frozen=True, gc=False):
     """The consecutive rows `[first, end)` of a block."""
 
     block: BlockRows
@@ -228,7 +226,7 @@ class FileWriter:
         """Add a row, given its streams and its append time."""
         (offset, details, entry), prefix = row, row.encode_prefix()
         spans, row_bytes = details.spans, len(prefix) + len(entry)
-        streams = tuple([each for each, _ in sizes]) if len(sizes) < _SHARED_STREAMS_MIN else ()
+        streams = tuple(map(_STREAM, sizes)) if len(sizes) < _SHARED_STREAMS_MIN else ()
         partition = (spans[0].generation, spans[0].partition) if len(spans) == 1 else (0, 0)
         blocks = self._blocks.setdefault((streams, partition), [])
         block_bytes = self._block_bytes if streams else self._block_bytes // _SHARED_BLOCK_DIVISOR

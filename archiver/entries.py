@@ -5,10 +5,10 @@ No I/O. An entry that cannot be decoded is never changed.
 
 from __future__ import annotations
 
-from collections import Counter
+from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
 from functools import cache, cached_property
-from itertools import accumulate, pairwise
+from itertools import islice
 
 from msgspec.structs import replace
 
@@ -30,6 +30,7 @@ from corfu.entry import (
     CODEC_NONE,
     ENTRY_HEAD_BYTES,
     FORMAT_VERSION,
+    RECORD_LENGTH_BYTES,
     encode_entry,
     has_valid_head,
     headers_of,
@@ -95,7 +96,7 @@ def _weights(row: Row, headers: bytes, codec: EntryCodec) -> dict[StreamId, int]
     runs, labels = summary_of(headers).runs, batch_labels(headers)
     if runs is not None and len(runs) == 1 and not labels:
         return {runs[0][0]: 1}
-    weights = Counter[StreamId]()
+    weights = defaultdict[StreamId, int](int)
     for label in labels:
         weights[label.topic] += 1 + label.size
     if labels:
@@ -107,10 +108,9 @@ def _weights(row: Row, headers: bytes, codec: EntryCodec) -> dict[StreamId, int]
         if runs is None:
             raise
         return dict.fromkeys([stream for stream, _ in runs], 1)
-    sizes = list(map(packed_bytes, value.records))
-    bounds = pairwise(accumulate([count for _, count in runs], initial=0))
-    for (stream, _), (start, end) in zip(runs, bounds, strict=True):
-        weights[stream] += 1 + sum(sizes[start:end])
+    lengths = map(len, value.records)
+    for stream, count in runs:
+        weights[stream] += 1 + RECORD_LENGTH_BYTES * count + sum(islice(lengths, count))
     return weights
 
 

@@ -5,6 +5,7 @@ Sizes are exact to one block. A size limit therefore keeps slightly more than it
 
 from __future__ import annotations
 
+import asyncio
 from bisect import bisect_right
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Mapping
@@ -21,6 +22,7 @@ from .catalog import Catalog
 from .data_file import Contents, RowRun, StreamRange
 from .entries import describe
 from .manifest import DataFile
+from .pacer import Pacer
 from .view import ArchiveView
 
 
@@ -48,6 +50,7 @@ class Inventory:
         self.view = view
         self._catalog = catalog
         self._codec = codec
+        self._pacer = Pacer()
         self.summaries: dict[str, Contents] = {}
         self.ranges: dict[StreamId, list[tuple[DataFile, StreamRange]]] = defaultdict(list)
 
@@ -59,11 +62,19 @@ class Inventory:
             summary = inventory.summaries[file.name] = await catalog.summary(file)
             for stream, found in summary.streams.items():
                 inventory.ranges[stream].append((file, found))
+            await inventory._pace(len(summary.streams))
         inventory.ranges = dict(inventory.ranges)
         return inventory
 
+    async def _pace(self, ranges: int) -> None:
+        """Let other tasks run now and then, since there may be a range for each stream and file."""
+        if self._pacer.is_due(0, ranges):
+            await asyncio.sleep(0)
+
     async def _block_ranges(self, file: DataFile, stream: StreamId) -> list[StreamRange]:
-        found = (block.contents.streams.get(stream) for block in await self._catalog.blocks(file))
+        blocks = await self._catalog.blocks(file)
+        await self._pace(len(blocks))
+        found = (block.contents.streams.get(stream) for block in blocks)
         return [each for each in found if each is not None]
 
     async def _bytes_of(self, file: DataFile, stream: StreamId, start: int, end: int) -> int:
@@ -77,11 +88,14 @@ class Inventory:
         """Return the size of a stream's records in `[start, end)` that are not deleted."""
         start = max(start, self.view.start_of(stream))
         files = self.ranges.get(stream, ())
+        await self._pace(len(files))
         return sum([await self._bytes_of(file, stream, start, end) for file, _ in files])
 
     async def dead_bytes(self, file: DataFile) -> int:
         """Return the size of a file's deleted records."""
-        streams, start_of = self.summaries[file.name].streams, self.view.start_of
+        summary, start_of = self.summaries[file.name], self.view.start_of
+        await self._pace(len(summary.streams))
+        streams = summary.streams if self.view.has_deleted(summary) else ()
         return sum([await self._bytes_of(file, each, 0, start_of(each)) for each in streams])
 
     async def usage(self, cutoffs: Mapping[StreamId, Offset]) -> ArchiveUsage:
@@ -137,9 +151,11 @@ class Inventory:
             for file, found in self.ranges[stream]:
                 if found.last >= self.view.start_of(stream):
                     by_file[file].append(stream)
+            await self._pace(len(self.ranges[stream]))
         # Everything that is counted begins at the result or later, even if files overlap.
         lowest = OFFSET_MAX
         for file in sorted(by_file, key=lambda file: -file.start):
+            await self._pace(len(by_file[file]))
             ranges = [(s, self.summaries[file.name].streams[s]) for s in by_file[file]]
             if self._intact_bytes(ranges) < wanted and all(self._intact_bytes([r]) for r in ranges):
                 wanted, lowest = wanted - self._intact_bytes(ranges), file.start
@@ -163,6 +179,7 @@ class Inventory:
         A reader from there on has missed nothing (rule `start-after-last-removed`).
         """
         start, undecided = self.view.start_of(stream), []
+        await self._pace(len(self.ranges.get(stream, ())))
         for file, whole in self.ranges.get(stream, ()):
             if whole.first >= cutoff or whole.last < start:
                 continue

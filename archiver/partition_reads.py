@@ -13,7 +13,7 @@ from corfu.gateway.state.topics import stream_of
 from corfu.messages import ReadPartition, SeekPartition
 from corfu.types import OFFSET_MAX, Offset
 
-from .catalog import Catalog
+from .catalog import READ_BYTES, Catalog
 from .data_file import Contents, PartitionRange
 from .entries import OpenEntry
 from .manifest import PartitionKey
@@ -34,6 +34,7 @@ class PartitionReader:
         self._codec = codec
         self._view = view
         self._key = key
+        self._ahead_bytes = READ_BYTES
         self._stream_start = view.start_of(stream_of(key[0]))
 
     async def start(self) -> int:
@@ -57,6 +58,7 @@ class PartitionReader:
 
     async def read(self, query: ReadPartition, bytes_max: int) -> PartitionPage:
         """Return whole batches, from the one that has the query's start on."""
+        self._ahead_bytes = 2 * bytes_max
         start, reached, size = await self.start(), 0, 0
         parts: list[bytes | memoryview] = []
         if not bytes_max or query.start < start:
@@ -124,9 +126,9 @@ class PartitionReader:
             found = contents.partitions.get(self._key)
             return found is not None and is_wanted(found)
 
-        async with aclosing(
-            self._catalog.runs(self._view.manifest.files, wants, start, end)
-        ) as runs:
+        files = self._view.manifest.files
+        runs = self._catalog.runs(files, wants, start, end, ahead_bytes=self._ahead_bytes)
+        async with aclosing(runs):
             async for run in runs:
                 for row in run.rows():
                     for span in row.details.spans:

@@ -42,16 +42,17 @@ async def read_page(
     if await _is_within_loss(catalog, view, query.start, end):
         parts.append(Row(query.start, NO_DETAILS, b"").encode())
     size, last = 0, -1
-    async with aclosing(catalog.runs(view.manifest.files, wants, query.start, end)) as runs:
+    runs = catalog.runs(view.manifest.files, wants, query.start, end, ahead_bytes=bytes_max)
+    async with aclosing(runs):
         try:
             async for run in runs:
                 # A lost range may share an offset with another file's entry.
                 if size >= bytes_max and (first := run.block.offsets[run.first]) > last:
                     end = first
                     break
-                last, size = run.block.offsets[run.end - 1], size + len(run.data)
+                last, size = run.block.offsets[run.end - 1], size + len(data := run.data)
                 if not view.has_deleted(run.block.contents):
-                    parts.append(run.data)
+                    parts.append(data)
                     continue
                 kept = (view.without_deleted(row, codec) for row in run.rows())
                 parts += [row.encode() for row in kept if row is not None]

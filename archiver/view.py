@@ -48,10 +48,14 @@ class ArchiveView:
 
     def has_deleted(self, contents: Contents) -> bool:
         """Return True if a block or file has records below the start of their stream."""
+        if contents.first >= self.deleted_until:
+            return False
         return any(found.first < self.start_of(each) for each, found in contents.streams.items())
 
     def has_kept(self, contents: Contents) -> bool:
         """Return True if a block or file has records from the start of their stream on."""
+        if contents.last >= self.deleted_until:
+            return True
         return any(found.last >= self.start_of(each) for each, found in contents.streams.items())
 
     def without_deleted(self, row: Row, codec: EntryCodec) -> Row | None:

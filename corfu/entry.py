@@ -209,7 +209,7 @@ def records_at(data: bytes) -> int:
 
 def headers_of(data: bytes) -> bytes:
     """Return the headers of a valid entry."""
-    return data[ENTRY_HEAD_BYTES : records_at(data)]
+    return data[ENTRY_HEAD_BYTES : ENTRY_HEAD_BYTES + int.from_bytes(data[4:6])]
 
 
 def with_headers(data: bytes, headers: bytes) -> bytes:
@@ -229,15 +229,13 @@ def head_of(data: bytes) -> bytes:
 
 def has_valid_head(data: bytes) -> bool:
     """Return True if the head is plausible. An entry and its `head_of` give the same result."""
-    at = records_at(data)
+    if len(data) < ENTRY_HEAD_BYTES:
+        return False
+    _, _, _, headers, _, count, _ = _HEAD.unpack_from(data)
+    at = ENTRY_HEAD_BYTES + headers
     if len(data) < at + _EXPANDED.size:
         return False
-    return (
-        0
-        < RECORD_LENGTH_BYTES * record_count_of(data)
-        <= uncompressed_bytes(data) - at
-        < ENTRY_BYTES_MAX
-    )
+    return 0 < RECORD_LENGTH_BYTES * int(count) <= uncompressed_bytes(data) - at < ENTRY_BYTES_MAX
 
 
 def timestamp_us_of(data: bytes) -> int:
