@@ -12,7 +12,6 @@ from typing import TYPE_CHECKING
 from msgspec.structs import replace
 
 from corfu.addresses import is_unspecified
-from corfu.config import BURST_BYTES_MAX
 from corfu.errors import CorruptionError
 from corfu.journal.execute import execute_all
 from corfu.journal.format import JournalError
@@ -257,10 +256,8 @@ class UnitProcess:
             write_identity(self._disk, identity, self._version)
         synced = identity.sync is SyncMode.ALWAYS
         settings = self._settings
-        if not (synced or settings.parallel_bytes_min):
-            # Writing a short entry to the page cache is cheaper than the notices that parallel
-            # persistence needs.
-            settings = replace(settings, parallel_bytes_min=BURST_BYTES_MAX)
+        if not synced:
+            settings = replace(settings, parallel_bytes_min=settings.os_parallel_bytes_min)
         store = recover_store(self._disk, identity, settings, self._native)
         core = self._core = StorageUnit(
             store,

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from msgspec import Struct, field
 
-from corfu.config import HELD_MAX, LinkSettings
+from corfu.config import BURST_BYTES_MAX, HELD_MAX, LinkSettings
 from corfu.scheduler import WorkLimits
 from corfu.types import Address
 
@@ -68,7 +68,11 @@ class UnitSettings(Struct, frozen=True, kw_only=True):
     """Whether entries are forwarded before the local commit, so that a chain's commits overlap."""
 
     parallel_bytes_min: int = 0
-    """Shorter entries are forwarded after the commit. With `SyncMode.OS`, 0 means one burst."""
+    """Shorter entries are forwarded after the commit."""
+
+    os_parallel_bytes_min: int = BURST_BYTES_MAX
+    """Replaces `parallel_bytes_min` with `SyncMode.OS`, where a short write costs less than the
+    notices that parallel persistence needs."""
 
     fill_offsets_max: int = 16384
     """Maximum offsets of the chain that one Fill settles. The requester continues from there."""
