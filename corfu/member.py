@@ -571,17 +571,9 @@ class Worker:
 
     async def _next(self) -> StreamRecord | None:
         member, assignment = self._member, self._assignment
-        if assignment.now() > self._yield_at:
-            await self._sleep(0)
-            self._yield_at = assignment.now() + self._yield_interval_s
+        await self._yield_if_due()
         has_waited = False
-        while True:
-            member._check()
-            if self.halted:
-                return None
-            if member._stopped:
-                await self.release_idle_slots()
-                return None
+        while await self._goes_on():
             # `poll` and `take` check the lease, so nothing may wait between them and the handler.
             if (record := self.iterator.poll()) is not None:
                 return record
@@ -597,24 +589,32 @@ class Worker:
             elif isinstance(taken, AssignmentChange):
                 await self._notify_slots(taken)
                 has_waited = False
+        return None
+
+    async def _yield_if_due(self) -> None:
+        if self._assignment.now() > self._yield_at:
+            await self._sleep(0)
+            self._yield_at = self._assignment.now() + self._yield_interval_s
+
+    async def _goes_on(self) -> bool:
+        """Return False if this worker must end. Raise the member's failure."""
+        self._member._check()
+        if self.halted:
+            return False
+        if self._member._stopped:
+            await self.release_idle_slots()
+            return False
+        return True
 
     async def _next_batch(
         self, size: int, wait_s: float, pause_s: float = 0.0
     ) -> Sequence[StreamRecord] | None:
         """Like `_next`. For the first `pause_s`, only report assignment changes."""
-        member, assignment = self._member, self._assignment
-        if assignment.now() > self._yield_at:
-            await self._sleep(0)
-            self._yield_at = assignment.now() + self._yield_interval_s
+        assignment = self._assignment
+        await self._yield_if_due()
         resume_at, has_waited = assignment.now() + pause_s, False
         deliver_at = math.inf if wait_s else -math.inf
-        while True:
-            member._check()
-            if self.halted:
-                return None
-            if member._stopped:
-                await self.release_idle_slots()
-                return None
+        while await self._goes_on():
             now = assignment.now()
             wanted = 0 if now < resume_at else size
             taken = assignment.take_batch(self.hand, wanted, partial=now >= deliver_at)
@@ -631,7 +631,8 @@ class Worker:
             elif await self._wait_unless_idle(has_waited=has_waited):
                 has_waited = True
             else:
-                return None
+                break
+        return None
 
     async def _wait_unless_idle(self, *, has_waited: bool) -> bool:
         """Wait to be woken. Return False instead if the member's idle timeout has expired."""
