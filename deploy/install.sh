@@ -15,6 +15,18 @@ refuse() {
     exit 1
 }
 
+# Runs corfu deploy format. A restore from S3 needs the credentials in s3.env.
+format() (
+    for file in /etc/corfu/s3.env s3.env; do
+        if [ -z "${RESTORE_S3:-}" ] || [ ! -e $file ]; then continue; fi
+        while IFS= read -r line || [ -n "$line" ]; do
+            case $line in AWS_*=*) export "${line?}" ;; esac
+        done < $file
+    done
+    umask 022
+    "$corfu/bin/corfu" deploy format "$@"
+)
+
 [ -e install.env ] || refuse "install.env not found: run this in a folder that corfu deploy init wrote"
 # shellcheck source=/dev/null
 . ./install.env
@@ -37,8 +49,8 @@ fi
 command -v systemctl > /dev/null || refuse "systemctl not found: start the servers with another service manager"
 [ ! -e services/corfu-gateway@.service ] || "$corfu/bin/python" -c 'import kio' 2> /dev/null ||
     refuse "a gateway needs the kafka extra: run $corfu/bin/pip install 'WHEEL[kafka]'"
-[ "${S3:-false}" = false ] || "$corfu/bin/python" -c 'import obstore' 2> /dev/null ||
-    refuse "an archive in S3 needs the s3 extra: run $corfu/bin/pip install 'WHEEL[s3]'"
+[ "${RESTORE_S3:-${S3:-false}}" = false ] || "$corfu/bin/python" -c 'import obstore' 2> /dev/null ||
+    refuse "S3 needs the s3 extra: run $corfu/bin/pip install 'WHEEL[s3]'"
 
 CORFU_KEY=
 for key in cluster.key gateway.key; do
@@ -70,10 +82,14 @@ for server in $SERVERS; do
     set -- --first-start "first-start/$name" --journal-mb "$JOURNAL_MB"
     case "$replaced " in *" $name "*) set -- "$@" --replace ;; esac
     # The user corfu must be able to reach the folder, whatever root's umask is.
-    if [ "${name%-*}" = archiver ]; then
-        (umask 022 && mkdir -p "$folder")
+    if [ "${name%-*}" != archiver ]; then
+        format "$@" bootstrap.json "$name" "$folder"
+    elif [ -e "first-start/$name" ]; then
+        # Only a restore puts files into an archiver's folder before it starts.
+        format "$@" bootstrap.json "$name" "$folder"
+        chown -R corfu:corfu "$folder"
     else
-        (umask 022 && "$corfu/bin/corfu" deploy format "$@" bootstrap.json "$name" "$folder")
+        (umask 022 && mkdir -p "$folder")
     fi
     chmod 750 "$folder"
     # A running archiver renames and deletes files, which would make a recursive chown fail.

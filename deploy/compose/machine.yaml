@@ -44,7 +44,7 @@ x-format: &format
   network_mode: host
   secrets: [corfu.key]
   environment: *cluster
-
+$restore_env
 secrets: $secrets
 
 services:

@@ -60,7 +60,7 @@ $apart          preferredDuringSchedulingIgnoredDuringExecution:
               valueFrom: {configMapKeyRef: {name: $name-first-start, key: until, optional: true}}
             - {name: CORFU_CLUSTER, value: "$cluster"}
             - {name: CREDENTIALS_DIRECTORY, value: /run/corfu}
-          volumeMounts:
+$restore_env          volumeMounts:
             - {name: data, mountPath: /data}
             - {name: bootstrap, mountPath: /etc/corfu}
             - {name: key, mountPath: /run/corfu, readOnly: true}

@@ -15,6 +15,7 @@ from corfu.messages import (
     PreVoted,
     Promise,
 )
+from corfu.sequencer.state.model import RESTORED_SLOT, is_restored_state
 from corfu.types import Ballot, ReplicaId, Slot
 
 from .acceptor import AcceptorDoubt
@@ -246,7 +247,9 @@ class Election:
         if context.phase is not PaxosPhase.IN_DOUBT or attempt is None:
             return
         blank = context.acceptor.doubt is AcceptorDoubt.BLANK
-        if not may_vote_again(attempt.promises, len(context.others), blank=blank):
+        is_restored = is_restored_state(context.applied, context.state, context.learner.directory)
+        first_slot, others = RESTORED_SLOT if is_restored else 0, len(context.others)
+        if not may_vote_again(attempt.promises, others, blank=blank, first_slot=first_slot):
             return
         if attempt.promises:
             # Votes below the others' snapshots are discarded. The chosen values themselves must be

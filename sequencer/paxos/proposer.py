@@ -174,13 +174,16 @@ class Proposals:
         return len(self._open)
 
 
-def may_vote_again(answers: Mapping[ReplicaId, Promise], others: int, *, blank: bool) -> bool:
+def may_vote_again(
+    answers: Mapping[ReplicaId, Promise], others: int, *, blank: bool, first_slot: int = 0
+) -> bool:
     """Return True if an acceptor in doubt may vote again after adopting the reported votes.
 
     Args:
         answers: The other replicas' replies to its Prepare. Replies with `doubt` are not promises.
         others: The number of other replicas.
         blank: Whether the acceptor was newly formatted.
+        first_slot: The slot at which the cluster's replicas were formatted, without any vote.
     """
     # Any majority that counted a forgotten vote intersects every majority of the other replicas,
     # and those have since promised a higher ballot.
@@ -190,7 +193,7 @@ def may_vote_again(answers: Mapping[ReplicaId, Promise], others: int, *, blank: 
     if blank:
         # If no respondent has any state, the cluster is new. One that has state rules this out,
         # because this folder may then replace one that had voted.
-        empty = sum(_is_empty(answer) for answer in answers.values())
+        empty = sum(_is_empty(answer, first_slot) for answer in answers.values())
         return empty == len(answers) and others - empty < wanted
     # No majority of the others is free of doubt, so power failed everywhere at once. A torn record
     # was still being written then, and was never acknowledged.
@@ -203,5 +206,5 @@ def majority_without_doubt(answers: Mapping[ReplicaId, Promise], others: int) ->
     return sum(not answer.doubt for answer in answers.values()) >= majority(others)
 
 
-def _is_empty(answer: Promise) -> bool:
-    return not answer.chosen_until and not answer.snapshot and not answer.accepted
+def _is_empty(answer: Promise, first_slot: int) -> bool:
+    return max(answer.chosen_until, answer.snapshot) <= first_slot and not answer.accepted

@@ -356,6 +356,27 @@ def add_group(
     return group
 
 
+def highest_fence(directory: Directory) -> int:
+    """Return the highest fence that any present or removed group has issued."""
+    fences = (_HEAD.unpack_from(row)[0] for row in directory.entries(Kind.RANGES).values())
+    return max([directory.number(Kind.OWN, _FENCE_FLOOR), *fences])
+
+
+def restart_groups(directory: Directory, cursor_max: Position, fence: int) -> None:
+    """Prepare the groups for a restore: no members, no later cursors, and a new fence."""
+    for name in (_ROUND, _REPLICA):
+        directory.remove(Kind.OWN, name)
+    directory.put_number(Kind.OWN, _FENCE_FLOOR, fence)
+    for key, row in list(directory.entries(Kind.RANGES).items()):
+        group, table = GroupId(int.from_bytes(key, "little")), RangeTable(fence, 0, [])
+        for first, end, _, _, cursor in RangeTable.unpack(row).ranges:
+            _extend(table.ranges, OwnedRange(first, end, NO_MEMBER, fence, min(cursor, cursor_max)))
+        table.store(directory, group)
+        mapping = mapping_of(directory, group)
+        if mapping.barrier is not None and mapping.barrier > cursor_max:
+            directory.put(Kind.MAPPING, key, _MAPPING.pack(mapping.current, True, *cursor_max))
+
+
 class ResetRanges(DirectoryCommand, frozen=True):
     """Command for `ResetGroup`, which can move a cursor backwards."""
 

@@ -221,6 +221,21 @@ def first_state(active: Layout) -> ReplicaState:
     return replace(state, formatted=state.digest())
 
 
+RESTORED_SLOT = Slot(1)
+"""The slot of a state that is restored from a backup.
+
+It is not 0, so that a replica that is formatted later, without the backup, fetches the state.
+"""
+
+
+def is_restored_state(slot: Slot, state: ReplicaState, directory: Directory) -> bool:
+    """Return True for a state from a backup, as it was formatted. Nobody has voted for its slot.
+
+    In any other cluster, that slot holds the first leader's no-op, which leaves the state empty.
+    """
+    return slot == RESTORED_SLOT and (state.reserved_until > 0 or directory.is_open)
+
+
 def past_layouts(state: ReplicaState) -> tuple[Layout, ...]:
     """Return the history with the active layout added, dropping the oldest beyond the limits."""
     # The layout of epoch 0 was never activated.

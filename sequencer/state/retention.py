@@ -49,6 +49,15 @@ def samples_of(directory: Directory) -> list[Sample]:
     return list(_SAMPLE.iter_unpack(directory.get(Kind.RETENTION, _SAMPLES) or b""))
 
 
+def limit_samples(directory: Directory, end: Offset) -> None:
+    """End the samples at `end`, so that the entries after a restore do not count as old."""
+    samples = samples_of(directory)
+    if samples and samples[-1][1] > end:
+        kept = [each for each in samples if each[1] < end]
+        kept.append((samples[len(kept)][0], end))
+        directory.put(Kind.RETENTION, _SAMPLES, b"".join(_SAMPLE.pack(*each) for each in kept))
+
+
 def retention_of(directory: Directory) -> Retention:
     """Return the current retention policy."""
     return Retention(
@@ -143,7 +152,8 @@ class OffsetAges:
     def advance(self, directory: Directory, tail: Offset, now: float) -> None:
         """Count the time since the last call, and record an offset that the tail has reached."""
         self._awake_s += min(max(now - self._advanced_at, 0.0), STEP_S_MAX)
-        self._advanced_at = now
+        # A reply that has waited for a confirmation passes the time of its request.
+        self._advanced_at = max(self._advanced_at, now)
         if recorded_ms(directory) != self._recorded_ms:
             self._recorded_ms, self._applied_s = recorded_ms(directory), self._awake_s
             self._samples = samples_of(directory)

@@ -27,11 +27,14 @@ from .deploy_plan import (
     placement_lines,
     zone_warnings,
 )
+from .deploy_restore import choose_restore, restore_in, restore_store
 from .deploy_steps import files_to_delete, next_steps
 from .deploy_toml import PlanError, decode_text, line_of
 from .failure import CommandError, Status
 from .formatting import ADMIN_KEY_FILE
 from .options import json_option, key_option, output_option, warn
+from .restoring import RestoreEnd, check_restore_options, restore_options
+from .runner import run
 
 
 def _as_json(plan: ClusterPlan, placement: Placement, folder: Path | None) -> dict[str, object]:
@@ -73,6 +76,7 @@ Examples:
   corfu deploy init cluster.toml                      ./cluster, with a folder for each machine
   corfu deploy init cluster.toml --for compose        the same for Docker Compose
   corfu deploy init cluster.toml --for kubernetes     ./cluster/kubernetes.yaml
+  corfu deploy init cluster.toml --restore URL        a new cluster with the data of a backup
   corfu deploy init cluster.toml --json               print addresses, chains and folder as JSON
 
 \b
@@ -134,9 +138,19 @@ For Kubernetes, only the numbers of servers and the zones in [machines] matter:
     help="Write into this new folder.  [default: FILE without its extension]",
 )
 @click.option("--dry-run", is_flag=True, help="Print the placement without writing files.")
+@restore_options
 @json_option
-def init(file: Path, how: str, output: Path | None, dry_run: bool, as_json: bool) -> None:
+def init(
+    file: Path,
+    how: str,
+    output: Path | None,
+    dry_run: bool,
+    restore_url: str | None,
+    restore_end: RestoreEnd | None,
+    as_json: bool,
+) -> None:
     """Validate a cluster description and write the files that each machine needs."""
+    check_restore_options(restore_url, restore_end)
     folder = output or file.with_suffix("")
     plan, placement = _load(file, how, folder.name)
     for text in (
@@ -151,6 +165,9 @@ def init(file: Path, how: str, output: Path | None, dry_run: bool, as_json: bool
             f"keys = true at the top of {file}, or keys = false if that is intended",
             err=True,
         )
+    source = None
+    if restore_url is not None:
+        source = run(choose_restore(restore_url, restore_end, plan, placement, how))
     if not as_json:
         for line in placement_lines(placement):
             click.echo(line)
@@ -161,14 +178,16 @@ def init(file: Path, how: str, output: Path | None, dry_run: bool, as_json: bool
     if folder.exists():
         raise CommandError(f"{folder} already exists: nothing was written", Status.LOCAL)
     try:
-        _WRITERS[how](plan, placement, folder)
+        cluster = _WRITERS[how](plan, placement, folder, source)
+        if source is not None:
+            restore_store(source, cluster)
     except BaseException:
         shutil.rmtree(folder, ignore_errors=True)
         raise
     if as_json:
         click.echo(json.dumps(_as_json(plan, placement, folder)))
     else:
-        click.echo("\n".join(next_steps(plan, placement, how, folder)))
+        click.echo("\n".join(next_steps(plan, placement, how, folder, source)))
 
 
 def _load(file: Path, how: str, name: str) -> tuple[ClusterPlan, Placement]:
@@ -215,7 +234,8 @@ Examples:
   corfu deploy format --replace bootstrap.json storage-3 /data/server    after its disk was lost
 
 install.sh, the Compose files and the Kubernetes manifests run this before they start a server. A
-second run changes nothing. Units that the bootstrap does not list become spares.
+second run changes nothing. Units that the bootstrap does not list become spares. If the bootstrap
+was made with --restore, a server's first start restores its share of the backup.
 
 With --replace, or if a replica reports that the cluster has started, a unit gets a new incarnation
 and becomes a spare, and a replica is formatted only while a majority of the others run.
@@ -266,13 +286,15 @@ def format_(
         empty = EmptyFolder.FIRST_START
     else:
         empty = EmptyFolder.UNEXPECTED
+    text = bootstrap.read_text()
     found = format_server(
-        decode_bootstrap(bootstrap.read_text()),
+        decode_bootstrap(text),
         server,
         folder,
         required=require_keys,
         empty=empty,
         journal_mb=journal_mb,
+        source=restore_in(text),
         # Manifests of earlier releases pass neither option, and must keep starting their pods.
         check_identity=replace or first_start is not None,
     )

@@ -30,11 +30,13 @@ from corfu.storage_units.settings import JOURNAL_MB_DEFAULT, UnitSettings
 from corfu.types import Address, Incarnation, ReplicaId, UnitId
 
 from .admin_client import with_any_key
+from .deploy_restore import RestoreSource, restore_archiver, restore_replica, restore_unit
 from .failure import CommandError, Status
 from .options import own_key, warn
 from .runner import run
 
 _SERVER = re.compile(r"(sequencer|storage)-([1-9][0-9]{0,8})")
+_ARCHIVER = re.compile(r"archiver-[1-9][0-9]{0,8}")
 _STATUS_TIMEOUT_S = 2.0
 
 
@@ -73,6 +75,7 @@ def format_server(
     empty: EmptyFolder = EmptyFolder.FIRST_START,
     journal_mb: int = JOURNAL_MB_DEFAULT,
     check_identity: bool = False,
+    source: RestoreSource | None = None,
 ) -> FormatResult:
     """Format the folder of `sequencer-N` or `storage-N`, unless it is already formatted.
 
@@ -81,13 +84,16 @@ def format_server(
     while a majority of the other replicas can restore its state (rule `ids-used-once`).
 
     With `check_identity`, the command's key must belong to this cluster, and an already formatted
-    folder to this server.
+    folder to this server. With `source`, a founding member is restored from a backup, and so is the
+    folder of `archiver-N`.
 
     Raises:
         CommandError: Formatting would be unsafe, the folder is in use or belongs to another server,
             or the bootstrap lists no such replica.
         OSError: The folder cannot be written.
     """
+    if source is not None and source.fills_archivers and _ARCHIVER.fullmatch(server):
+        return _fill_archiver(bootstrap, folder, empty, source)
     found = _SERVER.fullmatch(server)
     if found is None:
         raise CommandError(f"{server!r} is neither sequencer-N nor storage-N", Status.USAGE)
@@ -114,8 +120,10 @@ def format_server(
         )
     required = required or bootstrap.keys
     if is_replica:
-        return _format_replica(bootstrap, ReplicaId(id_), folder, empty, required=required)
-    return _format_unit(bootstrap, UnitId(id_), folder, empty, journal_mb, required=required)
+        return _format_replica(bootstrap, ReplicaId(id_), folder, empty, source, required=required)
+    return _format_unit(
+        bootstrap, UnitId(id_), folder, empty, journal_mb, source, required=required
+    )
 
 
 def remove_durably(file: Path) -> None:
@@ -126,23 +134,45 @@ def remove_durably(file: Path) -> None:
     _sync_folder(file.parent)
 
 
+def _fill_archiver(
+    bootstrap: Bootstrap, folder: Path, empty: EmptyFolder, source: RestoreSource
+) -> FormatResult:
+    folder.mkdir(parents=True, exist_ok=True)
+    if empty is not EmptyFolder.FIRST_START or (folder / "identity").exists():
+        text = f"{folder} needs no restore: an archiver copies missing files from the others"
+        return FormatResult(done=False, spare=None, text=text)
+    restore_archiver(source, bootstrap.cluster, folder)
+    return FormatResult(done=True, spare=None, text=f"restored the archive into {folder}")
+
+
 def _format_replica(
-    bootstrap: Bootstrap, id_: ReplicaId, folder: Path, empty: EmptyFolder, *, required: bool
+    bootstrap: Bootstrap,
+    id_: ReplicaId,
+    folder: Path,
+    empty: EmptyFolder,
+    source: RestoreSource | None,
+    *,
+    required: bool,
 ) -> FormatResult:
     statuses = _ask_replicas(bootstrap, tuple(each.address for each in bootstrap.replicas))
     role = "a founding member"
     if empty is EmptyFolder.LOST_DISK or _has_started(statuses):
         _require_majority(bootstrap, id_, statuses)
         role = "which votes only after it has caught up, because the cluster is already running"
+        source = None
     with _empty_disk(folder) as disk:
-        format_replica(
-            disk,
-            replica=id_,
-            incarnation=next(each.incarnation for each in bootstrap.replicas if each.id == id_),
-            bootstrap=bootstrap,
-            settings=SequencerSettings(),
-            required=required,
-        )
+        if source is not None:
+            restore_replica(source, bootstrap, {id_: disk}, required=required)
+            role += f", restored below offset {source.end}"
+        else:
+            format_replica(
+                disk,
+                replica=id_,
+                incarnation=next(each.incarnation for each in bootstrap.replicas if each.id == id_),
+                bootstrap=bootstrap,
+                settings=SequencerSettings(),
+                required=required,
+            )
     text = f"formatted {folder}: replica {id_} of cluster {bootstrap.cluster.hex()}, {role}"
     return FormatResult(done=True, spare=None, text=text)
 
@@ -153,6 +183,7 @@ def _format_unit(
     folder: Path,
     empty: EmptyFolder,
     journal_mb: int,
+    source: RestoreSource | None,
     *,
     required: bool,
 ) -> FormatResult:
@@ -164,16 +195,21 @@ def _format_unit(
         first, role = None, "a spare with a new incarnation, because the cluster has started before"
     else:
         role = "of the first chains"
+    settings = UnitSettings(journal_file_bytes=journal_mb << 20)
     with _empty_disk(folder) as disk:
-        format_unit(
-            disk,
-            cluster=bootstrap.cluster,
-            unit=id_,
-            incarnation=first or Incarnation(os.urandom(16)),
-            sync=bootstrap.sync,
-            settings=UnitSettings(journal_file_bytes=journal_mb << 20),
-            required=required,
-        )
+        if source is not None and first is not None:
+            restore_unit(source, bootstrap, {id_: disk}, settings, required=required)
+            role += f", restored below offset {source.end}"
+        else:
+            format_unit(
+                disk,
+                cluster=bootstrap.cluster,
+                unit=id_,
+                incarnation=first or Incarnation(os.urandom(16)),
+                sync=bootstrap.sync,
+                settings=settings,
+                required=required,
+            )
     text = f"formatted {folder}: unit {id_} of cluster {bootstrap.cluster.hex()}, {role}"
     return FormatResult(done=True, spare=first is None, text=text)
 

@@ -14,11 +14,15 @@ from pathlib import Path
 
 from corfu.errors import UsageError
 from corfu.sequencer.state.model import encode_bootstrap
-from corfu.types import Address
+from corfu.types import Address, ClusterId
 
 from .deploy_machines import template
 from .deploy_plan import ClusterPlan, Placement, place
+from .deploy_restore import RestoreSource, with_restore
 from .formatting import new_bootstrap, write_first_keys
+
+_RESTORE_ENV = "          envFrom: [{{secretRef: {{name: {}-s3, optional: true}}}}]\n"
+"""Gives the containers that format data folders the credentials for the backup."""
 
 FIRST_START_HOURS = 24
 """How long after they were generated the manifests can found a cluster."""
@@ -110,8 +114,12 @@ def kubernetes_warnings(plan: ClusterPlan) -> list[str]:
     ]
 
 
-def write_for_kubernetes(plan: ClusterPlan, placement: Placement, folder: Path) -> None:
+def write_for_kubernetes(
+    plan: ClusterPlan, placement: Placement, folder: Path, source: RestoreSource | None = None
+) -> ClusterId:
     """Write the manifests into `folder`, whose name is also the name of the cluster.
+
+    Returns the new cluster's id. `source` is the backup that the cluster is restored from.
 
     Raises:
         OSError: `folder` already exists or cannot be written.
@@ -135,10 +143,11 @@ def write_for_kubernetes(plan: ClusterPlan, placement: Placement, folder: Path) 
         "replica_port": plan.replica_port,
         "unit_port": plan.unit_port,
         "journal_mb": plan.journal_mb,
-        "bootstrap": textwrap.indent(encode_bootstrap(bootstrap), " " * 4),
+        "bootstrap": textwrap.indent(with_restore(encode_bootstrap(bootstrap), source), " " * 4),
         "first_start_until": until.isoformat(timespec="seconds"),
         "token": secrets.token_urlsafe(24),
         "is_open": json.dumps(not plan.keys),
+        "restore_env": _RESTORE_ENV.format(folder.name) if source else "",
         "keys_flag": "--require-keys, " if plan.keys else "",
     }
     text = template("kubernetes/shared").substitute(values)
@@ -153,6 +162,7 @@ def write_for_kubernetes(plan: ClusterPlan, placement: Placement, folder: Path) 
         own = _archiver_values(plan, placement, folder.name)
         text += template("kubernetes/archivers").substitute(values | own)
     (folder / "kubernetes.yaml").write_text(text)
+    return bootstrap.cluster
 
 
 def _archiver_values(plan: ClusterPlan, placement: Placement, name: str) -> dict[str, object]:

@@ -15,10 +15,11 @@ from msgspec import structs
 from corfu.addresses import is_name
 from corfu.runtime.key_files import write_key_file
 from corfu.sequencer.state.model import encode_bootstrap
-from corfu.types import Address
+from corfu.types import Address, ClusterId
 
 from .deploy_hosts import address_of
 from .deploy_plan import ClusterPlan, Placement
+from .deploy_restore import RestoreSource, with_restore
 from .deploy_toml import KeyPath, PlanError
 from .formatting import CLUSTER_KEY_FILE, new_bootstrap, write_first_keys
 
@@ -78,13 +79,18 @@ def check_for_systemd(plan: ClusterPlan) -> None:
                 )
 
 
-def write_for_systemd(plan: ClusterPlan, placement: Placement, folder: Path) -> None:
+def write_for_systemd(
+    plan: ClusterPlan, placement: Placement, folder: Path, source: RestoreSource | None = None
+) -> ClusterId:
     """Write a folder per machine: the bootstrap, options, systemd units and an install script.
+
+    Returns the new cluster's id. `source` is the backup that the cluster is restored from.
 
     Raises:
         OSError: `folder` already exists or cannot be written.
     """
-    for machine, servers in _write_common(plan, placement, folder).items():
+    cluster, machines = _write_common(plan, placement, folder, source)
+    for machine, servers in machines.items():
         services = machine / "services"
         services.mkdir()
         (machine / "etc").mkdir()
@@ -112,16 +118,21 @@ def write_for_systemd(plan: ClusterPlan, placement: Placement, folder: Path) -> 
             f"JOURNAL_MB={plan.journal_mb}\n"
             f"KEYS={json.dumps(bool(plan.keys))}\n"
             f"S3={json.dumps(uses_s3)}\n"
+            + ("RESTORE_S3=true\n" if source and source.is_from_s3 else "")
         )
+    return cluster
 
 
-def write_for_compose(plan: ClusterPlan, placement: Placement, folder: Path) -> None:
-    """Write a folder per machine: the bootstrap and a Compose file.
+def write_for_compose(
+    plan: ClusterPlan, placement: Placement, folder: Path, source: RestoreSource | None = None
+) -> ClusterId:
+    """Write a folder per machine: the bootstrap and a Compose file. See `write_for_systemd`.
 
     Raises:
         OSError: `folder` already exists or cannot be written.
     """
-    for machine, servers in _write_common(plan, placement, folder).items():
+    cluster, machines = _write_common(plan, placement, folder, source)
+    for machine, servers in machines.items():
         _copy(_FILES / "sysctl.d" / "60-corfu.conf", machine)
         # Compose has no optional secrets, so the files must exist even without keys.
         secrets = {"corfu.key": CLUSTER_KEY_FILE}
@@ -129,7 +140,7 @@ def write_for_compose(plan: ClusterPlan, placement: Placement, folder: Path) -> 
             secrets[GATEWAY_KEY_FILE] = GATEWAY_KEY_FILE
         for name in secrets.values():
             (machine / name).touch(0o600)
-        if any(server.role == "archiver" for server in servers):
+        if source or any(server.role == "archiver" for server in servers):
             (machine / S3_ENVIRONMENT_FILE).touch(0o600)
         stateful = [server for server in servers if server.role != "gateway"]
         owned = [f"./{name}:/owned/{name}" for name in secrets.values()]
@@ -142,9 +153,11 @@ def write_for_compose(plan: ClusterPlan, placement: Placement, folder: Path) -> 
             secrets=json.dumps({name: {"file": f"./{file}"} for name, file in secrets.items()}),
             formats=json.dumps(dict.fromkeys(formats, formatted)),
             owned=json.dumps(owned),
+            restore_env=f"  env_file: [./{S3_ENVIRONMENT_FILE}]\n" if source else "",
         )
         text += "".join(_compose_service(plan, server) for server in servers)
         (machine / "compose.yaml").write_text(text)
+    return cluster
 
 
 def template(name: str) -> Template:
@@ -177,9 +190,9 @@ def _copy(source: Traversable, folder: Path) -> None:
 
 
 def _write_common(
-    plan: ClusterPlan, placement: Placement, folder: Path
-) -> dict[Path, list[_Server]]:
-    """Write the keys and what each machine needs for formatting. Return the servers by folder."""
+    plan: ClusterPlan, placement: Placement, folder: Path, source: RestoreSource | None
+) -> tuple[ClusterId, dict[Path, list[_Server]]]:
+    """Write the keys and what formatting needs. Return the cluster id, and servers by folder."""
     folder.mkdir(parents=True)
     key = write_first_keys(folder) if plan.keys else None
     bootstrap = new_bootstrap(
@@ -190,7 +203,7 @@ def _write_common(
         key=key,
     )
     bootstrap.check()
-    text = encode_bootstrap(structs.replace(bootstrap, keys=key is not None))
+    text = with_restore(encode_bootstrap(structs.replace(bootstrap, keys=key is not None)), source)
     found: dict[Path, list[_Server]] = {}
     for host in plan.machines:
         machine, stateful = folder / host, list(_replicas_and_units(plan, placement, host))
@@ -201,14 +214,14 @@ def _write_common(
         machine.mkdir()
         found[machine] = servers
         # A machine with only a gateway gets neither the bootstrap nor the cluster key.
-        if stateful:
+        if formatted := stateful + (archivers if source and source.fills_archivers else []):
             (machine / "bootstrap.json").write_text(f"{text}\n")
             (machine / FIRST_START_FOLDER).mkdir()
-            for server in stateful:
+            for server in formatted:
                 (machine / FIRST_START_FOLDER / server.name).touch()
         if key is not None and (stateful or archivers):
             write_key_file(machine / CLUSTER_KEY_FILE, key)
-    return found
+    return bootstrap.cluster, found
 
 
 def _replicas_and_units(plan: ClusterPlan, placement: Placement, host: str) -> Iterator[_Server]:

@@ -8,13 +8,20 @@ from pathlib import Path
 from .deploy_kubernetes import FIRST_START_HOURS
 from .deploy_machines import FIRST_START_FOLDER, GATEWAY_KEY_FILE, S3_ENVIRONMENT_FILE
 from .deploy_plan import ClusterPlan, Placement
+from .deploy_restore import RestoreSource, restore_steps
 from .formatting import ADMIN_KEY_FILE, CLUSTER_KEY_FILE
 
 _START = {"systemd": "sh install.sh", "compose": "docker compose up --detach"}
 _FORBID_FIRST_START = "once all servers run, make sure that none is formatted as new again:"
 
 
-def next_steps(plan: ClusterPlan, placement: Placement, how: str, folder: Path) -> list[str]:
+def next_steps(
+    plan: ClusterPlan,
+    placement: Placement,
+    how: str,
+    folder: Path,
+    source: RestoreSource | None = None,
+) -> list[str]:
     """Return the lines that tell the operator how to start the cluster and what to delete."""
     if how == "kubernetes":
         lines = _kubernetes_steps(plan, placement, folder)
@@ -24,6 +31,10 @@ def next_steps(plan: ClusterPlan, placement: Placement, how: str, folder: Path) 
         lines.append(f"keep {folder / ADMIN_KEY_FILE}: it is your key, and no server needs it")
         lines.append(f"export CORFU_KEY={shlex.quote(str(folder.absolute() / ADMIN_KEY_FILE))}")
     archive = _archive_steps(plan, placement, how, folder) if placement.archivers else []
+    if source is not None:
+        # A restored archive is already on.
+        archive = archive[:-2] if source.archivers else archive
+        archive += restore_steps(source, how, folder, plan.kubernetes.namespace)
     return [*lines, *archive, f"export CORFU_CLUSTER={placement.cluster}"]
 
 

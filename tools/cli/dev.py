@@ -28,6 +28,7 @@ from .failure import CommandError, Status
 from .local_cluster import SERVING_S_MAX, LocalCluster, Shape, open_cluster, set_option
 from .options import output_option, use_key
 from .processes import exit_text, last_line
+from .restoring import RestoreEnd, local_restore, restore_options
 from .tables import counted
 
 DEFAULT_FOLDER = Path("corfu-dev")
@@ -47,6 +48,7 @@ Examples:
   corfu dev --kafka                       Kafka clients connect to 127.0.0.1:9092
   corfu dev --gateways 3                  the same with three gateways, on consecutive ports
   corfu dev --archive --hot 10m           archive the log, so that streams can have policies
+  corfu dev --data drill --restore URL    create the cluster from a backup (see corfu backup)
   corfu dev --sequencers 1 --chains 1 --replicas 1
   corfu dev -- python my_program.py       run a program with CORFU_CLUSTER set, then stop
   corfu dev -o json                       print one line of JSON once the cluster is ready
@@ -122,6 +124,7 @@ The archive cannot be turned off again: later runs on the folder start its archi
     help="Run N archivers; implies --archive.  [default: 1]",
 )
 @archive_options("; implies --archive")
+@restore_options
 @set_option
 @output_option
 @click.argument("command", nargs=-1, type=click.UNPROCESSED)
@@ -142,6 +145,8 @@ def dev(
     archivers: int | None,
     hot: HotLimits | None,
     store: str | None,
+    restore_url: str | None,
+    restore_end: RestoreEnd | None,
     settings: tuple[str, ...],
     output: str,
     command: tuple[str, ...],
@@ -164,8 +169,9 @@ def dev(
         from .gateway import require_extra
 
         require_extra()
+    restore = local_restore(restore_url, restore_end, store, archivers or 1)
     cluster = open_cluster(
-        folder.absolute(), lambda known: _shape(folder, known, _given(requested)), settings
+        folder.absolute(), lambda known: _shape(folder, known, _given(requested)), settings, restore
     )
     use_key(cluster.key)
     try:

@@ -35,6 +35,7 @@ import click
 import corfu
 from corfu.config import parse_settings
 from corfu.errors import UnavailableError
+from corfu.keys import ClusterKey
 from corfu.messages import ARCHIVERS_MAX
 from corfu.sequencer.settings import SequencerSettings
 from corfu.storage_units.settings import JOURNAL_MB
@@ -395,14 +396,22 @@ class LocalCluster:
         _write_json(self.folder / "cluster.json", self.description())
 
 
+Restore = Callable[[Path, Shape, ClusterKey | None], int]
+"""Formats the data folders from a backup, and returns the number of archivers that they need."""
+
+
 def open_cluster(
-    folder: Path, choose_shape: Callable[[Shape | None], Shape], settings: tuple[str, ...] = ()
+    folder: Path,
+    choose_shape: Callable[[Shape | None], Shape],
+    settings: tuple[str, ...] = (),
+    restore: Restore | None = None,
 ) -> LocalCluster:
     """Lock `folder`, format it if it is new, and return its cluster, not yet started.
 
     `choose_shape` receives the folder's shape, or None for a new folder, and returns the shape to
     use. It raises if the user's options conflict with the folder. `settings` are `NAME=VALUE`
-    settings for the replicas, and are not stored in the folder.
+    settings for the replicas, and are not stored in the folder. With `restore`, the folder must be
+    new.
 
     Raises:
         CommandError: The folder is in use, has other contents, or cannot be written.
@@ -422,6 +431,8 @@ def open_cluster(
     try:
         _acquire_lock(lock, folder)
         known = _read_shape(folder)
+        if restore is not None:
+            _require_new(folder, known)
         shape = choose_shape(known)
         if known is None:
             # Check the ports first: formatting ties the folder to them permanently.
@@ -430,11 +441,20 @@ def open_cluster(
                 *shape.unit_addresses().values(),
             ):
                 _check_port(address, "another --base-port may be free")
-            _format(folder, shape)
+            _format(folder, shape, restore)
     except BaseException:
         lock.close()
         raise
     return LocalCluster(folder, shape, lock, settings)
+
+
+def _require_new(folder: Path, known: Shape | None) -> None:
+    if known is not None:
+        raise CommandError(
+            f"{folder} already holds a cluster: --restore needs another --data, and later runs on "
+            "a restored folder need no --restore",
+            Status.USAGE,
+        )
 
 
 def free_base_port(count: int, kind: socket.SocketKind = socket.SOCK_DGRAM) -> int:
@@ -482,7 +502,7 @@ def _read_shape(folder: Path) -> Shape | None:
         ) from error
 
 
-def _format(folder: Path, shape: Shape) -> None:
+def _format(folder: Path, shape: Shape, restore: Restore | None) -> None:
     # Folders of an interrupted format never served anything, so start over.
     for path in folder.iterdir():
         if path.is_dir() and path.name.startswith(("sequencer-", "storage-", "archiver-")):
@@ -491,6 +511,11 @@ def _format(folder: Path, shape: Shape) -> None:
             path.unlink()
     stored = {"format": FORMAT, "formatted": False, "shape": asdict(shape)}
     _write_json(folder / "dev.json", stored)
+    key = write_first_keys(folder) if shape.keys else None
+    if restore is not None:
+        stored["archivers"] = restore(folder, shape, key)
+        _write_json(folder / "dev.json", {**stored, "formatted": True})
+        return
     format_folders(
         folder,
         sequencers=shape.sequencer_addresses(),
@@ -498,7 +523,7 @@ def _format(folder: Path, shape: Shape) -> None:
         chains=shape.chain_units(),
         sync=shape.sync,
         journal_mb=shape.journal_mb,
-        key=write_first_keys(folder) if shape.keys else None,
+        key=key,
     )
     _write_json(folder / "dev.json", {**stored, "formatted": True})
 

@@ -31,6 +31,7 @@ SECTIONS: dict[str, dict[str, str]] = {
         "group": "corfu.tools.cli.group:group",
         "retention": "corfu.tools.cli.retention:retention",
         "archive": "corfu.tools.cli.archive:archive",
+        "backup": "corfu.tools.cli.backup:backup",
         "dict": "corfu.tools.cli.dictionary:dictionary_group",
     },
     "Cluster": {

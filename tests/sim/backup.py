@@ -1,0 +1,99 @@
+"""Test harness: backs up a simulated cluster, and restores the backup into another."""
+
+import asyncio
+
+from corfu.archiver.store import FolderStore
+from corfu.sequencer.paxos.storage import read_snapshot
+from corfu.sequencer.state.model import Bootstrap
+from corfu.tools.backup.catalog import read_catalog
+from corfu.tools.backup.plan import Planner
+from corfu.tools.backup.restore import Restorer
+from corfu.tools.backup.writer import BackupSettings, BackupWriter
+from corfu.tools.lab.sim.disk import SimDisk
+from corfu.tools.lab.sim.disk_worker import SimDiskWorker
+from corfu.tools.lab.sim.object_store import SimObjectStore
+from tests.sim.archive import ArchiveScenario
+
+
+def ignore(_text):
+    pass
+
+
+class Source(ArchiveScenario):
+    """A cluster with a store for its backup."""
+
+    def __init__(self, gateways=0, **options):
+        super().__init__(gateways, **options)
+        self.store = SimObjectStore(self)
+        self.warnings = []
+
+    async def writer(self, **settings):
+        return BackupWriter(
+            await self.log(),
+            self.store,
+            BackupSettings(**{"file_bytes": 20_000, **settings}),
+            wall=self.loop.time,
+            progress=ignore,
+            warn=self.warnings.append,
+        )
+
+    async def back_up(self, **settings):
+        return await (await self.writer(**settings)).add_point()
+
+    async def planner(self):
+        return Planner(await read_catalog(self.store))
+
+
+class Restored(ArchiveScenario):
+    """A new cluster, restored to the end, to an offset, or to a time in seconds."""
+
+    def __init__(self, source, gateways=0, *, offset=None, time=None, **options):
+        super().__init__(gateways, seed=source.seed + 1000, **options)
+        self.store = SimObjectStore(self)
+        self.store.objects = dict(source.store.objects)
+        try:
+            self.loop.run(self._restore(source.loop.now, offset, time))
+        except BaseException:
+            self.loop.close()
+            raise
+
+    async def _restore(self, now, offset, time):
+        await asyncio.sleep(now)
+        planner = Planner(await read_catalog(self.store))
+        if time is not None:
+            self.plan = await planner.to_time(self.store, int(time * 1000))
+        else:
+            self.plan = planner.to_end() if offset is None else planner.to_offset(offset)
+        restorer, required = Restorer(self.store, self.plan, ignore), self.formats_required
+        layout = read_snapshot(self.replicas[0].disk)[1].active
+        bootstrap = Bootstrap(
+            self.cluster, layout.replicas, layout.units, layout.open_segment.chains, layout.sync,
+            layout.min_replicas,
+        )  # fmt: skip
+        self.bootstrap, units = bootstrap, self.units[: len(layout.units)]
+        for host in (*self.replicas, *units):
+            host.disk = SimDisk()
+        disks = {number: host.disk for number, host in enumerate(units, 1)}
+        await restorer.format_units(disks, bootstrap, self._unit_settings(), required=required)
+        disks = {number: host.disk for number, host in enumerate(self.replicas, 1)}
+        archive = "", len(self.archivers)
+        await restorer.format_replicas(
+            disks, bootstrap, self._sequencer_settings(), archive, required=required
+        )
+        # One folder is enough, because the other archivers copy from it.
+        await restorer.copy_archive(list(map(self._folder, self.archivers[:1])), self.cluster)
+
+    def _folder(self, host):
+        worker = SimDiskWorker(host.disk, self.loop, self.rng, self.options.latency, self.fail)
+        return FolderStore(host.disk, worker)
+
+
+def run(scenario, test_body):
+    """Play a test body in a scenario, and return its result."""
+    results = []
+
+    async def keep(scenario):
+        results.append(await test_body(scenario))
+
+    scenario.play(keep)
+    return results[0]

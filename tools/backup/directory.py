@@ -1,0 +1,122 @@
+"""Turns directories of the old cluster into the one that belongs to a prefix of its log.
+
+No single directory does. One from before the prefix's end may lack the names of streams that have
+records in it. One from afterwards may have cursors, starts and a checkpoint beyond it.
+"""
+
+from __future__ import annotations
+
+from msgspec.structs import replace
+
+from corfu import schema
+from corfu.messages import ArchiveRun, StoredFile, StreamState
+from corfu.sequencer.state.archive import ArchiveProgress, config_of, store_progress
+from corfu.sequencer.state.directory import ARCHIVE_CONFIG, EXEMPT_STREAMS, Directory, Kind
+from corfu.sequencer.state.gateways import cell_of, shape_of
+from corfu.sequencer.state.groups import highest_fence, restart_groups
+from corfu.sequencer.state.marks import ARCHIVED, EVICT_UNTIL, UNCOUNTED_UNTIL, mark_of
+from corfu.sequencer.state.model import RESTORED_SLOT
+from corfu.sequencer.state.policies import state_of, states_after, store_state
+from corfu.sequencer.state.retention import limit_samples
+from corfu.trim_holds import POINTER_CELL
+from corfu.types import Offset, Position, StreamId
+
+from .files import NO_GATEWAYS
+
+_FENCE_STEP = 1 << 32
+"""A sink may remember fences that the old cluster issued after its last backup."""
+
+_ERA, _FLOOR = slice(2, 10), slice(10, 18)
+"""The positions of these fields of `CheckpointPointer` in its cell."""
+
+
+def gateway_era(directory: Directory) -> int:
+    """Return the era of the gateways' state, or `NO_GATEWAYS`."""
+    if not directory.has_gateways:
+        return NO_GATEWAYS
+    pointer = cell_of(directory, POINTER_CELL)
+    return 0 if pointer is None else int.from_bytes(pointer.value[_ERA])
+
+
+def drop_keys(directory: Directory) -> None:
+    """Remove the access keys, which are valid only in the cluster that made them."""
+    for kind in (Kind.KEY, Kind.KEY_RULES, Kind.KEY_ORDER):
+        for name in list(directory.entries(kind)):
+            directory.remove(kind, name)
+
+
+def merge_later(directory: Directory, later: Directory, end: Offset) -> None:
+    """Add what the entries below `end` need from a later directory of the same gateway era.
+
+    That is the names of new streams, the gateways' offset floor, and the groups' fences.
+    """
+    for name in (b"opened", b"version", b"id", EXEMPT_STREAMS):
+        if (row := later.get(Kind.OWN, name)) is not None:
+            directory.put(Kind.OWN, name, row)
+    for name, row in later.entries(Kind.STREAM).items():
+        if directory.get(Kind.STREAM, name) != row:
+            _add_stream(directory, later, name)
+    for name in later.entries(Kind.SHAPE):
+        shape = shape_of(later, name.decode())
+        # A shape's revision is a log offset. One beyond the log would reject all new shapes.
+        if shape is not None and shape.revision <= end:
+            _copy_rows(directory, later, name, Kind.SHAPE, Kind.COMPACTED)
+    for name in later.entries(Kind.PERMANENT):
+        directory.put(Kind.PERMANENT, name, b"")
+    pointer, newer = cell_of(directory, POINTER_CELL), cell_of(later, POINTER_CELL)
+    if pointer is not None and newer is not None:
+        value = bytearray(pointer.value)
+        value[_FLOOR] = max(pointer.value[_FLOOR], newer.value[_FLOOR])
+        row = pointer.number.to_bytes(8, "little") + value
+        directory.put(Kind.CELL, POINTER_CELL.encode(), row)
+    if directory.is_open:
+        restart_groups(directory, Position(end, 0), max(map(highest_fence, (directory, later))))
+
+
+def _copy_rows(directory: Directory, later: Directory, name: bytes, *kinds: Kind) -> None:
+    for kind in kinds:
+        if (row := later.get(kind, name)) is None:
+            directory.remove(kind, name)
+        else:
+            directory.put(kind, name, row)
+
+
+def _add_stream(directory: Directory, later: Directory, name: bytes) -> None:
+    _copy_rows(directory, later, name, Kind.STREAM)
+    if directory.has_archive:
+        # Without its policy, the log's retention would apply to it.
+        state = state_of(later, StreamId(later.number(Kind.STREAM, name)))
+        store_state(directory, StreamState(state.stream, owner=state.owner, policy=state.policy))
+
+
+def adapt_to_new_cluster(directory: Directory, end: Offset) -> None:
+    """Remove what refers to the old cluster's members and ballots, or to offsets above `end`."""
+    if not directory.is_open:
+        return
+    directory.put_number(Kind.OWN, b"opened", RESTORED_SLOT)
+    restart_groups(directory, Position(end, 0), highest_fence(directory) + _FENCE_STEP)
+    limit_samples(directory, end)
+    for state in states_after(directory, 0, len(directory.entries(Kind.POLICY))):
+        if state.start > end:
+            store_state(directory, replace(state, start=end))
+    for mark in (EVICT_UNTIL, UNCOUNTED_UNTIL):
+        if mark_of(directory, mark) > end:
+            directory.put_number(Kind.ARCHIVE, mark, end)
+
+
+def replace_archive(
+    directory: Directory,
+    *,
+    number: int,
+    manifest: StoredFile | None,
+    archived: Offset,
+    store: str,
+    copies: int,
+) -> None:
+    """Point the directory at the restored archive, and pause retention and compaction."""
+    config = config_of(directory)
+    assert config is not None
+    config = replace(config, store=store, copies=copies, is_paused=True)
+    directory.put(Kind.ARCHIVE, ARCHIVE_CONFIG, schema.pack(config))
+    directory.put_number(Kind.ARCHIVE, ARCHIVED, archived)
+    store_progress(directory, ArchiveProgress(number, manifest, ArchiveRun()))

@@ -1,0 +1,181 @@
+"""Formats the servers of a new cluster from a backup. Offline, using only the ports.
+
+Each server's content depends only on the plan and the bootstrap, so the servers can be restored
+separately, each on its own machine.
+"""
+
+from __future__ import annotations
+
+from collections.abc import AsyncGenerator, Mapping, Sequence
+
+from msgspec.structs import replace
+
+from corfu.archiver.manifest import MANIFEST, Manifest, stored_file
+from corfu.archiver.store import Store
+from corfu.display import size_text
+from corfu.messages import StoredFile
+from corfu.ports import Disk
+from corfu.sequencer.paxos.acceptor import AcceptorDoubt
+from corfu.sequencer.paxos.storage import ReplicaIdentity, format_folder
+from corfu.sequencer.settings import SequencerSettings
+from corfu.sequencer.state.directory import Directory
+from corfu.sequencer.state.machine import join_ranges
+from corfu.sequencer.state.model import RESTORED_SLOT, Bootstrap, first_state, is_restored_state
+from corfu.storage_units.identity import UnitIdentity
+from corfu.storage_units.loader import UnitLoader
+from corfu.storage_units.settings import UnitSettings
+from corfu.types import ClusterId, Range, ReplicaId, Slot, UnitId
+
+from .catalog import Progress
+from .directory import adapt_to_new_cluster, merge_later, replace_archive
+from .files import EntryRow, copy_of, read_checked, read_image
+from .plan import RestorePlan, rows_in
+from .rows import is_part_row, parts_of_row
+
+
+class Restorer:
+    """Carries out a plan. Methods raise BackupFileError, StoreError and OSError.
+
+    An interrupted replica or unit has no identity file, and so cannot be started.
+    """
+
+    def __init__(self, source: Store, plan: RestorePlan, progress: Progress) -> None:
+        self.plan = plan
+        self._source = source
+        self._progress = progress
+
+    async def has_archive(self) -> bool:
+        """Return True if the restored cluster has its archive on."""
+        return (await read_image(self._source, self.plan.point.image)).has_archive
+
+    async def format_units(
+        self,
+        disks: Mapping[UnitId, Disk],
+        bootstrap: Bootstrap,
+        settings: UnitSettings,
+        *,
+        required: bool,
+    ) -> None:
+        """Format units of the bootstrap's chains with their entries. `required` demands keys."""
+        plan, chains = self.plan, bootstrap.chains
+        offsets = Range(plan.point.trim_mark, plan.tail)
+        loaders: list[list[UnitLoader]] = [[] for _ in chains]
+        for unit in bootstrap.units:
+            if unit.id in disks:
+                identity = UnitIdentity(
+                    bootstrap.cluster, unit.id, unit.incarnation, (), bootstrap.sync, "", clean=True
+                )
+                chain = next(number for number, each in enumerate(chains) if unit.id in each)
+                place = chain, len(chains)
+                loaders[chain].append(
+                    UnitLoader(disks[unit.id], identity, settings, offsets, place)
+                )
+        shown = offsets.start
+        async for offset, entry in self._rows():
+            for loader in loaders[offset % len(chains)]:
+                loader.add(offset, entry)
+            if 100 * (offset - shown) >= offsets.end - offsets.start:
+                self._progress(f"restoring entries: offset {(shown := offset):,} of {plan.tail:,}")
+        for chain_loaders in loaders:
+            for loader in chain_loaders:
+                loader.finish(required=required)
+
+    async def _rows(self) -> AsyncGenerator[EntryRow, None]:
+        """Yield the rows below the plan's end, and the later parts of their large appends.
+
+        A large append belongs to the prefix that has its main entry. Moving the end back instead
+        would drop acknowledged records, and the gateways' checkpoint could be among them.
+        """
+        plan, parts = self.plan, set[int]()
+        async for row in rows_in(self._source, plan.entries, plan.point.trim_mark, plan.tail):
+            if row.offset < plan.end:
+                if plan.tail > plan.end:
+                    parts.update(part for part in parts_of_row(row) if part >= plan.end)
+                yield row
+            elif row.offset in parts and (row.entry is None or is_part_row(row)):
+                yield row
+
+    async def format_replicas(
+        self,
+        disks: Mapping[ReplicaId, Disk],
+        bootstrap: Bootstrap,
+        settings: SequencerSettings,
+        archive: tuple[str, int],
+        *,
+        required: bool,
+    ) -> None:
+        """Format replicas. `archive` is the new `ArchiveConfig.store` and `copies`."""
+        plan = self.plan
+        trim_mark = plan.point.trim_mark
+        lost = (
+            Range(max(each.start, trim_mark), min(each.end, plan.tail))
+            for file in plan.entries
+            for each in file.lost
+        )
+        state = replace(
+            first_state(bootstrap.layout()),
+            reserved_until=plan.tail,
+            closed_until=plan.tail,
+            trim_mark=trim_mark,
+            lost=join_ranges([each for each in lost if each.start < each.end]),
+        )
+        directory = await self._directory(bootstrap.cluster, archive)
+        slot = RESTORED_SLOT if is_restored_state(RESTORED_SLOT, state, directory) else Slot(0)
+        for replica in bootstrap.replicas:
+            if replica.id in disks:
+                identity = ReplicaIdentity(bootstrap.cluster, replica.id, replica.incarnation)
+                format_folder(
+                    disks[replica.id], identity, slot, state, settings.journal,
+                    AcceptorDoubt.BLANK, directory, required=required,
+                )  # fmt: skip
+
+    async def _directory(self, cluster: ClusterId, archive: tuple[str, int]) -> Directory:
+        plan = self.plan
+        directory = await read_image(self._source, plan.point.image)
+        if plan.later is not None:
+            merge_later(directory, await read_image(self._source, plan.later.image), plan.end)
+        adapt_to_new_cluster(directory, plan.end)
+        if directory.has_archive:
+            old = await self._manifest()
+            replace_archive(
+                directory,
+                number=old.number,
+                manifest=_renamed_manifest(old, cluster)[0] if old.number else None,
+                archived=plan.point.archived,
+                store=archive[0],
+                copies=archive[1],
+            )
+        return directory
+
+    async def copy_archive(self, targets: Sequence[Store], cluster: ClusterId) -> None:
+        """Copy the archive's files into each target, under the names of the new cluster."""
+        manifest, done = await self._manifest(), 0
+        total = size_text(sum(file.stored.size for file in manifest.files))
+        present = [(target, await target.sizes(cluster.hex())) for target in targets]
+        for file in manifest.files:
+            self._progress(f"restoring the archive: {size_text(done)} of {total}")
+            new = _renamed(file.stored, cluster)
+            if lacking := [target for target, sizes in present if sizes.get(new.name) != new.size]:
+                data = await read_checked(self._source, copy_of(file.stored))
+                for target in lacking:
+                    await target.put(new.name, data)
+            done += new.size
+        if manifest.number:
+            own, data = _renamed_manifest(manifest, cluster)
+            for target in targets:
+                await target.put(own.name, data)
+
+    async def _manifest(self) -> Manifest:
+        if (file := self.plan.point.manifest) is None:
+            return Manifest()
+        return Manifest.decode(file, await read_checked(self._source, file))
+
+
+def _renamed(file: StoredFile, cluster: ClusterId) -> StoredFile:
+    return replace(file, name=f"{cluster.hex()}-{file.name.partition('-')[2]}")
+
+
+def _renamed_manifest(manifest: Manifest, cluster: ClusterId) -> tuple[StoredFile, bytes]:
+    files = tuple(replace(file, stored=_renamed(file.stored, cluster)) for file in manifest.files)
+    data = replace(manifest, files=files).encode()
+    return stored_file(cluster, manifest.number, MANIFEST, data), data

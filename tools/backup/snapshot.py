@@ -1,0 +1,69 @@
+"""Fetches the replicated state and the directory from the sequencer's leader."""
+
+from __future__ import annotations
+
+from typing import NamedTuple, TypeVar
+
+from corfu import schema
+from corfu.client.log_client import LogClient
+from corfu.errors import AccessError, UnavailableError
+from corfu.messages import GetImage, GetState, GetStatus, ImagePart, Message, StateIs, StatusIs
+from corfu.ports import DeniedError, UnansweredError
+from corfu.sequencer.state.directory import Directory
+from corfu.sequencer.state.model import ReplicaState, decode_image
+from corfu.types import Address
+
+_ASK_S = 2.0
+_POLL_S = 0.25
+
+_Reply = TypeVar("_Reply", bound=Message)
+
+
+class Snapshot(NamedTuple):
+    """The replicated state and the directory as of one Paxos slot."""
+
+    state: ReplicaState
+    directory: Directory
+
+
+async def fetch_snapshot(log: LogClient, timeout_s: float) -> Snapshot:
+    """Return a snapshot with every change that was acknowledged before this call.
+
+    Raises:
+        AccessError: The client's key is not an admin's.
+        UnavailableError: No leader has answered in time.
+    """
+    endpoint = log.endpoint
+    await log.tail(timeout=timeout_s)
+    if (leader := log._backend.cluster.leader) is None:
+        raise UnavailableError("get the directory: the leader has just changed")
+    applied = (await _ask(log, leader, GetStatus(endpoint.new_request()), StatusIs)).applied
+    deadline = endpoint.now() + timeout_s + _ASK_S
+    # A replica keeps offering an older image for as long as somebody may be downloading it.
+    while (
+        offer := await _ask(log, leader, GetState(endpoint.new_request()), StateIs)
+    ).slot < applied:
+        if endpoint.now() >= deadline:
+            raise UnavailableError(f"get the directory: {leader} is busy sending an older copy")
+        await endpoint.sleep(_POLL_S)
+    if offer.state:
+        return Snapshot(schema.unpack(ReplicaState, offer.state), Directory())
+    image = bytearray()
+    while True:
+        request = GetImage(endpoint.new_request(), offer.slot, len(image))
+        part = await _ask(log, leader, request, ImagePart)
+        image += part.data
+        if not part.data or len(image) >= part.total:
+            return Snapshot(*decode_image(bytes(image))[1:])
+
+
+async def _ask(log: LogClient, replica: Address, message: Message, kind: type[_Reply]) -> _Reply:
+    try:
+        reply = await log.endpoint.ask(replica, message, _ASK_S)
+    except DeniedError as error:
+        raise AccessError(f"get the directory: {error}") from error
+    except UnansweredError as error:
+        raise UnavailableError(f"get the directory: {replica} did not answer") from error
+    if not isinstance(reply, kind):
+        raise UnavailableError(f"get the directory: {replica} answered {type(reply).__name__}")
+    return reply

@@ -1,0 +1,106 @@
+"""Opens the store at a backup's URL: a folder, or a prefix in S3."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+from pathlib import Path
+
+from corfu.archiver.s3 import open_s3
+from corfu.archiver.store import BadFileError, Store, StoreError
+from corfu.errors import UsageError
+from corfu.runtime.portability import sync_file
+
+_TEMPORARY = ".tmp"
+
+
+def folder_of(url: str) -> Path | None:
+    """Return the folder that a URL names; None for S3. Raises UsageError for other schemes."""
+    if url.startswith("s3://"):
+        return None
+    if not url or "://" in url.removeprefix("file://"):
+        raise UsageError(f"a backup cannot be at {url!r}: give a folder, or s3://BUCKET/PREFIX")
+    return Path(url.removeprefix("file://"))
+
+
+def open_store(url: str) -> Store:
+    """Return the store at a URL. Nothing is created or changed."""
+    folder = folder_of(url)
+    return open_s3(url) if folder is None else SharedFolder(folder)
+
+
+class SharedFolder:
+    """A `Store` in a folder that others may read meanwhile, or that is mounted read-only."""
+
+    def __init__(self, folder: Path) -> None:
+        self._folder = folder
+
+    def remove_temporary_files(self, prefix: str) -> None:
+        """Delete what interrupted writes have left. The caller must be the only writer."""
+        for path in self._folder.glob(f"{prefix}*{_TEMPORARY}"):
+            path.unlink()
+
+    async def put(self, name: str, data: bytes, *, frees_space: bool = False) -> None:
+        """See `Store`."""
+        try:
+            await asyncio.to_thread(self._write, self._folder / name, data)
+        except OSError as error:
+            raise StoreError(f"cannot write {self._folder / name}: {error.strerror}") from error
+
+    def _write(self, path: Path, data: bytes) -> None:
+        temporary = path.with_name(path.name + _TEMPORARY)
+        try:
+            with temporary.open("wb") as file:
+                file.write(data)
+                file.flush()
+                sync_file(file.fileno())
+            temporary.replace(path)
+        finally:
+            temporary.unlink(missing_ok=True)
+        folder = os.open(self._folder, os.O_RDONLY)
+        try:
+            sync_file(folder)
+        finally:
+            os.close(folder)
+
+    async def get(self, name: str, position: int, length: int, *, fresh: bool = False) -> bytes:
+        """See `Store`."""
+        try:
+            data = await asyncio.to_thread(self._read, name, position, length)
+        except FileNotFoundError as error:
+            raise BadFileError(name, "is missing") from error
+        except OSError as error:
+            raise BadFileError(name, f"cannot be read: {error.strerror}") from error
+        if len(data) < length:
+            raise BadFileError(name, f"ends before byte {position + length:,}")
+        return data
+
+    def _read(self, name: str, position: int, length: int) -> bytes:
+        with (self._folder / name).open("rb") as file:
+            file.seek(position)
+            return file.read(length)
+
+    async def sizes(self, prefix: str = "") -> dict[str, int]:
+        """See `Store`."""
+        try:
+            return await asyncio.to_thread(self._list, prefix)
+        except OSError as error:
+            raise StoreError(f"cannot list {self._folder}: {error.strerror}") from error
+
+    def _list(self, prefix: str) -> dict[str, int]:
+        sizes = {}
+        for name in os.listdir(self._folder):
+            if name.startswith(prefix) and not name.endswith(_TEMPORARY):
+                try:
+                    sizes[name] = (self._folder / name).stat().st_size
+                except FileNotFoundError:
+                    # It was deleted after the listing.
+                    continue
+        return sizes
+
+    async def delete(self, name: str) -> None:
+        """See `Store`."""
+        try:
+            await asyncio.to_thread((self._folder / name).unlink, missing_ok=True)
+        except OSError as error:
+            raise StoreError(f"cannot delete {self._folder / name}: {error.strerror}") from error

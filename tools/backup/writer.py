@@ -1,0 +1,368 @@
+"""Adds restore points to a backup. Asynchronous, using only the ports.
+
+A point is made in this order: the directory, the tail, the entries up to the tail, the directory
+again, the archive's files, and the index. A backup holds back no trim. If the cluster drops
+something that the point needs, the attempt starts again, and keeps what it has copied.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from contextlib import aclosing, suppress
+from typing import NoReturn
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from corfu.archiver.copies import read_file
+from corfu.archiver.manifest import Manifest
+from corfu.archiver.store import Store, StoreError
+from corfu.client.archive import NO_ARCHIVER
+from corfu.client.log_client import LogClient
+from corfu.display import size_text
+from corfu.errors import UnavailableError, UsageError
+from corfu.messages import ReportBackup, StoredFile
+from corfu.ports import UnansweredError
+from corfu.sequencer.state.archive import progress_of
+from corfu.sequencer.state.machine import join_ranges
+from corfu.sequencer.state.marks import log_start_of
+from corfu.types import Address, ClusterId, Offset, Range, State
+
+from .catalog import Progress, index_names, read_catalog
+from .cleanup import delete_expired, delete_old_versions, merge_small
+from .coverage import Coverage
+from .directory import drop_keys, gateway_era, merge_later
+from .files import (
+    NO_GATEWAYS,
+    PREFIX,
+    BackupFileError,
+    EntryFile,
+    EntryRow,
+    Index,
+    RestorePoint,
+    copy_of,
+    encode_entries,
+    encode_image,
+    encode_index,
+    read_checked,
+)
+from .rows import parts_of_row
+from .snapshot import Snapshot, fetch_snapshot
+
+_ATTEMPTS_MAX = 10
+_RETRY_S = 5.0
+_REPORT_S = 1.0
+_ROW_COST_BYTES = 100
+"""The memory of a buffered row, beyond its entry. It counts towards the size of a file."""
+
+
+class BackupSettings(Struct, frozen=True, kw_only=True):
+    """The settings of a backup.
+
+    Attributes:
+        keep_s: Restore points are kept at least this long; None for ever.
+        timeout_s: The timeout of one request to the cluster.
+        interval_s: The time between the restore points of `follow`.
+        series_s: A new series begins after this time.
+        file_bytes: The size of a full entry file.
+        small_files_max: Beyond this many small entry files, a new series merges them.
+    """
+
+    keep_s: int | None = None
+    timeout_s: float = 10.0
+    interval_s: float = 30.0
+    series_s: float = 3600.0
+    file_bytes: int = 32 << 20
+    small_files_max: int = 1000
+
+
+class _OvertakenError(UnavailableError):
+    """The cluster has dropped or replaced something that the attempt needs."""
+
+
+class BackupWriter:
+    """Backs up one cluster into one store. Only one may run for a store at a time.
+
+    Attributes:
+        bytes_written: The size of all files that it has stored.
+    """
+
+    def __init__(
+        self,
+        log: LogClient,
+        store: Store,
+        settings: BackupSettings,
+        *,
+        wall: Callable[[], float],
+        progress: Progress,
+        warn: Callable[[str], None],
+    ) -> None:
+        """Create a writer for an open log with an admin's key. `wall` returns the Unix time."""
+        self.bytes_written = 0
+        self._log, self._store, self._settings = log, store, settings
+        self._wall, self._progress, self._warn = wall, progress, warn
+        self._cluster = ClusterId(bytes.fromhex(log.cluster))
+        self._sizes: dict[str, int] = {}
+        self._index = Index(self._cluster, 0)
+        self._last: RestorePoint | None = None
+        self._cleaned_series = 0
+
+    async def follow(self, on_point: Callable[[RestorePoint], None]) -> NoReturn:
+        """Add restore points until cancelled, through outages of the cluster and of the store."""
+        endpoint, problem = self._log.endpoint, ""
+        while True:
+            next_at = endpoint.now() + self._settings.interval_s
+            try:
+                on_point(await self.add_point())
+                problem = ""
+            except (UnavailableError, StoreError) as error:
+                if problem != str(error):
+                    problem = str(error)
+                    self._warn(f"the backup is falling behind, and keeps trying: {problem}")
+                next_at = endpoint.now() + _RETRY_S
+            await endpoint.sleep(max(0.0, next_at - endpoint.now()))
+
+    async def add_point(self) -> RestorePoint:
+        """Back up everything that was acknowledged before this call.
+
+        Raises:
+            StoreError: The store has failed, or a file of the archive has no intact copy.
+            UnavailableError: The cluster has not answered in time.
+            UsageError: The store holds the backup of another cluster.
+        """
+        await self._open_series()
+        point = await self._make_point()
+        await self._report(point)
+        await delete_old_versions(self._store, self._sizes)
+        if self._cleaned_series != self._index.series:
+            keep_s = self._settings.keep_s
+            since_ms = None if keep_s is None else point.time_ms - 1000 * keep_s
+            await delete_expired(self._store, since_ms)
+            self._cleaned_series = self._index.series
+        return point
+
+    async def _open_series(self) -> None:
+        """Continue the newest series, or begin the next. A failed write may have changed it."""
+        settings, catalog = self._settings, await read_catalog(self._store, only_newest=True)
+        for problem in catalog.problems:
+            self._warn(f"{problem}: run corfu backup verify")
+        self._sizes, self._last = dict(catalog.sizes), next(reversed(catalog.points()), None)
+        if not (names := index_names(self._sizes)):
+            self._index = Index(self._cluster, 1)
+            return
+        newest = names[-1][-1]
+        if newest.cluster != self._cluster:
+            raise UsageError(
+                f"the URL holds the backup of cluster {newest.cluster.hex()}, not of "
+                f"{self._log.cluster}: give each cluster a URL of its own, also after a restore"
+            )
+        index = catalog.indexes[-1] if catalog.indexes else Index(self._cluster, 0)
+        age_s = self._wall() - index.points[0].time_ms / 1000 if index.points else 0.0
+        if age_s < settings.series_s and not catalog.problems:
+            self._index = index
+            return
+        trim_mark = 0 if self._last is None else self._last.trim_mark
+        needed = [file for file in index.entries if file.end > trim_mark and self._has(file.stored)]
+        limits = settings.file_bytes, settings.small_files_max
+        needed = await merge_small(self._store, self._cluster, needed, limits, self._warn)
+        self._sizes |= {file.stored.name: file.stored.size for file in needed}
+        self._index = Index(self._cluster, newest.series + 1, entries=tuple(needed))
+
+    async def _make_point(self) -> RestorePoint:
+        for _ in range(_ATTEMPTS_MAX - 1):
+            with suppress(_OvertakenError):
+                return await self._attempt()
+        return await self._attempt()
+
+    async def _attempt(self) -> RestorePoint:
+        timeout_s, last = self._settings.timeout_s, self._last
+        self._progress("reading the directory")
+        before = await fetch_snapshot(self._log, timeout_s)
+        end = Offset(await self._log.tail(timeout=timeout_s))
+        time_ms = max(int(self._wall() * 1000), 0 if last is None else last.time_ms + 1)
+        directory, trim_mark = before.directory, before.state.trim_mark
+        await self._copy_entries(trim_mark, end)
+        await self._copy_entries(end, self._coverage().parts_end(trim_mark, end))
+        later = (await fetch_snapshot(self._log, timeout_s)).directory
+        if (era := gateway_era(directory)) != gateway_era(later):
+            raise _OvertakenError("the gateways keep rebuilding their state")
+        manifest, manifest_end = await self._copy_archive(before)
+        merge_later(directory, later, end)
+        drop_keys(directory)
+        image, data = encode_image(self._cluster, directory)
+        await self._put(image, data)
+        log_start = log_start_of(directory, trim_mark)
+        archived = max(manifest_end, log_start)
+        # The gateways' checkpoint and trim limit rely on the entries up to the tail.
+        earliest = max(archived, trim_mark) if era == NO_GATEWAYS else end
+        missed_from = last.end if last is not None and last.end < log_start else None
+        point = RestorePoint(
+            time_ms,
+            end,
+            earliest,
+            log_start,
+            trim_mark,
+            image,
+            manifest,
+            archived,
+            era,
+            missed_from,
+        )
+        await self._check_store_is_unchanged()
+        await self._commit(replace(self._index, points=(*self._index.points, point)))
+        return point
+
+    # The store.
+
+    def _has(self, file: StoredFile) -> bool:
+        return self._sizes.get(file.name) == file.size
+
+    async def _put(self, file: StoredFile, data: bytes) -> None:
+        if not self._has(file):
+            await self._store.put(file.name, data)
+            self._sizes[file.name] = file.size
+            self.bytes_written += file.size
+
+    async def _commit(self, index: Index) -> None:
+        index = replace(index, version=index.version + 1)
+        await self._put(*encode_index(index))
+        self._index = index
+
+    async def _check_store_is_unchanged(self) -> None:
+        """Raise StoreError if a second backup runs, which may delete files that are not listed."""
+        sizes = await self._store.sizes(PREFIX)
+        if index_names(sizes) != index_names(self._sizes) or self._sizes.keys() - sizes.keys():
+            raise StoreError("another program has changed the backup: run only one for each URL")
+
+    async def _report(self, point: RestorePoint) -> None:
+        endpoint = self._log.endpoint
+        age_ms = max(0, int(self._wall() * 1000) - point.time_ms)
+
+        async def tell(replica: Address) -> None:
+            # A replica that is down or older shows no backup, or an earlier one.
+            with suppress(UnansweredError):
+                report = ReportBackup(endpoint.new_request(), point.end, age_ms)
+                await endpoint.ask(replica, report, _REPORT_S)
+
+        replicas = self._log._backend.cluster.layout.replicas
+        await asyncio.gather(*(tell(replica.address) for replica in replicas))
+
+    # Entries.
+
+    def _coverage(self) -> Coverage:
+        return Coverage(file for file in self._index.entries if self._has(file.stored))
+
+    async def _copy_entries(self, start: Offset, end: Offset) -> None:
+        """Copy the entries in `[start, end)` that the store lacks."""
+        while (gap := self._coverage().first_gap(start, end)) is not None:
+            await self._copy_gap(gap)
+
+    async def _copy_gap(self, gap: Range) -> None:
+        rows: list[EntryRow] = []
+        start, size = gap.start, 0
+        entries = self._log.stored_entries(*gap, timeout=self._settings.timeout_s)
+        async with aclosing(entries):
+            async for values in entries:
+                for value in values:
+                    if value.state is State.TRIMMED:
+                        raise _OvertakenError(
+                            f"the units drop entries faster than they are copied, such as offset "
+                            f"{value.offset}: lengthen the retention, or the archive's --hot"
+                        )
+                    if value.state is State.JUNK:
+                        continue
+                    if size >= self._settings.file_bytes:
+                        await self._add_entries(Range(start, value.offset), rows)
+                        # An interrupted backup continues from here.
+                        await self._commit(self._index)
+                        start, size, rows = value.offset, 0, []
+                    entry = value.records[0] if value.state is State.DATA else None
+                    rows.append(EntryRow(value.offset, entry))
+                    size += value.size + _ROW_COST_BYTES
+                if values:
+                    self._progress(f"copying entries: offset {values[-1].offset:,} of {gap.end:,}")
+        await self._add_entries(Range(start, gap.end), rows)
+
+    async def _add_entries(self, offsets: Range, rows: list[EntryRow]) -> None:
+        lost = join_ranges([Range(at, Offset(at + 1)) for at, entry in rows if entry is None])
+        if lost:
+            first, last = lost[0].start, lost[-1].end - 1
+            self._warn(f"offsets between {first:,} and {last:,} are LOST, and so in the backup too")
+        large = [
+            (row.offset, Offset(max(parts) + 1)) for row in rows if (parts := parts_of_row(row))
+        ]
+        if large:
+            # Parts are written before their main entry, so one that lists later offsets is invalid.
+            tail = await self._log.tail(timeout=self._settings.timeout_s)
+            large = [each for each in large if each[1] <= tail]
+        stored, data = encode_entries(self._cluster, offsets.start, rows)
+        await self._put(stored, data)
+        entries = (*self._index.entries, EntryFile(stored, *offsets, tuple(large), lost))
+        self._index = replace(self._index, entries=tuple(dict.fromkeys(entries)))
+
+    # The archive.
+
+    async def _copy_archive(self, snapshot: Snapshot) -> tuple[StoredFile | None, Offset]:
+        """Make sure that the store has a manifest that reaches the trim mark, with its files.
+
+        Returns its copy and its end. The previous point's serves until the units evict beyond it.
+        A restored worker can archive the rest again only while the gateways' checkpoint has its
+        Kafka offsets, which is from the trim mark on.
+        """
+        if (current := progress_of(snapshot.directory).manifest) is None:
+            return None, Offset(0)
+        own = None if self._last is None else self._last.manifest
+        manifest = await self._usable_manifest(own, snapshot.state.trim_mark)
+        if own is None or manifest is None:
+            own = copy_of(current)
+            data = await self._read_archive_file(current)
+            manifest = Manifest.decode(current, data)
+            missing = [f.stored for f in manifest.files if not self._has(copy_of(f.stored))]
+            done, total = 0, size_text(sum(file.size for file in missing))
+            # The newest files are the first that the worker replaces.
+            for file in reversed(missing):
+                self._progress(f"copying the archive: {size_text(done)} of {total}")
+                await self._put(copy_of(file), await self._read_archive_file(file, current))
+                done += file.size
+            await self._put(own, data)
+        files = (*self._index.archive_files, own, *(copy_of(f.stored) for f in manifest.files))
+        self._index = replace(self._index, archive_files=tuple(dict.fromkeys(files)))
+        return own, manifest.end
+
+    async def _usable_manifest(self, own: StoredFile | None, trim_mark: Offset) -> Manifest | None:
+        if own is None or not self._has(own):
+            return None
+        try:
+            manifest = Manifest.decode(own, await read_checked(self._store, own))
+        except BackupFileError as error:
+            self._warn(f"{error}: it is replaced")
+            await self._store.delete(own.name)
+            del self._sizes[own.name]
+            return None
+        is_complete = all(self._has(copy_of(file.stored)) for file in manifest.files)
+        return manifest if is_complete and manifest.end >= trim_mark else None
+
+    async def _read_archive_file(
+        self, file: StoredFile, manifest: StoredFile | None = None
+    ) -> bytes:
+        """Return a file of `manifest`, or a manifest itself, from any archiver."""
+        archive, timeout_s = self._log.archive, self._settings.timeout_s
+        deadline = self._log.endpoint.now() + timeout_s
+        problem: Exception = UnavailableError(f"copy the archive: {NO_ARCHIVER}")
+        while True:
+            for archiver in archive.archivers:
+                try:
+                    return await read_file(self._log, archiver.address, file)
+                except UnansweredError:
+                    text = f"copy the archive: the archiver at {archiver.address} did not answer"
+                    problem = UnavailableError(text)
+                except StoreError as error:
+                    problem = error
+            had_archivers = bool(archive.archivers)
+            status = await archive.status(self._log.endpoint.now() + timeout_s)
+            if had_archivers and status.manifest != (manifest or file):
+                raise _OvertakenError(str(problem))
+            if self._log.endpoint.now() >= deadline:
+                raise problem
+            await self._log.endpoint.sleep(_REPORT_S if had_archivers else 0.1)
