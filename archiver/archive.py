@@ -224,6 +224,7 @@ class Archive:
                 status.log_start,
                 status.trim_mark,
                 status.archived,
+                status.evict_until,
                 status.revision,
             )
             is_asked = status.abandoned or pending_run(status)

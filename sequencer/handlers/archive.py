@@ -39,12 +39,13 @@ from corfu.sequencer.state.archive import (
     ReplaceManifest,
     RequestRun,
     config_of,
+    eviction_target,
     progress_of,
 )
 from corfu.sequencer.state.credentials import revision_of
 from corfu.sequencer.state.directory import STREAMS_REVISION, DirectoryCommand, Kind
 from corfu.sequencer.state.groups import accepted_revision
-from corfu.sequencer.state.marks import ARCHIVED, EVICT_UNTIL, LOG_START, UNCOUNTED_UNTIL, mark_of
+from corfu.sequencer.state.marks import ARCHIVED, LOG_START, UNCOUNTED_UNTIL, mark_of
 from corfu.sequencer.state.model import ApplyResult
 from corfu.sequencer.state.policies import (
     ChangeStarts,
@@ -129,7 +130,7 @@ class ArchiveHandler:
             trim_mark=state.trim_mark,
             archived=archived,
             closed_until=state.closed_until,
-            evict_until=mark_of(directory, EVICT_UNTIL),
+            evict_until=eviction_target(directory, self._core.ages_at(now)),
             uncounted_until=mark_of(directory, UNCOUNTED_UNTIL),
             lag_s=int(self._core.ages_at(now).age_s(archived)) if is_behind else 0,
             number=progress.number,

@@ -20,7 +20,7 @@ from corfu.messages import (
     SetArchive,
     UseArchive,
 )
-from corfu.sequencer.state.archive import ConfigureArchive, config_of, progress_of
+from corfu.sequencer.state.archive import ConfigureArchive, config_of, eviction_target, progress_of
 from corfu.sequencer.state.marks import ARCHIVED, EVICT_UNTIL, LOG_START, mark_of
 from corfu.sequencer.state.model import RaiseTrimMark
 from corfu.types import Address, Incarnation, Offset, Range, RequestId
@@ -167,10 +167,11 @@ class ArchiveManager:
             self._measured = archived, config
             measurement = SizeMeasurement(context, self._sizes)
             self._by_size = await measurement.start_of_newest(config.hot_bytes)
+        ages = context.core.ages_at(context.now())
         return max(
-            context.core.ages_at(context.now()).older_than(config.hot_s),
+            ages.older_than(config.hot_s),
             self._by_size,
-            mark_of(directory, EVICT_UNTIL),
+            eviction_target(directory, ages),
             mark_of(directory, LOG_START),
         )
 

@@ -33,6 +33,7 @@ from .directory import (
 from .gateways import OLD_GATEWAYS, cell_of, is_old_pointer
 from .marks import ARCHIVED, EVICT_UNTIL, LOG_START, UNCOUNTED_UNTIL, mark_of, raise_mark
 from .policies import protect_compacted, stale_policy
+from .retention import OffsetAges, retention_of
 from .trim_holds import has_running_gateway
 
 _ABANDONED_MAX = 32
@@ -65,6 +66,16 @@ def progress_of(directory: Directory) -> ArchiveProgress:
 def store_progress(directory: Directory, progress: ArchiveProgress) -> None:
     """Replace the current manifest and the operators' requests."""
     directory.put(Kind.ARCHIVE, _PROGRESS, schema.pack(progress))
+
+
+def eviction_target(directory: Directory, ages: OffsetAges) -> Offset:
+    """Return the offset up to which a deletion waits for entries to be archived and evicted.
+
+    That includes the log's retention time, so that turning the archive on does not postpone it.
+    """
+    time_s = retention_of(directory).time_s
+    expired = ages.older_than(time_s) if time_s else Offset(0)
+    return max(mark_of(directory, EVICT_UNTIL), expired)
 
 
 class OpenArchive(OpenDirectory, frozen=True):

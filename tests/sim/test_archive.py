@@ -148,6 +148,20 @@ async def test_log_retention_spares_a_stream_that_is_kept_forever(scenario):
         await whole(log, 0)
 
 
+@pytest.mark.more
+@pytest.mark.parametrize("hot_s", [0, 3600])
+@archive_test(archiver={"cut_s": 3600, "policy_s": 3600})
+async def test_log_retention_does_not_wait_for_the_cut_interval_or_the_hot_time(scenario, hot_s):
+    log = await scenario.archive_on(hot_s=hot_s)
+    await log.directory.set_retention(300, 0, scenario.deadline())
+    await log.stream("a").append(b"first")
+    await asyncio.sleep(200)
+    await log.stream("a").append(b"second")
+    for pause_s, kept in (90, [b"first", b"second"]), (200, [b"second"]), (200, []):
+        await asyncio.sleep(pause_s)
+        assert [record.data for record in await read(await scenario.log(), "a")] == kept
+
+
 @archive_test()
 async def test_size_limit_keeps_at_least_that_many_bytes(scenario):
     log = await scenario.archive_on()
