@@ -1,0 +1,85 @@
+"""Runs a cluster with archivers as real processes, which a test kills and restarts itself."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import time
+from collections.abc import AsyncIterator, Callable
+from pathlib import Path
+
+import corfu
+from corfu.messages import ArchiveIs
+from corfu.tools.cli.local_cluster import LocalCluster, Shape, free_base_port, open_cluster
+from corfu.tools.cli.processes import Process
+from tests.integration.running import DEADLINE_S, JOURNAL_MB, remove_journals
+from tests.integration.running import corfu as run_corfu
+
+WAIT_S_MAX = 150.0
+
+
+async def run(cluster: str, *arguments: str) -> str:
+    """Run a command that must succeed, and return its output."""
+    done = await asyncio.to_thread(run_corfu, *arguments, cluster=cluster)
+    assert done.returncode == 0, (done.stdout + done.stderr).decode()
+    return done.stdout.decode()
+
+
+@contextlib.asynccontextmanager
+async def archived_cluster(
+    folder: Path,
+    *,
+    sequencers: int = 1,
+    replicas: int = 1,
+    archivers: int = 1,
+    gateways: int = 0,
+    store: str = "",
+    prepare: Callable[[LocalCluster], None] = lambda _: None,
+) -> AsyncIterator[LocalCluster]:
+    """Run one chain with `--hot 0` and small archive files. `prepare` runs before the start."""
+    shape = Shape(
+        base_port=free_base_port(sequencers + replicas),
+        sequencers=sequencers,
+        chains=1,
+        replicas=replicas,
+        journal_mb=JOURNAL_MB,
+    )
+    cluster = open_cluster(folder, lambda _: shape, ("change_gap_s=1", "sample_s=0.5"))
+    try:
+        cluster.add_gateways(gateways)
+        cluster.add_archivers(archivers, ("--cut-every", "1s", "--file-bytes", "8M"))
+        prepare(cluster)
+        await cluster.start()
+        where = ("--store", store) if store else ()
+        await run(cluster.cluster, "archive", "on", "--hot", "0", f"--copies={archivers}", *where)
+        yield cluster
+    finally:
+        await cluster.stop()
+        cluster.close()
+        remove_journals(folder)
+    _require_no_traceback(folder)
+
+
+def _require_no_traceback(folder: Path) -> None:
+    assert not [log for log in folder.glob("*.log") if "Traceback" in log.read_text()]
+
+
+async def report_of(log: corfu.Log, met: Callable[[ArchiveIs], object] = bool) -> ArchiveIs:
+    """Wait until the leader's report on the archive satisfies a condition, and return it."""
+    give_up = time.monotonic() + WAIT_S_MAX
+    while not met(report := await log.archive.report(log.endpoint.now() + DEADLINE_S)):
+        assert time.monotonic() < give_up, f"not as wanted after {WAIT_S_MAX:g} s: {report}"
+        await asyncio.sleep(0.2)
+    return report
+
+
+async def evict_all(log: corfu.Log) -> None:
+    """Wait until the present entries are only in the archive, and the policies are applied."""
+    asked = await log.archive.request_run(log.endpoint.now() + DEADLINE_S, purges=True)
+    await report_of(log, lambda report: report.status.finished_run >= asked.number)
+
+
+async def worker_process(cluster: LocalCluster, log: corfu.Log) -> Process:
+    """Return the process of the archiver that writes the files."""
+    address = (await report_of(log, lambda report: report.archivers)).archivers[0].address
+    return next(each for each in cluster.processes if each.program.address == address)
