@@ -25,8 +25,10 @@ from corfu.types import Offset, State
 from .data_file import FileWriter, NewFile
 from .entries import describe, head_of_row
 from .kafka_offsets import CheckpointReader, KafkaOffsets, decided_until
+from .manifest import PartitionKey
 from .pacer import Pacer
 from .publisher import ManifestEdit, OutdatedError, Publisher
+from .rewriter import without_deleted
 from .settings import REQUEST_TIMEOUT_S, ArchiverSettings
 from .view import ArchiveView
 
@@ -135,9 +137,12 @@ class Cutter:
         if state is not None and not is_uncounted:
             offsets = await self._checkpoints.offsets_in(state, start, end)
         # A trim has passed the archive's end, so no file tells where the partitions now begin.
-        starts = offsets.first_offsets if start > view.manifest.end else {}
+        starts = dict(offsets.first_offsets) if start > view.manifest.end else {}
+        added, deleted_bytes = await self._files(view, end, state, offsets, starts)
         edit = ManifestEdit(
-            added=await self._files(view, end, state, offsets),
+            added=added,
+            # On a disk that is shared with a unit, only the eviction after a cut frees that space.
+            frees_space=deleted_bytes >= sum(len(file.data) for file in added),
             cut=(start, end),
             is_uncounted=is_uncounted,
             partition_starts={key: first for key, first in starts.items() if first},
@@ -179,8 +184,14 @@ class Cutter:
         return all(stream in own for stream, _ in describe(row, self._codec)[0])
 
     async def _files(
-        self, view: ArchiveView, end: Offset, state: GatewayState | None, offsets: KafkaOffsets
-    ) -> list[NewFile]:
+        self,
+        view: ArchiveView,
+        end: Offset,
+        state: GatewayState | None,
+        offsets: KafkaOffsets,
+        starts: dict[PartitionKey, int],
+    ) -> tuple[list[NewFile], int]:
+        """Return the files of the rows below `end`, and the size of their deleted records."""
         block_bytes = self._settings.block_bytes
         general, compacted = (
             FileWriter(block_bytes),
@@ -188,11 +199,16 @@ class Cutter:
         )
         compacts = {stream for stream, each in view.states.items() if each.policy.compacts}
         internal = () if state is None else (state.streams.notes, state.streams.checkpoints)
-        pacer = Pacer()
+        pacer, deleted_bytes = Pacer(), 0
         for stored in self._rows:
             if stored.offset >= end:
                 break
             row = stored if state is None else _with_offsets(stored, offsets)
+            if row is not None and row.offset < view.deleted_until:
+                row = without_deleted(view, row, self._codec, starts)
+                deleted_bytes += len(stored.entry) - (0 if row is None else len(row.entry))
+                if pacer.is_due(len(stored.entry), 1):
+                    await asyncio.sleep(0)
             if row is None:
                 continue
             sizes, timestamp_us = describe(row, self._codec)
@@ -201,7 +217,7 @@ class Cutter:
                 (compacted if is_compacted else general).add(row, sizes, timestamp_us)
             if pacer.is_due(len(row.entry), len(sizes)):
                 await asyncio.sleep(0)
-        return await general.finish() + await compacted.finish()
+        return await general.finish() + await compacted.finish(), deleted_bytes
 
 
 def _is_awaited(status: ArchiveStatus) -> bool:

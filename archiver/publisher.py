@@ -39,6 +39,7 @@ class ManifestEdit(Struct, frozen=True, kw_only=True):
         added: The new files.
         removed: The files that they replace.
         cut: The offsets that the archive gains. It must begin at the archive's end.
+        frees_space: Whether the step frees more than it writes, and so may use a disk's reserve.
         is_uncounted: See `ManifestCommit`.
         partition_starts: Starts of partitions that the manifest must have at least.
         compactions: The new progress of streams.
@@ -51,6 +52,7 @@ class ManifestEdit(Struct, frozen=True, kw_only=True):
     added: Sequence[NewFile] = ()
     removed: Sequence[DataFile] = ()
     cut: tuple[Offset, Offset] | None = None
+    frees_space: bool = True
     is_uncounted: bool = False
     partition_starts: Mapping[PartitionKey, int] = field(default_factory=dict)
     compactions: Mapping[StreamId, CompactionProgress] = field(default_factory=dict)
@@ -104,7 +106,7 @@ class Publisher:
 
     async def publish(self, edit: ManifestEdit) -> ArchiveView:
         """Commit a step, and return a view that includes it."""
-        copies, frees_space = self._copies, edit.cut is None or not edit.added
+        copies, frees_space = self._copies, edit.frees_space
         async with self._lock:
             view = await self._follower.current()
             number, copies_min = view.manifest.number + 1, view.status.copies_min

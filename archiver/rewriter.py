@@ -72,7 +72,7 @@ class Rewriter:
             async for run in runs:
                 has_deleted = view.has_deleted(run.block.contents)
                 for old in run.rows():
-                    row = self._without_deleted(view, old, starts) if has_deleted else old
+                    row = without_deleted(view, old, self._codec, starts) if has_deleted else old
                     row = transform(row) if row is not None and transform is not None else row
                     has_changed |= row is not old
                     if row is not None:
@@ -84,14 +84,16 @@ class Rewriter:
             return None
         return ManifestEdit(added=await writer.finish(), removed=files, partition_starts=starts)
 
-    def _without_deleted(
-        self, view: ArchiveView, row: Row, starts: dict[PartitionKey, int]
-    ) -> Row | None:
-        for span in row.details.spans:
-            if row.offset < view.start_of(stream_of(span.generation)):
-                key = span.generation, span.partition
-                starts[key] = max(starts.get(key, 0), span.end)
-        return view.without_deleted(row, self._codec)
+
+def without_deleted(
+    view: ArchiveView, row: Row, codec: EntryCodec, starts: dict[PartitionKey, int]
+) -> Row | None:
+    """Like `ArchiveView.without_deleted`, but also raise the `starts` of Kafka partitions."""
+    for span in row.details.spans:
+        if row.offset < view.start_of(stream_of(span.generation)):
+            key = span.generation, span.partition
+            starts[key] = max(starts.get(key, 0), span.end)
+    return view.without_deleted(row, codec)
 
 
 def mergeable(files: Sequence[DataFile], file_bytes: int, count_min: int) -> list[DataFile]:
