@@ -98,7 +98,7 @@ def replace_contents(log, tail, junk=range(0)):
         size = ENTRY_HEAD_BYTES + len(labels) + RECORD_LENGTH_BYTES + 40_000
         return Value(offset, State.DATA, (), size, time_us, headers=labels, omitted=(1, size))
 
-    async def scan(start, end, _):
+    async def scan(start, end, _, rules):
         ranges.append(range(start, end))
         for offset in range(start, end):
             yield [await read(offset, None)]
@@ -166,7 +166,7 @@ async def test_entries_that_cannot_be_decoded_are_reported(log, world):
 async def test_streams_are_listed_without_figures_while_the_units_do_not_reply(log, world):
     await log.stream("s").append(b"x")
 
-    async def silent(*_):
+    async def silent(*_, rules):
         await asyncio.Event().wait()
         yield []
 

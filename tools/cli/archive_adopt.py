@@ -89,5 +89,6 @@ async def _plan(log: LogClient, names: Sequence[str]) -> list[StreamPlan]:
 def _describe(plans: Sequence[StreamPlan], *, dry_run: bool) -> str:
     deletes = "would delete" if dry_run else "deletes"
     return "\n".join(
-        f"{plan.keeps_text(dry_run=dry_run)}\n  {deletes}: {plan.deletes_text()}" for plan in plans
+        f"{plan.keeps_text(dry_run=dry_run)}\n  {deletes} from the archive: {plan.deletes_text()}"
+        for plan in plans
     )

@@ -189,7 +189,9 @@ def _print_stream(plan: StreamPlan, output: str, *, dry_run: bool) -> None:
     if plan.size.kept is not None:
         start = max(plan.new.start, plan.status.log_start)
         click.echo(f"the archive holds {size_text(plan.size.kept)} of it, from offset {start:,} on")
-    click.echo(f"{'would delete' if dry_run else 'deletes'}: {plan.deletes_text()}")
+    click.echo(
+        f"{'would delete' if dry_run else 'deletes'} from the archive: {plan.deletes_text()}"
+    )
     notes = _archive_notes(plan.status)
     if plan.new.owner is PolicyOwner.UNADOPTED:
         notes.append(f"these configs delete nothing until you run corfu archive adopt {plan.name}")
@@ -251,7 +253,7 @@ class LogPlan:
         if self.size.kept is not None:
             click.echo(f"the archive holds {size_text(self.size.kept)} to which that applies")
         if retention.trims:
-            click.echo(f"{deletes}: {self.size.due_text}")
+            click.echo(f"{deletes} from the archive: {self.size.due_text}")
         for note in (*self.held_back, *_archive_notes(self.status)):
             click.echo(f"note: {note}")
 

@@ -8,6 +8,7 @@ from typing import NamedTuple
 from corfu.archive_results import ArchiveUsage
 from corfu.client.archive import NO_ARCHIVER
 from corfu.client.log_client import LogClient
+from corfu.client.trim_holds import read_trim_holds
 from corfu.display import retention_text, size_text
 from corfu.errors import UnavailableError
 from corfu.messages import PolicyOwner, Retention, StreamPolicy, StreamState
@@ -109,7 +110,8 @@ class StreamBytes(NamedTuple):
 
 async def topic_policies(log: LogClient) -> dict[str, StreamPolicy]:
     """Return the policy that the configs of each Kafka topic describe. No gateway needs to run."""
-    if not await log.directory.has_gateways(request_deadline(log)):
+    # There is no limit before the first gateway, or after `corfu gateway release`.
+    if (await read_trim_holds(log, request_deadline(log))).limit is None:
         return {}
     # Imported late because they are slow to load, and `corfu --help` loads this module.
     from corfu.gateway.core.replay import StateReplayer

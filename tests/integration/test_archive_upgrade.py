@@ -1,0 +1,135 @@
+"""The archive together with clients, servers and folders of earlier versions."""
+
+import asyncio
+import json
+import subprocess
+import sys
+
+import pytest
+
+import corfu
+from corfu.tools.cli.processes import Process, Program, stop_all
+from corfu.types import Address
+from tests.integration.archived_cluster import archived_cluster, run
+from tests.integration.running import DEADLINE_S, command, environment
+from tests.integration.test_released import unpacked
+from tests.integration.test_upgrade import Cluster
+
+pytestmark = [pytest.mark.processes, pytest.mark.timeout(400)]
+
+OLD_CLIENT = """
+import asyncio, json, sys
+import corfu
+
+assert not hasattr(corfu, "ArchiveFileError")
+cluster, archived, hot = sys.argv[1], int(sys.argv[2]), int(sys.argv[3])
+
+async def take(records, count):
+    found = []
+    async for record in records:
+        found.append(record.data.decode())
+        if len(found) == count:
+            break
+    return found
+
+async def main():
+    async with corfu.connect(cluster, timeout=10) as log:
+        stream = log.stream("s")
+
+        async def read():
+            return (await log.read(archived)).data.decode()
+
+        async def seek():
+            return str(await log.seek(0))
+
+        async def group():
+            async with log.group("old", streams=["s"]) as member:
+                return await take(member, 1)
+
+        async def append():
+            return (await log.read(await stream.append(b"appended"))).data.decode()
+
+        calls = {
+            "scan": lambda: take(log.scan(), 9),
+            "scan stream": lambda: take(stream.scan(), 9),
+            "follow": lambda: take(log.follow(corfu.EARLIEST), 1),
+            "follow stream": lambda: take(stream.follow(corfu.EARLIEST), 1),
+            "read": read,
+            "seek": seek,
+            "group": group,
+            "scan the units": lambda: take(stream.scan(hot), 9),
+            "append": append,
+        }
+        results = {}
+        for name, call in calls.items():
+            try:
+                results[name] = await asyncio.wait_for(call(), 15)
+            except corfu.CorfuError as error:
+                results[name] = type(error).__name__
+        print(json.dumps(results))
+
+asyncio.run(main())
+"""
+
+
+async def test_clients_of_the_second_release_get_an_error_for_evicted_offsets(tmp_path):
+    sources = unpacked("038a95d_gateway", tmp_path / "old")
+    env = environment(None) | {"PYTHONPATH": str(sources), "PYTHONSAFEPATH": "1"}
+    async with archived_cluster(tmp_path / "log") as cluster, corfu.connect(cluster.cluster) as log:
+        await run(cluster.cluster, "archive", "on", "--hot", "1h")
+        archived = await log.stream("s").append(b"archived")
+        await run(cluster.cluster, "archive", "run", "--purge")
+        hot = await log.stream("s").append(b"hot")
+        # The units learn of the eviction with the leader's next probe.
+        async with asyncio.timeout(DEADLINE_S):
+            while (results := await old_client(cluster, env, archived, hot))["read"] == "archived":
+                assert results["scan"][:2] == ["archived", "hot"]
+        assert results.pop("scan the units")[0] == "hot"
+        assert results.pop("append") == "appended"
+        assert set(results.values()) == {"ConflictError"}, results
+        # The old member has not moved its group past the archived record.
+        async with log.group("old", streams=["s"]) as member:
+            assert (await anext(aiter(member))).data == b"archived"
+
+
+async def old_client(cluster, env, archived, hot):
+    argv = sys.executable, "-c", OLD_CLIENT, cluster.cluster, str(archived.offset), str(hot.offset)
+    output = await asyncio.to_thread(subprocess.check_output, argv, env=env, timeout=4 * DEADLINE_S)
+    return json.loads(output)
+
+
+async def test_archive_stays_off_until_every_replica_and_unit_is_upgraded(tmp_path):
+    cluster = Cluster(tmp_path, unpacked("4e09e03_servers", tmp_path / "old"))
+    await asyncio.to_thread(cluster.format)
+    old = "sequencer-3", "storage-4"
+    names = [f"storage-{n}" for n in cluster.units] + [f"sequencer-{n}" for n in cluster.replicas]
+
+    async def turn_on():
+        result = await cluster.ask("archive", "on", "--hot", "0")
+        return result.returncode, result.stderr.decode()
+
+    try:
+        for name in names:
+            await cluster.start(name, old=name in old)
+        await cluster.whole()
+        status, error = await turn_on()
+        assert (status, "replica 3" in error, "upgrade" in error) == (3, True, True), error
+
+        await cluster.replace("sequencer-3", old=False)
+        serve = "archive", "serve", "--data", str(tmp_path / "a"), "--listen", "127.0.0.1:0"
+        argv = *command(*serve), "--cluster", cluster.cluster
+        program = Program("archiver", 1, Address("127.0.0.1", 0), tmp_path / "a", argv)
+        cluster.running["archiver"] = Process(program, tmp_path / "archiver.log")
+        await cluster.running["archiver"].ready()
+        status, error = await turn_on()
+        assert (status, "units [4]" in error, "upgrade" in error) == (2, True, True), error
+        assert b"the archive is off" in (await cluster.ask("archive", "show")).stdout
+
+        await cluster.replace("storage-4", old=False)
+        assert (await turn_on())[0] == 0
+        async with corfu.connect(cluster.cluster) as log:
+            place = await log.append(b"archived")
+            await run(cluster.cluster, "archive", "run", "--purge")
+            assert (await log.read(place)).data == b"archived"
+    finally:
+        await stop_all(list(cluster.running.values()))
