@@ -810,21 +810,37 @@ class Log(abc.ABC):
             return joined
         return await self._backend.read_archived(value.offset, deadline) or joined
 
-    def _with_joined(
-        self, values: AsyncGenerator[list[Value], None], timeout_s: float, *, waits: bool
+    def _joined_scan(
+        self,
+        begin: Offset,
+        stop: Offset | None,
+        timeout_s: float,
+        only: Filter | None,
+        rules: ScanRules,
     ) -> AsyncGenerator[list[Value], None]:
-        """Join each main entry of a scan. With `waits`, retry while the cluster is down."""
+        """Scan without internal entries, and join main entries. A follow waits for the cluster."""
+        backend, moved = self._backend, set[Offset]()
+
+        def scan(start: Offset, has_data: bool) -> AsyncGenerator[list[Value], None]:
+            own = rules._replace(accepts_starts=False) if has_data else rules
+            values = backend.scan(start, stop, timeout_s, only, own)
+            return backend.without_internal(values) if only is None else values
 
         async def retried(read: Callable[[Offset, float], Awaitable[T]], offset: Offset) -> T:
-            return await self._ask_until_available(partial(read, offset), timeout_s, waits=waits)
+            call = partial(read, offset)
+            return await self._ask_until_available(call, timeout_s, waits=stop is None)
 
-        async def joined(main: Value) -> Value:
-            value = await join(main, partial(retried, self._backend.read_stored))
-            if value.state is State.DATA:
+        async def joined(main: Value) -> Value | None:
+            value = await join(main, partial(retried, backend.read_stored))
+            # The archive keeps a main entry as it is if nobody can join it.
+            if value.state is State.DATA or main.offset in moved:
                 return value
-            return await retried(self._backend.read_archived, main.offset) or value
+            if await retried(backend.read_archived, main.offset) is None:
+                return value
+            moved.add(main.offset)
+            return None
 
-        return with_joined(values, joined)
+        return with_joined(scan, begin, joined)
 
     async def _next(self, values: AsyncGenerator[list[Value], None]) -> list[Value] | None:
         """Return the next list, or None at the end. Raises UsageError if the log is closed."""
@@ -890,8 +906,9 @@ class Log(abc.ABC):
         begin, stop = await self._scan_range(start, end, timeout_s)
         if begin >= stop:
             return
-        values = self._backend.scan(begin, stop, timeout_s, rules=self._scan_rules(start, end))
-        batches = self._batches(values, start, on_lost, timeout_s, raw=raw, follow=False)
+        scan = self._backend.scan if raw else self._joined_scan
+        values = scan(begin, stop, timeout_s, None, self._scan_rules(start, end))
+        batches = self._batches(values, start, on_lost, raw=raw)
         async with aclosing(batches):
             async for chunk in batches:
                 cut = [each.before(end) for each in chunk] if isinstance(end, Position) else chunk
@@ -939,10 +956,9 @@ class Log(abc.ABC):
     ) -> AsyncGenerator[list[Batch], None]:
         self._enter()
         begin = await self._follow_begin(start)
-        values = self._backend.scan(
-            begin, None, self._timeout_s, rules=self._scan_rules(start, None)
-        )
-        batches = self._batches(values, start, on_lost, self._timeout_s, raw=raw, follow=True)
+        scan = self._backend.scan if raw else self._joined_scan
+        values = scan(begin, None, self._timeout_s, None, self._scan_rules(start, None))
+        batches = self._batches(values, start, on_lost, raw=raw)
         async with aclosing(batches):
             async for chunk in batches:
                 self._count_read(chunk)
@@ -984,10 +1000,8 @@ class Log(abc.ABC):
         # Units see only the stored slots.
         by_stored_slot = slots is not None and mapping is SlotMapping.STORED
         only = Filter(frozenset(wanted), slot_bits(slots or ()) if by_stored_slot else ALL_SLOTS)
-        values = self._backend.scan(
-            begin, stop, timeout_s, only, rules or self._scan_rules(start, end)
-        )
-        values = self._with_joined(values, timeout_s, waits=follow)
+        rules = rules or self._scan_rules(start, end)
+        values = self._joined_scan(begin, stop, timeout_s, only, rules)
         # A stream can get a shape at any time, and a member must not depend on hearing of it.
         may_be_shaped = slots is not None or self._has_shape(names)
         selector = RecordSelector(
@@ -1051,10 +1065,7 @@ class Log(abc.ABC):
         if stop is not None and begin >= stop:
             return
         only = None if names is None else Filter(frozenset(wanted))
-        values = self._backend.scan(begin, stop, timeout_s, only, self._scan_rules(start, end))
-        if names is None:
-            values = self._backend.without_internal(values)
-        values = self._with_joined(values, timeout_s, waits=follow)
+        values = self._joined_scan(begin, stop, timeout_s, only, self._scan_rules(start, end))
         batches = arrow.record_batches(
             self._data_values(values, start, on_lost),
             ColumnSelector(wanted or None, start, end, self._backend.codec),
@@ -1136,15 +1147,10 @@ class Log(abc.ABC):
         values: AsyncGenerator[list[Value], None],
         start: Place | Edge,
         on_lost: OnLost,
-        timeout_s: float,
         *,
         raw: bool,
-        follow: bool,
     ) -> AsyncGenerator[list[Batch], None]:
         """Convert a scan of the whole log from `start` to batches. Never yields an empty list."""
-        if not raw:
-            values = self._backend.without_internal(values)
-            values = self._with_joined(values, timeout_s, waits=follow)
         first = start if isinstance(start, Position) else None
         builder = BatchBuilder(first, self._backend.codec, raw=raw)
         # EARLIEST tracks the trim mark, even if that advances before the first record is read.

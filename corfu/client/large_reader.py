@@ -15,6 +15,9 @@ from corfu.types import Offset, State
 
 ReadOffset = Callable[[Offset], Awaitable[Value]]
 
+OpenScan = Callable[[Offset, bool], AsyncGenerator[list[Value], None]]
+"""Starts a scan at an offset. The flag says whether its reader has already received an entry."""
+
 _READ_BYTES = 2 << 20
 """Bytes of parts that are requested at a time. They must fit in the socket's receive buffer."""
 
@@ -59,24 +62,37 @@ async def _join(main: Value, read: ReadOffset) -> Value:
 
 
 async def with_joined(
-    lists: AsyncGenerator[list[Value], None], joined: Callable[[Value], Awaitable[Value]]
+    scan: OpenScan, start: Offset, joined: Callable[[Value], Awaitable[Value | None]]
 ) -> AsyncGenerator[list[Value], None]:
     """Yield the values of a scan, with each main entry replaced by the result of `joined`.
 
     The values before a main entry are yielded before its parts are read, and each joined value is
-    yielded alone, so that only one is in memory at a time.
+    yielded alone, so that only one is in memory at a time. If `joined` returns None, the
+    entry has moved to the archive meanwhile. The scan then starts again there, so that the policies
+    of streams apply to it as to any other entry.
     """
-    async with aclosing(lists):
-        async for values in lists:
-            start = 0
-            for index, value in enumerate(values):
-                if value.headers and is_main(value.headers):
-                    if start < index:
-                        yield values[start:index]
-                    yield [await joined(value)]
-                    start = index + 1
-            if not start or start < len(values):
-                yield values[start:] if start else values
+    has_data = False
+    while True:
+        async with aclosing(scan(start, has_data)) as lists:
+            async for values in lists:
+                first, moved = 0, None
+                for index, value in enumerate(values):
+                    if value.headers and is_main(value.headers):
+                        if first < index:
+                            yield values[first:index]
+                        if (whole := await joined(value)) is None:
+                            moved, values = value.offset, values[:index]
+                            break
+                        yield [whole]
+                        first = index + 1
+                has_data = has_data or any(each.state is State.DATA for each in values)
+                if moved is not None:
+                    start = moved
+                    break
+                if not first or first < len(values):
+                    yield values[first:] if first else values
+            else:
+                return
 
 
 def _groups(parts: PartList) -> list[tuple[Offset, ...]]:

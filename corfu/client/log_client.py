@@ -262,7 +262,10 @@ class ClusterBackend(Backend):
         if hides:
             self.directory.deleted.add(stream)
         delete = stream_policies.delete_below(self.archive, id_, start, deadline, hides=hides)
-        return await self._run(delete)
+        new_start = await self._run(delete)
+        # Units learn of an eviction by probes. An empty trim returns once they all have it.
+        await self.trim(Offset(0), deadline)
+        return new_start
 
     async def read_in_burst(self, offset: Offset) -> Value | None:
         """See `FilteredReader`. Returns None without the fast path or far from the cluster."""

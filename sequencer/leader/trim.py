@@ -185,9 +185,10 @@ class TrimOperation:
         if mark < target:
             return limit_rejection(context, request.request, target)
         # Once every unit of the active layout has the mark durably, none returns a trimmed value
-        # again.
+        # again. With an archive their mark may be higher, and the deletion of a stream needs that.
+        units_mark = max(mark, context.state.trim_mark)
         while lacking := [u for u in context.state.active.units if u not in self._after]:
-            await asyncio.gather(*(self._push(unit, mark) for unit in lacking))
+            await asyncio.gather(*(self._push(unit, units_mark) for unit in lacking))
         if request.count_freed:
             await self._wait_for_freeing(mark)
         return self._reached(request, mark_before, mark)

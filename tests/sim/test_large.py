@@ -229,13 +229,13 @@ def test_lost_part_makes_the_main_entry_lost():
     async def steps(_world, writer, reader):
         position = await writer.stream("s").append(b"large", key=KEY)
         await writer.stream("s").append(b"after")
-        read = reader._backend.read
+        read = reader._backend.read_stored
 
         async def lose_one(offset, deadline):
             is_lost = offset == position.offset + 2
             return Value(offset, State.LOST) if is_lost else await read(offset, deadline)
 
-        reader._backend.read = lose_one
+        reader._backend.read_stored = lose_one
         for reading in (reader.read(position), data_of(reader.stream("s").scan())):
             with pytest.raises(LostError) as lost:
                 await reading

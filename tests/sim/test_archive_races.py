@@ -1,0 +1,59 @@
+"""Directed tests of the races that `corfu simulate --archive` has found, or rarely reaches."""
+
+import asyncio
+from contextlib import aclosing
+
+import pytest
+
+from corfu.client.settings import ClientSettings
+from corfu.errors import TrimmedError
+from corfu.places import LATEST
+from corfu.sequencer.state.directory import Directory
+from corfu.sequencer.state.retention import OffsetAges
+from tests.sim.archive import archive_test
+
+LONG_KEY = b"k" * 70_000
+"""Too long for one entry, so its record becomes a large append."""
+
+
+def test_cluster_clock_counts_no_time_twice_after_a_reading_at_an_earlier_time():
+    directory = Directory()
+    ages = OffsetAges(directory, 0.0)
+    for now in (0.5, 0.25, 0.5):
+        ages.advance(directory, 0, now)
+    assert ages.now_ms == 500
+
+
+@archive_test(chains=2, units_per_chain=2)
+async def test_trim_of_a_stream_returns_only_when_every_unit_has_evicted(scenario):
+    log = await scenario.archive_on(hot_s=3600)
+    for _ in range(5):
+        position = await log.stream("s").append(b"secret")
+        await log.stream("s").trim(position.offset + 1)
+        for unit in scenario.units:
+            assert unit.process.core.store.unit_state.trim_mark > position.offset
+
+
+@pytest.mark.parametrize("deletion", ["compaction", "trim"])
+def test_scan_turns_to_the_archive_when_the_parts_of_a_large_append_are_evicted(deletion):
+    @archive_test(client=ClientSettings(large=True))
+    async def play(scenario):
+        log = await scenario.archive_on(hot_s=3600)
+        stream = log.stream("s")
+        await stream.append(b"first")
+        await stream.append(b"large", key=LONG_KEY)
+        await stream.append(b"last", key=LONG_KEY)
+        await asyncio.sleep(2)
+        async with aclosing((await scenario.log()).scan(streams=["s"])) as scan:
+            # The scan has received the main entry, but not its parts.
+            assert (await anext(scan)).data == b"first"
+            if deletion == "trim":
+                start = await stream.trim(LATEST)
+                with pytest.raises(TrimmedError, match=f"stream s begins at {start}"):
+                    await anext(scan)
+            else:
+                await stream.retain(compact=True)
+                await scenario.run_archive(log)
+                assert [record.data async for record in scan] == [b"last"]
+
+    play()
