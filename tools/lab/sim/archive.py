@@ -8,9 +8,11 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Coroutine
+from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from corfu.client.log_client import LogClient
+from corfu.tools.lab.history.operations import FinalLog
 
 from .archive_admin import ArchiveAdmin
 from .archive_audit import ArchiveAuditor
@@ -32,6 +34,7 @@ from .object_store import STORE_URL, SimObjectStore
 from .world import World
 
 if TYPE_CHECKING:
+    from .archive_kafka import ArchivedTopic
     from .faults import FaultFunction
     from .kafka import SimulatedGateways
 
@@ -74,6 +77,7 @@ class SimulatedArchive:
         self._groups: list[GroupReader] = []
         if options.archive_groups:
             self._groups = [GroupReader(world, self.model, each) for each in ("raise", "skip")]
+        self._topic: ArchivedTopic | None = None
         self._writing: list[asyncio.Task[None]] = []
         self._reading: list[asyncio.Task[None]] = []
 
@@ -97,6 +101,12 @@ class SimulatedArchive:
     async def begin(self, gateways: SimulatedGateways | None) -> None:
         """Start the admin, the writers and the readers."""
         world, model = self._world, self.model
+        if gateways is not None:
+            # Imported here, because only these runs need the `kafka` extra.
+            from .archive_kafka import ArchivedTopic
+
+            self._topic = ArchivedTopic(world, gateways, self.auditor)
+            await self._topic.begin()
         writing = [self._admin.run(), *(writer.run() for writer in self._writers)]
         self._writing = [start_task(world, each, "archive writer") for each in writing]
         reading: list[Coroutine[object, object, None]] = [
@@ -161,6 +171,13 @@ class SimulatedArchive:
             for group in self._groups:
                 await group.finish(log, {each for each in kept if each.data is not None})
         self.model.check_scans()
+        if self._topic is not None:
+            await self._topic.finish()
+
+    def for_topics(self, final: FinalLog) -> FinalLog:
+        """Return the final log, as trimmed by whatever the log's retention took from the topics."""
+        starts = map(self.auditor.start_of, () if self._topic is None else self._topic.others)
+        return replace(final, trimmed_below=max(final.trimmed_below, 0, *starts))
 
     async def check_cleanup(self) -> None:
         """Wait until each archiver has all files of the manifest, and no others."""

@@ -71,6 +71,7 @@ class ArchiveAuditor:
         states: The current state of each stream that has one.
         files: The current manifest's own file, and those that it lists.
         records: The records in those files, including those below their stream's start.
+        ever_stored: The records of all manifests so far.
         compacted_at: When compaction removed each record.
     """
 
@@ -84,6 +85,7 @@ class ArchiveAuditor:
         self.states: dict[StreamId, StreamState] = {}
         self.files: list[StoredFile] = []
         self.records: dict[Position, StoredRecord] = {}
+        self.ever_stored: dict[StoredRecord, None] = {}
         self.compacted_at: dict[StoredRecord, float] = {}
         self.log_start, self.trim_mark = Timeline(), Timeline()
         self.number = 0
@@ -211,6 +213,7 @@ class ArchiveAuditor:
             if position.offset < self._manifest_end and old.get(position) != record:
                 raise RuleBroken(f"manifest: {old.get(position)} has become {record}")
         self._manifest_end = manifest.end
+        self.ever_stored |= dict.fromkeys(listed)
         self._check_removed([record for at, record in old.items() if at not in self.records])
 
     def _read(self, file: StoredFile) -> bytes:

@@ -139,18 +139,19 @@ class Reader:
         self._world = world
         self._model = model
         self._rng = random.Random(f"archive-{name}-{world.seed}")  # noqa: S311
+        self._opened = world.loop.now
 
     async def run(self) -> None:
         """Read until cancelled, with a new client from time to time."""
         rng = self._rng
         while True:
-            opened = self._world.loop.now
+            self._opened = self._world.loop.now
             async with await open_log(self._world) as log:
                 for _ in range(rng.choice((1, 4, 20))):
                     await asyncio.sleep(rng.expovariate(1 / self._world.options.archive_read_gap_s))
                     written = self._any_record()
                     if written is not None and rng.random() < 0.4:
-                        await self._read(log, written, opened)
+                        await self._read(log, written)
                         continue
                     start = None if written is None or rng.random() < 0.5 else written.position
                     await self.scan(log, self._any_streams(), start, pause_share=0.02)
@@ -163,6 +164,10 @@ class Reader:
             while True:
                 scan = await self.scan(log, streams, start, pause_share=pause_share, follows=True)
                 start = resume_position(scan)
+
+    def _fresh_since(self, log: LogClient) -> float:
+        """Return since when a read of whole entries knows all deletions. A cache may be older."""
+        return self._opened if log.settings.cache_bytes else self._world.loop.now
 
     def _any_record(self) -> Written | None:
         known = [each for each in self._model.written.values() if each.position is not None]
@@ -183,6 +188,7 @@ class Reader:
         """Run one scan, and add it to the model."""
         loop, model = self._world.loop, self._model
         model.scans.append(scan := Scan(streams, start, loop.now))
+        began = self._fresh_since(log) if streams is None else loop.now
         read = log.follow if follows else log.scan
         records: AsyncGenerator[Record | StreamRecord, None]
         records = read(start or EARLIEST, streams=streams)
@@ -190,7 +196,7 @@ class Reader:
             async with aclosing(records):
                 async for record in records:
                     scan.first_at = scan.first_at or loop.now
-                    if (written := model.observe(record, scan.began)) is not None:
+                    if (written := model.observe(record, began)) is not None:
                         scan.delivered.append((loop.now, written))
                     if self._rng.random() < pause_share:
                         await asyncio.sleep(self._rng.uniform(0, 1.5))
@@ -204,10 +210,8 @@ class Reader:
         scan.ended = loop.now
         return scan
 
-    async def _read(self, log: LogClient, written: Written, opened: float) -> None:
-        model, position = self._model, written.position
-        # A client may answer from its cache, even if the record was deleted since.
-        began = opened if log.settings.cache_bytes else self._world.loop.now
+    async def _read(self, log: LogClient, written: Written) -> None:
+        model, position, began = self._model, written.position, self._fresh_since(log)
         assert position is not None
         try:
             with suppress(UnavailableError):

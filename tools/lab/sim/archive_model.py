@@ -129,7 +129,7 @@ class ArchiveModel:
 
     def check_scans(self) -> None:
         """Check that each scan has delivered, in order, all that no deletion explains."""
-        for record in (*self._auditor.records.values(), *self._auditor.compacted_at):
+        for record in self._auditor.ever_stored:
             if (written := self.written.get(name_of(record.data, record.name))) is not None:
                 self.place(written, record.position)
         placed, compacted = list(self.placed()), self.compacted()

@@ -116,7 +116,10 @@ def _with_mixed_forwarding(seed: int, options: Options) -> Options:
     """Let the units of some seeds forward only the longer entries before their commit."""
     if random.Random(f"mixed-{seed}").random() >= MIXED_SHARE:  # noqa: S311
         return options
-    return replace(options, unit=structs.replace(options.unit, parallel_bytes_min=MIXED_BYTES))
+    unit = structs.replace(
+        options.unit, parallel_bytes_min=MIXED_BYTES, os_parallel_bytes_min=MIXED_BYTES
+    )
+    return replace(options, unit=unit)
 
 
 def _with_machines(seed: int, options: Options) -> Options:
@@ -207,11 +210,32 @@ def with_archive(options: Options, seed: int) -> Options:
         gateway_upgrade=False,
         large_writers=0,
     )
-    if rng.random() < HISTORY_SHARE:
+    if options.gateways:
+        options = _with_fewer_clients(options, rng)
+    elif rng.random() < HISTORY_SHARE:
         # The history checker knows no deletion other than a trim.
         steps = "request_run", "change_hot"
         return replace(options, archive_steps=steps, clients=1, append_gap_s=0.2, read_gap_s=0.3)
     return replace(options, clients=0, members=0, streams=False)
+
+
+def _with_fewer_clients(options: Options, rng: random.Random) -> Options:
+    """Leave more of a run with gateways and an archive to the Kafka clients."""
+    kinds = options.gateway_kinds
+    if rng.random() < 0.5:
+        # These faults delete most records, and turn off some checks.
+        kinds = tuple(k for k in kinds if "trim" not in k and "retention" not in k) or kinds
+    return replace(
+        options,
+        gateway_kinds=(*kinds, *["gateways_released"] * (rng.random() < 0.2)),
+        archive_fault_share=min(0.5, options.archive_fault_share),
+        archive_groups=False,
+        archive_append_gap_s=0.6,
+        archive_read_gap_s=1.5,
+        archive_step_gap_s=1.0,
+        produce_gap_s=2.0,
+        gateways=min(2, options.gateways),
+    )
 
 
 def _archiver_settings(rng: random.Random) -> ArchiverSettings:

@@ -72,7 +72,7 @@ _RESTART_S = 0.5
 
 _WITHDRAWAL_S = 9.0
 """About the time after which a gateway that cannot reach the units gives up its slots."""
-_DESTRUCTIVE_FAULTS = "lost chain", "gateway_state_trimmed"
+_DESTRUCTIVE_FAULTS = "lost chain", "gateway_state_trimmed", "gateways_released"
 
 
 class SimulatedGateways:
@@ -116,7 +116,7 @@ class SimulatedGateways:
     async def begin(self) -> None:
         """Start the gateways, create the topic, and start the clients."""
         self._supervising = asyncio.create_task(self._supervise(), name="supervisor")
-        create = partial(self._client("admin").create, TOPIC, Code.TOPIC_ALREADY_EXISTS)
+        create = partial(self.client("admin").create, TOPIC, Code.TOPIC_ALREADY_EXISTS)
         try:
             async with asyncio.timeout(self._world.options.settle_s):
                 await retry(create)
@@ -133,7 +133,7 @@ class SimulatedGateways:
         if self._world.options.gateway_upgrade:
             self.launch("upgrade", self._levels.upgrade)
         if self._counting is not None:
-            await self._counting.begin(self._client("admin"), self.launch)
+            await self._counting.begin(self.client("admin"), self.launch)
 
     def launch(self, name: str, program: Callable[[Client], Awaitable[None]]) -> None:
         """Run `program` with a new client. `end_work` asks it to stop and waits for it."""
@@ -144,7 +144,7 @@ class SimulatedGateways:
             except RuleBroken as error:
                 self._world.fail(error)
 
-        self._tasks.append(asyncio.create_task(run(self._client(name)), name=name))
+        self._tasks.append(asyncio.create_task(run(self.client(name)), name=name))
 
     async def end_work(self) -> None:
         """After healing, stop the clients."""
@@ -156,7 +156,7 @@ class SimulatedGateways:
 
     async def finish(self) -> None:
         """After `end_work`, read the whole topic, and stop the gateways."""
-        client = self._client("last")
+        client = self.client("last")
         await self._changes.finish(client)
         for partition in PARTITIONS:
             self._fetched += await retry(partial(_read_partition, client, partition))
@@ -182,7 +182,7 @@ class SimulatedGateways:
         leases_held = (
             "gateway_sleeps" not in world.faults and world.fastest_replica_clock * LEASE_SHARE < 1
         )
-        is_intact = not (final.lost or self._may_lack_entries())
+        is_intact = not (final.lost or self.may_lack_entries())
         if self._counting is not None:
             self._counting.check(final, is_intact=is_intact, leases_held=leases_held)
         if is_intact:
@@ -200,7 +200,8 @@ class SimulatedGateways:
         if leases_held:
             observed.expect(not extra, f"native: native readers get extra records {extra[:3]}")
 
-    def _client(self, name: str) -> Client:
+    def client(self, name: str) -> Client:
+        """Return a new Kafka client."""
         self._clients.append(Client(name, self.hosts, self.observed))
         return self._clients[-1]
 
@@ -210,12 +211,12 @@ class SimulatedGateways:
             for host in self.hosts:
                 if not self._down[host.name]:
                     host.start()
-            self._may_lack_entries()
+            self.may_lack_entries()
             await asyncio.sleep(_RESTART_S)
 
     # Checks of the gateway state.
 
-    def _may_lack_entries(self) -> bool:
+    def may_lack_entries(self) -> bool:
         """Return True if the gateways' entries may have been lost, or released and trimmed.
 
         A trim removes the record of a loss, so this is called periodically.
@@ -256,7 +257,7 @@ class SimulatedGateways:
             if fence < before[slot]:
                 return f"claim: a write with fence {fence} took effect after fence {before[slot]}"
         skips = any(isinstance(command, SkipCopies) for command in applied.commands)
-        if skips and not self._may_lack_entries():
+        if skips and not self.may_lack_entries():
             return "trim-limit: a committed batch was trimmed before it was copied"
         for name, group in state.groups.named.items():
             if not group.commits.keys() <= state.topics.keys():

@@ -16,7 +16,7 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, NamedTuple
 
-from corfu.batches import BATCH_HEAD_BYTES, make_batch, open_batch
+from corfu.batches import BATCH_HEAD_BYTES, Row, make_batch, open_batch
 from corfu.client.log_client import LogClient
 from corfu.gateway.kafka import messages as m
 from corfu.gateway.state.errors import Code
@@ -44,8 +44,8 @@ class FencedError(Exception):
 class Producer:
     """Transactional producer that retries each request until it gets a definite result."""
 
-    def __init__(self, client: Client, name: str, version: int) -> None:
-        self.client, self.name, self.version = client, name, version
+    def __init__(self, client: Client, name: str, version: int, topic: str = TOPIC) -> None:
+        self.client, self.name, self.version, self.topic = client, name, version, topic
         self.by = (-1, -1)
         self._sequences = Counter[tuple[int, int, int]]()
 
@@ -56,23 +56,27 @@ class Producer:
 
     async def write(self, partition: int, data: bytes) -> int:
         """Write a record and return its offset."""
+        return await self.write_rows(partition, [(None, data, (), 0)])
+
+    async def write_rows(self, partition: int, rows: Sequence[Row]) -> int:
+        """Write a batch and return its base offset."""
         if self.version == 1:
             add = m.AddPartitionsToTxnRequest
-            request = add(self.name, *self.by, [add.Topic(TOPIC, [partition])])
+            request = add(self.name, *self.by, [add.Topic(self.topic, [partition])])
             await self._ask(self.name, request, _added_partition)
         kind, (producer, epoch) = m.ProduceRequest, self.by
         sequence = self._sequences[producer, epoch, partition]
-        self._sequences[producer, epoch, partition] += 1
+        self._sequences[producer, epoch, partition] += len(rows)
         batch = make_batch(
-            [(None, data, (), 0)],
+            rows,
             producer=producer,
             epoch=epoch,
             sequence=sequence,
             is_transactional=True,
         )
-        topics = [kind.Topic(TOPIC, [kind.Partition(partition, memoryview(batch))])]
+        topics = [kind.Topic(self.topic, [kind.Partition(partition, memoryview(batch))])]
         response = await self._ask(
-            (TOPIC, partition),
+            (self.topic, partition),
             kind(self.name, -1, 30_000, topics),
             lambda r: r.responses[0].partition_responses[0],
         )

@@ -49,7 +49,12 @@ class TrimFaults:
 
     def kinds(self) -> dict[str, FaultFunction]:
         """Return the fault functions by name."""
-        steps = self.trim_to_tail, self.short_retention, self.gateway_state_trimmed
+        steps = (
+            self.trim_to_tail,
+            self.short_retention,
+            self.gateway_state_trimmed,
+            self.gateways_released,
+        )
         return {step.__name__: step for step in steps}
 
     async def trim_to_tail(self, rng: random.Random) -> None:
@@ -79,6 +84,15 @@ class TrimFaults:
             await self._trim(log)
 
         await self._as_admin(self._outage(rng), release_and_trim)
+
+    async def gateways_released(self, rng: random.Random) -> None:
+        """Release the trim limit, so that the archive goes on and evicts the gateways' state."""
+
+        async def release_and_wait(log: LogClient) -> None:
+            await release_trim_limit(log, log.endpoint.now() + _TIMEOUT_S)
+            await asyncio.sleep(rng.uniform(0, 2))
+
+        await self._as_admin(self._outage(rng), release_and_wait)
 
     async def finish(self) -> None:
         """After healing, turn retention off, and record how far it may have trimmed."""

@@ -191,7 +191,7 @@ async def _run(
         _check_history(history, final, groups, operator)
     large.check(final)
     if gateways is not None:
-        gateways.check(final)
+        gateways.check(final if archive is None else archive.for_topics(final))
 
 
 async def _prepare(
