@@ -1,0 +1,188 @@
+"""`corfu backup`, and restores with `corfu dev` and `corfu deploy`, with real processes."""
+
+import asyncio
+import json
+import shutil
+import signal
+import subprocess
+from pathlib import Path
+
+import pytest
+from obstore.store import S3Store
+
+import corfu
+from corfu.tools.cli.local_cluster import free_base_port, server_program, wait_until_serving
+from corfu.tools.cli.processes import Process, Program, stop_all
+from corfu.types import Address
+from tests.integration.running import DEADLINE_S, command, environment, local_cluster, shape_options
+from tests.integration.running import corfu as run_corfu
+from tests.integration.s3 import bucket, seaweed  # noqa: F401 - fixtures
+from tests.integration.test_released import run_dev
+from tests.integration.test_streams_doc import blocks
+
+pytestmark = [pytest.mark.processes, pytest.mark.timeout(400)]
+
+SMALL = {"sequencers": 1, "chains": 1, "replicas": 1}
+STORED = Path(__file__).parent / "stored_backup"
+"""A backup in format 1. Never regenerate it: later versions must keep restoring it.
+
+Stream `a` has the records 1 to 6, of which 1 to 3 are only in the archive. Group `g` has read 1, 2.
+"""
+
+
+def dev_shell(folder, script, *options):
+    """Run a script in a small development cluster, and return the lines of its output."""
+    shape = shape_options(free_base_port(2))
+    return run_dev(folder, *shape, *options, "--", "sh", "-ec", script).splitlines()
+
+
+def failure(*arguments, cluster=None):
+    done = run_corfu(*map(str, arguments), cluster=cluster)
+    assert b"Traceback" not in done.stderr
+    return done.returncode, (done.stdout + done.stderr).decode()
+
+
+async def test_restore_drill_of_the_guide_runs_as_written(tmp_path):
+    (drill,) = (block for block in blocks("retention.md", "sh") if "--restore" in block)
+    # Only the ports differ, because the guide's may be in use.
+    drill = drill.replace("9800", str(free_base_port(9)))
+    async with local_cluster(tmp_path / "log", **SMALL) as cluster:
+        async with corfu.connect(cluster.cluster) as log:
+            await log.stream("orders").append(b"first order")
+            async with log.group("billing", streams=["orders"]) as member:
+                await anext(aiter(member))
+        arguments = {"env": environment(cluster.cluster), "cwd": tmp_path, "timeout": 120}
+        output = await asyncio.to_thread(subprocess.check_output, ["sh", "-ec", drill], **arguments)
+        status = await asyncio.to_thread(run_corfu, "status", "-o", "json", cluster=cluster.cluster)
+    for expected in (b"all are intact", b"offsets 0 to 1", b"billing", b"first order"):
+        assert expected in output
+    assert json.loads(status.stdout)["backup"]["offset"] == 1
+
+
+def test_stored_backup_is_restored(tmp_path):
+    script = "corfu read --stream a && corfu read --stream a --group g -n 4"
+    lines = dev_shell(tmp_path / "log", script, "--restore", str(STORED), "--keys")
+    assert lines == [*"123456", *"3456"]
+
+
+def test_damaged_backup_is_named_and_restores_nothing(tmp_path):
+    backup = shutil.copytree(STORED, tmp_path / "backup")
+    (data,), (entries, *_) = backup.glob("*.data"), sorted(backup.glob("*.entries"))
+    entries.write_bytes(entries.read_bytes()[:-1] + b"?")
+    data.unlink()
+    status, text = failure("backup", "verify", backup)
+    assert status == 1
+    assert f"{data.name} is missing" in text
+    assert f"{entries.name} is damaged" in text
+    assert failure("backup", "show", backup)[0] == 1
+    restore = "dev", "--data", tmp_path / "log", *shape_options(free_base_port(2)), "--restore"
+    status, text = failure(*restore, backup, "--", "true")
+    assert (status, data.name in text) == (1, True)
+    # The folder of the failed restore can be used again, but a restored one cannot.
+    assert failure(*restore, STORED, "--", "true")[0] == 0
+    assert "already holds a cluster" in failure(*restore, STORED, "--", "true")[1]
+
+
+@pytest.mark.parametrize(
+    ("arguments", "expected"),
+    [
+        (("backup", "show", "EMPTY"), "has no restore point"),
+        (("backup", "verify", "ftp://host/x"), "give a folder, or s3://"),
+        (("dev", "--data", "NEW", "--to", "5"), "--to needs --restore"),
+        (("dev", "--data", "NEW", "--restore", STORED, "--to", "soon"), "nor an offset"),
+        (("dev", "--data", "NEW", "--restore", STORED, "--to", "999999"), "nearest possible"),
+    ],
+)
+def test_wrong_arguments_are_explained(tmp_path, arguments, expected):
+    names = {"EMPTY": tmp_path, "NEW": tmp_path / "log"}
+    shape = shape_options(free_base_port(2)) if arguments[0] == "dev" else ()
+    status, text = failure(*(names.get(each, each) for each in arguments), *shape)
+    assert (status in (1, 2), expected in text) == (True, True)
+
+
+def test_trim_that_overtakes_the_backup_fails_the_command(tmp_path):
+    script = f"""
+        echo 1 | corfu append; corfu backup {tmp_path}/b
+        echo 2 | corfu append; echo 3 | corfu append; corfu trim 2 --yes
+        corfu backup {tmp_path}/b 2>&1 || echo status $?
+        corfu backup show {tmp_path}/b"""
+    lines = dev_shell(tmp_path / "log", script)
+    assert "status 1" in lines
+    assert sum("GAP: a trim deleted offset 1 " in line for line in lines) == 2
+
+
+async def test_follow_excludes_a_second_backup_and_stops_cleanly(tmp_path):
+    async with local_cluster(tmp_path / "log", **SMALL) as cluster:
+        follow = command("backup", str(tmp_path / "b"), "--follow", "-o", "json")
+        pipes = {"stdout": subprocess.PIPE, "stderr": subprocess.PIPE}
+        env = environment(cluster.cluster)
+        process = await asyncio.create_subprocess_exec(*follow, env=env, **pipes)
+        try:
+            first = json.loads(await asyncio.wait_for(process.stdout.readline(), DEADLINE_S))
+            second = await asyncio.to_thread(
+                failure, "backup", tmp_path / "b", cluster=cluster.cluster
+            )
+        finally:
+            process.send_signal(signal.SIGTERM)
+            errors = (await process.communicate())[1]
+    assert (first["offset"], process.returncode, errors) == (0, 143, b"")
+    assert (second[0], "another backup is writing" in second[1]) == (5, True)
+
+
+async def test_servers_of_a_deployment_are_restored_separately(tmp_path):
+    port, plan = free_base_port(4), tmp_path / "new.toml"
+    plan.write_text(
+        f"chains = 2\ncopies = 1\nkeys = false\njournal_mb = 8\nreplica_port = {port}\n"
+        f"unit_port = {port + 1}\narchiver_port = {port + 3}\n[machines]\n"
+        '"127.0.0.1" = {replica = true, units = 2, archiver = true}\n'
+    )
+    status, text = failure("deploy", "init", plan, "--restore", STORED, "--for", "compose")
+    assert (status, "containers cannot read the folder" in text) == (2, True)
+    status, text = failure("deploy", "init", plan, "--restore", STORED)
+    assert (status, "turn on the archive" in text, "are paused" in text) == (0, False, True)
+    machine, cluster = tmp_path / "new" / "127.0.0.1", f"127.0.0.1:{port}"
+    for name in ("sequencer-1", "storage-1", "storage-2", "archiver-1"):
+        options = "--journal-mb", "8", "--first-start", machine / "first-start" / name
+        bootstrap = machine / "bootstrap.json"
+        status, text = failure("deploy", "format", *options, bootstrap, name, tmp_path / name)
+        assert (status, "restored" in text) == (0, True)
+    at = [Address("127.0.0.1", port + n) for n in range(4)]
+    unit, data = ("--sequencers", cluster, "--journal-mb", "8"), tmp_path / "archiver-1"
+    serve = command("archive", "serve", f"--data={data}", f"--listen={at[3]}", "--cluster", cluster)
+    programs = [
+        server_program(tmp_path, "sequencer", 1, at[0], ()),
+        *(server_program(tmp_path, "storage", n, at[n], unit) for n in (1, 2)),
+        Program("archiver", 1, at[3], data, tuple(serve)),
+    ]
+    processes = [Process(each, tmp_path / f"{each.name}.log") for each in programs]
+    try:
+        await wait_until_serving(cluster, tmp_path)
+        async with corfu.connect(cluster, timeout=DEADLINE_S) as log:
+            assert b"".join([each.data async for each in log.stream("a").scan()]) == b"123456"
+    finally:
+        await stop_all(processes)
+
+
+@pytest.mark.long
+def test_destroyed_cluster_is_restored_from_s3_and_its_groups_continue(tmp_path, bucket):  # noqa: F811
+    write = f"""
+        seq 1 2000 | corfu append --stream a; corfu archive run --purge
+        corfu read --stream a --group g -n 1500 > /dev/null
+        corfu backup {bucket}/backup
+        seq 2001 3000 | corfu append --stream a
+        corfu backup {bucket}/backup --keep 7d; corfu backup verify {bucket}/backup"""
+    dev_shell(tmp_path / "old", write, "--keys", "--store", f"{bucket}/old")
+    shutil.rmtree(tmp_path / "old")
+    client = S3Store(bucket.removeprefix("s3://"), client_options={"allow_http": True})
+    archived = [each["path"] for each in client.list("old").collect()]
+    assert archived
+    client.delete(archived)
+
+    resume = """
+        echo 3001 | corfu append --stream a > /dev/null 2>&1
+        corfu read --stream a --group g -n 1501; corfu archive show -o json"""
+    options = "--keys", "--restore", f"{bucket}/backup", "--store", f"{bucket}/new"
+    arguments = "--base-port", str(free_base_port(9)), *options, "--", "sh", "-ec", resume
+    *records, shown = run_dev(tmp_path / "new", *arguments).splitlines()
+    assert records == [str(n) for n in range(1501, 3002)]
+    assert json.loads(shown)["paused"]
