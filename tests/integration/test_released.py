@@ -286,3 +286,37 @@ def test_folder_of_gateway_level_2_opens_with_its_large_batches_and_records(comm
         folder, "--kafka-port", "0", "--", "sh", "-c", script, sys.executable, WITH_LARGE
     )
     assert output == "0 a 1048516\n1 b 1048516\n2 c 1100000\ngateway level: 2\n"
+
+
+WITH_ARCHIVE = """
+import asyncio, os, corfu
+from confluent_kafka import Consumer, TopicPartition
+
+async def main():
+    async with corfu.connect() as log:
+        print(*await log.streams())
+        print([(each.data[:3], len(each.data)) async for each in log.stream("clicks").scan()])
+        async with log.group("readers", streams=["clicks"]) as member:
+            print((await anext(aiter(member))).data)
+
+asyncio.run(main())
+consumer = Consumer({"bootstrap.servers": os.environ["KAFKA_BOOTSTRAP_SERVERS"], "group.id": "g"})
+consumer.assign([TopicPartition("table", 0, 0)])
+print([(each.offset(), each.value()) for each in consumer.consume(2, 20)])
+consumer.close()
+"""
+
+
+@pytest.mark.more
+@pytest.mark.parametrize("commit", ["16256f7"])
+def test_folder_with_an_archive_opens_with_its_records_policies_and_offsets(commit, tmp_path):
+    """`clicks` was trimmed, `table` compacted and `scratch` deleted. Only "hot" is on the unit."""
+    folder = unpacked(commit, tmp_path) / "cluster"
+    script = '"$0" -c "$1" && corfu archive run --purge >&2 && corfu stream show clicks'
+    output = run_dev(
+        folder, "--kafka-port", "0", "--", "sh", "-c", script, sys.executable, WITH_ARCHIVE
+    )
+    clicks = [(b"1", 1), (b"2", 1), (b"3", 1), (b"xxx", 1_100_000), (b"hot", 3)]
+    table = [(1, b"2"), (2, b"3")]
+    assert output.splitlines()[:4] == ["clicks table", str(clicks), "b'2'", str(table)]
+    assert "it keeps the last 36500 d" in output
