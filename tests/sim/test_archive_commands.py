@@ -61,6 +61,10 @@ async def test_stream_figures_follow_trims_deletions_and_compaction_in_the_archi
     assert (await _last(log, "a", 0))["last"]["position"] == str(places[-3])
     assert (await _last(log, "gone", 0))["last"] is None
 
+    scenario.archivers[0].kill()
+    await asyncio.sleep(10)
+    assert "no archiver is running" in (await meter_of(log).measure(ReadBudget())).problems[0]
+
 
 @archive_test(archiver={"cut_s": 3600})
 async def test_cut_leaves_out_the_records_of_a_deleted_stream(scenario):

@@ -14,6 +14,7 @@ from dataclasses import asdict, dataclass
 from typing import Any
 
 from corfu.backend import KEPT
+from corfu.client.archive import NO_ARCHIVER
 from corfu.client.log_client import LogClient
 from corfu.client.value import Value
 from corfu.errors import ConflictError, MissingCodecError, TrimmedError, UnavailableError, WireError
@@ -154,6 +155,8 @@ class StreamMeter:
             except UnavailableError as error:
                 problems.append(f"Some entries could not be read: {error}")
                 break
+        if problems and self._evicted_until > self._trim_mark and not log.archive.archivers:
+            problems.insert(0, f"Archived entries cannot be read: {NO_ARCHIVER}")
         sample.compact(0, split)
         return self._report(ids, recent, tail, now, problems)
 
