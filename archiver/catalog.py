@@ -6,16 +6,16 @@ import asyncio
 import heapq
 import itertools
 from bisect import bisect_left
-from collections import OrderedDict
-from collections.abc import AsyncGenerator, Callable, Iterable, Iterator, Sequence
+from collections import OrderedDict, defaultdict
+from collections.abc import AsyncGenerator, Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import Generic, TypeVar
 
 from msgspec import Struct
 
-from corfu.types import OFFSET_MAX, Offset
+from corfu.types import OFFSET_MAX, Offset, StreamId
 
-from .data_file import Block, BlockRows, Contents, RowRun, decode_footer
+from .data_file import Block, BlockRows, Contents, RowRun, StreamRange, decode_footer
 from .manifest import DataFile
 from .pacer import Pacer
 from .store import BadFileError, Store
@@ -33,6 +33,14 @@ _BEGINNING = Offset(0)
 
 Wants = Callable[[Contents], bool]
 """Returns True if a file or block may have a wanted row."""
+
+
+class StreamIndex(Struct, frozen=True):
+    """What each of some files holds, by name, and the files of each stream, in the same order."""
+
+    files: tuple[DataFile, ...]
+    summaries: Mapping[str, Contents]
+    ranges: Mapping[StreamId, Sequence[tuple[DataFile, StreamRange]]]
 
 
 class _WantedBlock(Struct, gc=False):
@@ -84,6 +92,8 @@ class Catalog:
         self._summaries: dict[str, Contents] = {}
         self._footers = _LruCache[str, list[Block]](cache_bytes // 2)
         self._blocks = _LruCache[tuple[str, int], bytes | BlockRows](cache_bytes)
+        self._index = StreamIndex((), {}, {})
+        self._indexing = asyncio.Lock()
         self.bytes_read = 0
 
     def keep_only(self, files: Iterable[DataFile]) -> None:
@@ -101,6 +111,22 @@ class Catalog:
                     await asyncio.sleep(0)
             self._summaries[file.name] = found
         return found
+
+    async def index(self, files: tuple[DataFile, ...]) -> StreamIndex:
+        """Return the index of these files. The last one is kept, because each pass needs it."""
+        async with self._indexing:
+            if self._index.files != files:
+                self._index, pacer = StreamIndex((), {}, {}), Pacer()
+                summaries = {}
+                ranges = defaultdict[StreamId, list[tuple[DataFile, StreamRange]]](list)
+                for file in files:
+                    summary = summaries[file.name] = await self.summary(file)
+                    for stream, found in summary.streams.items():
+                        ranges[stream].append((file, found))
+                    if pacer.is_due(0, len(summary.streams)):
+                        await asyncio.sleep(0)
+                self._index = StreamIndex(files, summaries, dict(ranges))
+            return self._index
 
     async def blocks(self, file: DataFile) -> list[Block]:
         """Return a file's blocks, in the order of their positions."""

@@ -18,8 +18,8 @@ from corfu.gateway.state.topics import stream_of
 from corfu.messages import UNKNOWN_STREAM, AgesAre, PolicyOwner
 from corfu.types import OFFSET_MAX, Offset, StreamId
 
-from .catalog import Catalog
-from .data_file import Contents, RowRun, StreamRange
+from .catalog import Catalog, StreamIndex
+from .data_file import RowRun, StreamRange
 from .entries import describe
 from .manifest import DataFile
 from .pacer import Pacer
@@ -46,25 +46,19 @@ class Inventory:
         ranges: The files that have records of each stream, in the manifest's order.
     """
 
-    def __init__(self, catalog: Catalog, codec: EntryCodec, view: ArchiveView) -> None:
+    def __init__(
+        self, catalog: Catalog, codec: EntryCodec, view: ArchiveView, index: StreamIndex
+    ) -> None:
         self.view = view
         self._catalog = catalog
         self._codec = codec
         self._pacer = Pacer()
-        self.summaries: dict[str, Contents] = {}
-        self.ranges: dict[StreamId, list[tuple[DataFile, StreamRange]]] = defaultdict(list)
+        self.summaries, self.ranges = index.summaries, index.ranges
 
     @classmethod
     async def of(cls, catalog: Catalog, codec: EntryCodec, view: ArchiveView) -> Inventory:
         """Return the inventory of a view."""
-        inventory = cls(catalog, codec, view)
-        for file in view.manifest.files:
-            summary = inventory.summaries[file.name] = await catalog.summary(file)
-            for stream, found in summary.streams.items():
-                inventory.ranges[stream].append((file, found))
-            await inventory._pace(len(summary.streams))
-        inventory.ranges = dict(inventory.ranges)
-        return inventory
+        return cls(catalog, codec, view, await catalog.index(view.manifest.files))
 
     async def _pace(self, ranges: int) -> None:
         """Let other tasks run now and then, since there may be a range for each stream and file."""
@@ -77,26 +71,33 @@ class Inventory:
         found = (block.contents.streams.get(stream) for block in blocks)
         return [each for each in found if each is not None]
 
-    async def _bytes_of(self, file: DataFile, stream: StreamId, start: int, end: int) -> int:
-        found = self.summaries[file.name].streams[stream]
-        is_whole = start <= found.first and found.last < end
-        if is_whole or found.last < start or end <= found.first:
-            return found.size if is_whole else 0
-        return sum(_share(each, start, end) for each in await self._block_ranges(file, stream))
+    async def _bytes_of(
+        self, stream: StreamId, ranges: Iterable[tuple[DataFile, StreamRange]], start: int, end: int
+    ) -> int:
+        size = 0
+        for file, found in ranges:
+            if start <= found.first and found.last < end:
+                size += found.size
+            elif start <= found.last and found.first < end:
+                blocks = await self._block_ranges(file, stream)
+                size += sum(_share(each, start, end) for each in blocks)
+        return size
 
     async def kept_bytes(self, stream: StreamId, start: int = 0, end: int = OFFSET_MAX) -> int:
         """Return the size of a stream's records in `[start, end)` that are not deleted."""
-        start = max(start, self.view.start_of(stream))
-        files = self.ranges.get(stream, ())
-        await self._pace(len(files))
-        return sum([await self._bytes_of(file, stream, start, end) for file, _ in files])
+        start, ranges = max(start, self.view.start_of(stream)), self.ranges.get(stream, ())
+        await self._pace(len(ranges))
+        return await self._bytes_of(stream, ranges, start, end) if start < end else 0
 
     async def dead_bytes(self, file: DataFile) -> int:
         """Return the size of a file's deleted records."""
-        summary, start_of = self.summaries[file.name], self.view.start_of
-        await self._pace(len(summary.streams))
-        streams = summary.streams if self.view.has_deleted(summary) else ()
-        return sum([await self._bytes_of(file, each, 0, start_of(each)) for each in streams])
+        streams, size = self.summaries[file.name].streams, 0
+        await self._pace(len(streams))
+        if file.start < self.view.deleted_until:
+            for stream, found in streams.items():
+                if found.first < (start := self.view.start_of(stream)):
+                    size += await self._bytes_of(stream, [(file, found)], 0, start)
+        return size
 
     async def usage(self, cutoffs: Mapping[StreamId, Offset]) -> ArchiveUsage:
         """Return the size of each stream, and what these cutoffs would delete."""

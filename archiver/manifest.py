@@ -27,7 +27,7 @@ _MAGIC, _VERSION = b"CORFUMAN", 1
 _NAME = re.compile(r"([0-9a-f]{16})-([0-9]{12})-[0-9a-f]{16}\.(?:data|manifest)")
 
 
-class DataFile(Struct, frozen=True):
+class DataFile(Struct, frozen=True, gc=False):
     """A file with entries at offsets in `[start, end)`. Its footer begins at byte `footer_at`.
 
     The ranges of files may overlap. Entries of compacted streams go to separate files, so that
