@@ -40,6 +40,7 @@ COMMANDS: dict[str, str] = {
     "mixed": "corfu.tools.lab.bench.commands.mixed:mixed",
     "group": "corfu.tools.lab.bench.commands.group:group",
     "large": "corfu.tools.lab.bench.commands.large:large",
+    "archive": "corfu.tools.lab.bench.commands.archive:archive",
     "cli": "corfu.tools.lab.bench.commands.cli:cli",
     "arrow": "corfu.tools.lab.bench.commands.arrow:arrow",
     "keys": "corfu.tools.lab.bench.commands.encryption:keys",
@@ -105,6 +106,13 @@ def target_options(command: Command) -> Command:
             "never loaded by mistake.  [default: a temporary cluster]",
         ),
         key_option,
+        temporary_cluster_options,
+    )(command)
+
+
+def temporary_cluster_options(command: Command) -> Command:
+    """Add the options that describe a temporary cluster."""
+    return _combine(
         click.option("--sealed", is_flag=True, help="Make the temporary cluster require keys, as "
                      "corfu dev --keys does."),
         click.option("--sequencers", type=int, metavar="N", help="Start N sequencer replicas: "
@@ -233,7 +241,7 @@ def pop_cluster_spec(values: dict[str, Any]) -> ClusterSpec:
     shape = {name: value for name in names if (value := values.pop(name)) is not None}
     if values.pop("sealed"):
         shape["sealed"] = True
-    cluster = values.pop("cluster")
+    cluster = values.pop("cluster", None)
     if cluster is not None and shape:
         flag = "--" + next(iter(shape))
         raise CommandError(

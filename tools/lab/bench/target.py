@@ -35,6 +35,7 @@ class ClusterSpec:
         parent: Parent of the temporary data folder, or None for the system's temporary folder.
         settings: Settings of the sequencer replicas, each as `NAME=VALUE`.
         sealed: Whether the cluster requires keys and encrypts its datagrams (`--sealed`).
+        archivers: Number of archivers. Starting them does not turn the archive on.
     """
 
     cluster: str | None
@@ -45,6 +46,7 @@ class ClusterSpec:
     parent: Path | None = None
     settings: tuple[str, ...] = ()
     sealed: bool = False
+    archivers: int = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -94,6 +96,8 @@ async def target(
         local = open_cluster(folder, lambda _known: shape, cluster_spec.settings)
         use_key(local.key)
         try:
+            if cluster_spec.archivers:
+                local.add_archivers(cluster_spec.archivers)
             await local.start()
             await local.serving()
             yield Target(local.cluster, local)

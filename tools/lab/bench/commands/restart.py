@@ -26,7 +26,7 @@ from corfu.tools.cli.tables import table_console
 from corfu.tools.lab.bench.bench_command import option
 from corfu.tools.lab.bench.jobs.standalone_unit import StandaloneUnit
 from corfu.tools.lab.bench.stats.machine import machine
-from corfu.tools.lab.bench.stats.usage import PROC, cpu_s
+from corfu.tools.lab.bench.stats.usage import cpu_s, memory_bytes
 from corfu.tools.lab.bench.unit_latency import median_write_latencies
 from corfu.types import Address
 
@@ -219,7 +219,7 @@ def _make_folder(folder: Path) -> Path:
 def _start(folder: Path) -> Startup:
     """Start a unit's server process on a folder, wait until it is ready, and kill it."""
     with _running(folder) as running:
-        return Startup(running.ready_s, cpu_s(running.pid) or 0.0, _resident_bytes(running.pid))
+        return Startup(running.ready_s, cpu_s(running.pid) or 0.0, memory_bytes(running.pid))
 
 
 class _Running(NamedTuple):
@@ -259,13 +259,6 @@ def _running(folder: Path) -> Iterator[_Running]:
         finally:
             overdue.cancel()
             process.kill()
-
-
-def _resident_bytes(pid: int) -> int:
-    for line in (PROC / str(pid) / "status").read_text().splitlines():
-        if line.startswith("VmRSS:"):
-            return int(line.split()[1]) * 1024
-    raise CommandError("this system does not report a process's resident memory", Status.LOCAL)
 
 
 def _require_free_space(folder: Path, wanted: int) -> None:

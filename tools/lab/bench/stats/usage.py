@@ -1,4 +1,4 @@
-"""Resource usage of processes: CPU time, and datagrams dropped at their sockets.
+"""Resource usage of processes: CPU time, memory, and datagrams dropped at their sockets.
 
 Usage is available only for processes on this machine, and only on Linux.
 """
@@ -14,6 +14,7 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
+from corfu.tools.cli.failure import CommandError, Status
 from corfu.types import Address
 
 PROC = Path("/proc")
@@ -74,6 +75,18 @@ def cpu_s(pid: int) -> float | None:
         return time.clock_gettime(~pid << 3 | 2)
     except OSError:
         return None
+
+
+def memory_bytes(pid: int, *, peak: bool = False) -> int:
+    """Return a process's resident memory: now, or the most that it has had.
+
+    Raises:
+        CommandError: The system does not report it.
+    """
+    for line in (PROC / str(pid) / "status").read_text().splitlines():
+        if line.startswith("VmHWM:" if peak else "VmRSS:"):
+            return int(line.split()[1]) * 1024
+    raise CommandError("this system does not report a process's resident memory", Status.LOCAL)
 
 
 def udp_sockets(proc: Path = PROC) -> list[UdpSocket]:

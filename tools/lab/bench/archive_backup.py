@@ -1,0 +1,98 @@
+"""The workload `backup` of `corfu bench archive`: the lag of `corfu backup --follow`."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import sys
+import tempfile
+import time
+from typing import IO
+
+from corfu.tools.cli.failure import CommandError, Status
+from corfu.tools.cli.processes import exit_text, last_line, terminate_with_parent
+
+from .archive_goals import MB, Figures, longest_lag_s
+from .archive_target import STALL_S_MAX, ArchiveTarget
+from .archive_workloads import Sizes, load_job, run_jobs
+
+_SAMPLE_S = 0.25
+
+
+class _Backup:
+    """A running `corfu backup --follow`, and the restore points that it has printed."""
+
+    def __init__(self, process: asyncio.subprocess.Process, errors: IO[bytes]) -> None:
+        self._process = process
+        self._errors = errors
+        self.points: list[tuple[float, int]] = []
+        self.bytes_written = 0
+
+    async def read_until(self, offset: asyncio.Future[int]) -> None:
+        """Record restore points until one reaches an offset, which may not be known yet."""
+        while not (offset.done() and self.points and self.points[-1][1] >= offset.result()):
+            point = json.loads(await self._next_line())
+            self.points.append((time.monotonic(), point["offset"]))
+            self.bytes_written += point["written_bytes"]
+
+    async def _next_line(self) -> bytes:
+        assert self._process.stdout is not None
+        try:
+            if line := await asyncio.wait_for(self._process.stdout.readline(), STALL_S_MAX):
+                return line
+            problem = exit_text(await self._process.wait())
+        except TimeoutError:
+            problem = f"has added no restore point for {STALL_S_MAX:.0f} s"
+        self._errors.seek(0)
+        why = last_line(self._errors.read().decode(errors="replace"))
+        raise CommandError(f"the backup {problem}: {why}", Status.NO)
+
+
+async def _append(found: ArchiveTarget, seconds: float, tails: list[tuple[float, int]]) -> int:
+    """Append the load and sample the tail. Return the last tail."""
+    tails.append((time.monotonic(), await found.log.tail()))
+    jobs = [load_job(found.target)]
+    loading = asyncio.create_task(run_jobs(found.target, jobs, seconds, found.show_status))
+    try:
+        is_done = False
+        while not is_done:
+            is_done = bool((await asyncio.wait([loading], timeout=_SAMPLE_S))[0])
+            tails.append((time.monotonic(), await found.log.tail()))
+        loading.result()
+    finally:
+        loading.cancel()
+        await asyncio.gather(loading, return_exceptions=True)
+    found.show_status("waiting for the last restore point")
+    return tails[-1][1]
+
+
+async def measure_backup(found: ArchiveTarget, sizes: Sizes) -> Figures:
+    """Measure how long an append of a steady load may have to wait for a restore point."""
+    tails: list[tuple[float, int]] = []
+    with tempfile.TemporaryFile() as errors:
+        process = await asyncio.create_subprocess_exec(
+            *(sys.executable, "-m", "corfu.tools", "backup", str(found.local.folder / "backup")),
+            *("--follow", "--cluster", found.target.cluster, "-o", "json"),
+            stdin=asyncio.subprocess.DEVNULL,
+            stdout=asyncio.subprocess.PIPE,
+            stderr=errors,
+            start_new_session=True,
+            preexec_fn=terminate_with_parent(),
+        )
+        backup = _Backup(process, errors)
+        appending = asyncio.create_task(_append(found, sizes.backup_seconds, tails))
+        reading = asyncio.create_task(backup.read_until(appending))
+        try:
+            await asyncio.gather(appending, reading)
+        finally:
+            appending.cancel()
+            reading.cancel()
+            await asyncio.gather(appending, reading, return_exceptions=True)
+            if process.returncode is None:
+                process.kill()
+            await process.wait()
+    return {
+        "lag_s_max": longest_lag_s(tails, backup.points),
+        "restore_points": len(backup.points),
+        "written_mb": backup.bytes_written / MB,
+    }

@@ -1,0 +1,131 @@
+"""The goals of `corfu bench archive`, and the figures that are compared with them. No I/O."""
+
+from __future__ import annotations
+
+import statistics
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from itertools import pairwise
+
+from corfu.histogram import Histogram
+
+Figures = dict[str, float]
+"""The results of one workload, by name."""
+
+MB = 1e6
+
+
+@dataclass(frozen=True, slots=True)
+class Goal:
+    """A limit on one figure of a workload: a maximum, unless `is_minimum`."""
+
+    work: str
+    figure: str
+    limit: float
+    is_minimum: bool = False
+
+    def is_met(self, value: float) -> bool:
+        """Return True if a value is within the limit."""
+        return value >= self.limit if self.is_minimum else value <= self.limit
+
+
+GOALS = (
+    Goal("latency", "p50_ratio", 1.05),
+    Goal("latency", "p99_ratio", 1.25),
+    Goal("worker", "32kb_mb_per_cpu_s", 150, is_minimum=True),
+    Goal("worker", "1kb_entries_per_cpu_s", 40_000, is_minimum=True),
+    Goal("retention", "stored_per_live_byte", 2),
+    Goal("retention", "written_per_appended_byte", 2),
+    Goal("lookup", "separate_s", 1),
+    Goal("lookup", "separate_percent_read", 2),
+    Goal("lookup", "mixed_s", 1),
+    Goal("lookup", "mixed_percent_read", 2),
+    Goal("scan", "mb_per_s", 200, is_minimum=True),
+    Goal("compaction", "records_per_key", 2),
+    Goal("compaction", "peak_memory_mb", 512),
+    Goal("backup", "lag_s_max", 90),
+)
+
+
+@dataclass(frozen=True, slots=True)
+class Verdict:
+    """One measured figure. `goal` and `is_met` are None if the figure has no goal."""
+
+    work: str
+    figure: str
+    value: float
+    goal: str | None
+    is_met: bool | None
+
+
+def judge(results: Mapping[str, Figures]) -> list[Verdict]:
+    """Compare each figure with its goal."""
+    goals = {(goal.work, goal.figure): goal for goal in GOALS}
+    verdicts = []
+    for work, figures in results.items():
+        for figure, value in figures.items():
+            text = is_met = None
+            if (goal := goals.get((work, figure))) is not None:
+                text = f"{'at least' if goal.is_minimum else 'at most'} {goal.limit:,g}"
+                is_met = goal.is_met(value)
+            verdicts.append(Verdict(work, figure, value, text, is_met))
+    return verdicts
+
+
+def latency_figures(rounds: Sequence[tuple[Histogram, Histogram]]) -> Figures:
+    """Return medians over the rounds, each of which has the latencies without and with the archive.
+
+    Ratios are computed within a round, because the machine's speed drifts.
+    """
+    figures: Figures = {}
+    for percent in (50, 99):
+        pairs = [(off.percentile(percent), on.percentile(percent)) for off, on in rounds]
+        figures[f"p{percent}_ms_off"] = statistics.median(off for off, _ in pairs) / 1e6
+        figures[f"p{percent}_ms_on"] = statistics.median(on for _, on in pairs) / 1e6
+        figures[f"p{percent}_ratio"] = statistics.median(on / off for off, on in pairs)
+    return figures
+
+
+def longest_lag_s(tails: Sequence[tuple[float, int]], points: Sequence[tuple[float, int]]) -> float:
+    """Return the longest time for which an appended offset was in no restore point.
+
+    Args:
+        tails: Samples of the log's tail, as ascending pairs of a time and an offset.
+        points: For each restore point, the time at which it was complete, and its end. The last
+            one must reach the last sample.
+    """
+    # An offset below a sampled tail may have been appended right after the previous sample.
+    return max(
+        (
+            next(done_at for done_at, end in points if end >= tail) - earlier_at
+            for (earlier_at, earlier_tail), (_, tail) in pairwise(tails)
+            if tail > earlier_tail
+        ),
+        default=0.0,
+    )
+
+
+@dataclass(frozen=True, slots=True)
+class ArchiverUsage:
+    """What archivers have used: CPU time, and bytes of data files that they read and wrote."""
+
+    cpu_s: float
+    bytes_read: int
+    bytes_written: int
+
+    def since(self, earlier: ArchiverUsage) -> ArchiverUsage:
+        """Return what was used after an earlier sample."""
+        return ArchiverUsage(
+            self.cpu_s - earlier.cpu_s,
+            self.bytes_read - earlier.bytes_read,
+            self.bytes_written - earlier.bytes_written,
+        )
+
+
+def retention_figures(*, appended: int, live: int, stored: int, written: int) -> Figures:
+    """Return the archive's size and writes, relative to the bytes of the records."""
+    return {
+        "live_mb": live / MB,
+        "stored_per_live_byte": stored / live,
+        "written_per_appended_byte": written / appended,
+    }

@@ -1,0 +1,170 @@
+"""A temporary cluster whose archive is on and evicts at once, for `corfu bench archive`."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import AsyncIterator, Iterable, Sequence
+
+import msgspec
+
+import corfu
+from corfu.client.log_client import LogClient
+from corfu.client.settings import ClientSettings
+from corfu.labels import NewRecord
+from corfu.messages import ArchiveConfig, CountsAre, GetCounts
+from corfu.tools.cli.failure import CommandError, Status
+from corfu.tools.cli.options import own_key
+from corfu.tools.cli.processes import Process, exit_text, last_line
+
+from .archive_goals import ArchiverUsage
+from .benchmark import StatusCallback
+from .stats.usage import cpu_s, memory_bytes
+from .target import ClusterSpec, Target, target
+
+TIMEOUT_S = 60.0
+"""Timeout of one request, which is long because a disk under full load may stall."""
+
+STALL_S_MAX = 300.0
+"""Longest wait for the worker's next manifest."""
+
+_POLL_S = 0.25
+
+_IDLE_S, _IDLE_CPU_SHARE = 2.0, 0.02
+"""The worker is idle if it commits nothing for this long, and uses under this share of a CPU."""
+
+_CALLS_IN_FLIGHT = 64
+
+
+class ArchiveTarget:
+    """A running cluster with archivers, and a client of it."""
+
+    def __init__(self, running: Target, log: LogClient, show_status: StatusCallback) -> None:
+        assert running.local is not None
+        self.target = running
+        self.local = running.local
+        self.log = log
+        self.show_status = show_status
+        self.archivers = [each for each in self.local.processes if each.program.role == "archiver"]
+
+    @property
+    def deadline(self) -> float:
+        """The deadline of a request that starts now."""
+        return self.log.endpoint.now() + TIMEOUT_S
+
+    async def worker(self) -> Process:
+        """Return the archiver that is the worker."""
+        first = (await self.log.archive.report(self.deadline)).archivers[:1]
+        for process in self.archivers:
+            if first and process.program.address == first[0].address:
+                return process
+        raise CommandError("no archiver is running", Status.UNAVAILABLE)
+
+    async def usage(self, archivers: Iterable[Process]) -> ArchiverUsage:
+        """Return what these archivers have used together since they started."""
+        endpoint, seconds, read, written = self.log.endpoint, 0.0, 0, 0
+        for process in archivers:
+            seconds += _cpu_s(process)
+            message = GetCounts(endpoint.new_request())
+            reply = await endpoint.ask(process.program.address, message, TIMEOUT_S)
+            assert isinstance(reply, CountsAre)
+            counts = {each.name: each.value for each in reply.counts}
+            read += counts["archive_bytes_read"]
+            written += counts["archive_bytes_written"]
+        return ArchiverUsage(seconds, read, written)
+
+    def peak_memory_bytes(self) -> int:
+        """Return the highest resident memory that any archiver has had."""
+        return max(memory_bytes(process.pid, peak=True) for process in self.archivers)
+
+    async def stored_bytes(self) -> int:
+        """Return the size of the archive's data files."""
+        return (await self.log.archive.usage(self.deadline)).stored_bytes
+
+    async def append(
+        self, calls: Iterable[Sequence[NewRecord]], total: int, log: LogClient | None = None
+    ) -> None:
+        """Append the records of each call together. `total` is the number of calls."""
+        numbered, append_many = enumerate(calls), (log or self.log).append_many
+
+        async def append_some() -> None:
+            for number, records in numbered:
+                if not number % 256:
+                    self.show_status(f"appending: {100 * number // total} %")
+                await append_many(records)
+
+        tasks = [asyncio.create_task(append_some()) for _ in range(_CALLS_IN_FLIGHT)]
+        try:
+            await asyncio.gather(*tasks)
+        finally:
+            for task in tasks:
+                task.cancel()
+            await asyncio.gather(*tasks, return_exceptions=True)
+
+    async def evict_all(self) -> None:
+        """Wait until the log is archived and evicted. This forces no rewrite or compaction."""
+        log, tail = self.log, await self.log.tail()
+        # Trimming an empty stream makes the worker write its last file without the usual delay.
+        empty = log.stream("bench.empty")
+        await empty.create()
+        trimming = asyncio.create_task(empty.trim(tail, timeout=STALL_S_MAX))
+        try:
+            while not trimming.done():
+                await asyncio.wait([trimming], timeout=_POLL_S)
+                self._require_running()
+                archived = (await log.archive.status(self.deadline)).archived
+                self.show_status(f"archiving: {100 * archived // tail} %")
+            trimming.result()
+        finally:
+            trimming.cancel()
+
+    async def wait_until_idle(self) -> None:
+        """Wait until the worker has done the rewrites and compactions that it finds due."""
+        worker, now = await self.worker(), self.log.endpoint.now
+        number, changed_at = -1, now()
+        while now() - changed_at < STALL_S_MAX:
+            before_s = _cpu_s(worker)
+            await asyncio.sleep(_IDLE_S)
+            status = await self.log.archive.status(self.deadline)
+            self.show_status(f"applying the policies: manifest {status.number}")
+            if status.number != number:
+                number, changed_at = status.number, now()
+            elif _cpu_s(worker) - before_s < _IDLE_CPU_SHARE * _IDLE_S:
+                return
+        raise CommandError(
+            f"the worker has committed nothing for {STALL_S_MAX:.0f} s", Status.UNAVAILABLE
+        )
+
+    def _require_running(self) -> None:
+        for process in self.archivers:
+            _cpu_s(process)
+
+
+def _cpu_s(process: Process) -> float:
+    """Return a process's CPU time. Raises CommandError if it has exited."""
+    if (status := process.status) is not None:
+        text = f"{process.program.name} {exit_text(status)}: {last_line(process.output())}"
+        raise CommandError(text, Status.LOCAL)
+    if (seconds := cpu_s(process.pid)) is None:
+        raise CommandError("this system does not report a process's CPU time", Status.LOCAL)
+    return seconds
+
+
+def open_log(running: Target, **settings: int) -> contextlib.AbstractAsyncContextManager[LogClient]:
+    """Connect without a cache, and with some other client settings."""
+    chosen = msgspec.structs.replace(ClientSettings(cache_bytes=0, timeout_s=TIMEOUT_S), **settings)
+    return corfu.connect(running.cluster, key=own_key(), settings=chosen)
+
+
+@contextlib.asynccontextmanager
+async def archive_target(
+    cluster_spec: ClusterSpec, show_status: StatusCallback
+) -> AsyncIterator[ArchiveTarget]:
+    """Yield a temporary cluster with the spec's archivers, whose archive is on with `--hot 0`."""
+    async with target(cluster_spec, show_status) as running, open_log(running) as log:
+        found = ArchiveTarget(running, log, show_status)
+        config = ArchiveConfig(1, store="", hot_s=0, hot_bytes=0, copies=cluster_spec.archivers)
+        await log.archive.configure(config, found.deadline)
+        # This returns once the worker has loaded the archive's state.
+        await found.stored_bytes()
+        yield found
