@@ -180,14 +180,10 @@ class Archive:
     async def scrub(self) -> None:
         """Verify all files periodically, until cancelled."""
 
-        def latest() -> ArchiveView:
-            assert self._follower.latest is not None
-            return self._follower.latest
-
         async def step() -> float:
             if self._follower.latest is None:
                 return self._settings.heartbeat_s
-            await self.copies.scrub(latest)
+            await self.copies.scrub(self._follower.current)
             return self._settings.scrub_rest_s
 
         await self._repeat("scrub", step)

@@ -124,6 +124,7 @@ class Compaction:
         self._done = {s: view.manifest.compactions.get(s, CompactionProgress()) for s in limits}
         self._latest: defaultdict[Scope, dict[bytes | None, int]] = defaultdict(dict)
         self._key_count = 0
+        self._has_new = False
         self._earlier: dict[tuple[Scope, bytes | None], bool] = {}
         """The keys with a record before their last tombstone; True if such a record stays."""
         self._unreadable_at = dict.fromkeys(limits, OFFSET_MAX)
@@ -177,7 +178,8 @@ class Compaction:
         async with aclosing(self._catalog.runs(self._view.manifest.files, wants, end=end)) as runs:
             async for run in runs:
                 for row in run.rows():
-                    if self._key_count >= keys_max:
+                    # Without a new record, the next pass would end at the same offset.
+                    if self._key_count >= keys_max and self._has_new:
                         self._end_at(row.offset)
                         break
                     self._note_keys(row, has_room=2 * self._key_count < keys_max)
@@ -202,6 +204,7 @@ class Compaction:
             return
         covered = [stream for stream in streams if self._is_covered(stream, row.offset)]
         new = [stream for stream in covered if row.offset >= self._done[stream].until]
+        self._has_new |= bool(new)
         if not (new or (covered and has_room and row.details.tombstones)):
             return
         try:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import io
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 
 from xxhash import xxh3_64
@@ -236,9 +236,9 @@ class Copies:
                 (await self._known_sizes()).pop(name, None)
         self._damaged &= listed
 
-    async def scrub(self, latest: Callable[[], ArchiveView]) -> None:
+    async def scrub(self, current: Callable[[], Awaitable[ArchiveView]]) -> None:
         """Verify each file once, at a limited rate. An object store is only listed."""
-        view = latest()
+        view = await current()
         sizes = await self.list_files()
         for file in files_of(view):
             try:
@@ -247,7 +247,8 @@ class Copies:
                 elif self._has(file):
                     await self._verify(file, is_paced=True)
             except BadFileError as error:
-                if file in files_of(latest()):
+                # The worker may have replaced and deleted the file since.
+                if file in files_of(await current()):
                     self._warn(str(error))
                     self.on_damage(error)
 

@@ -57,3 +57,16 @@ def test_scan_turns_to_the_archive_when_the_parts_of_a_large_append_are_evicted(
                 assert [record.data async for record in scan] == [b"last"]
 
     play()
+
+
+@archive_test(archiver={"keys_max": 4})
+async def test_compaction_advances_although_old_tombstones_fill_its_memory(scenario):
+    log = await scenario.archive_on()
+    stream = log.stream("s")
+    await stream.append_many([stream.record(None, key=f"gone{n}") for n in range(6)])
+    await stream.retain(compact=True)
+    await scenario.run_archive(log)
+    for data in (b"old", b"new"):
+        await stream.append(data, key="k")
+    await scenario.run_archive(log)
+    assert [record.data async for record in stream.scan() if record.data] == [b"new"]

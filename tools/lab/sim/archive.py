@@ -182,12 +182,21 @@ class SimulatedArchive:
     async def check_cleanup(self) -> None:
         """Wait until each archiver has all files of the manifest, and no others."""
         world = self._world
+        self._check_warnings()
         until = world.loop.now + _CLEANUP_S
         while (problem := self._cleanup_problem()) is not None:
             if world.loop.now > until:
                 raise RuleBroken(problem)
             await asyncio.sleep(_POLL_S)
             world.check()
+
+    def _check_warnings(self) -> None:
+        """Check that no scrub has reported a missing object, unless a fault has removed one."""
+        if "file_missing" not in self._world.faults:
+            for host in self._world.archiver_hosts:
+                for line in host.log:
+                    if "is missing from the store" in line:
+                        raise RuleBroken(f"alarm: {host.name}: {line}")
 
     async def _read_all(self, log: LogClient, streams: tuple[str, ...] | None) -> set[Written]:
         reader, start, found = Reader(self._world, self.model, "last"), None, set[Written]()

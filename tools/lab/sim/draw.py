@@ -101,6 +101,9 @@ KEYS_SHARES = (0.55, 0.1, 0.1, 0.25)
 """Fraction of the seeds for each value of `KEYS`."""
 
 
+SMALL_SHARE = 0.5
+"""Fraction of the eligible seeds with an archive whose cluster is small, to save CPU time."""
+
 HISTORY_SHARE = 0.15
 """Fraction of the seeds with an archive that keep the usual clients and the history checker."""
 
@@ -210,6 +213,12 @@ def with_archive(options: Options, seed: int) -> Options:
         gateway_upgrade=False,
         large_writers=0,
     )
+    is_special = options.goals or options.machines or options.kinds in (RESTORE_KINDS, OUTAGE_KINDS)
+    if random.Random(f"small-{seed}").random() < SMALL_SHARE and not is_special:  # noqa: S311
+        width = min(2, options.units_per_chain)
+        options = replace(
+            options, replicas=1, chains=1, units_per_chain=width, spares=0, keys="off"
+        )
     if options.gateways:
         options = _with_fewer_clients(options, rng)
     elif rng.random() < HISTORY_SHARE:
