@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from . import (
+    archive,
     chains,
     clients,
     epochs,
@@ -35,6 +36,7 @@ _MODULES = (
     large,
     keys,
     kafka,
+    archive,
 )
 
 BUGS: dict[str, Bug] = {bug.name: bug for part in _MODULES for bug in part.BUGS}

@@ -7,6 +7,7 @@ import time
 from dataclasses import dataclass
 
 from corfu.tools.lab.history.violations import RULES
+from corfu.tools.lab.sim.archive import RULES as ARCHIVE_RULES
 from corfu.tools.lab.sim.kafka import RULES as KAFKA_RULES
 from corfu.tools.lab.sim.large import RULES as LARGE_RULES
 from corfu.tools.lab.sim.link_auditor import RULES as KEY_RULES
@@ -60,7 +61,8 @@ def violation_of(problem: str) -> str:
     match = _RAISED.match(text)
     word = match[1] if match else ""
     rule = text.split(":")[0]
-    if rule in (*RULES, *PAXOS_RULES, *KEY_RULES, *KAFKA_RULES, *LARGE_RULES, "liveness", "alarm"):
+    simulated = *PAXOS_RULES, *KEY_RULES, *KAFKA_RULES, *LARGE_RULES, *ARCHIVE_RULES
+    if rule in (*RULES, *simulated, "liveness", "alarm"):
         return rule
     if word == "UnavailableError":
         # The cluster did not answer after the faults had ended.
