@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from msgspec.structs import replace
 from xxhash import xxh3_64_intdigest
 
 from corfu.journal.execute import execute_all
@@ -39,7 +40,7 @@ class UnitLoader:
         self._end = offsets.end
         self._uncommitted = 0
         create_journal(disk, identity, settings)
-        self._store = recover_store(disk, identity, settings)
+        self._store = recover_store(disk, identity, replace(settings, cache_bytes_max=0))
         self._store.index.expect_step(self._step)
         self._commit()
         self._store.raise_marks(*offsets)

@@ -1,7 +1,7 @@
 """Adds restore points to a backup. Asynchronous, using only the ports.
 
-A point is made in this order: the directory, the tail, the entries up to the tail, the directory
-again, the archive's files, and the index. A backup holds back no trim. If the cluster drops
+A point is made in this order: the directory, the tail, the entries up to the tail, the archive's
+files, the directory again, and the index. A backup holds back no trim. If the cluster drops
 something that the point needs, the attempt starts again, and keeps what it has copied.
 """
 
@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 from contextlib import aclosing, suppress
-from typing import NoReturn
+from typing import NamedTuple, NoReturn
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -52,6 +52,7 @@ from .snapshot import Snapshot, fetch_snapshot
 
 _ATTEMPTS_MAX = 10
 _RETRY_S = 5.0
+_ARCHIVER_RETRY_S = 0.5
 _REPORT_S = 1.0
 _ROW_COST_BYTES = 100
 """The memory of a buffered row, beyond its entry. It counts towards the size of a file."""
@@ -75,6 +76,14 @@ class BackupSettings(Struct, frozen=True, kw_only=True):
     series_s: float = 3600.0
     file_bytes: int = 32 << 20
     small_files_max: int = 1000
+
+
+class _ChosenManifest(NamedTuple):
+    """A manifest, with its file as the archive names it, and the content of that file."""
+
+    file: StoredFile
+    data: bytes
+    manifest: Manifest
 
 
 class _OvertakenError(UnavailableError):
@@ -182,12 +191,17 @@ class BackupWriter:
         end = Offset(await self._log.tail(timeout=timeout_s))
         time_ms = max(int(self._wall() * 1000), 0 if last is None else last.time_ms + 1)
         directory, trim_mark = before.directory, before.state.trim_mark
+        # In the order in which a busy cluster drops them. Each commit deletes a manifest.
+        chosen = await self._choose_manifest(before)
         await self._copy_entries(trim_mark, end)
         await self._copy_entries(end, self._coverage().parts_end(trim_mark, end))
+        manifest, manifest_end = None, Offset(0)
+        if chosen is not None:
+            await self._copy_archive(chosen)
+            manifest, manifest_end = copy_of(chosen.file), chosen.manifest.end
         later = (await fetch_snapshot(self._log, timeout_s)).directory
         if (era := gateway_era(directory)) != gateway_era(later):
             raise _OvertakenError("the gateways keep rebuilding their state")
-        manifest, manifest_end = await self._copy_archive(before)
         merge_later(directory, later, end)
         drop_keys(directory)
         image, data = encode_image(self._cluster, directory)
@@ -303,50 +317,54 @@ class BackupWriter:
 
     # The archive.
 
-    async def _copy_archive(self, snapshot: Snapshot) -> tuple[StoredFile | None, Offset]:
-        """Make sure that the store has a manifest that reaches the trim mark, with its files.
+    async def _choose_manifest(self, snapshot: Snapshot) -> _ChosenManifest | None:
+        """Return a manifest that reaches the trim mark; None if the archive has none.
 
-        Returns its copy and its end. The previous point's serves until the units evict beyond it.
-        A restored worker can archive the rest again only while the gateways' checkpoint has its
-        Kafka offsets, which is from the trim mark on.
+        The previous point's serves until the units evict beyond it. A restored worker can archive
+        the rest again only while the gateways' checkpoint has its Kafka offsets, which is from the
+        trim mark on.
         """
         if (current := progress_of(snapshot.directory).manifest) is None:
-            return None, Offset(0)
+            return None
         own = None if self._last is None else self._last.manifest
-        manifest = await self._usable_manifest(own, snapshot.state.trim_mark)
-        if own is None or manifest is None:
-            own = copy_of(current)
-            data = await self._read_archive_file(current)
-            manifest = Manifest.decode(current, data)
-            missing = [f.stored for f in manifest.files if not self._has(copy_of(f.stored))]
-            done, total = 0, size_text(sum(file.size for file in missing))
-            # The newest files are the first that the worker replaces.
-            for file in reversed(missing):
-                self._progress(f"copying the archive: {size_text(done)} of {total}")
-                await self._put(copy_of(file), await self._read_archive_file(file, current))
-                done += file.size
-            await self._put(own, data)
-        files = (*self._index.archive_files, own, *(copy_of(f.stored) for f in manifest.files))
-        self._index = replace(self._index, archive_files=tuple(dict.fromkeys(files)))
-        return own, manifest.end
+        if own is not None and (usable := await self._usable(own, snapshot.state.trim_mark)):
+            return usable
+        data = await self._read_archive_file(current, current)
+        return _ChosenManifest(current, data, Manifest.decode(current, data))
 
-    async def _usable_manifest(self, own: StoredFile | None, trim_mark: Offset) -> Manifest | None:
-        if own is None or not self._has(own):
+    async def _copy_archive(self, chosen: _ChosenManifest) -> None:
+        """Copy a manifest and its files, unless the store has them."""
+        files = [file.stored for file in chosen.manifest.files]
+        missing = [file for file in files if not self._has(copy_of(file))]
+        done, total = 0, size_text(sum(file.size for file in missing))
+        # The newest files are the first that the worker replaces.
+        for file in reversed(missing):
+            self._progress(f"copying the archive: {size_text(done)} of {total}")
+            await self._put(copy_of(file), await self._read_archive_file(file, chosen.file))
+            done += file.size
+        await self._put(copy_of(chosen.file), chosen.data)
+        listed = (*self._index.archive_files, *map(copy_of, (chosen.file, *files)))
+        self._index = replace(self._index, archive_files=tuple(dict.fromkeys(listed)))
+
+    async def _usable(self, own: StoredFile, trim_mark: Offset) -> _ChosenManifest | None:
+        if not self._has(own):
             return None
         try:
-            manifest = Manifest.decode(own, await read_checked(self._store, own))
+            data = await read_checked(self._store, own)
         except BackupFileError as error:
-            self._warn(f"{error}: it is replaced")
+            self._warn(f"{error}: it is deleted, and the current manifest is copied")
             await self._store.delete(own.name)
             del self._sizes[own.name]
             return None
-        is_complete = all(self._has(copy_of(file.stored)) for file in manifest.files)
-        return manifest if is_complete and manifest.end >= trim_mark else None
+        manifest = Manifest.decode(own, data)
+        if manifest.end < trim_mark or not all(
+            self._has(copy_of(f.stored)) for f in manifest.files
+        ):
+            return None
+        return _ChosenManifest(replace(own, name=own.name.removeprefix(PREFIX)), data, manifest)
 
-    async def _read_archive_file(
-        self, file: StoredFile, manifest: StoredFile | None = None
-    ) -> bytes:
-        """Return a file of `manifest`, or a manifest itself, from any archiver."""
+    async def _read_archive_file(self, file: StoredFile, manifest: StoredFile) -> bytes:
+        """Return a file of `manifest`, or the manifest itself, from any archiver."""
         archive, timeout_s = self._log.archive, self._settings.timeout_s
         deadline = self._log.endpoint.now() + timeout_s
         problem: Exception = UnavailableError(f"copy the archive: {NO_ARCHIVER}")
@@ -361,8 +379,9 @@ class BackupWriter:
                     problem = error
             had_archivers = bool(archive.archivers)
             status = await archive.status(self._log.endpoint.now() + timeout_s)
-            if had_archivers and status.manifest != (manifest or file):
+            if had_archivers and status.manifest != manifest:
                 raise _OvertakenError(str(problem))
             if self._log.endpoint.now() >= deadline:
                 raise problem
-            await self._log.endpoint.sleep(_REPORT_S if had_archivers else 0.1)
+            if had_archivers or not archive.archivers:
+                await self._log.endpoint.sleep(_ARCHIVER_RETRY_S)

@@ -170,3 +170,13 @@ def test_blank_acceptor_does_not_vote_where_anybody_remembers() -> None:
     assert votes(promise(ONE, doubt=True), blank=True)
     assert not votes(promise(ONE, doubt=True), promise(TWO, chosen_until=5), blank=True)
     assert votes(promise(ONE), promise(TWO, chosen_until=5), blank=True)
+
+
+def test_blank_acceptors_of_a_restored_cluster_vote_only_while_nobody_has() -> None:
+    def restored_votes(answer: Promise) -> bool:
+        return may_vote_again({ONE: answer}, 2, blank=True, first_slot=1)
+
+    formatted = promise(ONE, chosen_until=1, snapshot=1, doubt=True)
+    assert restored_votes(formatted)
+    assert not votes(formatted, blank=True)
+    assert not restored_votes(promise(ONE, chosen_until=2, snapshot=1))
