@@ -387,5 +387,10 @@ async def test_full_units_accept_appends_again_when_the_archiver_returns(tmp_pat
             while load.refusals < 2:
                 assert not writing.done()
                 await asyncio.sleep(0.2)
+            # Leave no room for a checkpoint of the gateway either.
+            for size in (20_000, 1000, 1):
+                with contextlib.suppress(NotAppendedError, AppendUnknownError):
+                    while True:
+                        await log.append(bytes(size), timeout=2)
             await cluster.restart(archiver)
         await load.check(is_purged=False)

@@ -35,6 +35,7 @@ from corfu.tools.cli.local_cluster import free_base_port
 from corfu.tools.cli.processes import terminate_with_parent
 from corfu.tools.lab.bench.peers.base import Setup
 from corfu.tools.lab.bench.peers.kafka import KafkaServers
+from tests.integration.archived_cluster import archived_cluster, evict_all
 from tests.integration.redundancy import leader_process, whole
 from tests.integration.running import command, environment, local_cluster, remove_journals
 from tests.kafka import downloads
@@ -63,14 +64,17 @@ down until that part has arrived.
 
 SHARE = RECORDS // len(VICTIMS)
 
+WITH_AND_WITHOUT_ARCHIVE = pytest.mark.parametrize("trial", ["units", "archive"], indirect=True)
+"""With the archive and `--hot 0`, a restarted program restores its state from compacted files."""
+
 
 def client(kind, address, **more):
     return kind({"bootstrap.servers": address, "log_level": 0, **more})
 
 
-def make_topic(address, name, partitions=PARTITIONS):
+def make_topic(address, name, partitions=PARTITIONS, configs=None):
     admin = client(AdminClient, address)
-    admin.create_topics([NewTopic(name, partitions)])[name].result()
+    admin.create_topics([NewTopic(name, partitions, config=configs or {})])[name].result()
 
 
 def require_all_once_in_order(numbers):
@@ -91,6 +95,8 @@ class Trial:
         self.gateways = cluster.kafka
         self.program = self.consumer = None
         self.arrived = []
+        self.restores_from = None
+        """The compacted topic that has the program's state."""
 
     def start(self, jars, main, *arguments):
         """Start a class of these jars, or one of `programs/`."""
@@ -108,12 +114,44 @@ class Trial:
         self.stack.callback(self.program.wait)
         self.stack.callback(self.program.kill)
 
-    def restart(self, by):
+    async def restart(self, by):
         """End the program by a signal, and start it with no state but what the topics hold."""
         self.program.send_signal(by)
         self.program.wait(WAIT_S_MAX)
         shutil.rmtree(self.folder / "state", ignore_errors=True)
+        if self.has_archive:
+            await self._compact_and_expire()
         self._run(self.program.args)
+
+    @property
+    def has_archive(self):
+        return any(each.program.role == "archiver" for each in self.cluster.processes)
+
+    async def _compact_and_expire(self):
+        """Wait until the state is compacted in the archive, and a topic beside it has expired."""
+        make_topic(self.gateways, "expiring", 1, {"retention.ms": "1000"})
+        producer = client(Producer, self.gateways)
+        producer.produce("expiring", "old")
+        assert not producer.flush(WAIT_S_MAX)
+        give_up = time.monotonic() + WAIT_S_MAX
+        async with corfu.connect(self.cluster.cluster, timeout=60) as log:
+            state = log.stream(self.restores_from)
+            while True:
+                await evict_all(log)
+                keys = [each.key async for each in state.scan()]
+                left = [each async for each in log.stream("expiring").scan()]
+                if len(keys) == len(set(keys)) and not left:
+                    break
+                assert time.monotonic() < give_up, f"{len(keys)} keys, {len(left)} old records"
+                await asyncio.sleep(1)
+        consumer = self.consumer_of(self.gateways, "offsets")
+        partitions = consumer.list_topics().topics[self.restores_from].partitions
+        ends = [
+            consumer.get_watermark_offsets(TopicPartition(state.name, n), 60) for n in partitions
+        ]
+        offsets = sum(end for _, end in ends)
+        print(f"{state.name} keeps {len(keys)} records of {offsets:,} offsets")  # noqa: T201
+        assert 0 < len(keys) < offsets / 4
 
     def properties(self, settings):
         path = self.folder / "program.properties"
@@ -178,7 +216,7 @@ class Trial:
                 await asyncio.gather(*(each.kill() for each in processes))
             await asyncio.sleep(0.04)
         if victim == "leader" and restart_by is not None:
-            self.restart(restart_by)
+            await self.restart(restart_by)
         if victim == "all":
             await asyncio.gather(*map(self.cluster.restart, processes))
         await self.until(f"all came, with {victim} killed", lambda: self.has_arrived(end))
@@ -208,9 +246,13 @@ class Trial:
 
 
 @pytest.fixture
-async def trial(tmp_path):
+async def trial(tmp_path, request):
     folder = tmp_path / "log"
-    async with local_cluster(folder, chains=1, gateways=3) as cluster:
+    if getattr(request, "param", None) == "archive":
+        running = archived_cluster(folder, sequencers=3, replicas=3, archivers=2, gateways=3)
+    else:
+        running = local_cluster(folder, chains=1, gateways=3)
+    async with running as cluster:
         with ExitStack() as stack:
             yield Trial(cluster, tmp_path, stack)
     remove_journals(folder)
@@ -237,10 +279,12 @@ async def test_flink(trial, naming):
     await trial.until_committed(trial.gateways, "flink", "in")
 
 
+@WITH_AND_WITHOUT_ARCHIVE
 async def test_streams(trial):
     jars = downloads.jars("streams", f"org.apache.kafka:kafka-streams:{downloads.KAFKA}", LOGGER)
     feed = trial.feeder(trial.gateways, "in")
     make_topic(trial.gateways, "out")
+    trial.restores_from = "streams-KSTREAM-AGGREGATE-STATE-STORE-0000000005-changelog"
     trial.start(jars, "StreamsCount", trial.gateways, KEYS)
     await trial.carry(feed, trial.gateways, restart_by=signal.SIGKILL)
     await trial.until_committed(trial.gateways, "streams", "in")
@@ -260,6 +304,7 @@ def is_put(url, settings):
     return True
 
 
+@WITH_AND_WITHOUT_ARCHIVE
 async def test_connect(trial):
     """From a file to the topic, exactly once; from there to a file, which may get lines again."""
     url, converter = free_url(), "org.apache.kafka.connect.storage.StringConverter"
@@ -278,6 +323,7 @@ async def test_connect(trial):
     source = trial.stack.enter_context((trial.folder / "in.txt").open("w", buffering=1))
     # Lines have no key: only one partition keeps their order.
     make_topic(trial.gateways, "out", 1)
+    trial.restores_from = "offset"
     main = "org.apache.kafka.connect.cli.ConnectDistributed"
     trial.start(downloads.kafka_jars(), main, trial.properties(worker))
     reads = {"connector.class": "FileStreamSource", "file": "in.txt", "topic": "out"}
