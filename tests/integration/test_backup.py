@@ -2,9 +2,11 @@
 
 import asyncio
 import json
+import os
 import shutil
 import signal
 import subprocess
+import sys
 from pathlib import Path
 
 import pytest
@@ -36,7 +38,7 @@ def dev_shell(folder, script, *options):
     return run_dev(folder, *shape, *options, "--", "sh", "-ec", script).splitlines()
 
 
-def failure(*arguments, cluster=None):
+def outcome(*arguments, cluster=None):
     done = run_corfu(*map(str, arguments), cluster=cluster)
     assert b"Traceback" not in done.stderr
     return done.returncode, (done.stdout + done.stderr).decode()
@@ -70,17 +72,17 @@ def test_damaged_backup_is_named_and_restores_nothing(tmp_path):
     (data,), (entries, *_) = backup.glob("*.data"), sorted(backup.glob("*.entries"))
     entries.write_bytes(entries.read_bytes()[:-1] + b"?")
     data.unlink()
-    status, text = failure("backup", "verify", backup)
+    status, text = outcome("backup", "verify", backup)
     assert status == 1
     assert f"{data.name} is missing" in text
     assert f"{entries.name} is damaged" in text
-    assert failure("backup", "show", backup)[0] == 1
+    assert outcome("backup", "show", backup)[0] == 1
     restore = "dev", "--data", tmp_path / "log", *shape_options(free_base_port(2)), "--restore"
-    status, text = failure(*restore, backup, "--", "true")
+    status, text = outcome(*restore, backup, "--", "true")
     assert (status, data.name in text) == (1, True)
     # The folder of the failed restore can be used again, but a restored one cannot.
-    assert failure(*restore, STORED, "--", "true")[0] == 0
-    assert "already holds a cluster" in failure(*restore, STORED, "--", "true")[1]
+    assert outcome(*restore, STORED, "--", "true")[0] == 0
+    assert "already holds a cluster" in outcome(*restore, STORED, "--", "true")[1]
 
 
 @pytest.mark.parametrize(
@@ -96,7 +98,7 @@ def test_damaged_backup_is_named_and_restores_nothing(tmp_path):
 def test_wrong_arguments_are_explained(tmp_path, arguments, expected):
     names = {"EMPTY": tmp_path, "NEW": tmp_path / "log"}
     shape = shape_options(free_base_port(2)) if arguments[0] == "dev" else ()
-    status, text = failure(*(names.get(each, each) for each in arguments), *shape)
+    status, text = outcome(*(names.get(each, each) for each in arguments), *shape)
     assert (status in (1, 2), expected in text) == (True, True)
 
 
@@ -120,7 +122,7 @@ async def test_follow_excludes_a_second_backup_and_stops_cleanly(tmp_path):
         try:
             first = json.loads(await asyncio.wait_for(process.stdout.readline(), DEADLINE_S))
             second = await asyncio.to_thread(
-                failure, "backup", tmp_path / "b", cluster=cluster.cluster
+                outcome, "backup", tmp_path / "b", cluster=cluster.cluster
             )
         finally:
             process.send_signal(signal.SIGTERM)
@@ -136,15 +138,15 @@ async def test_servers_of_a_deployment_are_restored_separately(tmp_path):
         f"unit_port = {port + 1}\narchiver_port = {port + 3}\n[machines]\n"
         '"127.0.0.1" = {replica = true, units = 2, archiver = true}\n'
     )
-    status, text = failure("deploy", "init", plan, "--restore", STORED, "--for", "compose")
+    status, text = outcome("deploy", "init", plan, "--restore", STORED, "--for", "compose")
     assert (status, "containers cannot read the folder" in text) == (2, True)
-    status, text = failure("deploy", "init", plan, "--restore", STORED)
+    status, text = outcome("deploy", "init", plan, "--restore", STORED)
     assert (status, "turn on the archive" in text, "are paused" in text) == (0, False, True)
     machine, cluster = tmp_path / "new" / "127.0.0.1", f"127.0.0.1:{port}"
     for name in ("sequencer-1", "storage-1", "storage-2", "archiver-1"):
         options = "--journal-mb", "8", "--first-start", machine / "first-start" / name
         bootstrap = machine / "bootstrap.json"
-        status, text = failure("deploy", "format", *options, bootstrap, name, tmp_path / name)
+        status, text = outcome("deploy", "format", *options, bootstrap, name, tmp_path / name)
         assert (status, "restored" in text) == (0, True)
     at = [Address("127.0.0.1", port + n) for n in range(4)]
     unit, data = ("--sequencers", cluster, "--journal-mb", "8"), tmp_path / "archiver-1"
@@ -186,3 +188,40 @@ def test_destroyed_cluster_is_restored_from_s3_and_its_groups_continue(tmp_path,
     *records, shown = run_dev(tmp_path / "new", *arguments).splitlines()
     assert records == [str(n) for n in range(1501, 3002)]
     assert json.loads(shown)["paused"]
+
+
+@pytest.mark.long
+@pytest.mark.skipif(
+    os.geteuid() != 0 or shutil.which("unshare") is None, reason="needs root, and unshare"
+)
+def test_install_restores_from_s3_with_the_credentials_in_its_folder(tmp_path, bucket):  # noqa: F811
+    """On a machine whose /etc and /var/lib only this test sees, and which starts no service."""
+    client = S3Store(bucket.removeprefix("s3://"), client_options={"allow_http": True})
+    for path in STORED.iterdir():
+        client.put(f"backup/{path.name}", path.read_bytes())
+    (plan := tmp_path / "new.toml").write_text(
+        f"chains = 1\ncopies = 1\nkeys = true\njournal_mb = 8\nreplica_port = {free_base_port(1)}\n"
+        '[machines]\n"127.0.0.1" = {replica = true, units = 1, archiver = true}\n'
+    )
+    assert outcome("deploy", "init", plan, "--restore", f"{bucket}/backup")[0] == 0
+    variables = [f"{name}={value}" for name, value in os.environ.items() if name.startswith("AWS_")]
+    (tmp_path / "new" / "127.0.0.1" / "s3.env").write_text("\n".join(variables))
+    (tools := tmp_path / "tools").mkdir()
+    for name in ("systemctl", "sysctl"):
+        (tools / name).write_text("#!/bin/sh\n")
+        (tools / name).chmod(0o755)
+    script = """
+        mkdir upper work
+        mount -t tmpfs none /var/lib
+        mount -t overlay none -o lowerdir=/etc,upperdir=$PWD/upper,workdir=$PWD/work /etc
+        sh new/127.0.0.1/install.sh
+        sh new/127.0.0.1/install.sh
+        stat -c %U /var/lib/corfu/archiver-1/*.data"""
+    env = {"PATH": f"{tools}:{os.environ['PATH']}", "CORFU": sys.prefix}
+    # Even if s3.env were ignored, every request would go to the test's server.
+    env |= {name: os.environ[name] for name in ("AWS_ENDPOINT_URL", "AWS_METADATA_ENDPOINT")}
+    arguments = {"env": env, "cwd": tmp_path, "text": True, "timeout": 200}
+    output = subprocess.check_output(["unshare", "--mount", "sh", "-ec", script], **arguments)
+    assert output.count("restored below offset 2050") == 2
+    assert output.count("restored the archive") == 1
+    assert output.splitlines()[-1] == "corfu"
