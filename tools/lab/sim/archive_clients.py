@@ -284,10 +284,10 @@ class GroupReader:
         wanted = {each for each in kept if each.stream in GROUP_STREAMS}
         for idle_s in (0.3, 1, 2, 4, 8, 16):
             await self._consume(log, len(self._model.written), idle_s)
-            if not (missing := wanted - self._delivered):
+            if wanted <= self._delivered:
                 break
         else:
-            names = sorted(each.name for each in missing)
+            names = sorted(each.name for each in wanted - self._delivered)
             raise RuleBroken(f"kept: {self._name} never gets {names[:3]}")
         if self._on_trimmed == "skip" or "lost chain" in self._world.faults or not wanted:
             return
