@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
-from functools import cache, cached_property
+from functools import cache, cached_property, lru_cache
 from itertools import islice
 
 from msgspec.structs import replace
@@ -58,6 +58,9 @@ from corfu.types import StreamId
 
 from .data_file import StreamSizes
 
+_CACHED_HEADERS_BYTES = 32
+"""Labels this short have no keys, so many entries have the same."""
+
 
 class UnreadableError(CorfuError):
     """An entry is malformed, or needs a library or dictionary that this archiver lacks."""
@@ -83,6 +86,8 @@ def describe(row: Row, codec: EntryCodec) -> tuple[StreamSizes, int]:
     if not headers:
         return ((UNKNOWN_STREAM if headers is None else NO_STREAM, size),), timestamp_us
     try:
+        if len(headers) <= _CACHED_HEADERS_BYTES and (stream := _only_stream(headers)) is not None:
+            return ((stream, size),), timestamp_us
         weights = _weights(row, headers, codec)
     except (WireError, UnreadableError):
         return ((UNKNOWN_STREAM, size),), timestamp_us
@@ -90,6 +95,13 @@ def describe(row: Row, codec: EntryCodec) -> tuple[StreamSizes, int]:
         return ((next(iter(weights)), size),), timestamp_us
     total = sum(weights.values())
     return tuple((s, max(1, size * weights[s] // total)) for s in sorted(weights)), timestamp_us
+
+
+@lru_cache(maxsize=4096)
+def _only_stream(headers: bytes) -> StreamId | None:
+    """Return the stream of an entry with one run of native records; None for other entries."""
+    runs = summary_of(headers).runs
+    return runs[0][0] if runs is not None and len(runs) == 1 and not batch_labels(headers) else None
 
 
 def _weights(row: Row, headers: bytes, codec: EntryCodec) -> dict[StreamId, int]:
