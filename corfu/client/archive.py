@@ -323,6 +323,10 @@ class ArchiveClient:
         """Stop reading the archived offsets below `offset` from the units."""
         self._cluster.archived_until = max(self._cluster.archived_until, offset)
 
+    def is_topic(self, stream: StreamId) -> bool:
+        """Return True if a stream, whose id was looked up, is that of a Kafka topic."""
+        return self._directory.names.get(stream) in self._directory.shapes
+
     def may_have(self, offset: Offset) -> bool:
         """Return True if an offset must be read from the archive, and not from the units."""
         return offset < self._cluster.archived_until

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from corfu.client.archive import NO_ARCHIVER, ArchiveClient
-from corfu.errors import UnavailableError
+from corfu.errors import UnavailableError, UsageError
 from corfu.messages import PolicyOwner, StreamChange, StreamPolicy, StreamState
 from corfu.types import Offset, StreamId
 
@@ -14,6 +14,11 @@ async def set_policy(
     """Give a stream its own policy. The default policy returns it to the log's retention."""
     old = await archive.state_of(stream, deadline)
     owner = PolicyOwner.NOBODY if policy == StreamPolicy() else PolicyOwner.ADMIN
+    if owner is PolicyOwner.NOBODY and old.owner is not owner and archive.is_topic(stream):
+        raise UsageError(
+            "the stream is a Kafka topic, whose configs may ask to keep more than the log does: "
+            "use `corfu retention off --stream`, which respects them"
+        )
     await archive.change_stream(StreamChange(stream, old.version, owner, policy), deadline)
 
 
@@ -22,11 +27,12 @@ async def store_deletion(
 ) -> StreamState:
     """Raise a stream's start, and return its new state. The units may still have the records.
 
-    With `hides`, also hide its name and reset its policy, unless a Kafka topic's configs set that.
+    With `hides`, also hide its name and reset its policy, unless it is a Kafka topic. The log's
+    retention might then delete later records that the topic's configs ask to keep.
     """
     old = await archive.state_of(stream, deadline)
     owner, policy = old.owner, old.policy
-    if hides and owner is PolicyOwner.ADMIN:
+    if hides and owner is PolicyOwner.ADMIN and not archive.is_topic(stream):
         owner, policy = PolicyOwner.NOBODY, StreamPolicy()
     change = StreamChange(stream, old.version, owner, policy, start, hides)
     return await archive.change_stream(change, deadline)

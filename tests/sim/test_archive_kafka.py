@@ -7,6 +7,7 @@ import pytest
 
 from corfu.batches import BATCH_HEAD_BYTES, Codec, _read_bytes, _read_varint, make_batch, open_batch
 from corfu.client.trim_holds import release_trim_limit
+from corfu.errors import UsageError
 from corfu.gateway.core.recovery import BrokerSettings
 from corfu.gateway.kafka import messages as m
 from corfu.gateway.state.errors import Code
@@ -221,6 +222,10 @@ async def test_admin_policy_is_described_and_cannot_be_changed_by_configs(scenar
     assert await alter(line, "t", ("retention.ms", SET, "5")) == Code.POLICY_VIOLATION
     assert not await alter(line, "t", ("retention.ms", SET, "3600000"))
     assert not await alter(line, "t", ("max.message.bytes", SET, "5000"))
+    with pytest.raises(UsageError, match="corfu retention off --stream"):
+        await log.stream("t").retain()
+    await log.stream("t").delete(timeout=120)
+    assert (await configs(line, "t"))["retention.ms"].value == "3600000"
 
 
 @archive_test(gateways=1)
