@@ -22,7 +22,9 @@ from confluent_kafka import OFFSET_BEGINNING, Consumer, KafkaError, Producer, To
 from confluent_kafka.admin import AdminClient, NewTopic
 
 import corfu
+from corfu.archiver.s3 import open_s3
 from corfu.errors import AppendUnknownError, NotAppendedError, TrimmedError, UnavailableError
+from tests.integration import s3
 from tests.integration.archived_cluster import (
     WAIT_S_MAX,
     archived_cluster,
@@ -35,6 +37,8 @@ from tests.integration.running import DEADLINE_S
 from tests.size import sized
 
 pytestmark = [pytest.mark.processes, pytest.mark.long, pytest.mark.timeout(900)]
+
+seaweed, bucket = s3.seaweed, s3.bucket
 
 MIB = 1 << 20
 DISK_BYTES = sized(64, 64, 96) * MIB
@@ -276,6 +280,12 @@ def small_disks(tmp_path):
         shutil.rmtree(folder)
 
 
+@pytest.fixture(params=["folders", "s3"])
+def store(request):
+    """The URL of the archive's store, or "" for the archivers' folders."""
+    return request.getfixturevalue("bucket") if request.param == "s3" else ""
+
+
 def folder_bytes(folder):
     total = 0
     for path in folder.iterdir():
@@ -290,14 +300,20 @@ def memory_bytes(pid):
     return 0
 
 
-async def measure(load, samples):
-    """Record the largest disk use and memory of each role, by quarter of the load."""
+async def measure(load, store, samples):
+    """Sample the largest disk use and memory of each role, by quarter of the load.
+
+    The archive's size excludes the records that are kept forever.
+    """
+    objects = open_s3(store) if store else None
     while True:
         now = {}
+        if objects is not None:
+            now["bucket"] = sum((await objects.sizes()).values()) - load.forever_bytes
         for process in load.cluster.processes:
             role, sizes = process.program.role, {"memory": memory_bytes(process.pid)}
             if role != "gateway":
-                kept = load.forever_bytes if role == "archiver" else 0
+                kept = load.forever_bytes if role == "archiver" and not store else 0
                 sizes["disk"] = folder_bytes(process.program.data) - kept
             for kind, size in sizes.items():
                 now[f"{role} {kind}"] = max(size, now.get(f"{role} {kind}", 0))
@@ -332,7 +348,7 @@ async def kill_in_turn(load, kills):
 
 
 def require_flat(samples):
-    """Require that the last quarter needs hardly more than the earlier ones, at its median."""
+    """Require that the last quarter needs little more than the middle ones."""
     for name, quarters in samples.items():
         medians = [sorted(each)[len(each) // 2] // MIB for each in quarters]
         peaks = [max(each) // MIB for each in quarters]
@@ -341,23 +357,23 @@ def require_flat(samples):
         # The caches are still filling.
         return
     for name, (*_, second, third, last) in samples.items():
-        # Keeping a fifth of what was written would exceed this.
+        # A leak of a fifth of the written bytes would exceed this.
         assert sorted(last)[len(last) // 2] <= max(second) + TOTAL_BYTES // 15, name
         assert max(last) <= 1.5 * max(second + third) + 16 * MIB, name
 
 
 async def test_soak_keeps_disks_and_memory_flat_and_every_kept_record(
-    tmp_path, small_disks, record_property
+    tmp_path, small_disks, store, record_property
 ):
     shape = {"sequencers": 3, "replicas": 3, "archivers": 3, "gateways": 2}
     async with (
-        archived_cluster(tmp_path / "log", **shape, prepare=small_disks) as cluster,
+        archived_cluster(tmp_path / "log", **shape, store=store, prepare=small_disks) as cluster,
         corfu.connect(cluster.cluster, timeout=DEADLINE_S) as log,
     ):
         load, samples, kills, began = Load(cluster, log), {}, [], time.monotonic()
         await load.create()
         async with asyncio.TaskGroup() as tasks:
-            measuring = tasks.create_task(measure(load, samples))
+            measuring = tasks.create_task(measure(load, store, samples))
             tasks.create_task(kill_in_turn(load, kills))
             await load.write(ROUNDS)
             measuring.cancel()
