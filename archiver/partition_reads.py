@@ -17,6 +17,7 @@ from .catalog import READ_BYTES, Catalog
 from .data_file import Contents, PartitionRange
 from .entries import OpenEntry
 from .manifest import PartitionKey
+from .reads import page_timer
 from .view import ArchiveView
 
 _BATCHES_MAX = 4096
@@ -61,11 +62,14 @@ class PartitionReader:
         self._ahead_bytes = 2 * bytes_max
         start, reached, size = await self.start(), 0, 0
         parts: list[bytes | memoryview] = []
+        is_late = page_timer()
         if not bytes_max or query.start < start:
             return PartitionPage(start, 0, memoryview(b""))
         async with aclosing(self._kept_spans(lambda each: each.end > query.start)) as spans:
             async for row, span in spans:
                 if span.end > query.end or size >= bytes_max or len(parts) >= 2 * _BATCHES_MAX:
+                    break
+                if parts and is_late():
                     break
                 batch = OpenEntry(row, self._codec).group_of(span).kafka_batch()
                 if parts and size + len(batch) > bytes_max:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import asyncio
+from collections.abc import Callable
 from contextlib import aclosing
 
 from corfu.archive_results import EntryPage, FoundOffset, StartPassed
@@ -19,6 +21,16 @@ from .view import ArchiveView
 
 _OPENED_ROW_BYTES = 8192
 """What a row that is checked for deleted records counts towards a page. It bounds the work."""
+
+_PAGE_S = 0.5
+"""A page ends after this long. A quiet stream may need a request to the store for each record."""
+
+
+def page_timer() -> Callable[[], bool]:
+    """Return a function that tells whether a page that begins now must end, for its client."""
+    loop = asyncio.get_running_loop()
+    until = loop.time() + _PAGE_S
+    return lambda: loop.time() >= until
 
 
 async def read_page(
@@ -41,13 +53,14 @@ async def read_page(
     parts: list[bytes | memoryview] = []
     if await _is_within_loss(catalog, view, query.start, end):
         parts.append(Row(query.start, NO_DETAILS, b"").encode())
-    size, last = 0, -1
+    size, last, is_late = 0, -1, page_timer()
     runs = catalog.runs(view.manifest.files, wants, query.start, end, ahead_bytes=bytes_max)
     async with aclosing(runs):
         try:
             async for run in runs:
                 # A lost range may share an offset with another file's entry.
-                if size >= bytes_max and (first := run.block.offsets[run.first]) > last:
+                is_full = size >= bytes_max or (size > 0 and is_late())
+                if is_full and (first := run.block.offsets[run.first]) > last:
                     end = first
                     break
                 last, size = run.block.offsets[run.end - 1], size + len(data := run.data)

@@ -321,7 +321,11 @@ class ClusterBackend(Backend):
         """See `Backend`."""
         if self._read_only:
             raise _writer_required(Fill)
-        return await self._run(self._fill(offset, deadline))
+        state = await self._run(self._fill(offset, deadline))
+        # Units also say TRIMMED of an evicted offset, whose value is in the archive.
+        if state is State.TRIMMED and offset >= self.cluster.trim_mark:
+            return (await self.read(offset, deadline)).state
+        return state
 
     async def trim(self, end: Offset, deadline: float) -> Offset:
         """See `Backend`."""

@@ -10,6 +10,8 @@ from corfu.errors import TrimmedError
 from corfu.places import LATEST
 from corfu.sequencer.state.directory import Directory
 from corfu.sequencer.state.retention import OffsetAges
+from corfu.tools.lab.sim.object_store import STORE_URL, SimObjectStore
+from corfu.types import State
 from tests.sim.archive import archive_test
 
 LONG_KEY = b"k" * 70_000
@@ -70,3 +72,40 @@ async def test_compaction_advances_although_old_tombstones_fill_its_memory(scena
         await stream.append(data, key="k")
     await scenario.run_archive(log)
     assert [record.data async for record in stream.scan() if record.data] == [b"new"]
+
+
+@archive_test()
+async def test_fill_of_an_evicted_offset_reports_its_value(scenario):
+    log = await scenario.archive_on()
+    first, second = await log.append(b"first"), await log.append(b"second")
+    await scenario.run_archive(log)
+    await log.trim(second.offset)
+    assert await (await scenario.log()).fill(second.offset) is State.DATA
+    assert await (await scenario.log()).fill(first.offset) is State.TRIMMED
+
+
+class SlowStore(SimObjectStore):
+    """A store whose reads take `read_s`."""
+
+    read_s = 0.0
+
+    async def get(self, name, position, length, *, fresh=False):
+        await asyncio.sleep(self.read_s)
+        return await super().get(name, position, length)
+
+
+@pytest.mark.more
+def test_scan_of_many_small_files_in_a_slow_store_advances():
+    stores = {STORE_URL: None}
+
+    @archive_test(stores=stores, archiver={"file_bytes": 1, "cache_bytes": 1})
+    async def play(scenario):
+        store = stores[STORE_URL] = SlowStore(scenario)
+        log = await scenario.archive_on(store=STORE_URL)
+        for number in range(30):
+            await log.stream("quiet").append(b"%d" % number)
+        await scenario.run_archive(log)
+        store.read_s = 0.5
+        assert [int(record.data) async for record in log.stream("quiet").scan()] == [*range(30)]
+
+    play()

@@ -122,11 +122,14 @@ class SimulatedArchive:
             await asyncio.sleep(_POLL_S)
             self.auditor.check_copies()
 
-    async def end_work(self) -> None:
-        """After healing, stop the admin and the writers, and then all retention."""
+    def stop_writing(self) -> None:
+        """Ask the admin and the writers to stop."""
         self._admin.ends = True
         for writer in self._writers:
             writer.ends = True
+
+    async def end_work(self) -> None:
+        """After `stop_writing`, wait for the admin and the writers, and end all retention."""
         await asyncio.wait(self._writing)
         self._world.check()
         async with await open_log(self._world) as log:

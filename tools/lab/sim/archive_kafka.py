@@ -166,7 +166,7 @@ class ArchivedTopic:
     async def _one_transaction(self, producer: Producer) -> None:
         rng, names = producer.client.rng, set[bytes]()
         for _ in range(rng.randint(1, 2)):
-            rows, partition = self._new_rows(producer.client), rng.randrange(self._partitions)
+            rows, partition = self._new_rows(producer.client), rng.randrange(_PARTITIONS)
             names.update(rows)
             self._uncommitted |= names
             self._optional |= names
@@ -326,7 +326,7 @@ class ArchivedTopic:
     async def finish(self) -> None:
         """Read every partition, and check what all consumers have missed."""
         client = self._gateways.client("table-last")
-        for partition in range(self._partitions):
+        for partition in range(_PARTITIONS if self._is_damaged() else self._partitions):
             await retry(partial(self._read, client, partition, 0, 0))
         stored = {}
         for record, partition, offset in self._stored():

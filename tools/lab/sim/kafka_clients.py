@@ -155,6 +155,9 @@ class Client:
         def partition(response: m.MetadataResponse) -> object:
             hosts.update((each.node_id, each.host) for each in response.brokers)
             topic = response.topics[0]
+            if not topic.error_code and target[1] >= len(topic.partitions):
+                # The gateway has not heard that the topic was widened, or a rebuild has lost that.
+                topic.error_code = Code.LEADER_NOT_AVAILABLE
             return topic if topic.error_code else topic.partitions[target[1]]
 
         request = m.MetadataRequest([m.MetadataRequest.Topic(name=target[0])], False)

@@ -164,6 +164,8 @@ async def _run(
         keys.begin()
     await _work(world, history)
     await nemesis.heal()
+    if archive is not None:
+        archive.stop_writing()
     try:
         async with asyncio.timeout(options.settle_s):
             await _end_work(options, workloads, operator)
