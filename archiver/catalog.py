@@ -15,10 +15,10 @@ from msgspec import Struct
 
 from corfu.types import OFFSET_MAX, Offset, StreamId
 
-from .data_file import Block, BlockRows, Contents, RowRun, StreamRange, decode_footer
+from .data_file import BlockRows, Contents, DataBlock, RowRun, StreamRange, decode_footer
 from .manifest import DataFile
 from .pacer import Pacer
-from .store import BadFileError, Store
+from .store import ArchiveStore, BadFileError
 
 K = TypeVar("K")
 V = TypeVar("V")
@@ -47,7 +47,7 @@ class _WantedBlock(Struct, gc=False):
     """The block `wanted[number]` of a file, and its key in the cache."""
 
     file: DataFile
-    wanted: Sequence[Block]
+    wanted: Sequence[DataBlock]
     number: int
     key: tuple[str, int]
 
@@ -84,13 +84,13 @@ class Catalog:
     """
 
     def __init__(
-        self, store: Store, cache_bytes: int, on_damage: Callable[[BadFileError], None]
+        self, store: ArchiveStore, cache_bytes: int, on_damage: Callable[[BadFileError], None]
     ) -> None:
         self._store = store
         self._on_damage = on_damage
         self._read_bytes = min(READ_BYTES, cache_bytes // 8)
         self._summaries: dict[str, Contents] = {}
-        self._footers = _LruCache[str, list[Block]](cache_bytes // 2)
+        self._footers = _LruCache[str, list[DataBlock]](cache_bytes // 2)
         self._blocks = _LruCache[tuple[str, int], bytes | BlockRows](cache_bytes)
         self._index = StreamIndex((), {}, {})
         self._indexing = asyncio.Lock()
@@ -128,7 +128,7 @@ class Catalog:
                 self._index = StreamIndex(files, summaries, dict(ranges))
             return self._index
 
-    async def blocks(self, file: DataFile) -> list[Block]:
+    async def blocks(self, file: DataFile) -> list[DataBlock]:
         """Return a file's blocks, in the order of their positions."""
         if (found := self._footers.get(file.name)) is None:
             length = file.stored.size - file.footer_at
@@ -228,7 +228,7 @@ class Catalog:
 
     async def _wanted_blocks(
         self, file: DataFile, wants: Wants, start: Offset, end: Offset
-    ) -> list[Block]:
+    ) -> list[DataBlock]:
         if not wants(await self.summary(file)):
             return []
         return [

@@ -21,7 +21,7 @@ from corfu.types import Address, ClusterId, Incarnation
 
 from .manifest import Manifest, check_digest, number_in
 from .settings import ArchiverSettings
-from .store import BadFileError, Store, StoreError
+from .store import ArchiveStore, BadFileError, StoreError
 from .view import ArchiveView
 
 CHUNK_BYTES = 4 << 20
@@ -50,7 +50,7 @@ class Copies:
     def __init__(
         self,
         log: LogClient,
-        store: Store,
+        store: ArchiveStore,
         own_id: Incarnation,
         settings: ArchiverSettings,
         warn: Callable[[str], None],

@@ -92,7 +92,7 @@ class Contents(Struct, array_like=True, gc=False):
             known.newest_ms = max(known.newest_ms, newest_ms)
 
 
-class Block(Struct, array_like=True, gc=False):
+class DataBlock(Struct, array_like=True, gc=False):
     """The position, length and xxh3_64 digest of a block, and what it holds."""
 
     position: int
@@ -101,10 +101,10 @@ class Block(Struct, array_like=True, gc=False):
     contents: Contents
 
 
-_FOOTER = msgpack.Decoder(list[Block])
+_FOOTER = msgpack.Decoder(list[DataBlock])
 
 
-def decode_footer(file: DataFile, data: bytes) -> list[Block]:
+def decode_footer(file: DataFile, data: bytes) -> list[DataBlock]:
     """Return the blocks that a footer lists. Raises BadFileError."""
     if xxh3_64_intdigest(data) != file.footer_digest:
         raise BadFileError(file.name, "is damaged: its footer fails its digest")
@@ -119,7 +119,7 @@ class BlockRows:
 
     __slots__ = ("bounds", "contents", "data", "offsets")
 
-    def __init__(self, name: str, block: Block, data: bytes) -> None:
+    def __init__(self, name: str, block: DataBlock, data: bytes) -> None:
         """Raises BadFileError if the data is not that of the block."""
         if xxh3_64_intdigest(data) != block.digest:
             raise BadFileError(
@@ -256,7 +256,9 @@ class FileWriter:
         for key in sorted(self._blocks):
             for block in self._blocks.pop(key):
                 data = b"".join(block.parts)
-                listed.append(Block(position, len(data), xxh3_64_intdigest(data), block.contents))
+                listed.append(
+                    DataBlock(position, len(data), xxh3_64_intdigest(data), block.contents)
+                )
                 position += buffer.write(data)
                 if pacer.is_due(len(data), len(block.parts)):
                     await asyncio.sleep(0)

@@ -41,7 +41,7 @@ from .identity import ArchiverIdentity
 from .problems import Problems
 from .queries import QueryServer
 from .settings import REQUEST_TIMEOUT_S, ArchiverSettings
-from .store import FolderStore, Store, StoreError, check_store
+from .store import ArchiveStore, FolderStore, StoreError, check_store
 from .view import ArchiveView
 
 _FULL_SHARE = 0.8
@@ -86,7 +86,7 @@ class ArchiverProcess:
         rng: random.Random,
         entropy: Callable[[int], bytes],
         settings: ArchiverSettings,
-        open_store: Callable[[str], Store],
+        open_store: Callable[[str], ArchiveStore],
         log: Callable[[str], None],
         on_fatal: Callable[[Exception], None],
         native: ModuleType | None = None,

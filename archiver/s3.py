@@ -1,4 +1,4 @@
-"""A `Store` in an S3 bucket, through the package obstore.
+"""A `ArchiveStore` in an S3 bucket, through the package obstore.
 
 The endpoint, the region and the credentials come from the `AWS_*` environment variables. Errors
 quote only the status and the error code of a response, since its text may repeat credentials.
@@ -16,7 +16,7 @@ from urllib.parse import urlsplit
 
 from msgspec import Struct
 
-from .store import BadFileError, Store, StoreError
+from .store import ArchiveStore, BadFileError, StoreError
 
 if TYPE_CHECKING:
     from obstore.store import S3Store as Client
@@ -81,7 +81,7 @@ class S3Limits(Struct, frozen=True):
     bytes_per_s_min: int = 1 << 20
 
 
-def open_s3(url: str, limits: S3Limits | None = None) -> Store:
+def open_s3(url: str, limits: S3Limits | None = None) -> ArchiveStore:
     """Return the store at `s3://bucket/prefix`. It sends no request until it is used.
 
     Raises:
@@ -179,7 +179,7 @@ class _RequestError(StoreError):
 
 
 class S3Store:
-    """A `Store` under a prefix of a bucket. `open_s3` creates it."""
+    """A `ArchiveStore` under a prefix of a bucket. `open_s3` creates it."""
 
     def __init__(
         self,
@@ -198,7 +198,7 @@ class S3Store:
         self._errors = errors
 
     async def put(self, name: str, data: bytes, *, frees_space: bool = False) -> None:
-        """See `Store`."""
+        """See `ArchiveStore`."""
         # The parts of an interrupted multipart upload would be billed, and no listing shows them.
         await self._call(
             f"write {name} to",
@@ -207,7 +207,7 @@ class S3Store:
         )
 
     async def get(self, name: str, position: int, length: int, *, fresh: bool = False) -> bytes:
-        """See `Store`."""
+        """See `ArchiveStore`."""
         if not length:
             # HTTP has no empty range.
             if (await self.sizes(name)).get(name, -1) < position:
@@ -232,7 +232,7 @@ class S3Store:
         return bytes(data)
 
     async def sizes(self, prefix: str = "") -> dict[str, int]:
-        """See `Store`."""
+        """See `ArchiveStore`."""
         # obstore selects by whole path segments only.
         folder = prefix.rpartition("/")[0] or None
 
@@ -247,7 +247,7 @@ class S3Store:
         return await self._call("list", list_pages)
 
     async def delete(self, name: str) -> None:
-        """See `Store`."""
+        """See `ArchiveStore`."""
         try:
             await self._call(f"delete {name} from", lambda client: client.delete_async(name))
         except _RequestError as error:

@@ -33,7 +33,7 @@ from corfu.types import Address, ClusterId, Incarnation
 from .identity import ArchiverIdentity, read_identity, write_identity
 from .process import ArchiverProcess
 from .settings import ArchiverSettings
-from .store import Store
+from .store import ArchiveStore
 
 DEFAULT_PORT = 9900
 
@@ -140,7 +140,7 @@ async def _announce(process: ArchiverProcess, log: ServerLog) -> None:
     )
 
 
-def _open_store(url: str) -> Store:
+def _open_store(url: str) -> ArchiveStore:
     # Imported late, because only an archive in S3 needs the `s3` extra.
     from .s3 import open_s3
 

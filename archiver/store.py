@@ -29,7 +29,7 @@ class BadFileError(StoreError):
         self.name = name
 
 
-class Store(Protocol):
+class ArchiveStore(Protocol):
     """Files by name. Every call may raise StoreError."""
 
     async def put(self, name: str, data: bytes, *, frees_space: bool = False) -> None:
@@ -53,7 +53,7 @@ class Store(Protocol):
         ...
 
 
-async def check_store(store: Store, name: str) -> None:
+async def check_store(store: ArchiveStore, name: str) -> None:
     """Write, list, read and delete a file. Raises StoreError if the store cannot be used."""
     # Some S3 servers answer a write to a missing bucket by creating it, or by denying access.
     await store.sizes(name)
@@ -67,7 +67,7 @@ async def check_store(store: Store, name: str) -> None:
 
 
 class FolderStore:
-    """A `Store` in a folder that only this process uses.
+    """A `ArchiveStore` in a folder that only this process uses.
 
     An unused file keeps `reserve_bytes` of the disk, because deleting records means writing files.
     """
@@ -85,7 +85,7 @@ class FolderStore:
         disk.sync_folder()
 
     async def put(self, name: str, data: bytes, *, frees_space: bool = False) -> None:
-        """See `Store`."""
+        """See `ArchiveStore`."""
         if not frees_space and not self._has_reserve and self._reserve_bytes:
             reserve = Allocate(RESERVE_NAME, self._reserve_bytes, written=False)
             self._raise(await self._run([reserve]), "keep a reserve for deletions")
@@ -104,7 +104,7 @@ class FolderStore:
         return error
 
     async def get(self, name: str, position: int, length: int, *, fresh: bool = False) -> bytes:
-        """See `Store`."""
+        """See `ArchiveStore`."""
         done: asyncio.Future[bytes | None] = asyncio.get_running_loop().create_future()
 
         def fetched(data: bytes | None) -> None:
@@ -119,7 +119,7 @@ class FolderStore:
         return data
 
     async def sizes(self, prefix: str = "") -> dict[str, int]:
-        """See `Store`."""
+        """See `ArchiveStore`."""
         sizes = {}
         for name in self._disk.names():
             if name.startswith(prefix) and not name.endswith(_TEMPORARY):
@@ -131,7 +131,7 @@ class FolderStore:
         return sizes
 
     async def delete(self, name: str) -> None:
-        """See `Store`."""
+        """See `ArchiveStore`."""
         error = await self._run([Remove(name)])
         self._raise(None if isinstance(error, FileNotFoundError) else error, f"delete {name}")
 

@@ -36,7 +36,7 @@ _SPARE_ALLOCATED = 2**63
 """First number of newly allocated spares. Recycled files use their serial instead."""
 
 
-class StoredFile(Struct, frozen=True):
+class FileOnDisk(Struct, frozen=True):
     """An identified journal file, with its bytes and the positions of unreadable blocks."""
 
     serial: int
@@ -47,7 +47,7 @@ class StoredFile(Struct, frozen=True):
     unreadable: tuple[int, ...] = ()
 
 
-def body_in(file: StoredFile, record: FoundRecord) -> bytes:
+def body_in(file: FileOnDisk, record: FoundRecord) -> bytes:
     """Return the body of a record found in the file."""
     start = record.position + RECORD_HEADER_BYTES
     return file.data[start : start + record.header.body_bytes]
@@ -96,7 +96,7 @@ class JournalFolder:
                 self.disk.remove(name)
         return made
 
-    def find_newest(self) -> tuple[StoredFile, list[ScannedBatch]] | None:
+    def find_newest(self) -> tuple[FileOnDisk, list[ScannedBatch]] | None:
         """Return the newest valid file and its batches, or None if there is none.
 
         A newer file in which nothing verifies was never synced, so nothing in it was acknowledged.
@@ -116,7 +116,7 @@ class JournalFolder:
                 return file, batches
         return None
 
-    def open(self, serial: int) -> StoredFile | None:
+    def open(self, serial: int) -> FileOnDisk | None:
         """Read and identify a journal file. Return None if nothing in it has that serial.
 
         Raises:
@@ -128,14 +128,14 @@ class JournalFolder:
         if writer is not None:
             incarnation, origin = writer
             seed = file_seed(incarnation, serial, origin)
-            return StoredFile(serial, incarnation, origin, seed, data, unreadable)
+            return FileOnDisk(serial, incarnation, origin, seed, data, unreadable)
         # The header is damaged, or the file was recycled and never got one. Try each possible seed:
         # any data that verifies identifies the writer.
         for incarnation in self.identity.bounds():
             for origin in Origin:
                 seed = file_seed(incarnation, serial, origin)
                 if scan_file(data, seed, None):
-                    return StoredFile(serial, incarnation, origin, seed, data, unreadable)
+                    return FileOnDisk(serial, incarnation, origin, seed, data, unreadable)
         return None
 
     def header_of(self, serial: int) -> LiveFile | None:
@@ -201,7 +201,7 @@ class JournalFolder:
             return b"".join(chunks), tuple(unreadable)
 
 
-def is_incomplete_recovery(file: StoredFile, batches: list[ScannedBatch]) -> bool:
+def is_incomplete_recovery(file: FileOnDisk, batches: list[ScannedBatch]) -> bool:
     """Return True if the file was written by a recovery that did not complete.
 
     A second batch is written only after recovery has returned, so a file with two batches is valid

@@ -23,8 +23,8 @@ from corfu.journal.execute import execute_all
 from corfu.journal.files import JournalStart, LiveFile
 from corfu.journal.folder import (
     READ_BYTES,
+    FileOnDisk,
     JournalFolder,
-    StoredFile,
     body_in,
     is_incomplete_recovery,
 )
@@ -260,7 +260,7 @@ class _Recovery:
             tuple(self._torn),
         )
 
-    def _newest_state(self, base: StoredFile, batches: list[ScannedBatch]) -> JournalState:
+    def _newest_state(self, base: FileOnDisk, batches: list[ScannedBatch]) -> JournalState:
         """Return the newest intact state, with the files between it and `base` added as live.
 
         The state is usually in `base`. It is not if a crash interrupted the rotation to that file,
@@ -315,7 +315,7 @@ class _Recovery:
             self._replay_marked(file, scanned, doubt_only=skipped)
 
     def _replay_marked(
-        self, file: StoredFile, scanned: ScannedBatch, *, doubt_only: bool = False
+        self, file: FileOnDisk, scanned: ScannedBatch, *, doubt_only: bool = False
     ) -> None:
         """Replay a batch that precedes a mark. Anything bad in it is reported as damage."""
         name = journal_name(file.serial)
@@ -333,7 +333,7 @@ class _Recovery:
         if not doubt_only:
             self._damage += [Damage(name, position, None) for position in scanned.gaps]
 
-    def _take_own(self, file: StoredFile, record: FoundRecord) -> None:
+    def _take_own(self, file: FileOnDisk, record: FoundRecord) -> None:
         if record.header.kind != KIND_DOUBT or not self._holds_doubt(file.serial):
             return
         if record.sound:
@@ -341,7 +341,7 @@ class _Recovery:
         else:
             self._doubt_unknown = True
 
-    def _rewrite_last_batch(self, base: StoredFile, last: ScannedBatch, highest: int) -> Journal:
+    def _rewrite_last_batch(self, base: FileOnDisk, last: ScannedBatch, highest: int) -> Journal:
         """Write the last batch and the doubt records to a new file, and sync it.
 
         The state record at the very end makes the new file valid.
@@ -369,7 +369,7 @@ class _Recovery:
         journal.committed()
         return journal
 
-    def _find_doubt(self, base: StoredFile, last: ScannedBatch) -> None:
+    def _find_doubt(self, base: FileOnDisk, last: ScannedBatch) -> None:
         """Collect the records in doubt: everything bad in the batch that no mark follows."""
         name = journal_name(base.serial)
         for record in last.records:
@@ -385,7 +385,7 @@ class _Recovery:
             self._doubt_unknown = True
             self._torn.append(Damage(name, min(last.gaps, default=last.start), None))
 
-    def _keep(self, journal: Journal, base: StoredFile, record: FoundRecord) -> None:
+    def _keep(self, journal: Journal, base: FileOnDisk, record: FoundRecord) -> None:
         header = self._clipped(base, record.header)
         body = body_in(base, record)
         place = Location(base.serial, record.position, record.length)
@@ -415,11 +415,11 @@ class _Recovery:
         first, last = self._doubt_serials
         return first <= serial <= last
 
-    def _clipped(self, file: StoredFile, header: RecordHeader) -> RecordHeader:
+    def _clipped(self, file: FileOnDisk, header: RecordHeader) -> RecordHeader:
         bound = self._bounds[file.incarnation]
         return header if bound is None else self._clip(header, bound)
 
-    def _counts(self, file: StoredFile, header: RecordHeader) -> bool:
+    def _counts(self, file: FileOnDisk, header: RecordHeader) -> bool:
         """Return whether a record is below the bound of the incarnation that wrote it."""
         bound = self._bounds[file.incarnation]
         if bound is None or header.kind not in self._settings.offset_kinds:
@@ -427,7 +427,7 @@ class _Recovery:
         return header.offset < bound
 
 
-def _last_state(file: StoredFile, batches: list[ScannedBatch]) -> JournalState | None:
+def _last_state(file: FileOnDisk, batches: list[ScannedBatch]) -> JournalState | None:
     for scanned in reversed(batches):
         for record in reversed(scanned.records):
             if record.sound and record.header.kind in (KIND_STATE, KIND_STATE_COPY):

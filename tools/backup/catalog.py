@@ -6,7 +6,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from itertools import groupby, pairwise
 
-from corfu.archiver.store import Store
+from corfu.archiver.store import ArchiveStore
 from corfu.display import size_text
 from corfu.errors import UsageError
 from corfu.messages import StoredFile
@@ -74,7 +74,7 @@ def index_names(sizes: Mapping[str, int]) -> list[list[IndexName]]:
     return [list(series) for _, series in groupby(names, lambda name: name.series)]
 
 
-async def read_catalog(store: Store, *, only_newest: bool = False) -> Catalog:
+async def read_catalog(store: ArchiveStore, *, only_newest: bool = False) -> Catalog:
     """Read the indexes; with `only_newest`, just those since the newest restore point."""
     sizes = await store.sizes(PREFIX)
     while True:
@@ -87,7 +87,9 @@ async def read_catalog(store: Store, *, only_newest: bool = False) -> Catalog:
             return catalog
 
 
-async def _read_indexes(store: Store, sizes: Mapping[str, int], *, only_newest: bool) -> Catalog:
+async def _read_indexes(
+    store: ArchiveStore, sizes: Mapping[str, int], *, only_newest: bool
+) -> Catalog:
     indexes: list[Index] = []
     problems = []
     for series in reversed(index_names(sizes)):
@@ -102,7 +104,9 @@ async def _read_indexes(store: Store, sizes: Mapping[str, int], *, only_newest: 
     return Catalog(sizes, indexes, problems)
 
 
-async def verify(store: Store, catalog: Catalog, progress: Progress) -> list[BackupFileError]:
+async def verify(
+    store: ArchiveStore, catalog: Catalog, progress: Progress
+) -> list[BackupFileError]:
     """Read every file of a backup. Return a problem for each that is missing or damaged."""
     files, problems, done = catalog.files().values(), [], 0
     total = size_text(sum(file.size for file in files))

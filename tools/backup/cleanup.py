@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from itertools import chain
 
-from corfu.archiver.store import Store
+from corfu.archiver.store import ArchiveStore
 from corfu.types import ClusterId
 
 from .catalog import index_names, read_catalog
@@ -19,14 +19,14 @@ from .files import (
 )
 
 
-async def delete_old_versions(store: Store, sizes: Mapping[str, int]) -> None:
+async def delete_old_versions(store: ArchiveStore, sizes: Mapping[str, int]) -> None:
     """Delete replaced indexes. The previous version stays, in case the newest is damaged."""
     for series in index_names(sizes):
         for name in series[:-2]:
             await store.delete(name.name)
 
 
-async def delete_expired(store: Store, since_ms: int | None) -> None:
+async def delete_expired(store: ArchiveStore, since_ms: int | None) -> None:
     """Delete the series that a restore to `since_ms` or later cannot need, and unlisted files."""
     catalog = await read_catalog(store)
     old = [
@@ -51,7 +51,7 @@ async def delete_expired(store: Store, since_ms: int | None) -> None:
 
 
 async def merge_small(
-    store: Store,
+    store: ArchiveStore,
     cluster: ClusterId,
     files: Sequence[EntryFile],
     limits: tuple[int, int],

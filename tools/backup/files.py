@@ -15,7 +15,7 @@ from typing import NamedTuple
 from msgspec import DecodeError, Struct, msgpack
 from xxhash import xxh3_64_intdigest
 
-from corfu.archiver.store import BadFileError, Store, StoreError
+from corfu.archiver.store import ArchiveStore, BadFileError, StoreError
 from corfu.errors import UsageError
 from corfu.messages import StoredFile
 from corfu.sequencer.state.directory import Directory
@@ -157,7 +157,7 @@ def _body(name: str, data: bytes, magic: bytes) -> bytes:
     return data[_HEAD.size :]
 
 
-async def read_checked(store: Store, file: StoredFile) -> bytes:
+async def read_checked(store: ArchiveStore, file: StoredFile) -> bytes:
     """Return the content of a file. Raises BackupFileError unless it matches its digest."""
     try:
         data = await store.get(file.name, 0, file.size, fresh=True)
@@ -174,7 +174,7 @@ def encode_index(index: Index) -> tuple[StoredFile, bytes]:
     return _named(index.cluster, f"-{index.series:08}-{index.version:08}", "index", data), data
 
 
-async def read_index(store: Store, name: IndexName, size: int) -> Index:
+async def read_index(store: ArchiveStore, name: IndexName, size: int) -> Index:
     """Read an index. Raises BackupFileError, and UsageError if a later version wrote it."""
     data = await read_checked(store, StoredFile(name.name, size, name.digest))
     try:
@@ -189,7 +189,7 @@ def encode_image(cluster: ClusterId, directory: Directory) -> tuple[StoredFile, 
     return _named(cluster, "", "image", data), data
 
 
-async def read_image(store: Store, file: StoredFile) -> Directory:
+async def read_image(store: ArchiveStore, file: StoredFile) -> Directory:
     """Read a directory. Raises BackupFileError."""
     body = _body(file.name, await read_checked(store, file), _IMAGE_MAGIC)
     return Directory.unpack(zlib.decompress(body))
@@ -206,7 +206,7 @@ def encode_entries(
     return _named(cluster, f"-{start:019}", "entries", data), data
 
 
-async def read_entries(store: Store, file: EntryFile) -> Iterator[EntryRow]:
+async def read_entries(store: ArchiveStore, file: EntryFile) -> Iterator[EntryRow]:
     """Read the rows of a file, in log order. Raises BackupFileError."""
     return _rows(_body(file.stored.name, await read_checked(store, file.stored), _ENTRIES_MAGIC))
 

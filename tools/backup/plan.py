@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from itertools import zip_longest
 from typing import NamedTuple
 
-from corfu.archiver.store import Store
+from corfu.archiver.store import ArchiveStore
 from corfu.display import timestamp_text
 from corfu.errors import UsageError
 from corfu.types import Offset
@@ -51,7 +51,7 @@ class RestorePlan:
 
 
 async def rows_in(
-    store: Store, files: Sequence[EntryFile], start: Offset, end: Offset
+    store: ArchiveStore, files: Sequence[EntryFile], start: Offset, end: Offset
 ) -> AsyncGenerator[EntryRow, None]:
     """Yield each row of `[start, end)` once, in log order. The files may overlap."""
     for file in files:
@@ -115,7 +115,7 @@ class Planner:
             )
         return self._plan(before[-1] if before else after[0], end)
 
-    async def to_time(self, store: Store, time_ms: int) -> RestorePlan:
+    async def to_time(self, store: ArchiveStore, time_ms: int) -> RestorePlan:
         """Plan a restore that stops at the first entry after a time, by its writer's clock."""
         later = sum(point.time_ms <= time_ms for point in self._points)
         if later == len(self._points):
@@ -137,7 +137,7 @@ class Planner:
         return self._plan(*found)
 
     async def _last_before(
-        self, store: Store, start: Offset, end: Offset, time_ms: int
+        self, store: ArchiveStore, start: Offset, end: Offset, time_ms: int
     ) -> tuple[Offset, bool]:
         """Return the end of the entries from `start` up to a time, and whether a later follows."""
         reached = start

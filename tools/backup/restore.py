@@ -11,7 +11,7 @@ from collections.abc import AsyncGenerator, Mapping, Sequence
 from msgspec.structs import replace
 
 from corfu.archiver.manifest import MANIFEST, Manifest, stored_file
-from corfu.archiver.store import Store
+from corfu.archiver.store import ArchiveStore
 from corfu.display import size_text
 from corfu.messages import StoredFile
 from corfu.ports import Disk
@@ -39,7 +39,7 @@ class Restorer:
     An interrupted replica or unit has no identity file, and so cannot be started.
     """
 
-    def __init__(self, source: Store, plan: RestorePlan, progress: Progress) -> None:
+    def __init__(self, source: ArchiveStore, plan: RestorePlan, progress: Progress) -> None:
         self.plan = plan
         self._source = source
         self._progress = progress
@@ -147,7 +147,7 @@ class Restorer:
             )
         return directory
 
-    async def copy_archive(self, targets: Sequence[Store], cluster: ClusterId) -> None:
+    async def copy_archive(self, targets: Sequence[ArchiveStore], cluster: ClusterId) -> None:
         """Copy the archive's files into each target, under the names of the new cluster."""
         manifest, done = await self._manifest(), 0
         total = size_text(sum(file.stored.size for file in manifest.files))

@@ -7,7 +7,7 @@ import os
 from pathlib import Path
 
 from corfu.archiver.s3 import open_s3
-from corfu.archiver.store import BadFileError, Store, StoreError
+from corfu.archiver.store import ArchiveStore, BadFileError, StoreError
 from corfu.errors import UsageError
 from corfu.runtime.portability import sync_file
 
@@ -23,14 +23,14 @@ def folder_of(url: str) -> Path | None:
     return Path(url.removeprefix("file://"))
 
 
-def open_store(url: str) -> Store:
+def open_store(url: str) -> ArchiveStore:
     """Return the store at a URL. Nothing is created or changed."""
     folder = folder_of(url)
     return open_s3(url) if folder is None else SharedFolder(folder)
 
 
 class SharedFolder:
-    """A `Store` in a folder that others may read meanwhile, or that is mounted read-only."""
+    """A `ArchiveStore` in a folder that others may read meanwhile, or that is mounted read-only."""
 
     def __init__(self, folder: Path) -> None:
         self._folder = folder
@@ -41,7 +41,7 @@ class SharedFolder:
             path.unlink()
 
     async def put(self, name: str, data: bytes, *, frees_space: bool = False) -> None:
-        """See `Store`."""
+        """See `ArchiveStore`."""
         try:
             await asyncio.to_thread(self._write, self._folder / name, data)
         except OSError as error:
@@ -64,7 +64,7 @@ class SharedFolder:
             os.close(folder)
 
     async def get(self, name: str, position: int, length: int, *, fresh: bool = False) -> bytes:
-        """See `Store`."""
+        """See `ArchiveStore`."""
         try:
             data = await asyncio.to_thread(self._read, name, position, length)
         except FileNotFoundError as error:
@@ -81,7 +81,7 @@ class SharedFolder:
             return file.read(length)
 
     async def sizes(self, prefix: str = "") -> dict[str, int]:
-        """See `Store`."""
+        """See `ArchiveStore`."""
         try:
             return await asyncio.to_thread(self._list, prefix)
         except OSError as error:
@@ -99,7 +99,7 @@ class SharedFolder:
         return sizes
 
     async def delete(self, name: str) -> None:
-        """See `Store`."""
+        """See `ArchiveStore`."""
         try:
             await asyncio.to_thread((self._folder / name).unlink, missing_ok=True)
         except OSError as error:

@@ -17,7 +17,7 @@ from msgspec.structs import replace
 
 from corfu.archiver.copies import read_file
 from corfu.archiver.manifest import Manifest
-from corfu.archiver.store import Store, StoreError
+from corfu.archiver.store import ArchiveStore, StoreError
 from corfu.client.archive import NO_ARCHIVER
 from corfu.client.log_client import LogClient
 from corfu.display import size_text
@@ -100,7 +100,7 @@ class BackupWriter:
     def __init__(
         self,
         log: LogClient,
-        store: Store,
+        store: ArchiveStore,
         settings: BackupSettings,
         *,
         wall: Callable[[], float],

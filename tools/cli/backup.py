@@ -12,7 +12,7 @@ from pathlib import Path
 import click
 
 import corfu
-from corfu.archiver.store import Store
+from corfu.archiver.store import ArchiveStore
 from corfu.display import duration_text, size_text, timestamp_text
 from corfu.keys import Role
 from corfu.runtime.serving import locked
@@ -99,7 +99,7 @@ def create(
 
 
 @contextmanager
-def _writable(url: str) -> Iterator[Store]:
+def _writable(url: str) -> Iterator[ArchiveStore]:
     """Yield the store at a URL. A folder is created and locked."""
     if (folder := folder_of(url)) is None:
         yield open_store(url)
@@ -120,7 +120,7 @@ def _make_folder(folder: Path) -> None:
 
 async def _back_up(
     cluster: str,
-    store: Store,
+    store: ArchiveStore,
     settings: BackupSettings,
     progress: Progress,
     follow: bool,

@@ -11,7 +11,7 @@ from contextlib import contextmanager
 
 import click
 
-from corfu.archiver.store import Store
+from corfu.archiver.store import ArchiveStore
 from corfu.tools.backup.catalog import Catalog, Progress, read_catalog
 from corfu.tools.backup.stores import open_store
 
@@ -21,7 +21,9 @@ _TERMINAL_S = 0.2
 _LOG_S = 10.0
 
 
-async def open_backup(url: str, *, allows_only_damage: bool = False) -> tuple[Store, Catalog]:
+async def open_backup(
+    url: str, *, allows_only_damage: bool = False
+) -> tuple[ArchiveStore, Catalog]:
     """Return a backup's store and contents. Raises CommandError if it has no restore point."""
     store = open_store(url)
     catalog = await read_catalog(store)

@@ -12,7 +12,7 @@ from typing import NamedTuple, TypeVar
 
 import click
 
-from corfu.archiver.store import Store, check_store
+from corfu.archiver.store import ArchiveStore, check_store
 from corfu.display import timestamp_text
 from corfu.keys import ClusterKey
 from corfu.runtime.disk import FileDisk
@@ -177,7 +177,7 @@ class _LocalRestore:
             )
         return restorer.plan
 
-    def _archiver_folders(self, folder: Path) -> list[Store]:
+    def _archiver_folders(self, folder: Path) -> list[ArchiveStore]:
         paths = [folder / f"archiver-{id_}" for id_ in range(1, self.archivers + 1)]
         for path in paths:
             path.mkdir()

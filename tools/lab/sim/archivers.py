@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from corfu.archiver.identity import ArchiverIdentity, read_identity, write_identity
 from corfu.archiver.process import ArchiverProcess
 from corfu.archiver.settings import ArchiverSettings
-from corfu.archiver.store import Store, StoreError
+from corfu.archiver.store import ArchiveStore, StoreError
 from corfu.types import Address, Incarnation
 
 from .disk import SimDisk
@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 
 
 def archiver_host(
-    world: World, number: int, settings: ArchiverSettings, stores: Mapping[str, Store]
+    world: World, number: int, settings: ArchiverSettings, stores: Mapping[str, ArchiveStore]
 ) -> Host:
     """Return a machine for an archiver. `stores` has the object stores, by URL."""
     address = Address(f"10.0.250.{number}", 9900)
@@ -34,7 +34,7 @@ def archiver_host(
 
 def _build(
     settings: ArchiverSettings,
-    stores: Mapping[str, Store],
+    stores: Mapping[str, ArchiveStore],
     host: Host,
     datagrams: SimDatagrams,
     worker: SimDiskWorker,
@@ -44,7 +44,7 @@ def _build(
         identity = ArchiverIdentity(world.cluster, Incarnation(world.entropy(16)))
         write_identity(host.disk, identity)
 
-    def open_store(url: str) -> Store:
+    def open_store(url: str) -> ArchiveStore:
         if url not in stores:
             raise StoreError(f"there is no store {url}")
         return stores[url]
