@@ -17,7 +17,7 @@ _LATE_S_MAX = 6.0
 
 
 class SimObjectStore:
-    """Implementation of `corfu.archiver.store.Store` in virtual time.
+    """Implementation of `corfu.archiver.store.ArchiveStore` in virtual time.
 
     A write that has been sent takes effect even if its sender is killed.
 
@@ -39,22 +39,22 @@ class SimObjectStore:
         self.writes_pending = 0
 
     async def put(self, name: str, data: bytes, *, frees_space: bool = False) -> None:
-        """See `Store`."""
+        """See `ArchiveStore`."""
         await self._write(f"write {name}", partial(self.objects.__setitem__, name, data))
 
     async def delete(self, name: str) -> None:
-        """See `Store`."""
+        """See `ArchiveStore`."""
         await self._write(f"delete {name}", lambda: self.objects.pop(name, None))
 
     async def get(self, name: str, position: int, length: int, *, fresh: bool = False) -> bytes:
-        """See `Store`."""
+        """See `ArchiveStore`."""
         data = (await self._read(f"read {name}")).get(name)
         if data is None or len(data) < position + length:
             raise BadFileError(name, "is missing, or too short")
         return data[position : position + length]
 
     async def sizes(self, prefix: str = "") -> dict[str, int]:
-        """See `Store`."""
+        """See `ArchiveStore`."""
         objects = await self._read("list")
         return {name: len(data) for name, data in objects.items() if name.startswith(prefix)}
 
