@@ -207,11 +207,12 @@ class SimulatedGateways:
 
     async def _supervise(self) -> None:
         """Keep restarting every gateway that no fault holds down, like a service manager."""
+        world = self._world
         while True:
             for host in self.hosts:
                 if not self._down[host.name]:
                     host.start()
-            self.may_lack_entries()
+            self.observed.may_have_gaps = self.may_lack_entries() and bool(world.archiver_hosts)
             await asyncio.sleep(_RESTART_S)
 
     # Checks of the gateway state.

@@ -67,6 +67,7 @@ class Observations:
     Attributes:
         has_jumped: Whether a state rebuild has made offsets jump. After that, a record may have a
             second offset, and commits may be lost.
+        may_have_gaps: Whether the archive may lack offsets. It has no empty batches for lost ones.
         ends: Highest end offset implied by any response, by partition.
         commits: Offset commits, by their unique metadata string.
         committed_at: Start time of the newest acknowledged commit, by partition.
@@ -75,6 +76,7 @@ class Observations:
 
     world: World
     has_jumped: bool = False
+    may_have_gaps: bool = False
     names: dict[tuple[int, int], bytes] = field(default_factory=dict)
     places: dict[bytes, tuple[int, int]] = field(default_factory=dict)
     ends: Counter[int] = field(default_factory=Counter)
@@ -215,13 +217,13 @@ class Client:
         names = []
         for first, end, batch in batches_of(b"".join(found.records)):
             records = open_batch(batch) if len(batch) > BATCH_HEAD_BYTES else []
-            if records and first > offset:
+            if records and first > offset and not self.observed.may_have_gaps:
                 raise RuleBroken(f"dense: a fetch of {partition} goes from {offset} to {first}")
             for at, record in enumerate(records, first):
                 self.observed.record(partition, at, record.data or b"")
                 if record.key != KEYS[partition]:
                     raise RuleBroken(f"key: {record.key!r} is in partition {partition}")
-            names += [record.data or b"" for record in records[offset - first :]]
+            names += [record.data or b"" for record in records[max(0, offset - first) :]]
             offset = end
         return names, offset
 
