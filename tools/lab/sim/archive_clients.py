@@ -187,11 +187,15 @@ class Reader:
     ) -> Scan:
         """Run one scan, and add it to the model."""
         loop, model = self._world.loop, self._model
-        model.scans.append(scan := Scan(streams, start, loop.now))
+        # Starting again after each lost offset of a chain would take too long.
+        skips_lost = "lost chain" in self._world.faults and self._rng.random() < 0.5
+        model.scans.append(scan := Scan(streams, start, loop.now, skips_lost))
         began = self._fresh_since(log) if streams is None else loop.now
         read = log.follow if follows else log.scan
         records: AsyncGenerator[Record | StreamRecord, None]
-        records = read(start or EARLIEST, streams=streams)
+        records = read(
+            start or EARLIEST, streams=streams, on_lost="skip" if skips_lost else "raise"
+        )
         try:
             async with aclosing(records):
                 async for record in records:

@@ -51,6 +51,7 @@ class Scan:
     streams: tuple[str, ...] | None
     start: Position | None
     began: float
+    skips_lost: bool = False
     delivered: list[tuple[float, Written]] = field(default_factory=list)
     first_at: float | None = None
     """When it delivered its first record, which may be another workload's."""
@@ -133,12 +134,23 @@ class ArchiveModel:
             if (written := self.written.get(name_of(record.data, record.name))) is not None:
                 self.place(written, record.position)
         placed, compacted = list(self.placed()), self.compacted()
+        stored = {record.position for record in self._auditor.ever_stored}
         for scan in self.scans:
+            # The units can lose an entry that the worker has read, but not yet archived.
+            evicted, delivered = (
+                self._auditor.trim_mark.at(scan.began),
+                {w for _, w in scan.delivered},
+            )
             wanted = [
                 (position, written)
                 for position, written in placed
                 if position >= (scan.start or BEGINNING)
                 and (scan.streams is None or written.stream in scan.streams)
+                and (
+                    not scan.skips_lost
+                    or written in delivered
+                    or (position in stored and position.offset < evicted)
+                )
             ]
             self._check_scan(scan, wanted, compacted)
             if isinstance(scan.error, TrimmedError):
@@ -164,7 +176,7 @@ class ArchiveModel:
                 raise RuleBroken(f"kept: {scan} skips {written.name!r} at {position}")
         if following is not None:
             raise RuleBroken(f"kept: {scan} delivers {following.name!r} twice or out of order")
-        if scan.ended is not None and scan.error is None:
+        if scan.ended is not None and scan.error is None and not scan.skips_lost:
             for written in missed.values():
                 self._check_missed_key(scan, written, compacted)
 

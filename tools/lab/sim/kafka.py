@@ -189,7 +189,7 @@ class SimulatedGateways:
             self._changes.check()
             if observed.has_jumped:
                 raise RuleBroken("trim-limit: offsets have jumped, although nothing was lost")
-        if final.lost:
+        if final.lost or observed.may_have_gaps:
             return
         if not final.trimmed_below and (
             observed.has_jumped or len(fetched) != observed.ends.total()

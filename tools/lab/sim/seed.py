@@ -217,10 +217,11 @@ async def _finish_services(
     gateways: SimulatedGateways | None, archive: SimulatedArchive | None
 ) -> None:
     """Stop the clients of the gateways and of the archive. The archive needs running gateways."""
+    if archive is not None:
+        await archive.end_work()
     if gateways is not None:
         await gateways.end_work()
     if archive is not None:
-        await archive.end_work()
         await archive.finish()
     if gateways is not None:
         await gateways.finish()
