@@ -41,7 +41,7 @@ WORKLOADS = ("latency", "worker", "retention", "lookup", "scan", "compaction", "
 EPILOG = f"""\
 \b
 Examples:
-  corfu bench archive                          all workloads, in about seven minutes
+  corfu bench archive                          all workloads, in about six minutes
   corfu bench archive --work worker,scan --sync os
   corfu bench archive --work compaction --updates 1000000 --keys 10000 -o json
 
