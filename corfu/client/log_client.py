@@ -325,6 +325,8 @@ class ClusterBackend(Backend):
         # Units also say TRIMMED of an evicted offset, whose value is in the archive.
         if state is State.TRIMMED and offset >= self.cluster.trim_mark:
             return (await self.read(offset, deadline)).state
+        if state is State.LOST and (archived := await self.read_archived(offset, deadline)):
+            return archived.state
         return state
 
     async def trim(self, end: Offset, deadline: float) -> Offset:

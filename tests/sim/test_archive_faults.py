@@ -62,7 +62,7 @@ def test_simulate_command_with_archive_and_kafka_runs_both():
 
 @pytest.mark.long
 @pytest.mark.timeout(600)
-@pytest.mark.parametrize("seed", range(sized(10, 10, 200)))
+@pytest.mark.parametrize("seed", [*range(sized(10, 10, 200)), 900_542, 900_694])
 def test_simulate_drawn_cluster_with_an_archive_breaks_no_rule(seed):
     passing_run(seed, with_archive(draw(seed), seed))
 
