@@ -128,8 +128,8 @@ class GroupFaults:
         A run does only one of the two, because the checker expects each key in its native slot.
         """
         groups, options = self._groups, self._world.options
-        if options.gateways or options.trim_clients:
-            # Without a gateway that raises the trim limit, no trim would succeed.
+        if options.gateways or options.trim_clients or options.archivers:
+            # Without a gateway that raises the trim limit, no trim or eviction would succeed.
             return
         with suppress(UnavailableError):
             admin = await groups.admin()
