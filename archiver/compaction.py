@@ -105,6 +105,7 @@ class Compaction:
 
     Attributes:
         now_ms: The cluster time. The caller advances it between files.
+        dropped: The offset after each stream's highest dropped tombstone. The caller clears it.
         unreadable: Why an entry of the streams could not be compacted; "" if all could.
     """
 
@@ -129,6 +130,7 @@ class Compaction:
         """The keys with a record before their last tombstone; True if such a record stays."""
         self._unreadable_at = dict.fromkeys(limits, OFFSET_MAX)
         self._due_ms: dict[StreamId, int] = {}
+        self.dropped: dict[StreamId, Offset] = {}
         self.now_ms = now_ms
         self.unreadable = ""
 
@@ -298,7 +300,11 @@ class Compaction:
             if stays[number] and keys[number] is not None:
                 stamp = self._stamp(group, scopes, keys[number], places[number], since_ms)
                 stays[number] = stamp is not None
-                stamps += [] if stamp is None else [stamp]
+                if stamp is not None:
+                    stamps.append(stamp)
+                else:
+                    until = Offset(group.entry.row.offset + 1)
+                    self.dropped[group.stream] = max(until, self.dropped.get(group.stream, until))
         return [number for number, is_kept in enumerate(stays) if is_kept]
 
     def _stamp(

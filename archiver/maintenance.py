@@ -178,9 +178,11 @@ class Maintenance:
             await compaction.find_latest(self._settings.keys_max)
             for file in compaction.files:
                 compaction.now_ms = (await log.archive.ages(request_deadline(log))).now_ms
+                compaction.dropped = {}
                 edit = await self._rewriter.rewrite(inventory.view, [file], compaction.compact)
                 if edit is not None:
                     progress = compaction.progress(is_complete=False)
+                    edit = replace(edit, dropped_tombstones=compaction.dropped)
                     await self._publisher.publish(
                         replace(edit, compactions=progress, based_on=compaction.based_on)
                     )

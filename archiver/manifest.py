@@ -54,11 +54,15 @@ class CompactionProgress(Struct, frozen=True):
         until: The last complete compaction covered the offsets below this one.
         passed: Records may have been removed because of later ones below this offset.
         due_ms: The cluster time at which the next tombstone can be dropped; 0 if there is none.
+        dropped_until: The offset after the highest tombstone that was dropped.
+        dropped_in: The number of the manifest in which a tombstone was last dropped.
     """
 
     until: Offset = Offset(0)
     passed: Offset = Offset(0)
     due_ms: int = 0
+    dropped_until: Offset = Offset(0)
+    dropped_in: int = 0
 
 
 class Manifest(Struct, frozen=True):

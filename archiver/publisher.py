@@ -43,6 +43,7 @@ class ManifestEdit(Struct, frozen=True, kw_only=True):
         is_uncounted: See `ManifestCommit`.
         partition_starts: Starts of partitions that the manifest must have at least.
         compactions: The new progress of streams.
+        dropped_tombstones: For some of them, the offset after the highest one that this step drops.
         is_topic: Returns False for the generation of a deleted topic, whose starts are dropped.
         based_on: The policies by which records were removed.
         finished_run: The operator's request that this step completes.
@@ -56,6 +57,7 @@ class ManifestEdit(Struct, frozen=True, kw_only=True):
     is_uncounted: bool = False
     partition_starts: Mapping[PartitionKey, int] = field(default_factory=dict)
     compactions: Mapping[StreamId, CompactionProgress] = field(default_factory=dict)
+    dropped_tombstones: Mapping[StreamId, Offset] = field(default_factory=dict)
     is_topic: Callable[[int], bool] | None = None
     based_on: PolicyVersions = PolicyVersions()
     finished_run: int = 0
@@ -74,8 +76,14 @@ class ManifestEdit(Struct, frozen=True, kw_only=True):
             starts[key] = max(start, starts.get(key, 0))
         compactions = dict(old.compactions)
         for stream, new in self.compactions.items():
-            passed = max(new.passed, compactions.get(stream, new).passed)
-            compactions[stream] = replace(new, passed=passed)
+            before = compactions.get(stream, CompactionProgress())
+            dropped_until = self.dropped_tombstones.get(stream, Offset(0))
+            compactions[stream] = replace(
+                new,
+                passed=max(new.passed, before.passed),
+                dropped_until=max(dropped_until, before.dropped_until),
+                dropped_in=old.number + 1 if dropped_until else before.dropped_in,
+            )
         return Manifest(
             old.number + 1,
             old.end if self.cut is None else self.cut[1],

@@ -76,10 +76,15 @@ async def read_page(
             # The rows so far are valid. The next page begins with the error.
             end = Offset(last + 1)
     compactions = view.manifest.compactions
-    compacted = [p.passed for each, p in compactions.items() if streams is None or each in streams]
-    rows = memoryview(b"".join(parts))
+    own = [p for each, p in compactions.items() if streams is None or each in streams]
     return EntryPage(
-        end, view.revision, view.deleted_until, max(compacted, default=Offset(0)), rows
+        end,
+        view.revision,
+        view.deleted_until,
+        max([each.passed for each in own], default=Offset(0)),
+        memoryview(b"".join(parts)),
+        max([each.dropped_until for each in own], default=Offset(0)),
+        max([each.dropped_in for each in own], default=0),
     )
 
 

@@ -31,6 +31,7 @@ if TYPE_CHECKING:
         AppendError,
         AppendUnknownError,
         ArchiveFileError,
+        ChangedError,
         ConflictError,
         CorfuError,
         CorruptionError,
@@ -41,6 +42,7 @@ if TYPE_CHECKING:
         MissingCodecError,
         NotAppendedError,
         OldReplicaError,
+        TooLargeError,
         TrimHeldError,
         TrimmedError,
         UnavailableError,
@@ -48,11 +50,14 @@ if TYPE_CHECKING:
         UnwrittenError,
         UsageError,
     )
+    from corfu.guarded import GuardedStream
     from corfu.labels import NewRecord
     from corfu.log import EARLIEST, LATEST, Edge, Log, LogStats, Place
     from corfu.member import Member
     from corfu.read_batch import Batch
     from corfu.streams import Stream, StreamRecord
+    from corfu.tables import Change, Table
+    from corfu.transactions import Transaction
     from corfu.types import Position, Record, State
 
 __all__ = [
@@ -63,12 +68,15 @@ __all__ = [
     "AppendUnknownError",
     "ArchiveFileError",
     "Batch",
+    "Change",
+    "ChangedError",
     "ClientSettings",
     "Compression",
     "ConflictError",
     "CorfuError",
     "CorruptionError",
     "Edge",
+    "GuardedStream",
     "JunkError",
     "LimitError",
     "Log",
@@ -86,6 +94,9 @@ __all__ = [
     "State",
     "Stream",
     "StreamRecord",
+    "Table",
+    "TooLargeError",
+    "Transaction",
     "TrimHeldError",
     "TrimmedError",
     "UnavailableError",
@@ -133,6 +144,12 @@ _HOMES = {
     "NewRecord": "corfu.labels",
     "Stream": "corfu.streams",
     "StreamRecord": "corfu.streams",
+    "ChangedError": "corfu.errors",
+    "TooLargeError": "corfu.errors",
+    "GuardedStream": "corfu.guarded",
+    "Change": "corfu.tables",
+    "Table": "corfu.tables",
+    "Transaction": "corfu.transactions",
     "Member": "corfu.member",
     "Position": "corfu.types",
     "Record": "corfu.types",

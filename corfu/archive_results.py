@@ -34,6 +34,8 @@ class EntryPage(_Result, frozen=True, tag=2):
         deleted_until: No policy has deleted any record from this offset on.
         compacted_until: A wanted record may have been removed because of a later one below this.
         rows: The rows, in log order.
+        dropped_until: Compaction has dropped no tombstone of the wanted streams from here on.
+        dropped_in: The number of the manifest in which it has last dropped one, or 0.
     """
 
     reached: Offset
@@ -41,6 +43,8 @@ class EntryPage(_Result, frozen=True, tag=2):
     deleted_until: Offset
     compacted_until: Offset
     rows: memoryview
+    dropped_until: Offset = Offset(0)
+    dropped_in: int = 0
 
 
 class StartPassed(_Result, frozen=True, tag=3):

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import abc
 import asyncio
-from collections.abc import AsyncGenerator, Sequence
+import enum
+from collections.abc import AsyncGenerator, Callable, Mapping, Sequence
 from typing import NamedTuple, Protocol
 
 from corfu.client.cache import ValueCache
@@ -12,12 +13,13 @@ from corfu.client.packing import AnyRecord, Submitted
 from corfu.client.record_buffer import AnyBuffer
 from corfu.client.value import Value
 from corfu.compression import EntryCodec
+from corfu.conditions import Condition
 from corfu.errors import (
     UnwrittenError,
     UsageError,
 )
 from corfu.filters import Filter
-from corfu.messages import StreamPolicy
+from corfu.messages import GuardedInfo, GuardedKind, StreamPolicy, not_guarded_refusal
 from corfu.stats import AppendStats
 from corfu.types import Offset, Position, State, StreamId
 
@@ -42,6 +44,15 @@ class QueueRules(NamedTuple):
     """Whether records of different streams may be reordered while there is a backlog."""
 
 
+class TombstoneCheck(enum.Enum):
+    """Which tombstones fail a scan if compaction removes them before the scan has read them."""
+
+    NONE = enum.auto()
+    SINCE_FIRST_PAGE = enum.auto()
+    """For a reader that begins without any state."""
+    ALL = enum.auto()
+
+
 class ScanRules(NamedTuple):
     """How a scan treats the records that the policies of streams have deleted from the archive."""
 
@@ -51,6 +62,7 @@ class ScanRules(NamedTuple):
     """The consumer group that reads. It skips what was deleted before it was created or reset."""
     extends_end: bool = False
     """Whether the end stands for the tail, and so moves up if compaction passes it."""
+    tombstones: TombstoneCheck = TombstoneCheck.NONE
 
 
 STRICT = ScanRules()
@@ -83,6 +95,8 @@ class Backend(abc.ABC):
     cache: ValueCache
     """Final values that were recently read or appended."""
     queue_rules: QueueRules
+    guarded: Mapping[str, GuardedInfo]
+    """The guarded streams that are known so far."""
     allows_large = False
     """Whether `append` accepts records that need a large append (`corfu.large`)."""
 
@@ -104,6 +118,20 @@ class Backend(abc.ABC):
     @abc.abstractmethod
     async def append(self, records: tuple[AnyRecord, ...], deadline: float) -> tuple[Position, ...]:
         """Append records atomically. They fit in one entry, unless `allows_large`."""
+
+    @abc.abstractmethod
+    async def create_guarded(self, name: str, kind: GuardedKind, deadline: float) -> GuardedInfo:
+        """Return a guarded stream, which is created with this kind if it does not exist."""
+
+    @abc.abstractmethod
+    def is_appendable(self, name: str) -> bool:
+        """Return True if a plain stream's id is known, and may be used in appends."""
+
+    @abc.abstractmethod
+    async def append_if(
+        self, records: tuple[AnyRecord, ...], condition: Condition, deadline: float
+    ) -> tuple[Position, ...]:
+        """Like `append`, or raise ChangedError. All streams must be appendable or `guarded`."""
 
     @abc.abstractmethod
     def submit(self, record: AnyRecord, deadline: float) -> Submitted:
@@ -165,6 +193,16 @@ class Backend(abc.ABC):
     async def edges(self, deadline: float, *, linearizable: bool = True) -> Edges:
         """Return the trim mark and tail. Unless `linearizable`, the tail may be stale."""
         return Edges(self.known.trim_mark, self.known.tail)
+
+    async def find_guarded(self, name: str, deadline: float) -> GuardedInfo | None:
+        """Return a guarded stream, or None if there is none. Raise UsageError for a plain one."""
+        if name not in self.guarded and self.is_appendable(name):
+            raise UsageError(not_guarded_refusal(name))
+        return self.guarded.get(name)
+
+    def new_backoff(self) -> Callable[[], float]:
+        """Return a function that gives the pause before each retry after a conflict."""
+        return lambda: 0.0
 
     def without_internal(
         self, lists: AsyncGenerator[list[Value], None]

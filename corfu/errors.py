@@ -84,6 +84,14 @@ class UnknownStreamError(UsageError):
         self.nearest = nearest
 
 
+class TooLargeError(UsageError):
+    """A transaction or conditional append does not fit in one append. Nothing was appended."""
+
+
+class NotAwaitedError(UsageError):
+    """A callback is `async` where it cannot be awaited. The record is not retried."""
+
+
 class LimitError(UsageError):
     """The log has reached a limit: it can have at most `most` of `what`.
 
@@ -178,6 +186,10 @@ class NotAppendedError(AppendError):
     """The record is not in the log and never will be. It is safe to append it again."""
 
 
+class ChangedError(NotAppendedError):
+    """Nothing was appended, because something that the append depends on has changed."""
+
+
 class AppendUnknownError(AppendError):
     """The record may be in the log, or may still arrive there.
 
@@ -224,6 +236,10 @@ class OldReplicaError(UnavailableError):
             f"upgrade {them} to use these"
         )
         self.replicas = replicas
+
+
+class MissedTombstoneError(CorfuError):
+    """Compaction has removed a tombstone that a reader of a table had not reached yet."""
 
 
 class ConflictError(CorfuError):

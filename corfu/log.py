@@ -18,7 +18,7 @@ from datetime import datetime
 from functools import partial
 from itertools import chain
 from types import TracebackType
-from typing import TYPE_CHECKING, Self, TypeVar, assert_never, overload
+from typing import TYPE_CHECKING, Literal, Self, TypeVar, assert_never, overload
 
 from corfu import arrow
 from corfu.backend import Backend, Edges, ScanRules
@@ -46,6 +46,7 @@ from corfu.errors import (
     UsageError,
 )
 from corfu.filters import ALL_SLOTS, Filter, slot_bits
+from corfu.guarded import GuardedStream
 from corfu.iterators import ResumableIterator, resumable
 from corfu.labels import NewRecord
 from corfu.large import is_main, is_part
@@ -75,11 +76,15 @@ from corfu.seek import ReadRange, seek_time
 from corfu.stats import AppendStats, LogStats, ThroughputCounter, stats_of
 from corfu.stream_records import RecordSelector, StreamBatch, record_in_batch
 from corfu.streams import Stream, StreamRecord, checked_streams
-from corfu.types import Offset, Position, Record, State, StreamId
+from corfu.table_follower import TableFollower
+from corfu.tables import Table
+from corfu.transactions import Caller, run_transaction
+from corfu.types import OFFSET_MAX, Offset, Position, Record, State, StreamId
 from corfu.whole_log import BatchBuilder, check_not_raw, renumbered, slice_from
 
 if TYPE_CHECKING:
-    from pyarrow import RecordBatch, Table
+    from pyarrow import RecordBatch
+    from pyarrow import Table as ArrowTable
 
 T = TypeVar("T")
 
@@ -147,22 +152,72 @@ class Log(abc.ABC):
         self._in_own_loop = here
         self._streams: dict[str, Stream] = {}
         self._members: list[Member] = []
+        self._tables = TableFollower(self)
         self._closed = False
         self._fatal_error: CorfuError | None = None
         """The error that every call raises after the log has ended other than by `close`."""
 
-    def stream(self, name: str) -> Stream:
+    @overload
+    def stream(self, name: str, *, guarded: Literal[True]) -> GuardedStream: ...
+
+    @overload
+    def stream(self, name: str, *, guarded: bool = ...) -> Stream: ...
+
+    def stream(self, name: str, *, guarded: bool = False) -> Stream:
         """Return a handle for appending to and reading a stream: a named subset of the log.
 
         This sends no request. A name has 1 to 249 letters, digits, dots, underscores and hyphens.
+        Appends to a `guarded` stream can be conditional. Its writers must all pass that argument.
         """
         self._check()
+        if guarded:
+            return self._new_guarded_stream(checked_name(name))
         if not isinstance(name, str) or name not in self._streams:
             self._streams[name] = self._new_stream(checked_name(name))
         return self._streams[name]
 
     def _new_stream(self, name: str) -> Stream:
         return Stream(self, name)
+
+    def _new_guarded_stream(self, name: str) -> GuardedStream:
+        return GuardedStream(self, name)
+
+    def table(self, name: str, *, on_lost: OnLost = "raise") -> Table:
+        """Return a handle for a table: a key-value map that all clients of the log share.
+
+        This sends no request. Tables and streams share their names. With `on_lost="skip"`, the
+        table is loaded even if offsets were trimmed or lost since its creation.
+        """
+        self._check()
+        check_on_lost(on_lost)
+        return Table(self, checked_name(name, "table"), on_lost)
+
+    @overload
+    async def transact(
+        self, function: Callable[..., Awaitable[T]], *args: object, timeout: float | None = ...
+    ) -> T: ...
+
+    @overload
+    async def transact(
+        self, function: Callable[..., T], *args: object, timeout: float | None = ...
+    ) -> T: ...
+
+    async def transact(
+        self, function: Callable[..., object], *args: object, timeout: float | None = None
+    ) -> object:
+        """Call `function(tx, *args)` with a `Transaction`, commit that, and return the result.
+
+        Transactions are strictly serializable. If another one changes a row that the function has
+        read, it is called again, so it must have no effects outside the transaction. If it raises,
+        nothing is written.
+
+        Raises:
+            ChangedError: The conflicts lasted until the timeout. Nothing was written.
+            TooLargeError: The writes do not fit in one append. Nothing was written.
+            NotAppendedError: Nothing was written, for another reason.
+            AppendUnknownError: The transaction may have been committed. It is not retried.
+        """
+        return await run_transaction(self, Caller(), function, args, timeout)
 
     async def streams(self, *, timeout: float | None = None) -> list[str]:
         """Return the sorted names of all streams that were created before this call."""
@@ -536,7 +591,7 @@ class Log(abc.ABC):
         streams: Iterable[str] | None = None,
         on_lost: OnLost = "raise",
         timeout: float | None = None,
-    ) -> Table:
+    ) -> ArrowTable:
         """Return all record batches of `scan_arrow` as one Arrow table in memory."""
         batches = self._arrow_batches(start, end, streams, on_lost, timeout, follow=False)
         return await arrow.table_of(batches)
@@ -994,8 +1049,35 @@ class Log(abc.ABC):
             else await self._scan_range(start, end, timeout_s)
         )
         wanted = dict(zip(await self._ids_of(names, timeout_s, waits=follow), names, strict=True))
+        batches = self._select_streams(
+            wanted, begin, stop, start, end, slots=slots, mapping=mapping, on_lost=on_lost,
+            timeout_s=timeout_s, rules=rules,
+        )  # fmt: skip
+        async with aclosing(batches):
+            async for batch in batches:
+                yield batch
+
+    async def _select_streams(
+        self,
+        wanted: dict[StreamId, str],
+        begin: Offset,
+        stop: Offset | None,
+        start: Place | Edge = 0,
+        end: Place | Edge | None = OFFSET_MAX,
+        *,
+        slots: Collection[int] | None = None,
+        mapping: SlotMapping | None = None,
+        on_lost: OnLost = "raise",
+        timeout_s: float | None = None,
+        rules: ScanRules | None = None,
+    ) -> AsyncGenerator[StreamBatch, None]:
+        """Read streams at the granted offsets `[begin, stop)`, or follow them if `stop` is None.
+
+        `start` and `end` are the places from which the caller has computed those offsets.
+        """
         if stop is not None and begin >= stop:
             return
+        names, timeout_s = list(wanted.values()), timeout_s or self._timeout_s
         mapping = self._mapping_for(names) if mapping is None else mapping
         # Units see only the stored slots.
         by_stored_slot = slots is not None and mapping is SlotMapping.STORED

@@ -28,18 +28,22 @@ from corfu.client.batch_options import (
     BatchRetries,
 )
 from corfu.client.dead_letters import MemberCrashedError, append_dead_letter
+from corfu.client.directory import checked_name
 from corfu.client.group_connection import GroupConnection
 from corfu.client.group_readers import GroupReaders
 from corfu.client.heartbeat import ThreadSafeEvent
 from corfu.client.large_limits import check_record_size
-from corfu.errors import UnavailableError, UsageError
+from corfu.errors import NotAwaitedError, UnavailableError, UsageError
 from corfu.labels import NewRecord
 from corfu.messages import GROUP_SLOTS, SlotMapping
 from corfu.places import EARLIEST, Edge, OnLost, Place, checked_integer, offset_of
+from corfu.processing import PROCESS_BATCH_SIZE, Handler, ProcessOptions, Processor
 from corfu.runtime.event_loop import background_task, call_soon_if_open
 from corfu.runtime.loggers import LOG
 from corfu.runtime.program import call_after_fork
 from corfu.streams import StreamRecord
+from corfu.tables import Table
+from corfu.transactions import Caller
 from corfu.types import Position
 
 if TYPE_CHECKING:
@@ -215,6 +219,30 @@ class Member:
         record gets `tries` attempts of its own, and only then becomes a dead letter.
         """
         await self._run(handle, 1, tries, dead, BatchOptions.checked(size, wait))
+
+    async def process(self, handle: Handler, *, tries: int = 1, dead: str | None = None) -> None:
+        """Call `handle(tx, record)` for each record until `stop`, and commit it exactly once.
+
+        `tx` is a `Transaction`. Its writes are appended in one entry with the fact that the record
+        is done, so they take effect once, whatever fails. The handler may be called more than once
+        for a record, and must have no other effects. Up to 1,000 records share a transaction.
+
+        All members of the group must use this method. The group can no longer be reset backwards.
+        See `run` for `tries` and `dead`. The writes of a call that raises are discarded, and writes
+        that do not fit in one append count as a failure of their record.
+        """
+        self._log._enter()
+        job = self._begin_process(handle, tries, dead, lambda: Worker(self, ThreadSafeEvent()))
+        await job.workers[0].process(job, Caller())
+
+    def _begin_process(
+        self, handle: Handler, tries: int, dead: str | None, new_worker: Callable[[], Worker]
+    ) -> HandlerJob:
+        if dead is not None:
+            checked_name(dead)
+        return self._begin_run(
+            handle, 1, tries, dead, BatchOptions(PROCESS_BATCH_SIZE, 0), new_worker
+        )
 
     async def _run(
         self,
@@ -408,10 +436,6 @@ class Member:
         self._assignment.leave()
 
 
-class NotAwaitedError(UsageError):
-    """A callback is `async` where it cannot be awaited. The record is not retried."""
-
-
 class Waker(Protocol):
     """A thread-safe event on which a worker waits for records."""
 
@@ -552,6 +576,44 @@ class Worker:
             if not self.halted and (job.failures or not self._member._stopped):
                 job.halt()
             self.give_back()
+
+    async def process(self, job: HandlerJob, caller: Caller) -> None:
+        """Process batches exactly once, until the member stops. See `Member.process`."""
+        member, log, connection = self._member, self._member._log, self._member._connection
+        done = Table(log, connection.done_table, member._options.on_lost)
+        options = ProcessOptions(
+            job.handle, job.tries, job.dead, member._options.group, done, connection.allows_large
+        )
+        batch: Sequence[StreamRecord] | None = None
+
+        async def pause(seconds: float) -> bool:
+            return await self._pause(seconds, has_batch=batch is not None)
+
+        processor = Processor(log, caller, options, self._assignment.now, pause)
+        self.take_batches()
+        try:
+            # The table fixes the slot mapping, so it must exist before a batch is taken.
+            is_open = await processor.open()
+            while is_open and (batch := await self._next_batch(PROCESS_BATCH_SIZE, 0)):
+                # Rule `release-after-commit`.
+                is_done = await processor.process(batch, self.hand.crashes)
+                self._assignment.finish_batch(self.hand, is_done=is_done)
+        finally:
+            member._running = False
+            self.give_back()
+
+    async def _pause(self, seconds: float, *, has_batch: bool) -> bool:
+        """Wait before a retry. Return False at once if the worker's records should be returned."""
+        until = self._assignment.now() + seconds
+        while True:
+            await self._sleep(max(0.0, min(_POLL_S, until - self._assignment.now())))
+            self._member._check()
+            may_retry, hand = self._assignment.may_retry, self.hand
+            is_owned = not has_batch or (may_retry(hand) and all(map(may_retry, hand.parts)))
+            if self._member._stopped or not is_owned:
+                return False
+            if self._assignment.now() >= until:
+                return True
 
     async def release_idle_slots(self) -> None:
         """Release all slots that have no record in progress, and notify the program."""

@@ -169,7 +169,7 @@ class Stream:
         return new_record(
             self._name,
             None if data is None else checked_data(data),
-            _checked_bytes(key, "a key"),
+            checked_bytes(key, "a key"),
             () if headers is None else _checked_headers(headers),
             time_us,
         )
@@ -195,6 +195,9 @@ class Stream:
     ) -> list[Position]:
         """Append bytes or results of `record` to this stream. See `Log.append_many`."""
         deadline = self._log._deadline(timeout)
+        return await self._log._append_all(self._own_records(records), deadline)
+
+    def _own_records(self, records: Sequence[bytes | NewRecord]) -> tuple[NewRecord, ...]:
         own = [
             each if isinstance(each, NewRecord) else self.record(each)
             for each in checked_records(records, checked_data)
@@ -204,7 +207,7 @@ class Stream:
                 f"a record of the stream {min(others)!r} was given to {self._name!r}: "
                 "use log.append_many for records of several streams"
             )
-        return await self._log._append_all(tuple(own), deadline)
+        return tuple(own)
 
     def submit(
         self,
@@ -342,7 +345,8 @@ def checked_streams(names: Iterable[str]) -> tuple[str, ...]:
     return found
 
 
-def _checked_bytes(value: bytes | str | None, what: str) -> bytes | None:
+def checked_bytes(value: bytes | str | None, what: str) -> bytes | None:
+    """Return a key or a value as bytes. Raises UsageError, whose text begins with `what`."""
     if value is None:
         return None
     if isinstance(value, str):
@@ -367,7 +371,7 @@ def _checked_headers(headers: GivenHeaders) -> Headers:
                     name.encode()
                 except UnicodeEncodeError:
                     raise UsageError(f"header name {name!r} is not valid Unicode") from None
-                found.append((name, _checked_bytes(value, "the value of a header")))
+                found.append((name, checked_bytes(value, "the value of a header")))
             case _:
                 raise UsageError(
                     f'a header must be a pair such as ("name", b"value"), not {pair!r:.60}'

@@ -20,6 +20,7 @@ from opentelemetry.util.types import AttributeValue
 from corfu.client.log_client import LogClient
 from corfu.client.packing import Submitted
 from corfu.errors import CorfuError
+from corfu.guarded import GuardedStream
 from corfu.log import Log
 from corfu.runtime.event_loop import background_task
 from corfu.streams import Stream
@@ -61,8 +62,18 @@ def trace_calls(log: Log, name: str, provider: TracerProvider | None) -> None:
         )
         return stream
 
+    def traced_guarded_stream(name: str) -> Stream:
+        stream, own = GuardedStream(log, name), _Spans(log, name, tracer, ending)
+        vars(stream).update(
+            append=own.around(stream.append, _appended),
+            append_many=own.around(stream.append_many, _all_appended),
+        )
+        return stream
+
     vars(log).update(
         _new_stream=traced_stream,
+        _new_guarded_stream=traced_guarded_stream,
+        transact=spans.around(log.transact, lambda _: {}),
         append=spans.around(log.append, _appended),
         append_many=spans.around(log.append_many, _all_appended),
         read=spans.around(log.read, _was_read),

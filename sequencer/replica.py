@@ -32,6 +32,7 @@ from corfu.messages import (
     GetTail,
     GetTimes,
     GetToken,
+    GetTokenIf,
     Heartbeat,
     HolesAre,
     ImagePart,
@@ -93,6 +94,7 @@ from .handlers.backup import BackupHandler
 from .handlers.context import Handler
 from .handlers.directory import DirectoryHandler
 from .handlers.groups import ConsumerGroupHandler
+from .handlers.guarded import GuardedHandler
 from .handlers.status import EpochTimes, history_of, layout_is, registered, status_of
 from .handlers.tokens import (
     GrantTimes,
@@ -212,6 +214,7 @@ class ReplicaCore:
     def _table(self) -> dict[type[Message], Handler]:
         return {
             GetToken: self._on_get_token,
+            GetTokenIf: self._on_get_token,
             RelayAppend: self._on_get_token,
             GetFeatures: self._on_get_features,
             GetTail: self._on_get_tail,
@@ -232,6 +235,9 @@ class ReplicaCore:
             **self.directory_handler.handlers,
             **self.group_handler.handlers,
             **self.archive_handler.handlers,
+            **GuardedHandler(
+                self, self.directory_handler, self.group_handler.is_remapping
+            ).handlers,
         }
 
     def report_orders(self, order: type[Message]) -> None:

@@ -112,6 +112,9 @@ class SequencerSettings(Struct, frozen=True, kw_only=True):
     needs a Paxos round, which delays concurrent appends.
     """
 
+    written_hashes_max: int = 65_536
+    """The size of each of the two generations of hashes that conditional appends have written."""
+
     evict_free_bytes: int = 1 << 30
     """If a unit has less free space, all archived offsets are evicted from the units."""
 

@@ -50,6 +50,7 @@ from corfu.client.relay import RelayWriter
 from corfu.client.stream_resolver import StreamResolver
 from corfu.client.tokens import TokenFetcher, TokenRequest
 from corfu.client.write import Inconclusive, Writer, ask_fill
+from corfu.conditions import Condition
 from corfu.config import BURST_BYTES_MAX, ENTRY_BYTES_MAX
 from corfu.entry import contents_of
 from corfu.entry_ids import EntryIds
@@ -309,6 +310,29 @@ class Appender:
         self._put_in_flight(entry)
         self._sync_fast_path()
         self._deadlines.add(call)
+
+    async def append_if(
+        self, records: Sequence[AnyRecord], condition: Condition, deadline: float
+    ) -> tuple[Position, ...]:
+        """Like `append`, but bypass the queue, and get each token only if `condition` holds.
+
+        The ids of the records' streams must be known. Cancelling stops only the wait.
+        """
+        future: asyncio.Future[Position] = asyncio.get_running_loop().create_future()
+        call = Call(records, deadline, future, self._endpoint.now())
+        entry: OutgoingEntry
+        if call.is_large:
+            entry = self._large_entry(call)
+        else:
+            id_, now_us = self._new_entry_id(), self._wall_us()
+            entry = OutgoingEntry([call], id_, now_us, ordered=False, encode=self._encode)
+            entry.alone = self.is_idle
+        # No queued call is ordered behind this one, so its failure must not be passed on.
+        entry.condition, entry.failed = condition, True
+        self._put_in_flight(entry)
+        self._sync_fast_path()
+        self._deadlines.add(call)
+        return positions_from(await future, len(records))
 
     def _begin_part(self, body: bytes, deadline: float) -> asyncio.Future[Position]:
         """Like `begin_entry`, for a part. Parts that begin together share a token request."""

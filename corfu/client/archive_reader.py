@@ -13,7 +13,7 @@ from typing import TypeVar
 
 from corfu.archive_results import ArchiveResult, EntryPage, FoundOffset, StartPassed
 from corfu.archived_entry import decode_rows
-from corfu.backend import ScanRules
+from corfu.backend import ScanRules, TombstoneCheck
 from corfu.client.archive import ArchiveClient
 from corfu.client.chain_reader import EvictedError
 from corfu.client.cluster import Cluster
@@ -22,6 +22,7 @@ from corfu.client.value import Value
 from corfu.errors import (
     ArchiveFileError,
     ConflictError,
+    MissedTombstoneError,
     TrimmedError,
     UnavailableError,
     WireError,
@@ -171,6 +172,8 @@ class _Scan:
         self._rules = rules
         self._accepted = EVERY_START if rules.accepts_starts else 0
         self._page_bytes = _FIRST_PAGE_BYTES
+        self._harmless_drop = 0 if rules.tombstones is TombstoneCheck.ALL else None
+        """The `EntryPage.dropped_in` of the tombstones that were dropped before any was needed."""
 
     async def run(self, units: ScanUnits) -> Values:
         cluster = self._cluster
@@ -187,6 +190,7 @@ class _Scan:
                         if kept:
                             self._at = Offset(kept[-1].offset + 1)
                             self._accepted = 0 if self._accepted == EVERY_START else self._accepted
+                            self._harmless_drop = self._harmless_drop or 0
                         yield kept
                         if kept is not values:
                             break
@@ -276,6 +280,13 @@ class _Scan:
             raise TrimmedError(self._at, result.start, name)
         if not isinstance(result, EntryPage) or result.reached <= self._at:
             raise UnavailableError(f"an archiver sent an invalid page for offset {self._at}")
+        if self._rules.tombstones is not TombstoneCheck.NONE:
+            if self._harmless_drop is None:
+                self._harmless_drop = result.dropped_in
+            if result.dropped_in > self._harmless_drop and result.dropped_until > self._at:
+                raise MissedTombstoneError(
+                    f"compaction has removed a tombstone at or after offset {self._at}"
+                )
         # Rule `skip-by-stream`: from the first record on, a later rise of a start is an error.
         if result.rows:
             self._accepted = min(self._accepted, result.revision)

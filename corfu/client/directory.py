@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, TypeVar
 
 from corfu.client.stream_listing import StreamListing
@@ -21,6 +21,7 @@ from corfu.messages import (
     DIRECTORY_VERSION,
     GATEWAYS_VERSION,
     HANDLES_REMOVAL,
+    IS_GUARDED,
     NAMES_PER_MESSAGE_MAX,
     REMOVAL_VERSION,
     RETENTION_IS_SET,
@@ -35,6 +36,7 @@ from corfu.messages import (
     GetRetention,
     GetShapes,
     GetStatus,
+    GuardedInfo,
     ListStreams,
     Message,
     NamedStream,
@@ -155,6 +157,10 @@ class DirectoryClient:
         """The known streams that no gateway created, or that were looked up with `create`."""
         self.shapes: dict[str, Shape] = {}
         """Shapes of the known streams that have one. Set before a stream enters `known`."""
+        self.guarded: dict[str, GuardedInfo] = {}
+        """The known streams that are guarded. `GuardedDirectory` adds them."""
+        self.find_guarded: Callable[[Sequence[str], float], Awaitable[None]] | None = None
+        """Caches those of some names that are guarded. Without it, they cannot be read."""
         self.deleted: set[str] = set()
         """The streams that this client has deleted. Creating one again needs a request."""
         self._reshaped = 0
@@ -185,9 +191,10 @@ class DirectoryClient:
         return tuple(self.known[name] for name in names)
 
     async def streams(self, deadline: float) -> dict[str, StreamId]:
-        """Return all user streams created before this call. Raises the errors of `ask`."""
+        """Return all plain user streams created before this call. Raises the errors of `ask`."""
         await self.learn_new_streams(deadline)
-        return {name: id_ for name, id_ in self.known.items() if not is_internal(name)}
+        known, guarded = self.known.items(), self.guarded
+        return {name: id_ for name, id_ in known if not (is_internal(name) or name in guarded)}
 
     async def learn_new_streams(self, deadline: float) -> None:
         """Cache the streams that were created since the last listing. Raises as `ask` does."""
@@ -274,7 +281,10 @@ class DirectoryClient:
 
     async def refresh_shapes(self, deadline: float, names: Sequence[str] = ()) -> None:
         """Fetch the shapes of the named streams again; by default, of all known streams."""
-        reshaped = await self._get_shapes(tuple(names or self.known), deadline)
+        plain = tuple(name for name in names or self.known if name not in self.guarded)
+        if names and not plain:
+            return
+        reshaped = await self._get_shapes(plain, deadline)
         if not names:
             self._reshaped = reshaped
 
@@ -388,7 +398,17 @@ class DirectoryClient:
         self, names: tuple[str, ...], deadline: float, doing: str, *, create: bool
     ) -> None:
         message = FindStreams(self._cluster.endpoint.new_request(), names, create)
-        reply = await self.expect(StreamsAre, message, deadline, doing)
+        try:
+            reply = await self.expect(StreamsAre, message, deadline, doing)
+        except UsageError as refusal:
+            if create or self.find_guarded is None or IS_GUARDED not in str(refusal):
+                raise
+            await self.find_guarded(names, deadline)
+            plain = tuple(name for name in names if name not in self.guarded)
+            if len(plain) == len(names):
+                raise
+            await self._find(plain, deadline, doing, create=False)
+            return
         await self._learn(reply.streams, deadline)
         if create:
             self.permanent.update((each.name, each.id) for each in reply.streams)

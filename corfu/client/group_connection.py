@@ -10,7 +10,15 @@ from corfu.client.cluster import Cluster
 from corfu.client.directory import DirectoryClient
 from corfu.client.heartbeat import HeartbeatLoop, HeartbeatRunner, HeartbeatSource, error_of
 from corfu.errors import UnavailableError
-from corfu.messages import MEMBER_LABEL_MAX, GroupDone, GroupId, GroupRefused, MemberId, OpenGroup
+from corfu.messages import (
+    DONE_PREFIX,
+    MEMBER_LABEL_MAX,
+    GroupDone,
+    GroupId,
+    GroupRefused,
+    MemberId,
+    OpenGroup,
+)
 from corfu.types import Position
 
 
@@ -23,6 +31,10 @@ class GroupConnection(Protocol):
     """Protects the state that heartbeats share with the rest of the member."""
     allows_large: bool
     """Whether a dead letter may be a large append."""
+
+    @property
+    def done_table(self) -> str:
+        """The name of the opened group's done table. See `corfu.processing`."""
 
     async def open_group(
         self, name: str, streams: tuple[str, ...], start: Position | None, deadline: float
@@ -60,6 +72,11 @@ class ClusterGroupConnection:
         self._runner = runner
         self._identity = ("", GroupId(0), id_)
         self._label = (label or runner.label)[-MEMBER_LABEL_MAX:]
+
+    @property
+    def done_table(self) -> str:
+        """See `GroupConnection`."""
+        return f"{DONE_PREFIX}{self._identity[1]}"
 
     async def open_group(
         self, name: str, streams: tuple[str, ...], start: Position | None, deadline: float

@@ -28,6 +28,7 @@ from corfu.client.fast_path import FastPathBinding
 from corfu.client.filtered import FilteredReader
 from corfu.client.follow import follow
 from corfu.client.group_connection import ClusterGroupConnection
+from corfu.client.guarded_directory import GuardedDirectory
 from corfu.client.heartbeat import HeartbeatRunner
 from corfu.client.internal_streams import InternalEntryFilter
 from corfu.client.packing import AnyRecord, Submitted
@@ -37,8 +38,15 @@ from corfu.client.settings import ClientSettings
 from corfu.client.tail_estimate import estimate_tail
 from corfu.client.value import Value, head_value, stored_value
 from corfu.client.write import Inconclusive, ask_fill
+from corfu.conditions import Condition
 from corfu.entry_ids import EntryIds, new_client_id
-from corfu.errors import AccessError, TrimHeldError, UnavailableError, UsageError
+from corfu.errors import (
+    AccessError,
+    TrimHeldError,
+    UnavailableError,
+    UnknownStreamError,
+    UsageError,
+)
 from corfu.filters import Filter
 from corfu.keys import Role
 from corfu.large import LargeAppend
@@ -47,6 +55,8 @@ from corfu.log import Log
 from corfu.member import GroupOptions, Member
 from corfu.messages import (
     Fill,
+    GuardedInfo,
+    GuardedKind,
     HeldOffset,
     MemberId,
     Message,
@@ -56,6 +66,7 @@ from corfu.messages import (
     Trim,
     TrimReached,
     Write,
+    not_guarded_refusal,
 )
 from corfu.places import checked_offset, trim_end
 from corfu.seek import span_times
@@ -95,6 +106,8 @@ class ClusterBackend(Backend):
         self.known = self.cluster = cluster
         self.appender = appender
         self.directory = directory
+        self.guarded = directory.guarded
+        self.guarded_directory = GuardedDirectory(cluster, directory)
         self.codec = cluster.codec
         self.allows_large = cluster.settings.large
         ordered = cluster.settings.ordered
@@ -168,7 +181,45 @@ class ClusterBackend(Backend):
         # The stream of a deleted Kafka topic may have been removed since it was cached.
         if removable := [name for name in directory.known if name not in directory.permanent]:
             await self._run(directory.refresh_shapes(deadline, removable))
-        return {id_: name for name, id_ in (await self._run(directory.streams(deadline))).items()}
+        plain = await self._run(directory.streams(deadline))
+        guarded = await self._run(self.guarded_directory.list_all(deadline))
+        of_users = {each.id: each.name for each in guarded if ":" not in each.name}
+        return {id_: name for name, id_ in plain.items()} | of_users
+
+    async def create_guarded(self, name: str, kind: GuardedKind, deadline: float) -> GuardedInfo:
+        """See `Backend`."""
+        if self._read_only and (found := await self.find_guarded(name, deadline)) is not None:
+            return found
+        return await self._run(self.guarded_directory.create(name, kind, deadline))
+
+    async def find_guarded(self, name: str, deadline: float) -> GuardedInfo | None:
+        """See `Backend`."""
+        if name not in self.guarded and ":" in name:
+            await self._run(self.guarded_directory.find((name,), deadline))
+        elif name not in self.guarded:
+            with suppress(UnknownStreamError):
+                await self.stream_ids((name,), deadline, create=False)
+                if name not in self.guarded:
+                    raise UsageError(not_guarded_refusal(name))
+        return self.guarded.get(name)
+
+    def is_appendable(self, name: str) -> bool:
+        """See `Backend`."""
+        return name in self.directory.permanent
+
+    async def append_if(
+        self, records: tuple[AnyRecord, ...], condition: Condition, deadline: float
+    ) -> tuple[Position, ...]:
+        """See `Backend`."""
+        if self._read_only:
+            raise _writer_required(Write)
+        if self._end_error is not None:
+            raise copy(self._end_error)
+        return await self.appender.append_if(records, condition, deadline)
+
+    def new_backoff(self) -> Callable[[], float]:
+        """See `Backend`."""
+        return self.cluster.backoff().next_s
 
     async def append(self, records: tuple[AnyRecord, ...], deadline: float) -> tuple[Position, ...]:
         """See `Backend`."""
@@ -520,6 +571,11 @@ class LogClient(Log):
     def directory(self) -> DirectoryClient:
         """The client of the sequencer's directory, exposed for commands and gateways."""
         return self._backend.directory
+
+    @property
+    def guarded(self) -> GuardedDirectory:
+        """The client of the guarded streams and tables, exposed for commands and gateways."""
+        return self._backend.guarded_directory
 
     @property
     def archive(self) -> ArchiveClient:

@@ -19,6 +19,7 @@ import xxhash
 from msgspec import Struct
 
 from corfu.compression import EntryCodec
+from corfu.conditions import Condition
 from corfu.config import ENTRY_BYTES_MAX
 from corfu.entry import ENTRY_HEAD_BYTES, encode_entry, packed_bytes
 from corfu.errors import AppendError, CorfuError, UsageError
@@ -356,12 +357,13 @@ class OutgoingEntry:
         request: The Write that the fast path has already sent with that token.
         offered: Later units of the chain may have received it without going through the head.
         relay_request: The unanswered request with which it was sent to the leader.
+        condition: What the leader must check for each of its tokens, if anything.
         last_error: The most recent reason for delay, for error messages.
     """
 
     __slots__ = (
         *("alone", "body", "calls", "digest", "failed", "granted", "id", "last_error", "offered"),
-        *("ordered", "relay_request", "request", "started", "task", "unsettled"),
+        *("condition", "ordered", "relay_request", "request", "started", "task", "unsettled"),
     )
 
     def __init__(
@@ -386,6 +388,7 @@ class OutgoingEntry:
         self.granted: GrantedToken | None = None
         self.request: RequestId | None = None
         self.relay_request: RelayRequest | None = None
+        self.condition: Condition | None = None
         for call in calls:
             call.entry = self
         self._form(id_, now_us, encode)

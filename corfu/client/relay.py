@@ -129,6 +129,8 @@ class RelayWriter:
 
     def should_relay(self, entry: OutgoingEntry) -> bool:
         """Return True if the entry should be relayed."""
+        if entry.condition is not None:
+            return False
         if not (entry.alone and entry.granted is None and self._features.should_relay(entry)):
             return False
         if self._endpoint.now() >= entry.deadline:

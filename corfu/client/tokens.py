@@ -10,11 +10,14 @@ from msgspec import Struct
 
 from corfu.client.cluster import Cluster, Spawn
 from corfu.client.packing import GrantedToken, OutgoingEntry, RelayRequest
-from corfu.errors import UnavailableError
+from corfu.conditions import Condition
+from corfu.errors import AppendError, CorfuError, NotAppendedError, UnavailableError
 from corfu.layout import Layout
 from corfu.messages import (
     GetToken,
+    GetTokenIf,
     Grant,
+    MayHaveChanged,
     Rejected,
     Rejection,
     RelayAppend,
@@ -33,6 +36,14 @@ class TokenRequest(Struct, frozen=True):
 
 
 _Waiter = tuple[OutgoingEntry, "asyncio.Future[GrantedToken | None]"]
+
+
+class _MayHaveChangedError(Exception):
+    """The leader has answered a conditional request with `MayHaveChanged`."""
+
+    def __init__(self, until: Offset) -> None:
+        super().__init__(until)
+        self.until = until
 
 
 class WriteStatistics:
@@ -104,8 +115,11 @@ class TokenFetcher:
         """Return a token for a complete entry, or None if its deadline passes first.
 
         If the call is cancelled after the grant, the offset is filled. The token is never reused
-        for another entry, which might have been created after the offset was granted.
+        for another entry, which might have been created after the offset was granted. For a
+        conditional entry, it raises ChangedError or NotAppendedError if the condition fails.
         """
+        if entry.condition is not None:
+            return await self._take_if(entry, entry.condition)
         future = self._taken_over.pop(entry, None)
         if future is None:
             future = asyncio.get_running_loop().create_future()
@@ -114,11 +128,32 @@ class TokenFetcher:
                 self._scheduled = True
                 # Wait one loop iteration, so that the entries built in it share a request.
                 asyncio.get_running_loop().call_soon(self._ask_for_waiting)
+        return await self._granted(future)
+
+    async def _take_if(self, entry: OutgoingEntry, condition: Condition) -> GrantedToken | None:
+        """Rule `every-token-checked`: each token of a conditional entry is requested here."""
+        while True:
+            future: asyncio.Future[GrantedToken | None] = asyncio.get_running_loop().create_future()
+            self._spawn(self._get([(entry, future)]))
+            try:
+                return await self._granted(future)
+            except _MayHaveChangedError as refusal:
+                until = refusal.until
+            self._cluster.saw(Offset(until - 1))
+            entry.last_error = f"the offsets below {until} were still being checked for changes"
+            try:
+                await condition.advance(until, entry.deadline)
+            except AppendError:
+                raise
+            except CorfuError as error:
+                raise NotAppendedError(f"its condition could not be checked: {error}") from error
+
+    async def _granted(self, future: asyncio.Future[GrantedToken | None]) -> GrantedToken | None:
         try:
             return await future
         except asyncio.CancelledError:
-            granted = future.result() if future.done() and not future.cancelled() else None
-            if granted is not None:
+            has_result = future.done() and not future.cancelled() and future.exception() is None
+            if has_result and (granted := future.result()) is not None:
                 self.give_back(granted)
             raise
 
@@ -170,6 +205,10 @@ class TokenFetcher:
             if grant is None:
                 await self._cluster.endpoint.sleep(backoff.next_s())
                 continue
+            if isinstance(grant, MayHaveChanged):
+                if not waiters[0][1].done():
+                    waiters[0][1].set_exception(_MayHaveChangedError(grant.until))
+                return
             self._cluster.learn_write_times(grant.write_p99_us, grant.lost_permille)
             if not self._cluster.latency_report_pending:
                 self._cluster.schedule_latency_report(lambda: self.statistics.usual_s)
@@ -199,10 +238,13 @@ class TokenFetcher:
                 future.set_result(None)
         return waiting
 
-    async def _ask(self, entries: list[OutgoingEntry], pending: TokenRequest) -> Grant | None:
+    async def _ask(
+        self, entries: list[OutgoingEntry], pending: TokenRequest
+    ) -> Grant | MayHaveChanged | None:
         """Send one token request. On failure, set each entry's `last_error` and return None."""
         try:
-            message = self._message(pending)
+            condition = entries[0].condition if entries else None
+            message = self._message(pending, condition)
             # Wait slightly beyond the last deadline, so that a late token is filled at once and
             # does not remain a hole until the leader fills it.
             budget = self._cluster.settings.replica_budget_s
@@ -219,6 +261,8 @@ class TokenFetcher:
                 and reply.epoch == pending.layout.epoch
                 and 1 <= reply.count <= pending.count
             ):
+                return reply
+            if isinstance(reply, MayHaveChanged) and condition is not None:
                 return reply
             last_error = "the leader sent an unexpected reply"
             if isinstance(reply, Rejected):
@@ -238,9 +282,12 @@ class TokenFetcher:
         self.pending.add(request.sequence)
         return TokenRequest(request, self._cluster.layout, count)
 
-    def _message(self, pending: TokenRequest) -> GetToken:
+    def _message(self, pending: TokenRequest, condition: Condition | None) -> GetToken:
         reports = (self._oldest(), *self.statistics.take())
-        return GetToken(pending.request, pending.layout.epoch, pending.count, *reports)
+        fields = (pending.request, pending.layout.epoch, pending.count, *reports)
+        if condition is None:
+            return GetToken(*fields)
+        return GetTokenIf(*fields, condition.snapshot, condition.reads, condition.hashes)
 
     def _oldest(self) -> int:
         """Return the oldest request in flight. The leader may forget replies to older ones."""

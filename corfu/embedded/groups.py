@@ -16,7 +16,7 @@ from corfu.client.heartbeat import HeartbeatSource, ThreadSafeEvent
 from corfu.embedded.group_file import GROUPS_NAME, StoredGroup, encode_groups
 from corfu.errors import UnavailableError, UsageError
 from corfu.journal.planner import replace_file
-from corfu.messages import GROUP_SLOTS, GroupHeartbeatReply, RangeCursor, SlotRange
+from corfu.messages import DONE_PREFIX, GROUP_SLOTS, GroupHeartbeatReply, RangeCursor, SlotRange
 from corfu.ports import DiskWorker
 from corfu.types import NO_INCARNATION, Position, RequestId
 
@@ -151,6 +151,11 @@ class LocalGroupConnection:
         self.lock = lock
         self._coordinator = coordinator
         self._earliest = earliest
+
+    @property
+    def done_table(self) -> str:
+        """See `GroupConnection`."""
+        return f"{DONE_PREFIX}{self._name}"
 
     async def open_group(
         self, name: str, streams: tuple[str, ...], start: Position | None, deadline: float

@@ -13,6 +13,7 @@ from corfu.client.record_buffer import AnyBuffer, RecordBuffer
 from corfu.client.stream_resolver import StreamResolver
 from corfu.client.value import Value, data_value
 from corfu.compression import Compression, EntryCodec
+from corfu.conditions import Condition
 from corfu.embedded.groups import LocalCoordinator, LocalGroupConnection
 from corfu.embedded.names import LocalNames
 from corfu.embedded.store import LocalStore
@@ -29,6 +30,7 @@ from corfu.filters import Filter
 from corfu.journal.format import JournalFullError
 from corfu.log import Log
 from corfu.member import GroupOptions, Member
+from corfu.messages import GuardedInfo, GuardedKind
 from corfu.ports import DiskWorker
 from corfu.runtime.committer import Committer
 from corfu.runtime.event_loop import background_task
@@ -71,12 +73,14 @@ class LocalBackend(Backend):
         self._wall_us = wall_us
         self._on_close = on_close
         self._names = LocalNames(store.streams, worker)
+        self.guarded = self._names.guarded
+        self._condition_lock = asyncio.Lock()
         self.coordinator = LocalCoordinator(store.groups, worker)
         self._resolver = StreamResolver(
             self._names, self._spawn, on_progress=self._on_progress, refuse=Call.fail
         )
         self._tasks: set[asyncio.Task[None]] = set()
-        self._queue = Queue(self._names.known, ordered=True)
+        self._queue = Queue(self._names.permanent, ordered=True)
         self._batch: list[tuple[Value, list[Call]]] = []
         self._trims: list[tuple[Offset, asyncio.Future[None]]] = []
         self._trims_in_commit: list[tuple[Offset, asyncio.Future[None]]] = []
@@ -176,7 +180,37 @@ class LocalBackend(Backend):
 
     async def list_streams(self, deadline: float) -> dict[StreamId, str]:
         """See `Backend`."""
-        return {id_: name for name, id_ in self._names.known.items()}
+        return {id_: name for name, id_ in self._names.known.items() if ":" not in name}
+
+    async def create_guarded(self, name: str, kind: GuardedKind, deadline: float) -> GuardedInfo:
+        """See `Backend`."""
+        return await self._names.create_guarded(name, kind, self.known.tail, deadline)
+
+    def is_appendable(self, name: str) -> bool:
+        """See `Backend`."""
+        return name in self._names.permanent
+
+    async def append_if(
+        self, records: tuple[AnyRecord, ...], condition: Condition, deadline: float
+    ) -> tuple[Position, ...]:
+        """See `Backend`. Conditional appends take turns, so each sees all earlier ones."""
+        is_locked = False
+        try:
+            async with asyncio.timeout_at(deadline):
+                is_locked = await self._condition_lock.acquire()
+                # An earlier one that timed out or was cancelled may still be in this batch.
+                batch = self._batch
+                while batch and self._batch is batch and not self._stopped:
+                    await asyncio.shield(self._progress)
+                await condition.advance(self.known.tail, deadline)
+            if self._stopped or self._closing:
+                raise NotAppendedError("the log was closed")
+            return await self._enqueue(records, deadline, resolves=False).positions()
+        except (TimeoutError, UnavailableError):
+            raise NotAppendedError("not written in time: the disk is slow") from None
+        finally:
+            if is_locked:
+                self._condition_lock.release()
 
     async def append(self, records: tuple[AnyRecord, ...], deadline: float) -> tuple[Position, ...]:
         """See `Backend`."""
@@ -190,7 +224,7 @@ class LocalBackend(Backend):
 
     def new_buffer(self, first: AnyRecord) -> AnyBuffer:
         """See `Backend`."""
-        return RecordBuffer(first, _ENTRY_BYTES_TARGET, self._names.known)
+        return RecordBuffer(first, _ENTRY_BYTES_TARGET, self._names.permanent)
 
     def begin_buffer(self, buffer: AnyBuffer, deadline: float) -> asyncio.Future[Position]:
         """See `Backend`."""
@@ -216,14 +250,19 @@ class LocalBackend(Backend):
         self._wake()
 
     def _enqueue(
-        self, records: Sequence[AnyRecord], deadline: float, *, collecting: bool = False
+        self,
+        records: Sequence[AnyRecord],
+        deadline: float,
+        *,
+        collecting: bool = False,
+        resolves: bool = True,
     ) -> Call:
         now, future = self._loop.time(), self._loop.create_future()
         call = Call(records, deadline, future, now, collecting=collecting)
         expiry = self._loop.call_at(deadline, self._expire, call)
         call.future.add_done_callback(lambda _: expiry.cancel())
         self._queue.put(call)
-        if call.columns:
+        if call.columns and resolves:
             self._resolver.resolve(call)
         self._schedule()
         return call

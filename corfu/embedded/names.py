@@ -8,7 +8,8 @@ from __future__ import annotations
 
 import asyncio
 import struct
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
+from typing import NamedTuple
 
 import xxhash
 
@@ -21,33 +22,57 @@ from corfu.errors import (
     UsageError,
 )
 from corfu.journal.planner import replace_file
-from corfu.messages import STREAMS_MAX, Shape
+from corfu.messages import (
+    STREAMS_MAX,
+    GuardedInfo,
+    GuardedKind,
+    Shape,
+    guarded_refusal,
+    not_guarded_refusal,
+)
 from corfu.ports import Disk, DiskWorker
-from corfu.types import StreamId
+from corfu.types import Offset, StreamId
 
 STREAMS_NAME = "streams"
 
 _HEAD = b"CORFUSTR\0\1"
+_GUARDED_HEAD = b"CORFUSTR\0\2"
+"""Version 2 is used once a stream is guarded, which locks out versions that would not check."""
 _STREAM = struct.Struct(">IB")
+_GUARD = struct.Struct(">BQ")
+"""In version 2, after each name: its `GuardedKind` or 0, and its start."""
 _DIGEST_BYTES = 8
 _ID_MAX = 2**32 - 1
 
 
-def encode_names(ids: Mapping[str, StreamId]) -> bytes:
+class StoredNames(NamedTuple):
+    """The ids of all streams, and those that are guarded."""
+
+    ids: dict[str, StreamId]
+    guarded: dict[str, GuardedInfo]
+
+
+def encode_names(names: StoredNames) -> bytes:
     """Return the contents of the names file for these streams."""
-    rows = (_STREAM.pack(id_, len(name)) + name.encode() for name, id_ in ids.items())
-    data = b"".join((_HEAD, *rows))
+    ids, guarded = names
+    parts = [_GUARDED_HEAD if guarded else _HEAD]
+    for name, id_ in ids.items():
+        parts += _STREAM.pack(id_, len(name)), name.encode()
+        if guarded:
+            own = guarded.get(name)
+            parts.append(_GUARD.pack(0, 0) if own is None else _GUARD.pack(own.kind, own.start))
+    data = b"".join(parts)
     return data + xxhash.xxh3_64_digest(data)
 
 
-def read_names(disk: Disk, path: str) -> dict[str, StreamId]:
+def read_names(disk: Disk, path: str) -> StoredNames:
     """Return the streams of the folder at `path`, after making sure that they are durable.
 
     Raises:
         CorruptionError: The names file is damaged or was written by a later version.
     """
     if STREAMS_NAME not in disk.names():
-        return {}
+        return StoredNames({}, {})
     # A process may have been killed between renaming the file and syncing the folder.
     disk.sync_folder()
     whole = disk.read(STREAMS_NAME, 0, disk.size(STREAMS_NAME))
@@ -55,22 +80,32 @@ def read_names(disk: Disk, path: str) -> dict[str, StreamId]:
     if whole[-_DIGEST_BYTES:] != xxhash.xxh3_64_digest(data):
         advice = "move it away and create each stream again, which brings back its records"
         raise CorruptionError(name, f"its digest is wrong: {advice}")
-    if not data.startswith(_HEAD):
+    if not data.startswith((_HEAD, _GUARDED_HEAD)):
         raise CorruptionError(name, "written by a later version: upgrade corfu-log")
-    ids, at = {}, len(_HEAD)
+    names, at = StoredNames({}, {}), len(_HEAD)
     while at < len(data):
         id_, length = _STREAM.unpack_from(data, at)
         at += _STREAM.size + length
-        ids[data[at - length : at].decode()] = StreamId(id_)
-    return ids
+        stream = data[at - length : at].decode()
+        names.ids[stream] = StreamId(id_)
+        if data.startswith(_GUARDED_HEAD):
+            kind, start = _GUARD.unpack_from(data, at)
+            at += _GUARD.size
+            if kind:
+                names.guarded[stream] = GuardedInfo(stream, id_, GuardedKind(kind), start)
+    return names
 
 
 class LocalNames:
     """The embedded log's implementation of `corfu.client.stream_resolver.StreamNames`."""
 
-    def __init__(self, known: Mapping[str, StreamId], worker: DiskWorker) -> None:
-        """`known` holds the existing streams, and `worker` writes the names file."""
-        self.known = self.permanent = dict(known)
+    def __init__(self, stored: StoredNames, worker: DiskWorker) -> None:
+        """`stored` holds the existing streams, and `worker` writes the names file."""
+        known = self.known = dict(stored.ids)
+        self.guarded = dict(stored.guarded)
+        self.permanent = {name: id_ for name, id_ in known.items() if name not in self.guarded}
+        """The plain streams."""
+        self._guarded = dict(stored.guarded)
         self.shapes: dict[str, Shape] = {}
         self._ids = dict(known)
         """All ids, including those that are not durable yet."""
@@ -87,8 +122,26 @@ class LocalNames:
         for name in names:
             if name not in self.known and not create:
                 raise UnknownStreamError(name, nearest(name, self.known))
+            if create and name in self._guarded:
+                raise UsageError(guarded_refusal(name))
             if name not in self._ids:
                 self._add(name)
+        await self._wait_until_durable(names, deadline)
+        return tuple(self.known[name] for name in names)
+
+    async def create_guarded(
+        self, name: str, kind: GuardedKind, start: Offset, deadline: float
+    ) -> GuardedInfo:
+        """See `Backend`. `start` is the tail."""
+        if name not in self._ids:
+            self._add(name)
+            self._guarded[name] = GuardedInfo(name, self._ids[name], kind, start)
+        elif name not in self._guarded:
+            raise UsageError(not_guarded_refusal(name))
+        await self._wait_until_durable((name,), deadline)
+        return self.guarded[name]
+
+    async def _wait_until_durable(self, names: Sequence[str], deadline: float) -> None:
         while new := [name for name in names if name not in self.known]:
             doing = f"creating the stream {new[0]!r}"
             try:
@@ -99,7 +152,6 @@ class LocalNames:
                 raise UnavailableError(f"{doing}: {why}", "unknown") from None
             if error is not None:
                 raise UnavailableError(f"{doing}: {error.strerror or error}", "unknown")
-        return tuple(self.known[name] for name in names)
 
     def _add(self, name: str) -> None:
         if len(self._ids) >= STREAMS_MAX:
@@ -114,14 +166,16 @@ class LocalNames:
         """Start writing all names. Names added meanwhile go into the next write."""
         if self.closed:
             raise UsageError("the log was closed")
-        ids = dict(self._ids)
+        ids, guarded = names = StoredNames(dict(self._ids), dict(self._guarded))
         self._writing = writing = asyncio.get_running_loop().create_future()
 
         def done(error: OSError | None) -> None:
             self._writing = None
             if error is None:
                 self.known.update(ids)
+                self.guarded.update(guarded)
+                self.permanent.update(each for each in ids.items() if each[0] not in guarded)
             writing.set_result(error)
 
-        self._worker.background(replace_file(STREAMS_NAME, encode_names(ids)), done)
+        self._worker.background(replace_file(STREAMS_NAME, encode_names(names)), done)
         return writing

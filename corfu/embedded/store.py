@@ -11,6 +11,7 @@ import struct
 from types import ModuleType
 
 from corfu.embedded.group_file import StoredGroup
+from corfu.embedded.names import StoredNames
 from corfu.journal.format import (
     SECTOR_BYTES,
     DamagedRecordError,
@@ -38,7 +39,7 @@ from corfu.storage_units.records import RecordKind
 from corfu.storage_units.recovery import Replayer
 from corfu.storage_units.settings import UnitSettings
 from corfu.storage_units.store import Store
-from corfu.types import JUNK_ID, Epoch, Offset, State, StreamId, SyncMode, UnitId
+from corfu.types import JUNK_ID, Epoch, Offset, State, SyncMode, UnitId
 
 KIND_STATE = RecordKind.JUNK.value
 """Kind of the state record of version 1. An embedded log never has junk records."""
@@ -160,7 +161,7 @@ class LocalStore:
 
     def __init__(self, store: Store) -> None:
         self._store = store
-        self.streams: dict[str, StreamId] = {}
+        self.streams = StoredNames({}, {})
         """The streams that the folder had when it was opened."""
         self.groups: dict[str, StoredGroup] = {}
         """The consumer groups that the folder had when it was opened."""

@@ -108,6 +108,8 @@ def role_needed(message: messages.Message) -> Role:
 
 _ACTIONS: dict[type[messages.Message], str] = {
     messages.GetToken: "appending",
+    messages.GetTokenIf: "appending",
+    messages.CreateGuarded: "creating a guarded stream or table",
     messages.Write: "appending",
     messages.Fill: "filling",
     messages.FindStreams: "creating a stream",

@@ -10,6 +10,7 @@ request id, and a reply has the id of its request. This package re-exports its m
 - `directory`, `groups`, `gateways`, `keys`: streams and retention, consumer groups, gateway
   metadata and access keys.
 - `archive`: the archive, its archivers and the policies of streams.
+- `transactions`: guarded streams and conditional appends.
 """
 
 from corfu.messages.archive import *
@@ -23,6 +24,7 @@ from corfu.messages.kinds import REPLIES as REPLIES
 from corfu.messages.kinds import Message as Message
 from corfu.messages.paxos import *
 from corfu.messages.sequencer import *
+from corfu.messages.transactions import *
 from corfu.messages.units import *
 
 KINDS: dict[int, type[Message]] = dict(sorted(NUMBERED.items()))

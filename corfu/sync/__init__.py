@@ -30,8 +30,9 @@ from corfu.opening import Dictionary, Tracing
 from corfu.runtime.key_files import KeyFile
 from corfu.sync.arrow import ArrowScan
 from corfu.sync.futures import SubmittedFuture as SubmittedFuture
-from corfu.sync.log import SyncLog, SyncStream
+from corfu.sync.log import SyncGuardedStream, SyncLog, SyncStream
 from corfu.sync.member import SyncMember
+from corfu.sync.tables import SyncTable, SyncTransaction
 
 
 def connect(
@@ -84,4 +85,14 @@ def local(
     return SyncLog(lambda: opening, traced=tracing is not False)
 
 
-__all__ = ["ArrowScan", "SyncLog", "SyncMember", "SyncStream", "connect", "local"]
+__all__ = [
+    "ArrowScan",
+    "SyncGuardedStream",
+    "SyncLog",
+    "SyncMember",
+    "SyncStream",
+    "SyncTable",
+    "SyncTransaction",
+    "connect",
+    "local",
+]

@@ -15,11 +15,12 @@ from collections.abc import (
 )
 from datetime import datetime
 from types import TracebackType
-from typing import TYPE_CHECKING, Self, overload
+from typing import TYPE_CHECKING, Literal, NoReturn, Self, TypeVar, overload
 
 from corfu.arrow import load_pyarrow
 from corfu.errors import UsageError
 from corfu.fastpath import native
+from corfu.guarded import GuardedStream
 from corfu.labels import NewRecord
 from corfu.log import EARLIEST, LATEST, Edge, Log, LogStats, OnLost, Place
 from corfu.member import OnSlots
@@ -33,12 +34,16 @@ from corfu.sync.futures import SubmittedBatch
 from corfu.sync.iterators import blocking
 from corfu.sync.member import SyncMember
 from corfu.sync.submitter import Submitter
-from corfu.sync.thread import LogThread
+from corfu.sync.tables import BlockingCaller, SyncTable
+from corfu.sync.thread import LogThread, run_blocking
+from corfu.transactions import run_transaction
 from corfu.types import Offset, Position, Record, State
 from corfu.whole_log import check_not_raw
 
 if TYPE_CHECKING:
     from pyarrow import RecordBatch, Table
+
+T = TypeVar("T")
 
 _STOP_S = 1.0
 """Time to wait for a log's thread at program exit, after the log has been closed."""
@@ -74,13 +79,34 @@ class SyncLog:
         if (module := native()) is not None and not self._traced:
             vars(handle)["submit"] = self._submitter.fast_path(module, stream, handle.submit)
 
-    def stream(self, name: str) -> SyncStream:
+    @overload
+    def stream(self, name: str, *, guarded: Literal[True]) -> SyncGuardedStream: ...
+
+    @overload
+    def stream(self, name: str, *, guarded: bool = ...) -> SyncStream: ...
+
+    def stream(self, name: str, *, guarded: bool = False) -> SyncStream:
         """See `Log.stream`."""
         self._thread.check()
+        if guarded:
+            return SyncGuardedStream(self, self._log.stream(name, guarded=True))
         stream = self._log.stream(name)
         if name not in self._streams:
             self._streams[name] = SyncStream(self, stream)
         return self._streams[name]
+
+    def table(self, name: str, *, on_lost: OnLost = "raise") -> SyncTable:
+        """See `Log.table`."""
+        self._thread.check()
+        return SyncTable(self._thread, self._log.table(name, on_lost=on_lost))
+
+    def transact(
+        self, function: Callable[..., T], *args: object, timeout: float | None = None
+    ) -> T:
+        """See `Log.transact`. Calls `function` in this thread, with a `SyncTransaction`."""
+        caller = BlockingCaller(self._thread)
+        result: T = run_blocking(run_transaction(self._log, caller, function, args, timeout))
+        return result
 
     def streams(self, *, timeout: float | None = None) -> list[str]:
         """See `Log.streams`."""
@@ -666,6 +692,48 @@ class SyncStream:
     ) -> Table:
         """See `Stream.to_arrow`."""
         return self._log.to_arrow(start, end, streams=[self.name], on_lost=on_lost, timeout=timeout)
+
+
+class SyncGuardedStream(SyncStream):
+    """A guarded stream with blocking methods. See `corfu.GuardedStream`."""
+
+    _stream: GuardedStream
+
+    def __init__(self, log: SyncLog, stream: GuardedStream) -> None:
+        self._log = log
+        self._stream = stream
+
+    def __repr__(self) -> str:
+        return f"<SyncGuardedStream {self.name!r}>"
+
+    def append(
+        self,
+        data: bytes | None,
+        *,
+        key: bytes | str | None = None,
+        headers: GivenHeaders = None,
+        time: float | datetime | None = None,
+        unchanged_since: int | None = None,
+        timeout: float | None = None,
+    ) -> Position:
+        """See `GuardedStream.append`."""
+        record = self._stream.record(data, key=key, headers=headers, time=time)
+        return self.append_many([record], unchanged_since=unchanged_since, timeout=timeout)[0]
+
+    def append_many(
+        self,
+        records: Sequence[bytes | NewRecord],
+        *,
+        unchanged_since: int | None = None,
+        timeout: float | None = None,
+    ) -> list[Position]:
+        """See `GuardedStream.append_many`."""
+        work = self._stream.append_many(records, unchanged_since=unchanged_since, timeout=timeout)
+        return self._log._thread.call(work)
+
+    def submit(self, *args: object, **options: object) -> NoReturn:
+        """See `GuardedStream.submit`."""
+        self._stream.submit(*args, **options)
 
 
 async def _awaited(open_log: Callable[[], Awaitable[Log]]) -> Log:

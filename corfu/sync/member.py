@@ -14,16 +14,16 @@ from collections.abc import (
 )
 from contextlib import suppress
 from types import TracebackType
-from typing import Self, TypeVar
+from typing import Self
 
 from corfu.client.batch_options import BATCH_SIZE, BATCH_WAIT_S, BatchOptions
-from corfu.errors import UsageError
-from corfu.member import BatchHandler, Member, NotAwaitedError, RecordHandler, Worker
+from corfu.errors import NotAwaitedError, UsageError
+from corfu.member import BatchHandler, Member, RecordHandler, Worker
+from corfu.processing import Handler
 from corfu.streams import StreamRecord
-from corfu.sync.thread import LogThread
+from corfu.sync.tables import BlockingCaller
+from corfu.sync.thread import LogThread, run_blocking
 from corfu.types import Position
-
-T = TypeVar("T")
 
 _WAIT_S_MAX = 86_400.0
 """A queue rejects an infinite timeout. A worker that is woken early waits again."""
@@ -92,6 +92,15 @@ class SyncMember:
         """See `Member.run_batches`. Calls `handle` in this thread."""
         self._run(handle, 1, tries, dead, BatchOptions.checked(size, wait))
 
+    def process(self, handle: Handler, *, tries: int = 1, dead: str | None = None) -> None:
+        """See `Member.process`. Calls `handle` in this thread, with a `SyncTransaction`."""
+        job = self._member._begin_process(handle, tries, dead, self._worker)
+        try:
+            run_blocking(job.workers[0].process(job, BlockingCaller(self._thread)))
+        except UsageError:
+            self._thread.block_if_exiting()
+            raise
+
     def _run(
         self,
         handle: RecordHandler | BatchHandler,
@@ -105,7 +114,7 @@ class SyncMember:
 
         def work(worker: Worker) -> None:
             try:
-                _blocking(worker.work(job))
+                run_blocking(worker.work(job))
             except BaseException as error:  # noqa: BLE001 - such as SystemExit; raised below
                 job.failures.append(error)
 
@@ -116,7 +125,7 @@ class SyncMember:
                 thread = threading.Thread(target=work, args=(worker,), daemon=True)
                 thread.start()
                 threads.append(thread)
-            _blocking(job.workers[0].work(job))
+            run_blocking(job.workers[0].work(job))
         finally:
             job.halt()
             self._member._running = False
@@ -139,7 +148,7 @@ class SyncMember:
         if self._thread.is_forked:
             return
         try:
-            _blocking(self._member._release_slots(self._worker()))
+            run_blocking(self._member._release_slots(self._worker()))
         finally:
             if not self._thread.closed:
                 self._thread.call(self._member._exit(failed=error is not None))
@@ -189,7 +198,7 @@ class _BlockingWorker(Worker):
 
     def _wait_for_record(self) -> StreamRecord:
         try:
-            return _blocking(self.__anext__())
+            return run_blocking(self.__anext__())
         except StopAsyncIteration:
             raise StopIteration from None
         except UsageError:
@@ -198,7 +207,7 @@ class _BlockingWorker(Worker):
 
     def wait_for_batch(self) -> Sequence[StreamRecord] | None:
         try:
-            return _blocking(self.next_batch())
+            return run_blocking(self.next_batch())
         except UsageError:
             self._thread.block_if_exiting()
             raise
@@ -217,13 +226,3 @@ class _BlockingWorker(Worker):
 
     async def _in_loop(self, work: Coroutine[object, object, None]) -> None:
         self._thread.call(work)
-
-
-def _blocking(work: Coroutine[object, object, T]) -> T:
-    """Run a coroutine that never suspends."""
-    try:
-        work.send(None)
-    except StopIteration as end:
-        result: T = end.value
-        return result
-    raise AssertionError("a blocking worker has waited for an event loop")

@@ -178,3 +178,13 @@ def _new_loop() -> asyncio.AbstractEventLoop:
         time = staticmethod(time.monotonic)
 
     return PreciseLoop()
+
+
+def run_blocking(work: Coroutine[object, object, T]) -> T:
+    """Run a coroutine that never suspends."""
+    try:
+        work.send(None)
+    except StopIteration as end:
+        result: T = end.value
+        return result
+    raise AssertionError("a blocking worker has waited for an event loop")

@@ -11,15 +11,16 @@ from itertools import islice
 from typing import NamedTuple
 
 from corfu.messages import (
-    ARCHIVE_VERSION,
     COMMANDS_STREAM,
     DIRECTORY_VERSION,
     GATEWAYS_VERSION,
+    GUARDED_VERSION,
     HANDLES_REMOVAL,
     NAMES_PER_MESSAGE_MAX,
     REMOVAL_VERSION,
     SHAPES_PER_COMMAND_MAX,
     CellsAre,
+    CreateGuarded,
     CreateKey,
     DirectoryIs,
     FindStreams,
@@ -167,6 +168,8 @@ class DirectoryHandler:
             is_open = core.directory.has_removal
         elif isinstance(message, SetArchive):
             is_open = core.directory.supports_archive
+        elif isinstance(message, CreateGuarded):
+            is_open = core.directory.supports_guarded
         why = "too many wait" if is_open else "not every replica has answered it"
         core.reject(message.request, sender, Rejection.BUSY, why)
 
@@ -203,7 +206,7 @@ class DirectoryHandler:
 
     def _on_get_directory(self, message: GetDirectory, sender: Address, _now: float) -> None:
         own, is_open = self._core.identity.incarnation, self._core.directory.is_open
-        self.send(sender, DirectoryIs(message.request, own, ARCHIVE_VERSION, is_open))
+        self.send(sender, DirectoryIs(message.request, own, GUARDED_VERSION, is_open))
 
     def _on_directory_is(self, message: DirectoryIs, _sender: Address, now: float) -> None:
         replicas = {replica.incarnation for replica in self._core.state.replicas}

@@ -46,6 +46,7 @@ from corfu.sequencer.state.groups import (
     packed_ranges,
     room_for_ranges,
 )
+from corfu.sequencer.state.guarded_rows import done_table_of
 from corfu.sequencer.state.model import ApplyResult
 from corfu.sequencer.state.retention import OffsetAges
 from corfu.timers import Timer, Timers
@@ -211,6 +212,7 @@ class GroupCoordinator:
                 self._drop_silent()
                 self._arm()
         group.read(row, mapping)
+        group.is_mapping_fixed = done_table_of(self._core.directory, id_) is not None
         return group
 
     @property

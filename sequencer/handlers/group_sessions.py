@@ -47,6 +47,8 @@ class GroupSessions:
         self.gaps = GroupGaps()
         self.is_paused = False
         """Whether all slots are being revoked, so that the slot mapping can change."""
+        self.is_mapping_fixed = False
+        """Whether the group has a done table, whose rows are by slot (`done-fixes-mapping`)."""
         self._row = b""
         self.read(row, mapping)
         self.targets = TargetAssignment(self.table.ranges)
@@ -134,7 +136,7 @@ class GroupSessions:
 
         Without gateways the mappings agree, and only the stored one lets units filter by slot.
         """
-        if not has_gateways or self.of_gateways or self._unheard:
+        if not has_gateways or self.of_gateways or self._unheard or self.is_mapping_fixed:
             return None
         if not (self._legacy or self.targets):
             return None

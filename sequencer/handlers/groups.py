@@ -20,6 +20,7 @@ from corfu.messages import (
     GetGroupMapping,
     GroupDone,
     GroupHeartbeat,
+    GroupId,
     GroupIs,
     GroupMappingIs,
     GroupMessage,
@@ -57,6 +58,7 @@ from corfu.sequencer.state.groups import (
     find_group,
     mapping_of,
 )
+from corfu.sequencer.state.guarded_rows import all_guarded, readable_id
 from corfu.sequencer.state.model import ApplyResult
 from corfu.types import Address, Offset, Position, RequestId, StreamId
 
@@ -209,6 +211,11 @@ class ConsumerGroupHandler:
 
         self._directory_handler.propose(command, done, self._coordinator.now)
 
+    def is_remapping(self, id_: GroupId) -> bool:
+        """Return True if a group's slot mapping is about to change."""
+        group, has_gateways = self._coordinator.group(id_), self._core.directory.has_gateways
+        return group is not None and group.next_step(has_gateways=has_gateways) is not None
+
     def _open(self, message: OpenGroup, sender: Address) -> None:
         directory, names = self._core.directory, tuple(sorted(set(message.streams)))
         problem = next(filter(None, map(name_problem, names)), None)
@@ -227,7 +234,7 @@ class ConsumerGroupHandler:
             self._directory_handler.send(sender, GroupDone(message.request, found[0]))
 
     def _create(self, message: OpenGroup, sender: Address, names: tuple[str, ...]) -> None:
-        ids = [self._core.directory.stream_id(name) for name in names]
+        ids = [readable_id(self._core.directory, name) for name in names]
         if None in ids:
             text = f"there is no stream {names[ids.index(None)]!r}"
             self._refuse(message, sender, GroupRefusal.NO_STREAM, text)
@@ -408,4 +415,5 @@ class ConsumerGroupHandler:
         if not self._stream_names.keys() >= set(streams):
             names = directory.entries(Kind.STREAM)
             self._stream_names = {directory.number(Kind.STREAM, n): n.decode() for n in names}
+            self._stream_names |= {each.id: each.name for each in all_guarded(directory)}
         return tuple(sorted(self._stream_names.get(id_, str(id_)) for id_ in streams))

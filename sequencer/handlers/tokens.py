@@ -21,7 +21,9 @@ from corfu.messages import (
     Deliver,
     GetTail,
     GetToken,
+    GetTokenIf,
     Grant,
+    MayHaveChanged,
     Rejected,
     Rejection,
     RelayAppend,
@@ -30,6 +32,8 @@ from corfu.messages import (
 from corfu.sequencer.settings import STEADY_S, TOKENS_PER_REQUEST_MAX, SequencerSettings
 from corfu.sequencer.units.planner import NO_OUTAGE
 from corfu.types import Address, Epoch, Incarnation, Offset, RequestId
+
+from .conditions import ConditionBudget, WriteMarks, is_well_formed
 
 if TYPE_CHECKING:
     from corfu.fastpath._native import FastPathHandler
@@ -311,7 +315,7 @@ class TokenReply(Struct, frozen=True):
     """A message to send in response to a token request, and its destination."""
 
     to: Address
-    message: Grant | Rejected | Relayed | Deliver
+    message: Grant | MayHaveChanged | Rejected | Relayed | Deliver
 
 
 class TokenHandler:
@@ -333,6 +337,9 @@ class TokenHandler:
         self._waiting: OrderedDict[RequestId, tuple[GetToken, Address, float]] = OrderedDict()
         self._wanted = 0
         self._ran_out = False
+        self._marks = WriteMarks(grants.next, settings.written_hashes_max)
+        self._budget = ConditionBudget()
+        self._issued_conditionally = 0
         self.outage = NO_OUTAGE
         """The chains that accept no appends."""
 
@@ -386,6 +393,8 @@ class TokenHandler:
             return []
         if self.outage.is_total and not paused:
             return [self._reject_for_outage(request, sender)]
+        if isinstance(request, GetTokenIf) and (refusal := self._admit(request, sender, now)):
+            return [refusal]
         grants.record_request(request, now)
         if not self._waiting and not paused and self._has_room(request.count):
             return [self._grant(request, sender, now)]
@@ -474,8 +483,24 @@ class TokenHandler:
     def _has_room(self, count: int) -> bool:
         return self.grants.has_room(self.outage.next_range(self.next, count).end - self.next)
 
+    def _admit(self, request: GetTokenIf, sender: Address, now: float) -> TokenReply | None:
+        """Return the rejection of a conditional request that is invalid or too costly now."""
+        if not is_well_formed(request):
+            return self._reject(request, sender, Rejection.MALFORMED, "hashes")
+        if request.snapshot > self.next:
+            return self._reject(request, sender, Rejection.MALFORMED, "snapshot above the tail")
+        if not self._budget.admits(request, self.issued - self._issued_conditionally, now):
+            return self._reject(request, sender, Rejection.BUSY, "too many conditions")
+        return None
+
     def _grant(self, request: GetToken, sender: Address, now: float) -> TokenReply:
         offsets = self.outage.next_range(self.next, request.count)
+        # Rule `checked-at-grant`: a request may have waited, while others were granted.
+        if isinstance(request, GetTokenIf):
+            if (until := self._marks.snapshot_needed(request)) > request.snapshot:
+                return TokenReply(sender, MayHaveChanged(request.request, self.epoch, until))
+            self._marks.mark(request, offsets.start)
+            self._issued_conditionally += 1
         if offsets.start > self.next:
             self._passed_over += offsets.start - self.next
             self.grants.skip(offsets.start - self.next, now)

@@ -63,6 +63,8 @@ WITH_REMOVAL_VERSION = 5
 """Format version of a folder whose directory can remove streams."""
 WITH_ARCHIVE_VERSION = 6
 """Format version of a folder whose directory is open to the archive."""
+WITH_GUARDED_VERSION = 7
+"""Format version of a folder whose directory is open to guarded streams."""
 
 _MAGIC = b"CORFUSEQ"
 _HEADER = struct.Struct("<8sHQ")
@@ -102,10 +104,10 @@ def read_identity(disk: Disk) -> ReplicaIdentity:
     if len(data) < _HEADER.size or not data.startswith(_MAGIC):
         raise CorruptionError(IDENTITY_NAME, "byte 0 on: not the identity of a sequencer replica")
     _, version, digest = _HEADER.unpack_from(data)
-    if not FORMAT_VERSION <= version <= WITH_ARCHIVE_VERSION:
+    if not FORMAT_VERSION <= version <= WITH_GUARDED_VERSION:
         raise CorruptionError(
             IDENTITY_NAME,
-            f"format version {version}; this program knows up to {WITH_ARCHIVE_VERSION}",
+            f"format version {version}; this program knows up to {WITH_GUARDED_VERSION}",
         )
     body = data[_HEADER.size :]
     if digest != xxhash.xxh3_64_intdigest(body):
@@ -460,6 +462,8 @@ def _keep_old_versions_out(
 
 
 def _version_with(directory: Directory) -> int:
+    if directory.supports_guarded:
+        return WITH_GUARDED_VERSION
     if directory.supports_archive:
         return WITH_ARCHIVE_VERSION
     if directory.has_removal:

@@ -8,6 +8,7 @@ from corfu.types import Slot
 
 from .archive import ConfigureArchive, RaiseLogStart, capped_trim_mark
 from .directory import CreateStreams, Directory, DirectoryCommand
+from .guarded import AddGuarded
 from .machine import apply
 from .model import ACCEPTED, ApplyResult, Command, RaiseTrimMark, ReplicaState, rejected
 from .policies import reveal
@@ -24,6 +25,8 @@ def apply_command(
             command = RaiseLogStart(min(mark, state.closed_until))
         case ConfigureArchive():
             command = replace(command, trim_mark=state.trim_mark)
+        case AddGuarded():
+            command = replace(command, start=state.closed_until)
         case CreateStreams(names):
             reveal(directory, names)
         case _:

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import enum
 import struct
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 
 from msgspec import Struct
 from xxhash import xxh3_64_intdigest
@@ -20,10 +20,12 @@ from corfu.messages import (
     CELLS_MAX,
     GATEWAYS_VERSION,
     GROUPS_MAX,
+    GUARDED_MAX,
     HIDDEN_STREAMS_MAX,
     REMOVAL_VERSION,
     SLOT_RANGES_MAX,
     STREAMS_MAX,
+    guarded_refusal,
     is_internal,
     name_problem,
 )
@@ -49,6 +51,7 @@ class Kind(enum.IntEnum):
     POLICY = 13
     ACCEPTED = 14
     MAPPING = 15
+    GUARDED = 16
 
 
 KEYS_VERSION = 2
@@ -59,6 +62,7 @@ _LIMITS = {
     Kind.GROUP: ("groups", GROUPS_MAX),
     Kind.RANGES: ("runs", SLOT_RANGES_MAX),
     Kind.CELL: ("cells", CELLS_MAX),
+    Kind.GUARDED: ("guarded streams", GUARDED_MAX),
 }
 
 _INTERNAL_STREAMS = 8
@@ -70,6 +74,8 @@ _OPENED_AT, _LAST_ID = b"opened", b"id"
 
 EXEMPT_STREAMS = b"exempt"
 """The row with the number of streams that do not count towards the limit; see `StartRemoval`."""
+
+GUARDED_OPEN = b"guarded"
 
 ARCHIVE_OPEN, ARCHIVE_CONFIG = b"open", b"config"
 STREAMS_REVISION, HIDDEN_STREAMS = b"revision", b"hidden"
@@ -138,8 +144,9 @@ class Directory:
         return StreamId(self.number(Kind.STREAM, name.encode())) or None
 
     def has_streams(self, ids: Iterable[StreamId]) -> bool:
-        """Return True if streams with all these ids exist."""
-        return {id_.to_bytes(8, "little") for id_ in ids} <= {*self.entries(Kind.STREAM).values()}
+        """Return True if plain or guarded streams with all these ids exist."""
+        missing = {id_.to_bytes(8, "little") for id_ in ids} - {*self.entries(Kind.STREAM).values()}
+        return not missing or missing <= {row[:8] for row in self.entries(Kind.GUARDED).values()}
 
     @property
     def opened_at(self) -> Slot:
@@ -172,6 +179,11 @@ class Directory:
         return self.get(Kind.ARCHIVE, ARCHIVE_OPEN) is not None
 
     @property
+    def supports_guarded(self) -> bool:
+        """Whether guarded streams may be created."""
+        return self.get(Kind.OWN, GUARDED_OPEN) is not None
+
+    @property
     def has_archive(self) -> bool:
         """Whether the archive is on. It is never turned off."""
         return self.get(Kind.ARCHIVE, ARCHIVE_CONFIG) is not None
@@ -198,8 +210,10 @@ class Directory:
                 self.put_number(Kind.STREAM, name.encode(), self.new_id())
         return refusal
 
-    def names_problem(self, names: Iterable[str]) -> str | None:
-        """Return why one of these is not a valid stream name; None if all are valid."""
+    def names_problem(self, names: Sequence[str]) -> str | None:
+        """Return why one of these cannot be the name of a plain stream; None if all can."""
+        if guarded := [name for name in names if name.encode() in self.entries(Kind.GUARDED)]:
+            return guarded_refusal(guarded[0])
         of_users = (name for name in names if not (is_internal(name) and self.has_gateways))
         return next(filter(None, map(name_problem, of_users)), None)
 

@@ -33,6 +33,8 @@ from corfu.messages import (
 from corfu.types import OFFSET_MAX, Ballot, Position, ReplicaId, StreamId
 
 from .directory import STREAMS_REVISION, Directory, DirectoryCommand, Kind
+from .guarded_rows import done_table_of
+from .policies import expire_stream
 
 _U32_END = 1 << 32
 
@@ -50,6 +52,11 @@ OLD_FENCE = "the group's slots were reassigned meanwhile: try again"
 HAS_MEMBERS = "the group has members: stop them first"
 TOO_MANY_RANGES = str(LimitError("runs", SLOT_RANGES_MAX))
 TOO_MANY_GROUPS = str(LimitError("groups", GROUPS_MAX))
+_NO_REWIND = (
+    "the group processes each record exactly once, and would skip all that it has processed: to "
+    "process them again, remove the group (corfu group rm)"
+)
+"""Rule `no-silent-rewind`."""
 _LATER_LEADER = "a later leader has granted leases"
 MALFORMED = "the request has invalid slots, streams or cursors"
 
@@ -104,6 +111,7 @@ def mapping_of(directory: Directory, group: GroupId) -> GroupMapping:
     if row is None:
         return GroupMapping()
     current, has_barrier, offset, index = _MAPPING.unpack(row)
+    has_barrier = has_barrier and done_table_of(directory, group) is None
     return GroupMapping(SlotMapping(current), Position(offset, index) if has_barrier else None)
 
 
@@ -396,6 +404,10 @@ class ResetRanges(DirectoryCommand, frozen=True):
             return None
         if any(r.fence > to.fence for r in table.ranges if r.first < to.end and to.first < r.end):
             return OLD_FENCE
+        reset = (r for r in table.ranges if r.first < to.end and to.first < r.end)
+        rewinds = not self.forward_only and any(to.cursor < slots.cursor for slots in reset)
+        if rewinds and done_table_of(directory, self.group) is not None:
+            return _NO_REWIND
 
         def changed(slots: OwnedRange) -> OwnedRange:
             if self.forward_only and slots.cursor >= to.cursor:
@@ -440,6 +452,9 @@ class SwitchMapping(DirectoryCommand, frozen=True):
             return _LATER_LEADER
         if any(slots.member != NO_MEMBER for slots in table.ranges):
             return HAS_MEMBERS
+        if done_table_of(directory, self.group) is not None:
+            # Rule `done-fixes-mapping`.
+            return None
         current, barrier = mapping_of(directory, self.group).current, None
         cursors = [slots.cursor for slots in table.ranges]
         if current != self.to and (self.rewind or min(cursors) == max(cursors)):
@@ -475,4 +490,7 @@ class DeleteGroup(DirectoryCommand, frozen=True):
         directory.remove(Kind.RANGES, _key(self.group))
         directory.remove(Kind.MAPPING, _key(self.group))
         directory.remove(Kind.ACCEPTED, _key(self.group))
+        if (done := done_table_of(directory, self.group)) is not None:
+            directory.remove(Kind.GUARDED, done.name.encode())
+            expire_stream(directory, done.id)
         return None

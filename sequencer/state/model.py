@@ -48,6 +48,7 @@ from .credentials import ChangeKeys
 from .directory import CreateStreams, Directory, DirectoryCommand, OpenDirectory, OpenKeys
 from .gateways import ChangeCell, ChangeShapes, OpenGateways
 from .groups import ChangeRanges, CreateGroup, DeleteGroup, ResetRanges, SwitchMapping
+from .guarded import AddGuarded, OpenGuarded
 from .policies import ChangeStarts, ChangeStream, ChangeTopicPolicies
 from .removal import DeleteStreams, KeepStreams, OpenRemoval, StartRemoval
 from .retention import ChangeRetention, RecordTailSample
@@ -448,6 +449,8 @@ KINDS: dict[int, type[Command]] = {
     46: ChangeStream,
     47: ChangeTopicPolicies,
     48: ChangeStarts,
+    49: OpenGuarded,
+    50: AddGuarded,
 }
 KIND_OF: dict[type[Command], int] = {command: number for number, command in KINDS.items()}
 

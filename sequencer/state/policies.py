@@ -15,6 +15,7 @@ from corfu.messages import (
     ARCHIVE_IS_OFF,
     KEEP_FOREVER,
     STREAM_HAS_CHANGED,
+    GuardedInfo,
     PolicyOwner,
     PolicyVersions,
     StreamChange,
@@ -26,8 +27,11 @@ from corfu.messages import (
 from corfu.types import StreamId
 
 from .directory import HIDDEN_STREAMS, STREAMS_REVISION, Directory, DirectoryCommand, Kind
+from .guarded_rows import all_tables
 from .marks import ARCHIVED, EVICT_UNTIL, mark_of, raise_mark
 from .retention import retention_of
+
+_COMPACTED = replace(KEEP_FOREVER, compacts=True, tombstones_s=24 * 3600)
 
 _REVISION_BYTES = 8
 """A row starts with its revision, so that finding the changed rows decodes no others."""
@@ -106,8 +110,21 @@ def protect_compacted(directory: Directory, names: Iterable[bytes]) -> None:
     for name in names:
         state = state_of(directory, StreamId(directory.number(Kind.STREAM, name)))
         if state.owner is PolicyOwner.NOBODY:
-            policy = replace(KEEP_FOREVER, compacts=True, tombstones_s=24 * 3600)
-            store_state(directory, replace(state, owner=PolicyOwner.UNADOPTED, policy=policy))
+            store_state(directory, replace(state, owner=PolicyOwner.UNADOPTED, policy=_COMPACTED))
+
+
+def protect_tables(directory: Directory, tables: Iterable[GuardedInfo]) -> None:
+    """Compact these tables, and keep their rows forever."""
+    for table in tables:
+        store_state(directory, StreamState(table.id, owner=PolicyOwner.ADMIN, policy=_COMPACTED))
+
+
+def expire_stream(directory: Directory, stream: StreamId) -> None:
+    """Delete the records of a stream that has lost its name, and then forget its state."""
+    if directory.has_archive:
+        # The worker forgets a state like that of a deleted topic.
+        state, policy = state_of(directory, stream), StreamPolicy(inherits=False, time_s=1)
+        store_state(directory, replace(state, owner=PolicyOwner.TOPIC, policy=policy))
 
 
 def is_hidden(directory: Directory, name: str) -> bool:
@@ -147,6 +164,9 @@ class ChangeStream(DirectoryCommand, frozen=True):
             return ARCHIVE_IS_OFF
         if not directory.has_streams([change.stream]):
             return "the stream does not exist"
+        # Rule `whole-or-error`.
+        if any(table.id == change.stream for table in all_tables(directory)):
+            return "the stream is a table, which keeps each row until that row is deleted"
         if old.version != change.based_on:
             is_done = (old.owner, old.policy) == (change.owner, change.policy)
             is_done &= old.start >= change.start and old.is_hidden >= change.hides

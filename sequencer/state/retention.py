@@ -17,6 +17,7 @@ from corfu.trim_holds import STATE_TOPIC_REMEDY
 from corfu.types import Offset
 
 from .directory import Directory, DirectoryCommand, Kind
+from .guarded_rows import all_tables
 
 SAMPLES_MAX = 1024
 """Beyond this, old samples are thinned. Over a year, ages are at most 3 % too low."""
@@ -68,7 +69,14 @@ def retention_of(directory: Directory) -> Retention:
 def retention_problem(directory: Directory, retention: Retention) -> str | None:
     """Return why this policy is not allowed (rule `compacted-or-retention`); else None."""
     compacted = directory.entries(Kind.COMPACTED)
-    if directory.has_archive or not (compacted and retention.trims):
+    if directory.has_archive or not retention.trims:
+        return None
+    if tables := all_tables(directory):
+        return (
+            f"a retention would delete rows of tables ({tables[0].name}): turn the archive on "
+            "first, which keeps them (corfu archive on)"
+        )
+    if not compacted:
         return None
     more = f" and {len(compacted) - 1:,} more" if len(compacted) > 1 else ""
     return (

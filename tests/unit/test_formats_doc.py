@@ -25,7 +25,7 @@ from corfu.batches import check_batch, encode_batches, open_batch
 from corfu.compression import CodecName, Compression, EntryCodec
 from corfu.config import LinkSettings
 from corfu.embedded.group_file import StoredGroup, encode_groups, read_groups
-from corfu.embedded.names import encode_names, read_names
+from corfu.embedded.names import StoredNames, encode_names, read_names
 from corfu.journal.execute import execute_all
 from corfu.journal.recovery import create
 from corfu.journal.scan import scan_file
@@ -266,8 +266,8 @@ def test_embedded_identity_example_agrees() -> None:
 def test_streams_of_an_embedded_log_example_agrees() -> None:
     disk, data = FakeDisk(), hex_of("embedded-streams")
     disk.write("streams", 0, data)
-    assert read_names(disk, "log") == value_of("embedded-streams")
-    assert encode_names(value_of("embedded-streams")) == data
+    assert read_names(disk, "log").ids == value_of("embedded-streams")
+    assert encode_names(StoredNames(value_of("embedded-streams"), {})) == data
 
 
 def test_groups_of_an_embedded_log_example_agrees() -> None:

@@ -50,6 +50,7 @@ MUTATIONS = some(200_000)
 ENDLESS = (
     "ImagePart",
     "ArchivePart",
+    "GetTokenIf",
     "Write",
     "Forward",
     "FanOutWrite",

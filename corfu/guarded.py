@@ -1,0 +1,176 @@
+"""`GuardedStream`: a stream whose appends can be conditional."""
+
+# ruff: noqa: ASYNC109 - a timeout says what became of the call; asyncio.timeout cannot.
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from contextlib import aclosing
+from datetime import datetime
+from functools import partial
+from typing import TYPE_CHECKING, NoReturn
+
+from corfu.backend import Backend
+from corfu.client.large_limits import check_large
+from corfu.client.packing import EntrySize
+from corfu.conditions import Condition, ReadKeys, written_keys
+from corfu.errors import (
+    ChangedError,
+    LogStateError,
+    NotAppendedError,
+    TooLargeError,
+    UnavailableError,
+    UsageError,
+)
+from corfu.labels import NewRecord
+from corfu.messages import GuardedInfo, GuardedKind
+from corfu.places import checked_offset
+from corfu.streams import GivenHeaders, Stream
+from corfu.types import Offset, Position
+
+if TYPE_CHECKING:
+    from corfu.log import Log
+
+
+class GuardedStream(Stream):
+    """A stream whose appends can depend on what it holds. Created by `Log.stream(guarded=True)`.
+
+    It is read like any other stream. A stream is guarded from its creation, or never. Appends are
+    not batched, and only those that follow one another are ordered.
+    """
+
+    def __repr__(self) -> str:
+        return f"<GuardedStream {self._name!r}>"
+
+    async def create(self, *, timeout: float | None = None) -> None:
+        """Create the stream if it does not exist. Raises UsageError if it is plain, or a table."""
+        await self._open(self._log._deadline(timeout))
+
+    async def append(
+        self,
+        data: bytes | None,
+        *,
+        key: bytes | str | None = None,
+        headers: GivenHeaders = None,
+        time: float | datetime | None = None,
+        unchanged_since: int | None = None,
+        timeout: float | None = None,
+    ) -> Position:
+        """Append one record, and return its position once it is durable.
+
+        With `unchanged_since`, the record is appended only if the stream has no record of its key
+        from that offset on; without a key, no record at all. Pass the tail up to which you have
+        read, or one more than the offset of the key's last record. See also `Stream.append`.
+
+        Raises:
+            ChangedError: The condition does not hold, or the offsets that it covers were trimmed,
+                evicted or lost. Nothing was appended: read again, and decide again.
+            UsageError: `unchanged_since` is above the tail.
+        """
+        record = self.record(data, key=key, headers=headers, time=time)
+        return (await self._append((record,), unchanged_since, timeout))[0]
+
+    async def append_many(
+        self,
+        records: Sequence[bytes | NewRecord],
+        *,
+        unchanged_since: int | None = None,
+        timeout: float | None = None,
+    ) -> list[Position]:
+        """Append records atomically, if the condition of `append` holds for each of them.
+
+        Raises:
+            TooLargeError: The records do not fit in one append.
+        """
+        own = self._own_records(records)
+        return await self._append(own, unchanged_since, timeout) if own else []
+
+    def submit(self, *_args: object, **_options: object) -> NoReturn:
+        """Raise UsageError: records of a guarded stream cannot be queued."""
+        raise UsageError(f"the stream {self._name!r} is guarded: use append or append_many")
+
+    async def _open(self, deadline: float) -> GuardedInfo:
+        return await open_guarded(self._log._backend, self._name, GuardedKind.STREAM, deadline)
+
+    async def _append(
+        self, records: tuple[NewRecord, ...], since: int | None, timeout: float | None
+    ) -> list[Position]:
+        log, backend = self._log, self._log._backend
+        deadline = log._deadline(timeout)
+        snapshot = Offset(0) if since is None else checked_offset(since)
+        check_one_append(records, large=backend.allows_large)
+        try:
+            stream = await self._open(deadline)
+            if snapshot > backend.known.tail and snapshot > (await backend.edges(deadline)).tail:
+                raise UsageError(f"unchanged_since={snapshot} is above the tail of this log")
+        except UnavailableError as error:
+            raise NotAppendedError(str(error)) from error
+        keys = written_keys(records, (self._name,))[self._name]
+        read: ReadKeys = None if any(each.key is None for each in records) else keys
+        condition = Condition(
+            snapshot,
+            {} if since is None else {stream.id: read},
+            {stream.id: keys},
+            partial(_check_stream, log, stream, read),
+        )
+        return list(await backend.append_if(records, condition, deadline))
+
+
+async def _check_stream(
+    log: Log, stream: GuardedInfo, keys: ReadKeys, start: Offset, until: Offset, deadline: float
+) -> Offset:
+    """See `CheckLog`. Compaction may have changed the archive, so only the units count."""
+    backend, first = log._backend, max(start, stream.start)
+    if first >= until:
+        return until
+    why = f"the offsets since {start} are no longer on the storage units"
+    batches = log._select_streams(
+        {stream.id: stream.name}, first, until, timeout_s=max(deadline - log._now(), 0.001)
+    )
+    try:
+        async with aclosing(batches):
+            while first >= backend.archived_until and (batch := await anext(batches, None)):
+                for record in batch.records:
+                    if keys is None or record.key in keys:
+                        what = "" if keys is None else f"the key {record.key!r:.60} of "
+                        raise ChangedError(
+                            f"{what}stream {stream.name} has changed at {record.position}"
+                        )
+    except LogStateError as error:
+        raise ChangedError(f"stream {stream.name} may have changed: {error}") from error
+    if first < backend.archived_until:
+        raise ChangedError(f"stream {stream.name} may have changed: {why}")
+    return until
+
+
+async def open_guarded(
+    backend: Backend, name: str, kind: GuardedKind, deadline: float
+) -> GuardedInfo:
+    """Return a guarded stream, which is created if necessary. It must be of this kind."""
+    found = backend.guarded.get(name) or await backend.create_guarded(name, kind, deadline)
+    return checked_kind(found, kind)
+
+
+def checked_kind(stream: GuardedInfo, kind: GuardedKind) -> GuardedInfo:
+    """Return `stream`, or raise UsageError if it is of another kind."""
+    if stream.kind is kind:
+        return stream
+    if stream.kind is GuardedKind.TABLE:
+        raise UsageError(f"{stream.name!r} is a table: write to it with log.table(name)")
+    raise UsageError(f"{stream.name!r} is a guarded stream, and not a table")
+
+
+def check_one_append(records: tuple[NewRecord, ...], *, large: bool) -> None:
+    """Raise TooLargeError unless the records fit in one entry, or in a `large` append."""
+    if not EntrySize(records).is_large:
+        return
+    if not large:
+        raise TooLargeError(
+            f"these {len(records):,} records must be appended atomically, but exceed one entry "
+            "(1 MiB, and 64 KB of keys and headers): write less at a time, or connect with "
+            "large=True"
+        )
+    try:
+        check_large(records)
+    except UsageError as error:
+        raise TooLargeError(str(error)) from None

@@ -1,0 +1,114 @@
+"""Messages about guarded streams and conditional appends, numbered 171 to 179.
+
+A replica older than `GUARDED_VERSION` does not reply to them.
+"""
+
+from __future__ import annotations
+
+import enum
+
+from msgspec import Struct
+
+from corfu.keys import Role
+from corfu.messages.directory import name_problem
+from corfu.messages.kinds import numbered
+from corfu.messages.sequencer import GetToken, SequencerMessage
+from corfu.types import Epoch, Offset, StreamId
+
+GUARDED_VERSION = 6
+"""The version in `DirectoryIs` from which a replica supports guarded streams."""
+
+GUARDED_MAX = 20_000
+"""The maximum number of guarded streams and tables, including the internal ones."""
+
+CONDITION_HASHES_MAX = 4096
+
+IS_GUARDED = "is guarded"
+"""Part of the reason with which the leader refuses a guarded stream's name in other requests."""
+
+DONE_PREFIX = "done:"
+"""With a group's id, the name of the table that records what the group has processed."""
+
+_INTERNAL_PREFIXES = (DONE_PREFIX, "mirror:")
+
+
+class GuardedKind(enum.IntEnum):
+    """What a guarded stream is used as. The numbers are stored."""
+
+    STREAM = 1
+    TABLE = 2
+
+
+class GuardedInfo(Struct, frozen=True):
+    """A guarded stream. It has no record below the offset `start`."""
+
+    name: str
+    id: StreamId
+    kind: GuardedKind
+    start: Offset
+
+
+def guarded_name_problem(name: str) -> str | None:
+    """Return why `name` is not valid for a guarded stream, which may be internal; else None."""
+    return name_problem(name.replace(":", ".", 1) if name.startswith(_INTERNAL_PREFIXES) else name)
+
+
+def guarded_refusal(name: str) -> str:
+    """Return the reason for refusing a plain append to a guarded stream."""
+    return (
+        f"the stream {name!r} {IS_GUARDED}: write to it with log.stream(name, guarded=True) or "
+        "log.table(name). Programs from before guarded streams cannot read it either"
+    )
+
+
+def not_guarded_refusal(name: str) -> str:
+    """Return the reason for refusing to guard an existing stream."""
+    return f"{name!r} is a plain stream, and only a new stream can be guarded: choose another name"
+
+
+@numbered(171, Role.WRITER)
+class GetTokenIf(GetToken, frozen=True):
+    """Client to leader: request one token, unless what was read has changed since `snapshot`.
+
+    `hashes` has big-endian u64 hashes: first `reads` of what was read, then those of what the entry
+    writes. The reply is a `Grant` or a `MayHaveChanged`.
+    """
+
+    snapshot: Offset
+    reads: int
+    hashes: bytes
+
+
+@numbered(172, reply=True)
+class MayHaveChanged(SequencerMessage, frozen=True):
+    """Leader to client: no token, because the offsets below `until` may have a conflict."""
+
+    epoch: Epoch
+    until: Offset
+
+
+@numbered(173, Role.WRITER)
+class CreateGuarded(SequencerMessage, frozen=True):
+    """Client to leader: create a guarded stream, unless it exists. The reply is a `GuardedAre`."""
+
+    name: str
+    kind: GuardedKind
+
+
+@numbered(174, Role.READER)
+class FindGuarded(SequencerMessage, frozen=True):
+    """Client to leader: return those of `names` that are guarded streams.
+
+    Without names, return a page of all guarded streams whose ids are above `after`.
+    """
+
+    names: tuple[str, ...]
+    after: StreamId = StreamId(0)
+
+
+@numbered(175, reply=True)
+class GuardedAre(SequencerMessage, frozen=True):
+    """Leader to client: guarded streams. `more` says that another page follows."""
+
+    streams: tuple[GuardedInfo, ...]
+    more: bool = False

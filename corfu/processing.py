@@ -1,0 +1,233 @@
+"""Exactly-once processing: commits a handler's writes together with the records that it has done.
+
+The group's *done table* has the last processed position of each hash slot. Every commit reads and
+writes the rows of its records, so of two members with one record only one commits, whatever their
+leases say (rule `done-decides`). The group's cursors follow later, as lower bounds.
+"""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import Awaitable, Callable, Coroutine, Sequence
+from typing import TYPE_CHECKING, NamedTuple, TypeVar
+
+from corfu.client.batch_options import RETRY_S_MAX, RETRY_S_MIN
+from corfu.client.dead_letters import MemberCrashedError, append_dead_letter
+from corfu.errors import (
+    AppendError,
+    ChangedError,
+    NotAwaitedError,
+    OldReplicaError,
+    TooLargeError,
+    UnavailableError,
+)
+from corfu.labels import NewRecord
+from corfu.runtime.loggers import LOG
+from corfu.stream_records import StreamRecord
+from corfu.tables import Table
+from corfu.transactions import Caller, Transaction
+from corfu.types import Position
+
+if TYPE_CHECKING:
+    from corfu.log import Log
+
+T = TypeVar("T")
+
+Handler = Callable[..., object]
+"""A function of a transaction and a record. It may be `async`."""
+
+PROCESS_BATCH_SIZE = 1000
+
+_SLOT, _POSITION = struct.Struct(">H"), struct.Struct(">QI")
+"""The key and the value of a row of the done table."""
+
+_HANDLING_S = 0.2
+"""After this much time in the handler, the records so far are committed."""
+
+
+def done_row(slot: int, position: Position) -> tuple[bytes, bytes]:
+    """Return the key and value of a row of a done table."""
+    return _SLOT.pack(slot), _POSITION.pack(*position)
+
+
+def decode_done_row(key: bytes, value: bytes) -> tuple[int, Position]:
+    """Return the slot and the last processed position of a row of a done table."""
+    return _SLOT.unpack(key)[0], Position(*_POSITION.unpack(value))
+
+
+class ProcessOptions(NamedTuple):
+    """The validated arguments of `Member.process`, and the group's name and done table."""
+
+    handle: Handler
+    tries: int
+    dead: str | None
+    group: str
+    done: Table
+    allows_large: bool
+
+
+class _Progress(NamedTuple):
+    """How many leading records are now done, and the error of the next one if it has failed."""
+
+    records: int
+    error: Exception | None = None
+
+
+class Processor:
+    """Processes the batches of one member, in as few transactions as possible."""
+
+    def __init__(
+        self,
+        log: Log,
+        caller: Caller,
+        options: ProcessOptions,
+        now: Callable[[], float],
+        pause: Callable[[float], Awaitable[bool]],
+    ) -> None:
+        """`pause` waits some seconds, and returns False if the batch must be given up instead."""
+        self._log = log
+        self._caller = caller
+        self._options = options
+        self._now = now
+        self._pause = pause
+        self._size = PROCESS_BATCH_SIZE
+        """The number of records per transaction, halved when they do not fit in one append."""
+
+    async def open(self) -> bool:
+        """Create the done table. Return False if the member has stopped meanwhile."""
+        done = self._options.done
+
+        async def create() -> bool:
+            await self._caller.in_loop(done.create())
+            return True
+
+        return bool(await self._until_available(create))
+
+    async def process(self, batch: Sequence[StreamRecord], crashes: int) -> bool:
+        """Process a batch. Return True once all its records are done.
+
+        `crashes` is the number of processes that have died while handling its first record.
+        """
+        options, left = self._options, list(batch)
+        tried = crashes if options.dead is not None else 0
+        error: Exception = MemberCrashedError(
+            f"the process died in {tried} of {options.tries} tries"
+        )
+        while left:
+            if tried >= options.tries:
+                progress = await self._give_up(left[0], error)
+            else:
+                progress = await self._until_available(lambda: self._attempt(left[: self._size]))
+            if progress is None:
+                return False
+            del left[: progress.records]
+            tried = 0 if progress.records else tried
+            if progress.error is not None:
+                error, tried = progress.error, tried + 1
+                self._report(left[0], error, tried)
+                pause_s = min(RETRY_S_MIN * 2 ** min(tried - 1, 16), RETRY_S_MAX)
+                if tried < options.tries and not await self._pause(pause_s):
+                    return False
+        return True
+
+    def _report(self, record: StreamRecord, error: Exception, tried: int) -> None:
+        """Log a failed call of the handler, or raise its error if that ends the processing."""
+        options = self._options
+        what = f"record {record.position} of {record.stream}, try {tried} of {options.tries}"
+        if tried == options.tries and options.dead is None:
+            error.add_note(f"group {options.group}: {what}")
+            raise error
+        LOG.warning("%s failed: %r", what, error)
+
+    async def _until_available(
+        self, attempt: Callable[[], Coroutine[object, object, T]]
+    ) -> T | None:
+        """Repeat an attempt until it succeeds. The done table decides after an unknown outcome."""
+        pause_s, next_conflict_s = RETRY_S_MIN, self._log._backend.new_backoff()
+        while True:
+            try:
+                return await attempt()
+            except OldReplicaError:
+                raise
+            except ChangedError:
+                wait_s = next_conflict_s()
+            except (AppendError, UnavailableError) as error:
+                LOG.warning("group %s: %s", self._options.group, error)
+                wait_s, pause_s = pause_s, min(2 * pause_s, RETRY_S_MAX)
+            if not await self._pause(wait_s):
+                return None
+
+    async def _attempt(self, records: list[StreamRecord]) -> _Progress:
+        """Handle leading records until one fails or the time is up, and commit them."""
+        tx, progress = Transaction(self._log, None), _Progress(0)
+        try:
+            last = await self._caller.in_loop(self._read_done(tx, records))
+            progress = await self._handle(tx, records, last)
+            await self._caller.in_loop(tx._commit())
+        except TooLargeError as error:
+            # Rule `one-entry`.
+            self._size = max(1, progress.records // 2)
+            return _Progress(0, error if progress.records == 1 else None)
+        finally:
+            tx._end()
+        if progress.records == self._size:
+            self._size = min(PROCESS_BATCH_SIZE, self._size + self._size // 16 + 1)
+        return progress
+
+    async def _read_done(self, tx: Transaction, records: list[StreamRecord]) -> dict[int, Position]:
+        """Return the last processed position of each of the records' slots that has one."""
+        done, last = self._options.done, {}
+        for slot in dict.fromkeys([record.slot for record in records]):
+            if (value := await tx.get(done, _SLOT.pack(slot))) is not None:
+                last[slot] = Position(*_POSITION.unpack(value))
+        return last
+
+    async def _handle(
+        self, tx: Transaction, records: list[StreamRecord], last: dict[int, Position]
+    ) -> _Progress:
+        options, call, until = self._options, self._caller.call, self._now() + _HANDLING_S
+        handled: dict[int, Position] = {}
+        count, failure = 0, None
+        for record in records:
+            if record.slot not in last or last[record.slot] < record.position:
+                savepoint = tx._savepoint()
+                try:
+                    await call(options.handle, tx, record)
+                except NotAwaitedError:
+                    raise
+                except Exception as error:  # noqa: BLE001 - it is retried, raised or a dead letter
+                    tx._roll_back(savepoint)
+                    failure = error
+                tx._raise_failure()
+                if failure is not None:
+                    break
+                handled[record.slot] = record.position
+            count += 1
+            if self._now() > until:
+                break
+        for slot, position in handled.items():
+            tx.put(options.done, *done_row(slot, position))
+        return _Progress(count, failure)
+
+    async def _give_up(self, record: StreamRecord, error: Exception) -> _Progress | None:
+        """Commit a record's dead letter, together with its row of the done table."""
+        options = self._options
+
+        async def append(letter: NewRecord) -> None:
+            tx = Transaction(self._log, None)
+            try:
+                last = (await self._read_done(tx, [record])).get(record.slot)
+                if last is None or last < record.position:
+                    tx._appends.append(letter)
+                    tx.put(options.done, *done_row(record.slot, record.position))
+                    await tx._commit(large=options.allows_large)
+            finally:
+                tx._end()
+
+        async def attempt() -> _Progress:
+            assert options.dead is not None
+            letter = append_dead_letter(append, options.dead, options.group, record, error)
+            await self._caller.in_loop(letter)
+            return _Progress(1)
+
+        return await self._until_available(attempt)

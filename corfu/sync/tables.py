@@ -1,0 +1,155 @@
+"""Tables and transactions with blocking methods."""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Callable, Coroutine, Generator
+from datetime import datetime
+from typing import Any, Protocol, TypeVar, overload
+
+from corfu.errors import NotAwaitedError, UsageError
+from corfu.streams import GivenHeaders, Stream
+from corfu.sync.iterators import blocking
+from corfu.sync.thread import LogThread
+from corfu.tables import Change, Table
+from corfu.transactions import Caller, Transaction
+from corfu.types import Position
+
+T = TypeVar("T")
+
+
+class _StreamHandle(Protocol):
+    """A `SyncStream`."""
+
+    @property
+    def _stream(self) -> Stream: ...
+
+
+class SyncTable:
+    """A table with blocking methods. Created by `SyncLog.table`. See `corfu.Table`."""
+
+    def __init__(self, thread: LogThread, table: Table) -> None:
+        self._thread = thread
+        self._table = table
+
+    def __repr__(self) -> str:
+        return f"<SyncTable {self.name!r}>"
+
+    @property
+    def name(self) -> str:
+        """See `Table.name`."""
+        return self._table.name
+
+    def create(self, *, timeout: float | None = None) -> None:
+        """See `Table.create`."""
+        self._thread.call(self._table.create(timeout=timeout))
+
+    @overload
+    def get(
+        self, key: bytes | str, *, stale: bool = ..., timeout: float | None = ...
+    ) -> bytes | None: ...
+
+    @overload
+    def get(
+        self, key: bytes | str, default: T, *, stale: bool = ..., timeout: float | None = ...
+    ) -> bytes | T: ...
+
+    def get(
+        self,
+        key: bytes | str,
+        default: T | None = None,
+        *,
+        stale: bool = False,
+        timeout: float | None = None,
+    ) -> bytes | T | None:
+        """See `Table.get`."""
+        return self._thread.call(self._table.get(key, default, stale=stale, timeout=timeout))
+
+    def items(
+        self, *, stale: bool = False, timeout: float | None = None
+    ) -> list[tuple[bytes, bytes]]:
+        """See `Table.items`."""
+        return self._thread.call(self._table.items(stale=stale, timeout=timeout))
+
+    def put(
+        self, key: bytes | str, value: bytes | str, *, timeout: float | None = None
+    ) -> Position:
+        """See `Table.put`."""
+        return self._thread.call(self._table.put(key, value, timeout=timeout))
+
+    def delete(self, key: bytes | str, *, timeout: float | None = None) -> Position:
+        """See `Table.delete`."""
+        return self._thread.call(self._table.delete(key, timeout=timeout))
+
+    def watch(self, *, idle_timeout: float | None = None) -> Generator[Change, None, None]:
+        """See `Table.watch`."""
+        self._thread.check()
+        return blocking(self._thread, self._table.watch(idle_timeout=idle_timeout))
+
+
+class SyncTransaction:
+    """A transaction with blocking reads. See `corfu.Transaction`."""
+
+    def __init__(self, thread: LogThread, tx: Transaction) -> None:
+        self._thread = thread
+        self._tx = tx
+
+    @overload
+    def get(self, table: SyncTable, key: bytes | str) -> bytes | None: ...
+
+    @overload
+    def get(self, table: SyncTable, key: bytes | str, default: T) -> bytes | T: ...
+
+    def get(self, table: SyncTable, key: bytes | str, default: T | None = None) -> bytes | T | None:
+        """See `Transaction.get`."""
+        return self._thread.call(self._tx.get(_table_of(table), key, default))
+
+    def items(self, table: SyncTable) -> list[tuple[bytes, bytes]]:
+        """See `Transaction.items`."""
+        return self._thread.call(self._tx.items(_table_of(table)))
+
+    def put(self, table: SyncTable, key: bytes | str, value: bytes | str) -> None:
+        """See `Transaction.put`."""
+        self._tx.put(_table_of(table), key, value)
+
+    def delete(self, table: SyncTable, key: bytes | str) -> None:
+        """See `Transaction.delete`."""
+        self._tx.delete(_table_of(table), key)
+
+    def append(
+        self,
+        stream: _StreamHandle | str,
+        data: bytes | None,
+        *,
+        key: bytes | str | None = None,
+        headers: GivenHeaders = None,
+        time: float | datetime | None = None,
+    ) -> None:
+        """See `Transaction.append`."""
+        own: Any = getattr(stream, "_stream", stream)
+        self._tx.append(own, data, key=key, headers=headers, time=time)
+
+
+def _table_of(table: SyncTable) -> Table:
+    if not isinstance(table, SyncTable):
+        raise UsageError(f"a transaction takes a result of its log's table(), not {table!r:.60}")
+    return table._table
+
+
+class BlockingCaller(Caller):
+    """Runs a program's functions in the calling thread. Its coroutines never suspend."""
+
+    def __init__(self, thread: LogThread) -> None:
+        self._thread = thread
+
+    async def call(self, function: Callable[..., object], tx: Transaction, *args: object) -> Any:
+        """See `Caller`."""
+        result = function(SyncTransaction(self._thread, tx), *args)
+        if inspect.iscoroutine(result):
+            result.close()
+            raise NotAwaitedError("corfu.sync cannot call an `async` function: pass a normal one")
+        return result
+
+    async def in_loop(self, work: Coroutine[object, object, T]) -> T:
+        """See `Caller`."""
+        return self._thread.call(work)

@@ -1,0 +1,197 @@
+"""Keeps the rows of a log's open tables in memory, all as of one offset (rule `one-follower`).
+
+It reads the log only when a call needs a later offset, so an idle table costs nothing.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections.abc import Collection, Coroutine, Iterable
+from contextlib import aclosing
+from typing import TYPE_CHECKING, NamedTuple
+
+from corfu.backend import ScanRules, TombstoneCheck
+from corfu.errors import (
+    LostError,
+    MissedTombstoneError,
+    TrimmedError,
+    UnavailableError,
+)
+from corfu.messages import GuardedInfo
+from corfu.places import EARLIEST, OnLost
+from corfu.runtime.event_loop import background_task
+from corfu.stream_records import StreamRecord
+from corfu.types import Offset
+
+if TYPE_CHECKING:
+    from corfu.log import Log
+
+Rows = dict[bytes, bytes]
+
+GAP_ERRORS = (MissedTombstoneError, TrimmedError, LostError)
+"""After one of these, rows cannot be brought up to date, and must be loaded again."""
+
+
+class TableSource(NamedTuple):
+    """A table's stream, and whether to load it despite trimmed or lost offsets."""
+
+    stream: GuardedInfo
+    on_lost: OnLost
+
+
+class ReadSet:
+    """What a transaction has read.
+
+    Attributes:
+        keys: The keys by table name. None stands for the whole table.
+        has_changed: Whether the follower has since applied a change to one of them.
+    """
+
+    __slots__ = ("has_changed", "keys")
+
+    def __init__(self) -> None:
+        self.keys: dict[str, set[bytes] | None] = {}
+        self.has_changed = False
+
+
+class TableFollower:
+    """Loads tables, and applies whole entries to all of them.
+
+    Attributes:
+        rows: The rows of the loaded tables, by name. They are valid only while `has` is True.
+        offset: The rows reflect exactly the entries below this offset.
+        read_sets: The read sets of the running transactions.
+        confirmed_at: When a confirmed tail was last requested that `offset` has since reached.
+        written_until: This client's commits are below this offset. Stale reads include them.
+    """
+
+    def __init__(self, log: Log) -> None:
+        self.rows: dict[str, Rows] = {}
+        self.offset = Offset(0)
+        self.read_sets: dict[ReadSet, None] = {}
+        self.confirmed_at = -math.inf
+        self.written_until = Offset(0)
+        self._log = log
+        self._is_snapshot = True
+        """False from a read of the archive until a later tail (rule `history-is-no-snapshot`)."""
+        self._wanted = Offset(0)
+        self._step: asyncio.Task[None] | None = None
+
+    def has(self, tables: Iterable[TableSource]) -> bool:
+        """Return True if the tables are loaded, and all rows are a state that really existed."""
+        return self._is_snapshot and all(each.stream.name in self.rows for each in tables)
+
+    def on_written(self, offset: Offset) -> None:
+        """Record that this client has committed at an offset."""
+        self.written_until = max(self.written_until, Offset(offset + 1))
+
+    async def catch_up(self, tables: Collection[TableSource], deadline: float) -> None:
+        """Like `reach`, for a tail that is confirmed during this call."""
+        began = self._log._now()
+        await self.reach((await self._log._backend.edges(deadline)).tail, tables, deadline)
+        self.confirmed_at = max(self.confirmed_at, began)
+
+    async def reach(self, until: Offset, tables: Collection[TableSource], deadline: float) -> None:
+        """Wait until `has(tables)`, at an offset of at least `until`, which must be granted.
+
+        The work continues in the background after a timeout or a cancellation.
+
+        Raises:
+            TrimmedError, LostError: A table that is not loaded may lack rows.
+        """
+        log = self._log
+        self._wanted = max(self._wanted, until)
+        while not (self.offset >= until and self.has(tables)):
+            log._enter()
+            is_own = self._step is None or self._step.done()
+            if is_own:
+                missing = [each for each in tables if each.stream.name not in self.rows]
+                loads = missing and self.offset >= until and self._is_snapshot
+                self._start(self._load(missing[0]) if loads else self._advance())
+            step = self._step
+            assert step is not None
+            await asyncio.wait((step,), timeout=max(0.0, deadline - log._now()))
+            if not step.done():
+                raise UnavailableError("the tables were still loading or catching up: try again")
+            if is_own:
+                step.result()
+
+    def _start(self, work: Coroutine[object, object, None]) -> None:
+        self._step = background_task(asyncio.get_running_loop(), work)
+        # The call that started a step may have ended. The next call then repeats the step.
+        self._step.add_done_callback(lambda step: step.cancelled() or step.exception())
+
+    async def _load(self, table: TableSource) -> None:
+        log, (stream, on_lost) = self._log, table
+        wanted, skips = {stream.id: stream.name}, on_lost == "skip"
+        rules = ScanRules(accepts_starts=True, tombstones=TombstoneCheck.SINCE_FIRST_PAGE)
+        start = max(stream.start, log._backend.known.trim_mark) if skips else stream.start
+        rows: Rows = {}
+        batches = log._select_streams(
+            wanted, start, self.offset, EARLIEST if skips else start, on_lost=on_lost, rules=rules
+        )
+        try:
+            async with aclosing(batches):
+                async for batch in batches:
+                    for part in batch.parts:
+                        for record in part:
+                            apply_record(rows, record)
+        except MissedTombstoneError:
+            return
+        except (TrimmedError, LostError) as error:
+            error.args = (
+                f"{error}. The table {stream.name} may have had rows there: restore a backup, or "
+                'accept their loss with log.table(name, on_lost="skip")',
+            )
+            raise
+        self.rows[stream.name] = rows
+        self._is_snapshot = start >= log._backend.archived_until
+
+    async def _advance(self) -> None:
+        log, backend = self._log, self._log._backend
+        if not self._is_snapshot:
+            # Compaction has not passed a tail that is confirmed after the archive was read.
+            self._wanted = max(self._wanted, (await backend.edges(log._deadline(None))).tail)
+        start, until = self.offset, self._wanted
+        is_archived = False
+        if self.rows and start < until:
+            wanted = {backend.guarded[name].id: name for name in self.rows}
+            rules = ScanRules(accepts_starts=True, tombstones=TombstoneCheck.ALL)
+            batches = log._select_streams(wanted, start, until, rules=rules)
+            try:
+                async with aclosing(batches):
+                    async for batch in batches:
+                        is_archived |= self.offset < backend.archived_until
+                        self._is_snapshot &= not is_archived
+                        self._apply(batch.records)
+                        self.offset = max(self.offset, batch.reached.offset)
+            except GAP_ERRORS:
+                self._unload()
+        self.offset = max(self.offset, until)
+        self._is_snapshot = not (is_archived and self.rows)
+
+    def _apply(self, records: list[StreamRecord]) -> None:
+        changed: dict[str, set[bytes | None]] = {}
+        for record in records:
+            apply_record(self.rows[record.stream], record)
+            changed.setdefault(record.stream, set()).add(record.key)
+        # A blocking transaction removes its read set from another thread.
+        for reads in list(self.read_sets) if changed else ():
+            for name in changed.keys() & reads.keys.keys():
+                keys = reads.keys[name]
+                reads.has_changed |= keys is None or not changed[name].isdisjoint(keys)
+
+    def _unload(self) -> None:
+        self.rows = {}
+        for reads in list(self.read_sets):
+            reads.has_changed |= bool(reads.keys)
+
+
+def apply_record(rows: Rows, record: StreamRecord) -> None:
+    """Apply one record of a table to its rows."""
+    key = record.key or b""
+    if record.data is None:
+        rows.pop(key, None)
+    else:
+        rows[key] = record.data

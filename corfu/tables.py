@@ -1,0 +1,191 @@
+"""`Table`: a replicated key-value map, which each client keeps in memory."""
+
+# ruff: noqa: ASYNC109 - a timeout says what became of the call; asyncio.timeout cannot.
+
+from __future__ import annotations
+
+from collections.abc import AsyncGenerator
+from contextlib import aclosing, suppress
+from functools import partial
+from typing import TYPE_CHECKING, NamedTuple, TypeVar, overload
+
+from corfu.backend import ScanRules, TombstoneCheck
+from corfu.conditions import Condition
+from corfu.errors import NotAppendedError, UnavailableError, UsageError
+from corfu.guarded import check_one_append, checked_kind, open_guarded
+from corfu.iterators import ResumableIterator
+from corfu.labels import NewRecord, new_record
+from corfu.messages import GuardedKind
+from corfu.places import OnLost, checked_timeout
+from corfu.streams import checked_bytes
+from corfu.table_follower import GAP_ERRORS, Rows, TableSource, apply_record
+from corfu.types import Position
+
+if TYPE_CHECKING:
+    from corfu.log import Log
+
+T = TypeVar("T")
+
+_STALE_S = 1.0
+_REFRESH_S = 0.5
+"""A stale read waits this long for rows that are older than `_STALE_S` to be refreshed."""
+
+
+class Change(NamedTuple):
+    """A row's new value, or None if the row was deleted."""
+
+    key: bytes
+    value: bytes | None
+
+
+class Table:
+    """A map from keys to values, shared by all clients of a log. Created by `Log.table`.
+
+    A table is a guarded stream that keeps the last record of each key. The first write creates it,
+    and the first read loads all its rows into memory. Keys and values are bytes; a str is encoded
+    as UTF-8. Use `Log.transact` to change several rows at once, or depending on their values.
+
+    Besides the errors of `Log`, a read raises TrimmedError or LostError if the table may lack rows.
+    """
+
+    def __init__(self, log: Log, name: str, on_lost: OnLost) -> None:
+        """Create a handle for a validated name. This sends no request."""
+        self._log = log
+        self._name = name
+        self._on_lost: OnLost = on_lost
+
+    def __repr__(self) -> str:
+        return f"<Table {self._name!r}>"
+
+    @property
+    def name(self) -> str:
+        """The table's name."""
+        return self._name
+
+    async def create(self, *, timeout: float | None = None) -> None:
+        """Create the table if it does not exist. Raises UsageError if a stream has its name."""
+        await self._open(self._log._deadline(timeout))
+
+    @overload
+    async def get(
+        self, key: bytes | str, *, stale: bool = ..., timeout: float | None = ...
+    ) -> bytes | None: ...
+
+    @overload
+    async def get(
+        self, key: bytes | str, default: T, *, stale: bool = ..., timeout: float | None = ...
+    ) -> bytes | T: ...
+
+    async def get(
+        self,
+        key: bytes | str,
+        default: T | None = None,
+        *,
+        stale: bool = False,
+        timeout: float | None = None,
+    ) -> bytes | T | None:
+        """Return a row's value, or `default`. It includes every write that ended before this call.
+
+        With `stale`, it may lack the last second of other clients' writes, and usually needs no
+        request. While the cluster is unreachable, it then returns the last known value.
+        """
+        own = checked_key(key)
+        return (await self._rows(self._log._deadline(timeout), stale=stale)).get(own, default)
+
+    async def items(
+        self, *, stale: bool = False, timeout: float | None = None
+    ) -> list[tuple[bytes, bytes]]:
+        """Return all rows as of one moment, sorted by key. See `get` for `stale`."""
+        return sorted((await self._rows(self._log._deadline(timeout), stale=stale)).items())
+
+    async def put(
+        self, key: bytes | str, value: bytes | str, *, timeout: float | None = None
+    ) -> Position:
+        """Set a row, whatever it holds. Raises the errors of `Log.append`."""
+        return await self._write(self._record(checked_key(key), checked_value(value)), timeout)
+
+    async def delete(self, key: bytes | str, *, timeout: float | None = None) -> Position:
+        """Delete a row, if it exists. Raises the errors of `Log.append`."""
+        return await self._write(self._record(checked_key(key), None), timeout)
+
+    def watch(self, *, idle_timeout: float | None = None) -> AsyncGenerator[Change, None]:
+        """Iterate over the present rows, and then over their changes, waiting for new ones.
+
+        A reader that is far behind may get only the last of a key's changes. It creates the table
+        if necessary. See `Log.follow` for `idle_timeout`, and for cancelled waits.
+        """
+        self._log._check()
+        idle_s = checked_timeout(idle_timeout, name="idle_timeout")
+        return ResumableIterator(self._changes(), idle_s)
+
+    def _record(self, key: bytes, value: bytes | None) -> NewRecord:
+        return new_record(self._name, value, key, (), None)
+
+    async def _open(self, deadline: float) -> TableSource:
+        stream = await open_guarded(self._log._backend, self._name, GuardedKind.TABLE, deadline)
+        return TableSource(stream, self._on_lost)
+
+    async def _rows(self, deadline: float, *, stale: bool) -> Rows:
+        log, follower = self._log, self._log._tables
+        if (stream := await log._backend.find_guarded(self._name, deadline)) is None:
+            return {}
+        tables = (TableSource(checked_kind(stream, GuardedKind.TABLE), self._on_lost),)
+        if stale and follower.has(tables) and log._now() - follower.confirmed_at > _STALE_S:
+            with suppress(UnavailableError):
+                await follower.catch_up(tables, min(deadline, log._now() + _REFRESH_S))
+        if not (stale and follower.has(tables) and follower.offset >= follower.written_until):
+            await follower.catch_up(tables, deadline)
+        return follower.rows[self._name]
+
+    async def _write(self, record: NewRecord, timeout: float | None) -> Position:
+        log = self._log
+        deadline = log._deadline(timeout)
+        check_one_append((record,), large=log._backend.allows_large)
+        try:
+            stream = (await self._open(deadline)).stream
+        except UnavailableError as error:
+            raise NotAppendedError(str(error)) from error
+        condition = Condition.always({stream.id: [record.key or b""]})
+        (position,) = await log._backend.append_if((record,), condition, deadline)
+        log._tables.on_written(position.offset)
+        return position
+
+    async def _changes(self) -> AsyncGenerator[list[Change], None]:
+        log, follower = self._log, self._log._tables
+        table = await self._open(log._deadline(None))
+        rules = ScanRules(accepts_starts=True, tombstones=TombstoneCheck.ALL)
+        seen: Rows = {}
+        while True:
+            catch_up = partial(follower.catch_up, (table,))
+            await log._ask_until_available(catch_up, log._timeout_s, waits=True)
+            start, rows = follower.offset, dict(follower.rows[self._name])
+            changes = [Change(key, None) for key in seen if key not in rows]
+            changes += [Change(*row) for row in rows.items() if seen.get(row[0]) != row[1]]
+            seen = rows
+            if changes:
+                yield changes
+            wanted = {table.stream.id: self._name}
+            # Rule `dropped-tombstone-is-loud`: after a gap, the difference is yielded.
+            with suppress(*GAP_ERRORS):
+                async with aclosing(log._select_streams(wanted, start, None, rules=rules)) as found:
+                    async for batch in found:
+                        if records := batch.records:
+                            for record in records:
+                                apply_record(seen, record)
+                            yield [Change(each.key or b"", each.data) for each in records]
+
+
+def checked_key(key: bytes | str) -> bytes:
+    """Return a row's key as bytes. Raises UsageError."""
+    if type(key) is bytes:
+        return key
+    if (found := checked_bytes(key, "a key")) is None:
+        raise UsageError("the key of a row must be bytes or str, not None")
+    return found
+
+
+def checked_value(value: bytes | str) -> bytes:
+    """Return a row's value as bytes. Raises UsageError."""
+    if (found := checked_bytes(value, "a value")) is None:
+        raise UsageError("the value of a row must be bytes or str: use delete to remove a row")
+    return found

@@ -1,0 +1,70 @@
+"""The commands that create guarded streams. No I/O. They tolerate being applied late or twice."""
+
+from __future__ import annotations
+
+from corfu.messages import (
+    DONE_PREFIX,
+    GroupId,
+    GuardedInfo,
+    GuardedKind,
+    guarded_name_problem,
+    not_guarded_refusal,
+)
+from corfu.types import Offset, StreamId
+
+from .directory import GUARDED_OPEN, Directory, DirectoryCommand, Kind, OpenDirectory
+from .groups import NO_GROUP, RangeTable
+from .guarded_rows import find_guarded, store_guarded
+from .policies import protect_tables
+from .retention import retention_of
+
+_RETENTION_IS_SET = (
+    "the log's retention would delete rows of a table, or of a group that processes exactly once: "
+    "turn the archive on (corfu archive on), or the retention off"
+)
+
+
+class OpenGuarded(OpenDirectory, frozen=True):
+    """Command that enables guarded streams, once every replica supports them."""
+
+    def apply(self, directory: Directory) -> str | None:
+        """Record that `AddGuarded` may be proposed. The directory's version stays as it is."""
+        directory.put(Kind.OWN, GUARDED_OPEN, b"")
+        return None
+
+
+def group_of_done_table(name: str) -> GroupId | None:
+    """Return the group whose progress a table records; None for any other name."""
+    digits = name.removeprefix(DONE_PREFIX)
+    is_id = digits != name and digits.isdigit() and len(digits) < 10
+    return GroupId(int(digits)) if is_id else None
+
+
+class AddGuarded(DirectoryCommand, frozen=True):
+    """Command for `CreateGuarded`. `apply_command` sets `start` to the end of the closed log."""
+
+    name: str
+    kind: GuardedKind
+    start: Offset = Offset(0)
+
+    def apply(self, directory: Directory) -> str | None:
+        """Create the stream, unless it exists."""
+        name, is_table = self.name, self.kind is GuardedKind.TABLE
+        if find_guarded(directory, name) is not None:
+            return None
+        if refusal := guarded_name_problem(name) or directory.full(Kind.GUARDED):
+            return refusal
+        if directory.stream_id(name) is not None:
+            return not_guarded_refusal(name)
+        if name.startswith(DONE_PREFIX):
+            group = group_of_done_table(name)
+            if not is_table or group is None or RangeTable.load(directory, group) is None:
+                return NO_GROUP
+        # Rule `compacted-or-retention`.
+        if is_table and retention_of(directory).trims and not directory.has_archive:
+            return _RETENTION_IS_SET
+        stream = GuardedInfo(name, StreamId(directory.new_id()), self.kind, self.start)
+        store_guarded(directory, stream)
+        if is_table and directory.has_archive:
+            protect_tables(directory, [stream])
+        return None

@@ -1,0 +1,56 @@
+"""The directory's rows for guarded streams. No I/O.
+
+They are a kind of their own, so requests for plain streams never reveal their ids (rule
+`guarded-from-birth`).
+"""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import Iterator
+
+from corfu.messages import DONE_PREFIX, GroupId, GuardedInfo, GuardedKind
+from corfu.types import StreamId
+
+from .directory import Directory, Kind
+
+_ROW = struct.Struct("<QBQ")
+"""The id, kind and start."""
+
+
+def _decode(name: str, row: bytes) -> GuardedInfo:
+    id_, kind, start = _ROW.unpack(row)
+    return GuardedInfo(name, id_, GuardedKind(kind), start)
+
+
+def find_guarded(directory: Directory, name: str) -> GuardedInfo | None:
+    """Return the guarded stream of this name; None if there is none."""
+    row = directory.get(Kind.GUARDED, name.encode())
+    return None if row is None else _decode(name, row)
+
+
+def all_guarded(directory: Directory) -> Iterator[GuardedInfo]:
+    """Return all guarded streams, in the order of their ids."""
+    return (_decode(name.decode(), row) for name, row in directory.entries(Kind.GUARDED).items())
+
+
+def all_tables(directory: Directory) -> list[GuardedInfo]:
+    """Return the guarded streams that are tables."""
+    return [each for each in all_guarded(directory) if each.kind is GuardedKind.TABLE]
+
+
+def store_guarded(directory: Directory, stream: GuardedInfo) -> None:
+    """Add a guarded stream."""
+    row = _ROW.pack(stream.id, stream.kind, stream.start)
+    directory.put(Kind.GUARDED, stream.name.encode(), row)
+
+
+def readable_id(directory: Directory, name: str) -> StreamId | None:
+    """Return the id of a plain or guarded stream; None if it does not exist."""
+    guarded = find_guarded(directory, name)
+    return directory.stream_id(name) if guarded is None else guarded.id
+
+
+def done_table_of(directory: Directory, group: GroupId) -> GuardedInfo | None:
+    """Return the table of what a group has processed exactly once; None if it has none."""
+    return find_guarded(directory, f"{DONE_PREFIX}{group}")

@@ -1,0 +1,92 @@
+"""Guarded streams, tables and processing in an embedded log, with the async and blocking API."""
+
+import ast
+import asyncio
+import re
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+import pytest
+
+import corfu
+from corfu.errors import ChangedError, TrimmedError, UsageError
+
+SMALL = {"file_bytes": 4 << 20}
+
+
+async def test_conditions_and_tables_survive_reopening(tmp_path):
+    async with corfu.local(tmp_path, **SMALL) as log:
+        await log.stream("plain").append(b"0")
+        orders, seen = log.stream("orders", guarded=True), await log.tail()
+        appends = (orders.append(b"%d" % n, key="a", unchanged_since=seen) for n in range(5))
+        results = await asyncio.gather(*appends, return_exceptions=True)
+        assert [type(each) for each in results] == [corfu.Position] + [ChangedError] * 4
+        await log.table("t").put("a", "1")
+    async with corfu.local(tmp_path, **SMALL) as log:
+        assert await log.streams() == ["orders", "plain", "t"]
+        assert await log.table("t").items() == [(b"a", b"1")]
+        with pytest.raises(UsageError, match="is guarded"):
+            await log.stream("orders").append(b"x")
+        with pytest.raises(UsageError, match="only a new stream"):
+            await log.table("plain").put("a", "1")
+        await log.trim(corfu.LATEST)
+    async with corfu.local(tmp_path, **SMALL) as log:
+        with pytest.raises(TrimmedError, match="may have had rows"):
+            await log.table("t").get("a")
+
+
+def test_blocking_transactions_of_several_threads_all_count(tmp_path):
+    with corfu.sync.local(tmp_path, **SMALL) as log, ThreadPoolExecutor(4) as pool:
+        table, events = log.table("t"), log.stream("events", guarded=True)
+
+        def increment(tx):
+            value = int(tx.get(table, "n", b"0")) + 1
+            tx.put(table, "n", str(value))
+            tx.append(events, b"%d" % value)
+            return value
+
+        results = pool.map(lambda _: log.transact(increment, timeout=60), range(12))
+        assert sorted(results) == [int(r.data) for r in events.scan()] == list(range(1, 13))
+        assert next(table.watch()) == (b"n", b"12")
+        with pytest.raises(ChangedError):
+            events.append(b"late", unchanged_since=0)
+        with pytest.raises(UsageError, match="use append"):
+            events.submit(b"queued")
+
+        async def not_blocking(tx):
+            raise AssertionError
+
+        with pytest.raises(UsageError, match="cannot call an `async` function"):
+            log.transact(not_blocking)
+
+
+def test_blocking_member_skips_what_it_has_committed_before_a_failure(tmp_path):
+    with corfu.sync.local(tmp_path, **SMALL) as log:
+        log.stream("in").append_many([b"1", b"2", b"3"])
+        fails = [b"3"]
+
+        def copy(tx, record):
+            tx.append("out", record.data)
+            if record.data in fails:
+                raise KeyError(fails.pop())
+            if record.data == b"3":
+                member.stop()
+
+        with log.group("g", streams=["in"]) as member, pytest.raises(KeyError):
+            member.process(copy)
+        with log.group("g", streams=["in"]) as member:
+            member.process(copy)
+        assert [record.data for record in log.stream("out").scan()] == [b"1", b"2", b"3"]
+        assert log.streams() == ["in", "out"]
+
+
+@pytest.mark.more
+async def test_recipes_of_the_guide_run_as_written(tmp_path):
+    guide = (Path(__file__).parents[3] / "docs" / "transactions.md").read_text()
+    recipes = re.findall(r"^```python\n(.*?)^```", guide, re.MULTILINE | re.DOTALL)
+    assert len(recipes) == 4
+    async with corfu.local(tmp_path, **SMALL) as log:
+        for recipe in recipes:
+            code = compile(recipe, "transactions.md", "exec", ast.PyCF_ALLOW_TOP_LEVEL_AWAIT)
+            await eval(code, {"log": log, "corfu": corfu, "asyncio": asyncio})
+        assert [record.data async for record in log.stream("jobs").scan()] == [b"job-1"]
