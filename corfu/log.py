@@ -203,7 +203,7 @@ class Log(abc.ABC):
     ) -> T: ...
 
     async def transact(
-        self, function: Callable[..., object], *args: object, timeout: float | None = None
+        self, function: Callable[..., T], *args: object, timeout: float | None = None
     ) -> object:
         """Call `function(tx, *args)` with a `Transaction`, commit that, and return the result.
 

@@ -82,8 +82,11 @@ LAYERS = {
 }
 """Layers of each server, lowest first. A module imports only from its own and lower layers."""
 
-HANDLES = {"corfu.log", "corfu.streams", "corfu.member", "corfu.client.log_client"}
-"""The public handles, which refer to each other. Theirs is the only import cycle allowed."""
+HANDLES = {
+    *("corfu.log", "corfu.streams", "corfu.member", "corfu.client.log_client", "corfu.guarded"),
+    *("corfu.tables", "corfu.table_follower", "corfu.transactions", "corfu.processing"),
+}
+"""The public handles and the code built on them, which refer to each other. Theirs is the only import cycle allowed."""
 
 
 class Module:

@@ -572,6 +572,10 @@ class LogClient(Log):
         """The client of the sequencer's directory, exposed for commands and gateways."""
         return self._backend.directory
 
+    async def stream_ids(self, deadline: float) -> dict[str, StreamId]:
+        """Return the ids of all users' streams, including guarded and deleted ones. For tools."""
+        return {name: id_ for id_, name in (await self._backend.list_streams(deadline)).items()}
+
     @property
     def guarded(self) -> GuardedDirectory:
         """The client of the guarded streams and tables, exposed for commands and gateways."""

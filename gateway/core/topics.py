@@ -14,7 +14,7 @@ from typing import Protocol
 from msgspec.structs import replace
 
 from corfu.client.directory import RetentionSetError
-from corfu.errors import LimitError
+from corfu.errors import LimitError, UsageError
 from corfu.gateway.state.commands import (
     ConfigureTopic,
     CreatePartitions,
@@ -25,7 +25,7 @@ from corfu.gateway.state.commands import (
 from corfu.gateway.state.errors import Code, RefusedError
 from corfu.gateway.state.topics import NATIVE_PARTITIONS, PARTITIONS_MAX, Topic
 from corfu.labels import SLOTS
-from corfu.messages import KeyHash, Shape, StreamPolicy, is_internal
+from corfu.messages import IS_GUARDED, KeyHash, Shape, StreamPolicy, is_internal
 from corfu.types import StreamId
 
 from .checkpoints import request_deadline
@@ -238,6 +238,11 @@ async def _set_shape(broker: StateWriter, name: str, shape: Shape) -> None:
         raise _DirectoryFullError(Code.POLICY_VIOLATION, str(error)) from error
     except RetentionSetError as error:
         raise RefusedError(Code.POLICY_VIOLATION, str(error)) from error
+    except UsageError as error:
+        if IS_GUARDED not in str(error):
+            raise
+        why = f"{name} is a guarded stream or a table, which Kafka's clients cannot use."
+        raise RefusedError(Code.POLICY_VIOLATION, why) from error
 
 
 def _check_partition_limit(broker: StateWriter, more: int) -> None:

@@ -96,7 +96,7 @@ class TransactionalProducer(Struct, array_like=True):
         return now_ms - self.changed_ms >= limit_ms
 
 
-class Transaction(Struct, array_like=True):
+class OpenTransaction(Struct, array_like=True):
     """The contents of an open transaction.
 
     Attributes:
@@ -135,7 +135,7 @@ class Transactions(Struct):
 
     transactors: dict[str, TransactionalProducer] = field(default_factory=dict)
     names: dict[int, str] = field(default_factory=dict)
-    open: dict[str, Transaction] = field(default_factory=dict)
+    open: dict[str, OpenTransaction] = field(default_factory=dict)
     uncopied: dict[PartitionKey, dict[int, PendingBatch]] = field(default_factory=dict)
 
     def unstable_offsets(self, group: str) -> set[PartitionKey]:
@@ -178,10 +178,10 @@ class Transactions(Struct):
         if batches.pop(offset, None) and not batches:
             del self.uncopied[key]
 
-    def begin(self, name: str, at: ApplyContext) -> Transaction:
+    def begin(self, name: str, at: ApplyContext) -> OpenTransaction:
         """Return the open transaction of a transactional id, starting one if there is none."""
         if name not in self.open:
-            self.open[name] = Transaction()
+            self.open[name] = OpenTransaction()
             txn_producer = self.transactors[name]
             txn_producer.phase, txn_producer.before = TransactionPhase.OPEN, None
             txn_producer.began_ms = txn_producer.changed_ms = at.time_ms
@@ -244,7 +244,7 @@ class Transactions(Struct):
 
 def _append_markers(
     state: TransactionTarget,
-    transaction: Transaction,
+    transaction: OpenTransaction,
     by: ProducerIdentity,
     at: ApplyContext,
     *,

@@ -16,6 +16,7 @@ from . import (
     placement,
     storage,
     streams,
+    transactions,
     trims,
 )
 from .bug import Bug
@@ -37,6 +38,7 @@ _MODULES = (
     keys,
     kafka,
     archive,
+    transactions,
 )
 
 BUGS: dict[str, Bug] = {bug.name: bug for part in _MODULES for bug in part.BUGS}

@@ -83,7 +83,7 @@ async def _read(log: LogClient) -> _Overview | tuple[ArchiverInfo, ...]:
     if reply.status is None:
         return reply.archivers
     states, usage = await read_states(log), await measure(log)
-    ids = await log.directory.streams(request_deadline(log))
+    ids = await log.stream_ids(request_deadline(log))
     names = {id_: name for name, id_ in ids.items()}
     sizes = None if usage is None else sizes_of(usage, names)
     listed: dict[StreamId, StreamSize] = {e.id: e for e in (sizes.streams if sizes else ())}

@@ -82,7 +82,7 @@ class GroupClient:
         counts = reply.counts if isinstance(reply, CountsAre) else ()
         if not any(each.name == "has_archive" and each.value for each in counts):
             return {}
-        ids = await self.log.directory.streams(self._deadline())
+        ids = await self.log.stream_ids(self._deadline())
         found = await passed_starts(
             lambda message: self.ask(message, "get the streams' starts"), self._request, groups, ids
         )

@@ -79,7 +79,7 @@ class RecordLabeller:
         while True:
             try:
                 tail = await log.tail()
-                found = await log.directory.streams(log.endpoint.now() + log.settings.timeout_s)
+                found = await log.stream_ids(log.endpoint.now() + log.settings.timeout_s)
             except UnavailableError:
                 if self._waits:
                     continue

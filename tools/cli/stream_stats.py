@@ -133,7 +133,7 @@ class StreamMeter:
         """
         log, sample, clock = self.log, self._sample, self.log.endpoint.now
         trim_mark, tail = await log._backend.edges(clock() + log.settings.timeout_s)
-        ids = await log.directory.streams(clock() + log.settings.timeout_s)
+        ids = await log.stream_ids(clock() + log.settings.timeout_s)
         self._discard_trimmed(trim_mark)
         if await log.archive.is_on(fresh=False):
             hidden = await self._follow_archive()

@@ -105,7 +105,7 @@ async def _archive_warnings(log: LogClient, offset: Offset) -> list[str]:
     if offset <= (await log.archive.status(request_deadline(log))).log_start:
         return []
     states, warnings = await read_states(log), ["a trim also deletes the entries in the archive"]
-    ids = await log.directory.streams(request_deadline(log))
+    ids = await log.stream_ids(request_deadline(log))
     own = (each for each in states.values() if not each.policy.inherits and each.start < offset)
     keeping = {each.stream for each in own}
     if names := sorted(name for name, id_ in ids.items() if id_ in keeping):

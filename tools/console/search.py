@@ -277,7 +277,7 @@ class RecordSearch:
         ):
             self._may_ask_leader = False
             with suppress(UnavailableError):
-                await directory.learn_new_streams(self._log.endpoint.now() + _LEADER_TIMEOUT_S)
+                await self._log.stream_ids(self._log.endpoint.now() + _LEADER_TIMEOUT_S)
         return {
             stream: "" if stream == NO_STREAM else directory.names.get(stream, f"#{stream}")
             for stream in streams

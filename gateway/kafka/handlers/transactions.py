@@ -51,7 +51,7 @@ from corfu.gateway.state.commands import (
 from corfu.gateway.state.errors import Code, RefusedError
 from corfu.gateway.state.groups import METADATA_MAX, CommittedOffset
 from corfu.gateway.state.model import slot_of_name
-from corfu.gateway.state.transactions import ProducerIdentity, Transaction, TransactionPhase
+from corfu.gateway.state.transactions import ProducerIdentity, OpenTransaction, TransactionPhase
 
 V = TypeVar("V")
 
@@ -403,7 +403,7 @@ class TransactionHandler:
         if txn_producer is None:
             code = Code.TRANSACTIONAL_ID_NOT_FOUND if name else Code.INVALID_REQUEST
             return response.Transaction(code, name)
-        topics = transactions.open.get(name, Transaction()).topics
+        topics = transactions.open.get(name, OpenTransaction()).topics
         return response.Transaction(
             Code.NONE,
             name,

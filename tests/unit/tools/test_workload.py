@@ -11,6 +11,7 @@ from itertools import count
 from typing import cast
 
 import pytest
+from corfu.tools.lab.sim import transactions
 
 from corfu.errors import AppendUnknownError, NotAppendedError, UsageError
 from corfu.log import Log
@@ -76,7 +77,7 @@ def test_workload_uses_every_operation_that_a_log_has() -> None:
     """An operation that the workload omits would go untested."""
     public = {name for name, _ in inspect.getmembers(Log, callable) if not name.startswith("_")}
     used: set[str] = set()
-    modules = (workload, recorded_log, record_helpers, final_log, members)
+    modules = (workload, recorded_log, record_helpers, final_log, members, transactions)
     for node in ast.walk(ast.parse("".join(map(inspect.getsource, modules)))):
         if isinstance(node, ast.Call) and isinstance(node.func, ast.Attribute):
             owner = ast.unparse(node.func.value)

@@ -178,6 +178,30 @@ def draw_with_gateways(seed: int) -> Options:
     )
 
 
+def with_transactions(options: Options, seed: int) -> Options:
+    """Return the options with transactions. Nothing is trimmed or abandoned, as tables need."""
+    rng = random.Random(f"transactions-{seed}")  # noqa: S311
+    sequencer = structs.replace(options.sequencer, written_hashes_max=rng.choice((2, 6, 65_536)))
+    return replace(
+        options,
+        transactors=rng.randint(2, 4),
+        transact_gap_s=rng.choice((0.03, 0.1)),
+        hash_bits=rng.choice((4, 64)),
+        sequencer=sequencer,
+        member_dead_s=min(options.member_dead_s, 1.0),
+        seconds=max(options.seconds, 1.5),
+        clients=1,
+        members=0,
+        large_writers=0,
+        trim_clients=0.0,
+        goals=tuple(goal for goal in options.goals if goal != "abandon"),
+        kinds=tuple(kind for kind in options.kinds if kind != "reader_storm"),
+        keys="on" if options.keys == "on" else "off",
+        key_steps=(),
+        key_kinds=(),
+    )
+
+
 def with_archive(options: Options, seed: int) -> Options:
     """Return the options with archivers, and a run long enough for policies to take effect."""
     rng = random.Random(f"archive-{seed}")  # noqa: S311

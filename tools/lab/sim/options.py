@@ -253,6 +253,14 @@ class Options:
     group_fault_share: float = 0.7
     """Fraction of the faults drawn from `group_kinds`, if there are members."""
 
+    transactors: int = 0
+    """Number of clients that run transactions. With any, two members also process exactly once."""
+
+    transact_gap_s: float = 0.05
+
+    hash_bits: int = 64
+    """The width of the hashes in conditions. With few bits, unrelated keys collide."""
+
     large_writers: int = 0
     """Number of clients that make large appends, whose parts have `client.part_bytes`."""
 

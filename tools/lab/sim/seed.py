@@ -38,6 +38,7 @@ from .nemesis import Fault, Nemesis
 from .operator import Operator
 from .options import Options
 from .placement import placement_problem
+from .transactions import TransactionWorkload, narrow_hashes
 from .world import Host, World
 
 if TYPE_CHECKING:
@@ -113,7 +114,8 @@ def simulate(seed: int, options: Options | None = None) -> SeedReport:
     nemesis = Nemesis(world, kinds | ({} if archive is None else archive.kinds()))
     problem: str | None = None
     try:
-        world.loop.run(_run(world, nemesis, groups, keys, gateways, archive, history))
+        with narrow_hashes(options.hash_bits):
+            world.loop.run(_run(world, nemesis, groups, keys, gateways, archive, history))
     except (RuleBroken, FinalLogError, SimulationError) as error:
         problem = f"{type(error).__name__}: {error}"
     except Exception as error:  # noqa: BLE001 - any escaping exception fails the seed
@@ -153,8 +155,9 @@ async def _run(
     options, recorder = world.options, groups.recorder
     await _prepare(world, gateways, archive)
     groups.begin()
-    large = LargeWorkload(world)
+    large, transactions = LargeWorkload(world), TransactionWorkload(world)
     await large.begin()
+    await transactions.begin()
     workloads = [_begin_client(world, recorder, n) for n in range(1, options.clients + 1)]
     nemesis.begin()
     operator = Operator(world) if options.goals else None
@@ -170,6 +173,7 @@ async def _run(
         async with asyncio.timeout(options.settle_s):
             await _end_work(options, workloads, operator)
             await large.finish()
+            await transactions.finish()
             if keys is not None:
                 await keys.finish()
             await _finish_services(gateways, archive)
@@ -253,7 +257,9 @@ def _check_history(
         allow_lost_unshown=options.may_lose,
         lost_chains=() if operator is None else operator.lost_chains(),
         leases_hold=groups.leases_hold,
-        appends_complete=not (options.gateways or options.large_writers or options.archivers),
+        appends_complete=not (
+            options.gateways or options.large_writers or options.archivers or options.transactors
+        ),
     )
     violations = check(history, final, options=known)
     if violations:

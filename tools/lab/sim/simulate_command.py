@@ -24,7 +24,7 @@ from corfu.tools.cli.gateway import require_extra
 from corfu.tools.cli.processes import interrupts_deferred, pool_initializer
 from corfu.tools.cli.tables import new_console
 
-from .draw import draw, draw_with_gateways, with_archive
+from .draw import draw, draw_with_gateways, with_archive, with_transactions
 from .options import Options
 from .overrides import OverrideError, apply_overrides, override_texts, parse_overrides
 from .seed import SeedReport
@@ -75,21 +75,28 @@ class Totals:
 
 @dataclass(frozen=True, slots=True)
 class SeedChoices:
-    """Command-line choices (`--mode`, `--set`, `--kafka`, `--archive`) that adjust each seed."""
+    """Command-line choices (`--mode`, `--set`, `--kafka` and so on) that adjust each seed."""
 
     mode: str
     sets: tuple[str, ...]
     kafka: bool = False
     archive: bool = False
+    transactions: bool = False
 
     @property
     def flags(self) -> list[str]:
         """The flags that select the kind of seeds."""
-        return ["--kafka"] * self.kafka + ["--archive"] * self.archive
+        chosen = {"--kafka": self.kafka, "--archive": self.archive}
+        return [
+            flag
+            for flag, is_set in (chosen | {"--transactions": self.transactions}).items()
+            if is_set
+        ]
 
     def drawn(self, seed: int) -> Options:
         """Return a seed's options before the mode and the overrides are applied."""
         options = draw_with_gateways(seed) if self.kafka else draw(seed)
+        options = with_transactions(options, seed) if self.transactions else options
         return with_archive(options, seed) if self.archive else options
 
     def options(self, seed: int) -> Options:
@@ -162,6 +169,7 @@ failing seed is then shrunk to the fewest faults, machines and settings that sti
 )
 @click.option("--kafka", is_flag=True, help="Add Kafka gateways, their clients and their faults.")
 @click.option("--archive", is_flag=True, help="Add archivers, stream policies and their faults.")
+@click.option("--transactions", is_flag=True, help="Add tables and exactly-once processing.")
 @click.option("--shrink", "to_shrink", type=int, metavar="SEED", help="Minimize a failing seed.")
 @click.option("--no-shrink", is_flag=True, help="Do not minimize a failing seed.")
 @click.option("--trace", is_flag=True, help="Print every run's event list and trace hash.")
@@ -179,13 +187,16 @@ def simulate(
     output: str,
     kafka: bool = False,
     archive: bool = False,
+    transactions: bool = False,
 ) -> None:
     """Simulate whole clusters with faults in virtual time, and check the log's guarantees."""
     if seeds is not None and hours is not None:
         raise click.UsageError("--seeds and --hours cannot be used together")
     if kafka:
         require_extra()
-    choices = SeedChoices(mode, sets, kafka, archive)
+    if transactions and (kafka or archive):
+        raise click.UsageError("--transactions cannot be used with --kafka or --archive")
+    choices = SeedChoices(mode, sets, kafka, archive, transactions)
     try:
         choices.options(start)
     except (OverrideError, ValueError) as error:
