@@ -86,7 +86,7 @@ HANDLES = {
     *("corfu.log", "corfu.streams", "corfu.member", "corfu.client.log_client", "corfu.guarded"),
     *("corfu.tables", "corfu.table_follower", "corfu.transactions", "corfu.processing"),
 }
-"""The public handles and the code built on them, which refer to each other. Theirs is the only import cycle allowed."""
+"""The public handles and their parts. Theirs is the only import cycle allowed."""
 
 
 class Module:

@@ -231,7 +231,7 @@ class Transactions(Struct):
             txn_producer.identity = ProducerIdentity(txn_producer.identity.producer, EPOCH_MAX + 1)
             txn_producer.before = None
 
-    def _commit(self, state: TransactionTarget, transaction: Transaction) -> None:
+    def _commit(self, state: TransactionTarget, transaction: OpenTransaction) -> None:
         for group, commits in transaction.groups.items():
             if commits:
                 state.groups.commit(group, commits.values(), state.topics)

@@ -65,3 +65,27 @@ def test_bench_appends_records_with_keys(cluster, way):
     name, span = f"bench{len(way)}", f"--seconds 0.3 --warmup 0 --cluster {cluster}"
     told(cluster, f"bench append --stream {name} --keys 2 --size 10 {span} {way}")
     assert told(cluster, f"read --stream {name} -n 3 -f %k,") == b"00000000,00000001,00000000,"
+
+
+@pytest.mark.more
+def test_table_commands_and_the_blocking_api_share_rows(cluster):
+    told(cluster, "table put stock mug 12")
+    told(cluster, "table put stock logo -", b"\xff\x00")
+    with corfu.sync.connect(cluster) as log:
+        stock = log.table("stock")
+        log.transact(lambda tx: tx.put(stock, "cup", tx.get(stock, "mug")))
+    told(cluster, "table rm stock mug")
+    assert told(cluster, "table ls") == b"stock\n"
+    assert told(cluster, "table get stock cup") == b"12\n"
+    assert json.loads(told(cluster, "table get stock -o json")) == [
+        {"key": "cup", "value": "12"},
+        {"key": "logo", "value_base64": "/wA="},
+    ]
+    assert b'"stream": "stock"' in told(cluster, "read --last 1 -o jsonl")
+    for line, status, text in (
+        ("table get stock mug", 1, b"has no row 'mug'"),
+        ("table watch stok", 1, b"did you mean 'stock'"),
+        ("append --stream stock", 2, b"is guarded"),
+    ):
+        result = command(*line.split(), cluster=cluster, stdin=b"x\n")
+        assert (result.returncode, text in result.stderr) == (status, True), result.stderr

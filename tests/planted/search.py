@@ -10,9 +10,9 @@ from corfu.tools.lab.history.violations import RULES
 from corfu.tools.lab.sim.archive import RULES as ARCHIVE_RULES
 from corfu.tools.lab.sim.kafka import RULES as KAFKA_RULES
 from corfu.tools.lab.sim.large import RULES as LARGE_RULES
-from corfu.tools.lab.sim.transactions import RULES as TRANSACTION_RULES
 from corfu.tools.lab.sim.link_auditor import RULES as KEY_RULES
 from corfu.tools.lab.sim.seed import simulate
+from corfu.tools.lab.sim.transactions import RULES as TRANSACTION_RULES
 
 from .bug import Bug
 from .planting import plant
@@ -62,7 +62,14 @@ def violation_of(problem: str) -> str:
     match = _RAISED.match(text)
     word = match[1] if match else ""
     rule = text.split(":")[0]
-    simulated = *PAXOS_RULES, *KEY_RULES, *KAFKA_RULES, *LARGE_RULES, *ARCHIVE_RULES, *TRANSACTION_RULES
+    simulated = (
+        *PAXOS_RULES,
+        *KEY_RULES,
+        *KAFKA_RULES,
+        *LARGE_RULES,
+        *ARCHIVE_RULES,
+        *TRANSACTION_RULES,
+    )
     if rule in (*RULES, *simulated, "liveness", "alarm"):
         return rule
     if word == "UnavailableError":

@@ -28,6 +28,7 @@ SECTIONS: dict[str, dict[str, str]] = {
         "trim": "corfu.tools.cli.trim:trim",
         "fill": "corfu.tools.cli.records:fill",
         "stream": "corfu.tools.cli.stream:stream",
+        "table": "corfu.tools.cli.table:table",
         "group": "corfu.tools.cli.group:group",
         "retention": "corfu.tools.cli.retention:retention",
         "archive": "corfu.tools.cli.archive:archive",

@@ -51,7 +51,7 @@ from corfu.gateway.state.commands import (
 from corfu.gateway.state.errors import Code, RefusedError
 from corfu.gateway.state.groups import METADATA_MAX, CommittedOffset
 from corfu.gateway.state.model import slot_of_name
-from corfu.gateway.state.transactions import ProducerIdentity, OpenTransaction, TransactionPhase
+from corfu.gateway.state.transactions import OpenTransaction, ProducerIdentity, TransactionPhase
 
 V = TypeVar("V")
 

@@ -11,11 +11,11 @@ from itertools import count
 from typing import cast
 
 import pytest
-from corfu.tools.lab.sim import transactions
 
 from corfu.errors import AppendUnknownError, NotAppendedError, UsageError
 from corfu.log import Log
 from corfu.tools.lab.history.operations import Append, Fill, Operation, Outcome, Scan, Trim
+from corfu.tools.lab.sim import transactions
 from corfu.tools.lab.workload import final_log, members, recorded_log, workload
 from corfu.tools.lab.workload import records as record_helpers
 from corfu.tools.lab.workload.options import WorkloadOptions
