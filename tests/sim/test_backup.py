@@ -509,3 +509,24 @@ def test_lost_offsets_stay_lost():
         assert restored.states()[0].lost == (Range(1, 2),)
 
     run(Restored(source, chains=2, **NO_ARCHIVERS), check)
+
+
+@more
+def test_table_created_between_two_points_is_restored_and_stays_guarded():
+    async def write(source):
+        log = await source.log()
+        await log.stream("plain").append(b"0")
+        await source.back_up()
+        kept = await log.table("t").put("a", "1")
+        await log.table("t").put("a", "2")
+        await source.back_up()
+        return kept.offset + 1
+
+    async def check(restored):
+        log = await restored.log()
+        assert await log.table("t").items() == [(b"a", b"1")]
+        with pytest.raises(UsageError, match="is guarded"):
+            await log.stream("t").append(b"x")
+
+    source = Source(**NO_ARCHIVERS)
+    run(Restored(source, offset=run(source, write), **NO_ARCHIVERS), check)

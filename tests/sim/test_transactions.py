@@ -9,6 +9,7 @@ from msgspec.structs import replace
 import corfu
 from corfu import conditions
 from corfu.errors import ChangedError, TooLargeError, TrimmedError, UsageError
+from corfu.gateway.kafka import messages as m
 from corfu.messages import GROUP_SLOTS, GroupRefused, RangeCursor, ResetGroup
 from corfu.sequencer.state import policies
 from corfu.tables import Change
@@ -298,3 +299,36 @@ async def test_first_gateway_does_not_change_the_slots_of_a_group_that_processes
             await asyncio.sleep(10)
             mappings[name] = member._assignment.mapping.current.name
     assert mappings == {"seller": "STORED", "plain": "KEY"}
+
+
+@pytest.mark.more
+@archive_test(archiver={"cut_s": 1})
+async def test_bank_keeps_its_total_while_its_table_is_evicted_and_compacted(scenario):
+    admin, accounts = await scenario.archive_on(), [f"account-{n}" for n in range(6)]
+    await admin.transact(lambda tx: [tx.put(admin.table("bank"), each, "10") for each in accounts])
+
+    async def transfer(tx, bank, source, target):
+        balances = [int(await tx.get(bank, each, b"0")) for each in (source, target)]
+        tx.put(bank, target, str(sum(balances)))
+        tx.delete(bank, source)
+
+    async def work(pause_s, rounds):
+        log = await scenario.log()
+        for _ in range(rounds):
+            await log.transact(transfer, log.table("bank"), *scenario.rng.sample(accounts, 2))
+            reader = log if scenario.rng.random() < 0.7 else await scenario.log()
+            assert sum(int(value) for _, value in await reader.table("bank").items()) == 60
+            await asyncio.sleep(pause_s)
+
+    await asyncio.gather(work(0.3, 60), work(0.5, 40), work(5, 4))
+    assert len(await data_of(admin, "bank")) < 100
+
+
+@pytest.mark.more
+@archive_test(gateways=1, archivers=0)
+async def test_gateway_neither_lists_nor_creates_a_topic_for_a_table(scenario):
+    await (await scenario.log()).table("stock").put("mug", "1")
+    request = m.CreateTopicsRequest((m.CreateTopicsRequest.Topic("stock", 1, -1),), 1000)
+    (topic,) = (await scenario.ask(request)).topics
+    assert "guarded stream or a table" in topic.error_message
+    assert not (await scenario.ask(m.MetadataRequest(None))).topics

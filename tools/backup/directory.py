@@ -11,9 +11,17 @@ from msgspec.structs import replace
 from corfu import schema
 from corfu.messages import ArchiveRun, StoredFile, StreamState
 from corfu.sequencer.state.archive import ArchiveProgress, config_of, store_progress
-from corfu.sequencer.state.directory import ARCHIVE_CONFIG, EXEMPT_STREAMS, Directory, Kind
+from corfu.sequencer.state.directory import (
+    ARCHIVE_CONFIG,
+    EXEMPT_STREAMS,
+    GUARDED_OPEN,
+    Directory,
+    Kind,
+)
 from corfu.sequencer.state.gateways import cell_of, shape_of
-from corfu.sequencer.state.groups import highest_fence, restart_groups
+from corfu.sequencer.state.groups import RangeTable, highest_fence, restart_groups
+from corfu.sequencer.state.guarded import group_of_done_table
+from corfu.sequencer.state.guarded_rows import all_guarded, find_guarded, store_guarded
 from corfu.sequencer.state.marks import ARCHIVED, EVICT_UNTIL, UNCOUNTED_UNTIL, mark_of
 from corfu.sequencer.state.model import RESTORED_SLOT
 from corfu.sequencer.state.policies import state_of, states_after, store_state
@@ -50,12 +58,13 @@ def merge_later(directory: Directory, later: Directory, end: Offset) -> None:
 
     That is the names of new streams, the gateways' offset floor, and the groups' fences.
     """
-    for name in (b"opened", b"version", b"id", EXEMPT_STREAMS):
+    for name in (b"opened", b"version", b"id", EXEMPT_STREAMS, GUARDED_OPEN):
         if (row := later.get(Kind.OWN, name)) is not None:
             directory.put(Kind.OWN, name, row)
     for name, row in later.entries(Kind.STREAM).items():
         if directory.get(Kind.STREAM, name) != row:
             _add_stream(directory, later, name)
+    _add_guarded(directory, later)
     for name in later.entries(Kind.SHAPE):
         shape = shape_of(later, name.decode())
         # A shape's revision is a log offset. One beyond the log would reject all new shapes.
@@ -83,10 +92,23 @@ def _copy_rows(directory: Directory, later: Directory, name: bytes, *kinds: Kind
 
 def _add_stream(directory: Directory, later: Directory, name: bytes) -> None:
     _copy_rows(directory, later, name, Kind.STREAM)
+    _copy_policy(directory, later, StreamId(later.number(Kind.STREAM, name)))
+
+
+def _add_guarded(directory: Directory, later: Directory) -> None:
+    for stream in all_guarded(later):
+        group = group_of_done_table(stream.name)
+        has_owner = group is None or RangeTable.load(directory, group) is not None
+        if has_owner and find_guarded(directory, stream.name) is None:
+            store_guarded(directory, stream)
+            _copy_policy(directory, later, stream.id)
+
+
+def _copy_policy(directory: Directory, later: Directory, stream: StreamId) -> None:
+    """Without its policy, the log's retention would apply to a stream."""
     if directory.has_archive:
-        # Without its policy, the log's retention would apply to it.
-        state = state_of(later, StreamId(later.number(Kind.STREAM, name)))
-        store_state(directory, StreamState(state.stream, owner=state.owner, policy=state.policy))
+        state = state_of(later, stream)
+        store_state(directory, StreamState(stream, owner=state.owner, policy=state.policy))
 
 
 def adapt_to_new_cluster(directory: Directory, end: Offset) -> None:
@@ -96,6 +118,8 @@ def adapt_to_new_cluster(directory: Directory, end: Offset) -> None:
     directory.put_number(Kind.OWN, b"opened", RESTORED_SLOT)
     restart_groups(directory, Position(end, 0), highest_fence(directory) + _FENCE_STEP)
     limit_samples(directory, end)
+    for stream in list(all_guarded(directory)):
+        store_guarded(directory, replace(stream, start=min(stream.start, end)))
     for state in states_after(directory, 0, len(directory.entries(Kind.POLICY))):
         if state.start > end:
             store_state(directory, replace(state, start=end))

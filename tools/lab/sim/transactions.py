@@ -21,6 +21,7 @@ from corfu import conditions
 from corfu.client.log_client import LogClient
 from corfu.errors import AppendError, AppendUnknownError, NotAppendedError, UnavailableError
 from corfu.stream_records import StreamRecord
+from corfu.streams import Stream
 from corfu.tables import Table
 from corfu.transactions import Transaction
 
@@ -140,7 +141,11 @@ class TransactionWorkload:
             with suppress(UnavailableError):
                 await log.open(timeout=5)
                 break
-        for handle in (*map(log.table, _TABLES), log.stream(_AUDIT), log.stream(_INPUTS)):
+        handles: list[Table | Stream] = [
+            *map(log.table, _TABLES),
+            *map(log.stream, (_AUDIT, _INPUTS)),
+        ]
+        for handle in handles:
             while True:
                 with suppress(UnavailableError):
                     await handle.create(timeout=5)
