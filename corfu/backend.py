@@ -129,9 +129,16 @@ class Backend(abc.ABC):
 
     @abc.abstractmethod
     async def append_if(
-        self, records: tuple[AnyRecord, ...], condition: Condition, deadline: float
+        self,
+        records: tuple[AnyRecord, ...],
+        condition: Condition,
+        deadline: float,
+        slots: Sequence[int] | None = None,
     ) -> tuple[Position, ...]:
-        """Like `append`, or raise ChangedError. All streams must be appendable or `guarded`."""
+        """Like `append`, or raise ChangedError. All streams must be appendable or `guarded`.
+
+        `slots` has a hash slot for each record, which is used if the record has no key.
+        """
 
     @abc.abstractmethod
     def submit(self, record: AnyRecord, deadline: float) -> Submitted:

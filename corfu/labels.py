@@ -299,8 +299,12 @@ def encode_new_headers(
     shapes: Mapping[str, Shape],
     slot: int,
     now_us: int,
+    keyless_slots: Sequence[int] | None = None,
 ) -> bytes:
-    """Encode the uncompressed headers of an entry. `slot` and `now_us` are the default values."""
+    """Encode the uncompressed headers of an entry. `slot` and `now_us` are the default values.
+
+    `keyless_slots` replaces `slot` with a value for each record.
+    """
     if {*map(type, records)} != {NewRecord}:
         records = [each if type(each) is NewRecord else _BARE for each in records]
     rows = map(astuple, cast("Sequence[NewRecord]", records))
@@ -311,6 +315,9 @@ def encode_new_headers(
         count, shape = len([*same]), shapes.get(name)
         runs.append((ids[name] if name else NO_STREAM, count))
         slots += _slots_of(keys[len(slots) : len(slots) + count], shape, slot)
+    if keyless_slots is not None:
+        triples = zip(keys, slots, keyless_slots, strict=True)
+        slots = [given if key is None else hashed for key, hashed, given in triples]
     is_timed = times.count(None) < len(times)
     columns = _columns(
         keys,

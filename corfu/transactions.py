@@ -56,6 +56,8 @@ class Transaction:
         self._undo: list[tuple[_RowName, bool, bytes | None]] = []
         """For each write: its row, whether that had a buffered write before, and which."""
         self._appends: list[NewRecord] = []
+        self._slots: list[int] = []
+        """The hash slots of `_appends`, if these are copies."""
         self._guarded: dict[str, GuardedStream] = {}
         self._failure: ChangedError | UnavailableError | None = None
         """Why a read has failed. The attempt is void then, even if the function caught that."""
@@ -165,6 +167,14 @@ class Transaction:
 
     # Internal methods, for the loops that run transactions.
 
+    def _append_copy(self, record: NewRecord, slot: int) -> None:
+        """Append a record that keeps `slot` if it has no key. Its stream must be open already.
+
+        A transaction cannot mix this with `append`. The stream may be a table.
+        """
+        self._appends.append(record)
+        self._slots.append(slot)
+
     def _savepoint(self) -> tuple[int, int]:
         return len(self._undo), len(self._appends)
 
@@ -214,8 +224,9 @@ class Transaction:
             raise TooLargeError(
                 f"a transaction may use at most {most:,} tables and guarded streams"
             )
+        slots = [0] * len(rows) + self._slots if self._slots else None
         condition = Condition(snapshot, read, written, self._check_log)
-        first, *_ = await backend.append_if(records, condition, deadline)
+        first, *_ = await backend.append_if(records, condition, deadline, slots)
         log._tables.on_written(first.offset)
 
     async def _open_streams(self, deadline: float) -> None:
@@ -225,7 +236,7 @@ class Transaction:
             await table._open(deadline)
         for stream in self._guarded.values():
             await stream._open(deadline)
-        names = list(dict.fromkeys(record.stream for record in self._appends))
+        names = [] if self._slots else list(dict.fromkeys(each.stream for each in self._appends))
         for name in [name for name in names if not backend.is_appendable(name)]:
             try:
                 await backend.stream_ids((name,), deadline, create=False)

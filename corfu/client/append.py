@@ -312,7 +312,11 @@ class Appender:
         self._deadlines.add(call)
 
     async def append_if(
-        self, records: Sequence[AnyRecord], condition: Condition, deadline: float
+        self,
+        records: Sequence[AnyRecord],
+        condition: Condition,
+        deadline: float,
+        slots: Sequence[int] | None,
     ) -> tuple[Position, ...]:
         """Like `append`, but bypass the queue, and get each token only if `condition` holds.
 
@@ -320,6 +324,7 @@ class Appender:
         """
         future: asyncio.Future[Position] = asyncio.get_running_loop().create_future()
         call = Call(records, deadline, future, self._endpoint.now())
+        call.slots = slots
         entry: OutgoingEntry
         if call.is_large:
             entry = self._large_entry(call)
@@ -611,7 +616,9 @@ class Appender:
 
     def _large_entry(self, call: Call) -> LargeEntry:
         names, now_us, slot = self._names, self._wall_us(), slot_of(self._new_entry_id())
-        headers = encode_new_headers(call.records, names.known, names.shapes, slot, now_us)
+        headers = encode_new_headers(
+            call.records, names.known, names.shapes, slot, now_us, call.slots
+        )
         contents = LargeAppend(data_of([call]), headers, now_us)
         check = partial(check_large_allowed, names)
         return LargeEntry(call, self._ids, contents, ordered=self._settings.ordered, check=check)

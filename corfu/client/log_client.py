@@ -208,14 +208,18 @@ class ClusterBackend(Backend):
         return name in self.directory.permanent
 
     async def append_if(
-        self, records: tuple[AnyRecord, ...], condition: Condition, deadline: float
+        self,
+        records: tuple[AnyRecord, ...],
+        condition: Condition,
+        deadline: float,
+        slots: Sequence[int] | None = None,
     ) -> tuple[Position, ...]:
         """See `Backend`."""
         if self._read_only:
             raise _writer_required(Write)
         if self._end_error is not None:
             raise copy(self._end_error)
-        return await self.appender.append_if(records, condition, deadline)
+        return await self.appender.append_if(records, condition, deadline, slots)
 
     def new_backoff(self) -> Callable[[], float]:
         """See `Backend`."""

@@ -139,6 +139,7 @@ class Call(EntrySize):
 
     __slots__ = (
         *("began", "collecting", "deadline", "entry", "future", "records", "room", "unresolved"),
+        "slots",
     )
 
     def __init__(
@@ -160,6 +161,8 @@ class Call(EntrySize):
         self.room = 0
         """Bytes that surely still fit, for records of the same stream and columns."""
         self.entry: OutgoingEntry | None = None
+        self.slots: Sequence[int] | None = None
+        """The hash slots of the records without a key. The call must have its own entry."""
 
     @property
     def only_stream(self) -> str | None:
@@ -316,7 +319,8 @@ def encode_calls(
     if not any(map(attrgetter("columns"), calls)):
         return codec.encode(data_of(calls), now_us)
     records = list(chain.from_iterable(call.records for call in calls))
-    headers = encode_new_headers(records, ids, shapes or {}, slot_of(id_), now_us)
+    slots = calls[0].slots if len(calls) == 1 else None
+    headers = encode_new_headers(records, ids, shapes or {}, slot_of(id_), now_us, slots)
     return codec.compress(encode_entry(data_of(calls), now_us, headers))
 
 

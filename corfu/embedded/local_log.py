@@ -191,9 +191,14 @@ class LocalBackend(Backend):
         return name in self._names.permanent
 
     async def append_if(
-        self, records: tuple[AnyRecord, ...], condition: Condition, deadline: float
+        self,
+        records: tuple[AnyRecord, ...],
+        condition: Condition,
+        deadline: float,
+        slots: Sequence[int] | None = None,
     ) -> tuple[Position, ...]:
         """See `Backend`. Conditional appends take turns, so each sees all earlier ones."""
+        assert slots is None, "only mirrors give slots, and their target is a cluster"
         is_locked = False
         try:
             async with asyncio.timeout_at(deadline):

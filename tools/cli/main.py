@@ -33,6 +33,7 @@ SECTIONS: dict[str, dict[str, str]] = {
         "retention": "corfu.tools.cli.retention:retention",
         "archive": "corfu.tools.cli.archive:archive",
         "backup": "corfu.tools.cli.backup:backup",
+        "mirror": "corfu.tools.cli.mirror:mirror",
         "dict": "corfu.tools.cli.dictionary:dictionary_group",
     },
     "Cluster": {

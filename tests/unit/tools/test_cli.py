@@ -194,7 +194,14 @@ def test_help_of_every_command_of_the_servers_has_an_example(
         assert parser.parse_args(example[2:]).command == name
 
 
-PRINTS_NO_RESULT = {"archive serve", "console", "alive", "gateway kafka", "completion"}
+PRINTS_NO_RESULT = {
+    "archive serve",
+    "mirror run",
+    "console",
+    "alive",
+    "gateway kafka",
+    "completion",
+}
 """They run until they are ended, answer with the exit status, or print a script."""
 
 WRITES_WHAT_O_NAMES = {"deploy init", "dict train", "debug bundle"}

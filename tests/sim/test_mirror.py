@@ -1,0 +1,176 @@
+"""Mirrors between two simulated clusters, which share one event loop."""
+
+import asyncio
+import contextlib
+from collections import Counter
+
+import pytest
+
+import corfu
+from corfu.errors import UsageError
+from corfu.tools.lab.sim import world
+from corfu.tools.mirror.copier import Mirror
+from corfu.tools.mirror.promotion import Promotion
+from corfu.tools.mirror.state import MirrorSpec, MirrorStoppedError
+from tests.sim.archive import ArchiveScenario
+
+SHOP = MirrorSpec(("carts", "sold", "stock"), ("seller",), "")
+
+
+def two_clusters(test_body):
+    def test(monkeypatch):
+        east = ArchiveScenario(archivers=0)
+        monkeypatch.setattr(world, "VirtualLoop", lambda **_: east.loop)
+        west = ArchiveScenario(archivers=0, seed=2)
+
+        async def whole(_):
+            west.start()
+            await test_body(east, west)
+            west.check()
+
+        east.play(whole)
+
+    test.__name__ = test_body.__name__
+    return test
+
+
+async def opened(source, target, spec, name="east"):
+    logs = await source.log(), await target.log()
+    mirror = Mirror(name, *logs, wall=lambda: 1 + source.loop.now, warn=lambda _: None)
+    await mirror.open(spec)
+    return mirror
+
+
+@contextlib.asynccontextmanager
+async def running(source, target, spec, name="east", **options):
+    task = asyncio.create_task((await opened(source, target, spec, name)).run(**options))
+    try:
+        yield task
+    finally:
+        task.cancel()
+        with contextlib.suppress(asyncio.CancelledError):
+            await task
+
+
+async def contents(log, streams, prefix=""):
+    records = [r async for r in log.scan(streams=[prefix + name for name in streams])]
+    return [
+        (r.stream.removeprefix(prefix), r.data, r.key, r.headers, r.time, r.slot) for r in records
+    ]
+
+
+@pytest.mark.rule("entries-stay-whole")
+@two_clusters
+async def test_two_processes_copy_each_record_once_and_in_order(east, west):
+    log, spec = await east.log(), MirrorSpec(("a", "b", "t"), (), "east.")
+    a, b = log.stream("a"), log.stream("b", guarded=True)
+
+    async def write(rounds):
+        for n in range(rounds):
+            await a.append_many(
+                [a.record(None, key=b"%d" % k, headers={"h": bytes(9000)}) for k in range(4)]
+            )
+            await a.append(b"no key", time=n)
+            await b.append(b"%d" % n)
+            await log.table("t").put("k", str(n))
+            await log.stream("other").append(b"not copied")
+
+    await write(5)
+    async with running(east, west, spec), running(east, west, None):
+        await write(10)
+        await asyncio.sleep(5)
+    copy = await west.log()
+    assert await contents(copy, spec.streams, "east.") == await contents(log, spec.streams)
+    sizes = Counter([r.position.offset async for r in copy.stream("east.a").scan() if r.key])
+    assert set(sizes.values()) == {4}
+    assert await copy.table("east.t").items() == [(b"k", b"9")]
+    assert await copy.streams() == ["east.a", "east.b", "east.t"]
+    with pytest.raises(UsageError, match="is guarded"):
+        await copy.stream("east.b").append(b"plain")
+
+
+@pytest.mark.rule("copies-are-not-copied")
+@two_clusters
+async def test_opposite_mirrors_copy_only_originals(east, west):
+    logs = await east.log(), await west.log()
+    for log in logs:
+        await log.stream("a").append(log.cluster.encode())
+    async with (
+        running(east, west, MirrorSpec(("a",), (), "east.")),
+        running(west, east, MirrorSpec(("a",), (), "west."), "west"),
+    ):
+        await asyncio.sleep(5)
+        tail = await logs[0].tail()
+        await asyncio.sleep(20)
+        assert await logs[0].tail() == tail
+    assert await contents(logs[0], ["a"], "west.") == await contents(logs[1], ["a"])
+    with pytest.raises(UsageError, match="copies are not copied again"):
+        await opened(west, east, MirrorSpec(("east.a",), (), ""), "back")
+    with pytest.raises(UsageError, match="cannot be changed"):
+        await opened(east, west, MirrorSpec(("a",), (), "other."))
+    with pytest.raises(MirrorStoppedError, match="copies the cluster"):
+        await opened(west, west, None)
+
+
+@pytest.mark.rule("gaps-stop")
+@two_clusters
+async def test_trimmed_records_stop_the_mirror_until_they_are_skipped(east, west):
+    log, spec = await east.log(), MirrorSpec(("a",), (), "")
+    for data in (b"before the mirror", b"copied", b"missed"):
+        await log.stream("a").append(data)
+        if data == b"copied":
+            async with running(east, west, spec):
+                await asyncio.sleep(2)
+        else:
+            await log.trim(corfu.LATEST)
+    await log.stream("a").append(b"kept")
+    with pytest.raises(MirrorStoppedError, match="Run it with --skip"):
+        await (await opened(east, west, spec)).run()
+    async with running(east, west, spec, skips=True):
+        await asyncio.sleep(2)
+    assert [each[1] for each in await contents(await west.log(), ["a"])] == [b"copied", b"kept"]
+
+
+async def sell_all(log, idle_timeout):
+    async def sell(tx, record):
+        tx.put(log.table("stock"), "n", str(int(await tx.get(log.table("stock"), "n", b"0")) + 1))
+        tx.append("sold", record.data)
+        await asyncio.sleep(0.03)
+
+    async with log.group("seller", streams=["carts"], idle_timeout=idle_timeout) as member:
+        await member.process(sell)
+
+
+@pytest.mark.rule("cursors-behind-outputs", "translate-exactly")
+@two_clusters
+async def test_each_copied_input_has_one_output_after_a_promotion_under_load(east, west):
+    log = await east.log()
+    for handle in (log.stream("carts"), log.stream("sold"), log.table("stock")):
+        await handle.create()
+    await (await west.log()).append_many([b"shifts all offsets"] * 3)
+
+    async def write():
+        for n in range(10_000):
+            await log.stream("carts").append(b"%d" % n, key=None if n % 3 else str(n % 11))
+            await asyncio.sleep(0.02)
+
+    copying = asyncio.create_task((await opened(east, west, SHOP)).run())
+    await asyncio.sleep(0.5)
+    source = [asyncio.create_task(each) for each in (write(), sell_all(log, None))]
+    await asyncio.sleep(5.3)
+    copy = await west.log()
+    _, groups = await Promotion(copy, "east").run()
+    with pytest.raises(MirrorStoppedError, match="was promoted"):
+        await copying
+    for task in source:
+        task.cancel()
+    await asyncio.wait(source)
+    assert groups == [("seller", True, "")]
+
+    inputs = [each[1] for each in await contents(copy, ["carts"])]
+    assert 50 < len(await contents(copy, ["sold"])) < len(inputs)
+    await sell_all(copy, 2)
+    assert (await Promotion(copy, "east").run())[1] == groups
+    await sell_all(copy, 2)
+    assert sorted(each[1] for each in await contents(copy, ["sold"])) == sorted(inputs)
+    assert await copy.table("stock").get("n") == b"%d" % len(inputs)

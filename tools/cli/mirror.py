@@ -1,0 +1,194 @@
+"""`corfu mirror`: copy streams and groups from another cluster, and take them over."""
+
+from __future__ import annotations
+
+import json
+import os
+import time
+from typing import Any
+
+import click
+from msgspec import to_builtins
+
+import corfu
+from corfu.display import duration_text
+from corfu.runtime.key_files import KEY_VARIABLE
+from corfu.tools.mirror.copier import HEARTBEAT_S, Mirror
+from corfu.tools.mirror.promotion import PromotedGroup, Promotion
+from corfu.tools.mirror.state import (
+    STATE_KEY,
+    MirrorSpec,
+    MirrorState,
+    MirrorStoppedError,
+    checked_mirror_name,
+    decode_state,
+    state_table,
+)
+
+from .compression_options import dictionary_option
+from .failure import CommandError, SilentExit, Status
+from .options import cluster_option, output_option, timeout_option, warn
+from .runner import run
+
+
+@click.group(
+    epilog="""\
+\b
+Examples:
+  corfu mirror run east --from 10.1.0.1:9700 --streams carts,sold --groups seller
+  corfu mirror show
+  corfu mirror promote east
+"""
+)
+def mirror() -> None:
+    """Copy streams and groups from another cluster into this one."""
+
+
+def _names(text: str | None) -> tuple[str, ...]:
+    return tuple(sorted({name.strip() for name in (text or "").split(",")} - {""}))
+
+
+@mirror.command(
+    "run",
+    epilog="""\
+\b
+Examples:
+  corfu mirror run east --from 10.1.0.1:9700 --streams carts     copies to east.carts
+  corfu mirror run east --from 10.1.0.1:9700 --streams carts --prefix ""
+  corfu mirror run east --from 10.1.0.1:9700                     continues the mirror
+""",
+)
+@click.argument("name")
+@click.option(
+    "--from", "source", required=True, metavar="HOST:PORT,...", help="The source's replicas."
+)
+@click.option("--from-key", metavar="FILE", help="A reader key of the source.")
+@click.option("--streams", metavar="NAME,...", help="The streams and tables to copy.")
+@click.option("--groups", metavar="NAME,...", help="The groups whose cursors to copy.")
+@click.option("--prefix", help="The prefix of the names in this cluster.  [default: NAME.]")
+@click.option("--skip", is_flag=True, help="Skip the trimmed, lost and oversized records so far.")
+@dictionary_option
+@cluster_option
+@timeout_option
+def run_mirror(
+    name: str,
+    source: str,
+    from_key: str | None,
+    streams: str | None,
+    groups: str | None,
+    prefix: str | None,
+    skip: bool,
+    dictionaries: tuple[bytes, ...],
+    cluster: str,
+    timeout: float,
+) -> None:
+    """Copy records exactly once and in order, until Ctrl-C. Run it near this cluster.
+
+    It waits while a cluster is down. It exits with 1 at a gap in the source, or once promoted.
+    """
+    if not _names(streams) and (streams, groups, prefix) != (None, None, None):
+        raise click.UsageError("--streams must name at least one stream")
+    own_prefix = f"{checked_mirror_name(name)}." if prefix is None else prefix
+    spec = MirrorSpec(_names(streams), _names(groups), own_prefix) if streams else None
+
+    async def copy() -> None:
+        async with corfu.connect(cluster, timeout=timeout) as target:
+            # This cluster's key is not valid in the source.
+            os.environ.pop(KEY_VARIABLE, None)
+            opening = corfu.connect(source, key=from_key, timeout=timeout, dictionary=dictionaries)
+            async with opening as other:
+                own = Mirror(checked_mirror_name(name), other, target, wall=time.time, warn=warn)
+                click.echo(_state_text(name, await own.open(spec)), err=True)
+                await own.run(skips=skip)
+
+    try:
+        run(copy())
+    except MirrorStoppedError as error:
+        raise CommandError(str(error), Status.NO) from None
+
+
+@mirror.command(epilog="\b\nExamples:\n  corfu mirror show\n  corfu mirror show east -o json")
+@click.argument("name", required=False)
+@cluster_option
+@timeout_option
+@output_option
+def show(name: str | None, cluster: str, timeout: float, output: str) -> None:
+    """Show what each mirror copies, and how far behind it is."""
+
+    async def states() -> dict[str, MirrorState]:
+        async with corfu.connect(cluster, timeout=timeout) as log:
+            listed = await log.guarded.list_all(log.endpoint.now() + timeout)
+            names = [
+                e.name[7:] for e in listed if e.name.startswith("mirror:") and "." not in e.name
+            ]
+            rows = {n: await state_table(log, n).get(STATE_KEY) for n in names if name in (None, n)}
+        return {each: decode_state(row) for each, row in rows.items() if row is not None}
+
+    found = run(states())
+    if name is not None and not found:
+        raise CommandError(f"there is no mirror {name}", Status.NO)
+    if output == "json":
+        click.echo(json.dumps([_state_json(*each) for each in found.items()]))
+    else:
+        lines = [_state_text(*each) for each in found.items()]
+        click.echo("\n".join(lines) or "there is no mirror: see corfu mirror run", err=not found)
+
+
+@mirror.command(epilog="\b\nExamples:\n  corfu mirror promote east")
+@click.argument("name")
+@cluster_option
+@timeout_option
+@output_option
+def promote(name: str, cluster: str, timeout: float, output: str) -> None:
+    """End a mirror for good, and create its groups here, at their copied cursors.
+
+    This needs an admin key, but not the source. Records that were not copied yet are missing
+    here. Start the groups' members afterwards. It exits with 1 if a group could not be created.
+    """
+
+    async def promoted() -> tuple[MirrorState, list[PromotedGroup]]:
+        async with corfu.connect(cluster, timeout=timeout) as log:
+            return await Promotion(log, checked_mirror_name(name)).run()
+
+    state, groups = run(promoted())
+    if output == "json":
+        click.echo(
+            json.dumps(_state_json(name, state) | {"promoted": [g._asdict() for g in groups]})
+        )
+    else:
+        click.echo(_state_text(name, state))
+        for group in groups:
+            outcome = "is ready" if group.is_created else "was not created"
+            click.echo(
+                f"group {group.name} {outcome}{': ' if group.problem else ''}{group.problem}"
+            )
+    if not all(group.is_created for group in groups):
+        raise SilentExit(Status.NO)
+
+
+def _lag_s(state: MirrorState) -> float | None:
+    """Return an upper bound on the age of the oldest record that is not copied."""
+    is_known = state.caught_up_at and state.promoted_at is None
+    return round(max(0.0, time.time() - state.caught_up_at), 1) if is_known else None
+
+
+def _state_json(name: str, state: MirrorState) -> dict[str, Any]:
+    return {
+        "name": name,
+        "source": state.source,
+        **to_builtins(state.spec),
+        "cursor": str(state.cursor),
+        "lag_s": _lag_s(state),
+        "is_promoted": state.promoted_at is not None,
+    }
+
+
+def _state_text(name: str, state: MirrorState) -> str:
+    spec, lag_s = state.spec, _lag_s(state)
+    progress = "promoted" if state.promoted_at is not None else "has not caught up yet"
+    if lag_s is not None:
+        progress = f"last caught up {duration_text(lag_s)} ago"
+        progress += ": is it running?" if lag_s > 2 * HEARTBEAT_S else ""
+    streams = ", ".join(f"{each} -> {spec.prefix}{each}" for each in spec.streams)
+    groups = f"; groups {', '.join(spec.groups)}" if spec.groups else ""
+    return f"mirror {name}: {streams}{groups}; copied below {state.cursor}; {progress}"

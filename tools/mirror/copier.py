@@ -1,0 +1,311 @@
+"""The running mirror: copies source records, each together with its cursor, in one transaction."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import aclosing
+
+from msgspec import msgpack
+from msgspec.structs import replace
+
+from corfu.backend import ScanRules, TombstoneCheck
+from corfu.client.directory import checked_name
+from corfu.client.log_client import LogClient
+from corfu.errors import (
+    AppendError,
+    ChangedError,
+    OldReplicaError,
+    TooLargeError,
+    UnavailableError,
+    UsageError,
+)
+from corfu.guarded import open_guarded
+from corfu.labels import new_record
+from corfu.messages import (
+    DONE_PREFIX,
+    GetGroup,
+    GetGroupMapping,
+    GroupIs,
+    GroupMappingIs,
+    GuardedKind,
+    SlotMapping,
+)
+from corfu.places import EARLIEST
+from corfu.stream_records import StreamRecord
+from corfu.table_follower import GAP_ERRORS
+from corfu.transactions import Transaction
+from corfu.types import Offset, Position, StreamId
+
+from .state import (
+    GROUP_PREFIX,
+    REGISTRY,
+    STATE_KEY,
+    CommitPositions,
+    MirroredGroup,
+    MirrorSpec,
+    MirrorState,
+    MirrorStoppedError,
+    decode_groups,
+    decode_state,
+    done_prefix,
+    internal_table,
+    positions_stream,
+    state_table,
+)
+
+HEARTBEAT_S, _BUSY_HEARTBEAT_S = 30.0, 1.0
+"""An idle mirror stores its cursor this often, so that its lag is known and trims can pass it."""
+
+_POLL_S, _RETRY_S, _GROUPS_S = 0.1, 1.0, 2.0
+
+
+def _deadline(log: LogClient) -> float:
+    return log.endpoint.now() + log.settings.timeout_s
+
+
+class Mirror:
+    """Copies streams from `source` to `target`."""
+
+    _state: MirrorState
+    """The state as it is stored in the target. `run` reads it."""
+
+    def __init__(
+        self,
+        name: str,
+        source: LogClient,
+        target: LogClient,
+        *,
+        wall: Callable[[], float],
+        warn: Callable[[str], None],
+    ) -> None:
+        """`wall` returns the Unix time."""
+        self._name = name
+        self._source, self._target = source, target
+        self._wall, self._warn = wall, warn
+        self._table = state_table(target, name)
+        self._streams: dict[StreamId, str] = {}
+        self._groups: dict[str, MirroredGroup] = {}
+        """The groups as they are stored in the target."""
+        self._groups_due = 0.0
+        self._skips = False
+
+    async def open(self, spec: MirrorSpec | None) -> MirrorState:
+        """Create the mirror, or check that it has this spec, and create the target's streams."""
+        source, target = self._source, self._target
+        row = await self._table.get(STATE_KEY)
+        if spec is None and row is None:
+            raise UsageError(f"there is no mirror {self._name} yet: name the streams to copy")
+        spec = spec or decode_state(row or b"").spec
+        ids = await source.directory.stream_ids(spec.streams, _deadline(source), create=False)
+        self._streams = dict(zip(ids, spec.streams, strict=True))
+        await self._refuse_copies(spec)
+        await self._read_groups(spec)
+        for name in spec.streams:
+            own, guarded = checked_name(spec.prefix + name), source.directory.guarded.get(name)
+            if guarded is None:
+                await target.stream(own).create()
+            else:
+                await open_guarded(target._backend, own, guarded.kind, _deadline(target))
+        positions = positions_stream(self._name)
+        await open_guarded(target._backend, positions, GuardedKind.STREAM, _deadline(target))
+        new = MirrorState(source.cluster, spec, await source.tail(), Position(Offset(0), 0))
+        state: MirrorState = await target.transact(self._register, new)
+        # Of two mirrors that register at once, at least one sees the other's targets now.
+        await self._refuse_copies(spec)
+        return state
+
+    async def _register(self, tx: Transaction, new: MirrorState) -> MirrorState:
+        if (row := await tx.get(self._table, STATE_KEY)) is not None:
+            state = self._checked(decode_state(row))
+            if state.spec != new.spec:
+                raise UsageError(
+                    f"mirror {self._name} copies other streams or groups, which cannot be changed: "
+                    "see corfu mirror show, or use another name"
+                )
+            return state
+        registry = internal_table(self._target, REGISTRY)
+        for own in (new.spec.prefix + name for name in new.spec.streams):
+            if (other := await tx.get(registry, own)) is not None:
+                raise UsageError(f"mirror {other.decode()} already writes to the stream {own}")
+            tx.put(registry, own, self._name)
+        tx.put(self._table, STATE_KEY, msgpack.encode(new))
+        return new
+
+    async def _refuse_copies(self, spec: MirrorSpec) -> None:
+        """Rule `copies-are-not-copied`."""
+        if self._source.cluster == self._target.cluster and not spec.prefix:
+            raise UsageError("the source is the target cluster, so the copies need a prefix")
+        targets = dict(await internal_table(self._source, REGISTRY).items())
+        for name in spec.streams:
+            if (mirror := targets.get(name.encode())) is not None:
+                raise UsageError(
+                    f"the source's stream {name} is written by its mirror {mirror.decode()}, and "
+                    "copies are not copied again: mirror the original"
+                )
+
+    def _checked(self, state: MirrorState) -> MirrorState:
+        if state.promoted_at is not None:
+            raise MirrorStoppedError(f"mirror {self._name} was promoted, and copies nothing more")
+        if state.source != self._source.cluster:
+            raise MirrorStoppedError(
+                f"mirror {self._name} copies the cluster {state.source}, but the source is "
+                f"{self._source.cluster}: check --from, or start a mirror with another name"
+            )
+        return state
+
+    async def run(self, *, skips: bool = False) -> None:
+        """Copy until cancelled. With `skips`, skip the gaps below the source's present tail.
+
+        Raises:
+            MirrorStoppedError: There is a gap, or the mirror was promoted.
+        """
+        self._skips, sleep = skips, self._target.endpoint.sleep
+        while True:
+            try:
+                rows = await self._table.items()
+                self._state = self._checked(decode_state(dict(rows)[STATE_KEY]))
+                self._groups = decode_groups(rows)
+                reached = self._state.cursor
+                while True:
+                    before, reached = reached, await self._step(reached)
+                    await sleep(_POLL_S if reached == before else 0)
+            except ChangedError:
+                # Another process of this mirror has committed, or it was promoted.
+                await sleep(_RETRY_S)
+            except OldReplicaError:
+                raise
+            except (AppendError, UnavailableError) as error:
+                self._warn(str(error))
+                await sleep(_RETRY_S)
+
+    async def _step(self, start: Position) -> Position:
+        """Copy everything from `start` up to the source's tail, and return that."""
+        source, spec, groups = self._source, self._state.spec, self._groups
+        if source.endpoint.now() >= self._groups_due:
+            # Rule `cursors-behind-outputs`: these are read before the tail, and stored after it.
+            groups = await self._read_groups(spec)
+            self._groups_due = source.endpoint.now() + _GROUPS_S
+        began, tail = self._wall(), await source.tail()
+        end, before = max(start, Position(tail, 0)), self._state
+        if start < end:
+            # A done table that does not exist now has no record below the tail.
+            names = [f"{DONE_PREFIX}{group.id}" for group in groups.values()]
+            await source.guarded.find(names, _deadline(source))
+            known = source.directory.guarded
+            await self._copy_range(start, tail, {known[n].id: n for n in names if n in known})
+        self._skips = False
+        state = self._state
+        changed = {name: each for name, each in groups.items() if self._groups.get(name) != each}
+        is_due = began - state.caught_up_at >= (
+            HEARTBEAT_S if state is before else _BUSY_HEARTBEAT_S
+        )
+        is_in_history = start < end and start.offset < source._backend.archived_until
+        if changed or is_due or state.is_in_history != is_in_history:
+            new = replace(state, cursor=end, caught_up_at=began, is_in_history=is_in_history)
+            await self._commit([], new, changed)
+            self._groups = self._groups | changed
+        return end
+
+    async def _read_groups(self, spec: MirrorSpec) -> dict[str, MirroredGroup]:
+        source, found = self._source, {}
+        for name in spec.groups:
+            ask, request = source.directory.ask, source.endpoint.new_request
+            group = await ask(GetGroup(request(), name), _deadline(source), f"find group {name}")
+            if not isinstance(group, GroupIs):
+                continue
+            streams = group.summary.streams
+            if missing := sorted(set(streams) - set(spec.streams)):
+                raise UsageError(f"group {name} reads {missing[0]}, which is not mirrored")
+            has_same_slots = not any(each in source.directory.shapes for each in streams)
+            if not has_same_slots:
+                reply = await ask(GetGroupMapping(request(), name), _deadline(source), "find slots")
+                by_key = isinstance(reply, GroupMappingIs) and reply.mapping.current
+                has_same_slots = by_key is SlotMapping.KEY
+            cursors = tuple((r.slots.first, r.slots.end, r.slots.cursor) for r in group.ranges)
+            found[name] = MirroredGroup(group.summary.group, streams, cursors, has_same_slots)
+        return self._groups | found
+
+    async def _copy_range(self, start: Position, end: Offset, done: Mapping[StreamId, str]) -> None:
+        source, skips = self._source, self._skips
+        # The first copy takes what the source still has.
+        is_first = start.offset < self._state.since
+        check = TombstoneCheck.SINCE_FIRST_PAGE if is_first else TombstoneCheck.ALL
+        rules = ScanRules(is_first or skips, tombstones=TombstoneCheck.NONE if skips else check)
+        trim_mark = source._backend.known.trim_mark
+        from_earliest = (skips or not any(start)) and start.offset < trim_mark
+        batches = source._select_streams(
+            self._streams | dict(done),
+            trim_mark if from_earliest else start.offset,
+            end,
+            EARLIEST if from_earliest else start,
+            mapping=SlotMapping.KEY,
+            on_lost="skip" if skips else "raise",
+            rules=rules,
+        )
+        try:
+            async with aclosing(batches):
+                async for batch in batches:
+                    if records := batch.records:
+                        await self._copy(records, batch.reached)
+        except GAP_ERRORS as error:
+            raise self._gap(str(error)) from error
+
+    def _gap(self, why: str) -> MirrorStoppedError:
+        """Rule `gaps-stop`."""
+        return MirrorStoppedError(
+            f"mirror {self._name} has stopped at {self._state.cursor} of its source: {why}. "
+            "Run it with --skip to continue without those records"
+        )
+
+    async def _copy(self, records: list[StreamRecord], reached: Position) -> None:
+        """Commit records, in as few parts as necessary (rule `entries-stay-whole`)."""
+        first, middle = records[0].position.offset, records[len(records) // 2].position.offset
+        is_in_history = first < self._source._backend.archived_until
+        try:
+            state = replace(self._state, cursor=reached, is_in_history=is_in_history)
+            await self._commit(records, state, {})
+        except TooLargeError as error:
+            if len(records) == 1:
+                if not self._skips:
+                    raise self._gap(f"the record at {records[0].position}: {error}") from error
+                self._warn(f"skipped the record at {records[0].position}: {error}")
+                return
+            later = (
+                n for n, r in enumerate(records) if r.position.offset >= max(middle, first + 1)
+            )
+            split = next(later, len(records) // 2)
+            await self._copy(records[:split], records[split].position)
+            await self._copy(records[split:], reached)
+
+    async def _commit(
+        self,
+        records: Sequence[StreamRecord],
+        state: MirrorState,
+        groups: Mapping[str, MirroredGroup],
+    ) -> None:
+        table, prefix = self._table, state.spec.prefix
+        tx = Transaction(self._target, None)
+        try:
+            if decode_state(await tx.get(table, STATE_KEY, b"")) != self._state:
+                raise ChangedError("the mirror's state has changed")
+            for name, group in groups.items():
+                tx.put(table, GROUP_PREFIX + name.encode(), msgpack.encode(group))
+            positions = []
+            for each in records:
+                if each.stream.startswith(DONE_PREFIX):
+                    key = done_prefix(int(each.stream.removeprefix(DONE_PREFIX)))
+                    tx.put(table, key + (each.key or b""), each.data or b"")
+                else:
+                    fields = each.data, each.key, each.headers, round(each.time * 1e6)
+                    tx._append_copy(new_record(prefix + each.stream, *fields), each.slot)
+                    positions.append(each.position)
+            if positions:
+                listed = msgpack.encode(CommitPositions.of(state.listed_until, positions))
+                tx._append_copy(new_record(positions_stream(self._name), listed, None, (), None), 0)
+                state = replace(state, listed_until=state.cursor)
+            tx.put(table, STATE_KEY, msgpack.encode(state))
+            offsets = {each.position.offset for each in records}
+            await tx._commit(large=len(offsets) == 1)
+        finally:
+            tx._end()
+        self._state = state
