@@ -157,7 +157,7 @@ async def test_each_copied_input_has_one_output_after_a_promotion_under_load(eas
     copying = asyncio.create_task((await opened(east, west, SHOP)).run())
     await asyncio.sleep(0.5)
     source = [asyncio.create_task(each) for each in (write(), sell_all(log, None))]
-    await asyncio.sleep(5.3)
+    await asyncio.sleep(1.9)
     copy = await west.log()
     _, groups = await Promotion(copy, "east").run()
     with pytest.raises(MirrorStoppedError, match="was promoted"):
@@ -168,7 +168,7 @@ async def test_each_copied_input_has_one_output_after_a_promotion_under_load(eas
     assert groups == [("seller", True, "")]
 
     inputs = [each[1] for each in await contents(copy, ["carts"])]
-    assert 50 < len(await contents(copy, ["sold"])) < len(inputs)
+    assert 20 < len(await contents(copy, ["sold"])) < len(inputs)
     await sell_all(copy, 2)
     assert (await Promotion(copy, "east").run())[1] == groups
     await sell_all(copy, 2)

@@ -188,8 +188,9 @@ class Mirror:
         began, tail = self._wall(), await source.tail()
         end, before = max(start, Position(tail, 0)), self._state
         if start < end:
-            # A done table that does not exist now has no record below the tail.
-            names = [f"{DONE_PREFIX}{group.id}" for group in groups.values()]
+            # A group or done table that does not exist now has no record below the tail.
+            present = await self._read_groups(spec)
+            names = [f"{DONE_PREFIX}{group.id}" for group in present.values()]
             await source.guarded.find(names, _deadline(source))
             known = source.directory.guarded
             await self._copy_range(start, tail, {known[n].id: n for n in names if n in known})
