@@ -1,4 +1,4 @@
-"""A `ArchiveStore` in an S3 bucket, through the package obstore.
+"""An `ArchiveStore` in an S3 bucket, through the package obstore.
 
 The endpoint, the region and the credentials come from the `AWS_*` environment variables. Errors
 quote only the status and the error code of a response, since its text may repeat credentials.
@@ -179,7 +179,7 @@ class _RequestError(StoreError):
 
 
 class S3Store:
-    """A `ArchiveStore` under a prefix of a bucket. `open_s3` creates it."""
+    """An `ArchiveStore` under a prefix of a bucket. `open_s3` creates it."""
 
     def __init__(
         self,

@@ -67,7 +67,7 @@ async def check_store(store: ArchiveStore, name: str) -> None:
 
 
 class FolderStore:
-    """A `ArchiveStore` in a folder that only this process uses.
+    """An `ArchiveStore` in a folder that only this process uses.
 
     An unused file keeps `reserve_bytes` of the disk, because deleting records means writing files.
     """

@@ -30,7 +30,7 @@ def open_store(url: str) -> ArchiveStore:
 
 
 class SharedFolder:
-    """A `ArchiveStore` in a folder that others may read meanwhile, or that is mounted read-only."""
+    """An `ArchiveStore` in a folder that others may read meanwhile, or that is read-only."""
 
     def __init__(self, folder: Path) -> None:
         self._folder = folder

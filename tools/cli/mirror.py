@@ -140,7 +140,7 @@ def show(name: str | None, cluster: str, timeout: float, output: str) -> None:
 @timeout_option
 @output_option
 def promote(name: str, cluster: str, timeout: float, output: str) -> None:
-    """End a mirror for good, and create its groups here, at their copied cursors.
+    """End a mirror permanently, and create its groups here, at their copied cursors.
 
     This needs an admin key, but not the source. Records that were not copied yet are missing
     here. Start the groups' members afterwards. It exits with 1 if a group could not be created.

@@ -69,5 +69,5 @@ def test_lag_excludes_the_time_in_which_nothing_was_appended():
     ],
 )
 def test_figure_is_compared_with_the_goal_of_its_own_workload(work, figure, value, goal, is_met):
-    (verdict,) = judge({work: {figure: value}})
-    assert (verdict.goal, verdict.is_met) == (goal, is_met)
+    (outcome,) = judge({work: {figure: value}})
+    assert (outcome.goal, outcome.is_met) == (goal, is_met)

@@ -48,7 +48,7 @@ GOALS = (
 
 
 @dataclass(frozen=True, slots=True)
-class Verdict:
+class GoalResult:
     """One measured figure. `goal` and `is_met` are None if the figure has no goal."""
 
     work: str
@@ -58,18 +58,18 @@ class Verdict:
     is_met: bool | None
 
 
-def judge(results: Mapping[str, Figures]) -> list[Verdict]:
+def judge(results: Mapping[str, Figures]) -> list[GoalResult]:
     """Compare each figure with its goal."""
     goals = {(goal.work, goal.figure): goal for goal in GOALS}
-    verdicts = []
+    outcomes = []
     for work, figures in results.items():
         for figure, value in figures.items():
             text = is_met = None
             if (goal := goals.get((work, figure))) is not None:
                 text = f"{'at least' if goal.is_minimum else 'at most'} {goal.limit:,g}"
                 is_met = goal.is_met(value)
-            verdicts.append(Verdict(work, figure, value, text, is_met))
-    return verdicts
+            outcomes.append(GoalResult(work, figure, value, text, is_met))
+    return outcomes
 
 
 def latency_figures(rounds: Sequence[tuple[Histogram, Histogram]]) -> Figures:

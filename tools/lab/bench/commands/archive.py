@@ -123,12 +123,12 @@ def archive(work: str | None, archivers: int, output: str, **options: Any) -> No
                     results.update(await _measure(name, wanted, spec, sizes, show_status))
 
     run(measure_all())
-    verdicts = judge(results)
+    outcomes = judge(results)
     table = plain_table("workload", "figure", "value", "goal", "")
-    for each in verdicts:
+    for each in outcomes:
         outcome = {None: "", True: "met", False: "missed"}[each.is_met]
         figure = each.figure.replace("_", " ")
         table.add_row(each.work, figure, count_text(each.value), each.goal or "", outcome)
     shape = {name: getattr(spec, name) for name in ("chains", "replicas", "archivers", "sealed")}
     settings = {**asdict(sizes), **shape, "sync": spec.sync.value}
-    print_report("archive", settings, table, output, results=verdicts)
+    print_report("archive", settings, table, output, results=outcomes)
