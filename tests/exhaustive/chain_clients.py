@@ -76,7 +76,8 @@ class World:
         self.layout = layout
         self.settings = SETTINGS
         self.codec = CODEC
-        self.trim_mark = Offset(0)
+        self.trim_mark = self.archived_until = Offset(0)
+        self.has_seen_loss = False
         self.endpoint = self
         self.sends: list[Envelope] = []
         self.told: list[Hashable] = []

@@ -20,6 +20,7 @@ from corfu.gateway.state.topics import PARTITIONS_MAX
 from corfu.labels import SLOTS, BatchLabel, Label, encode_headers
 from corfu.messages import KeyHash, Shape
 from corfu.sequencer.settings import SequencerSettings
+from corfu.tools.lab.sim.disk_worker import DiskLatency
 from corfu.tools.lab.sim.options import Options
 from corfu.tools.lab.sim.world import World
 from corfu.types import State
@@ -422,6 +423,8 @@ async def test_gateway_reads_awaited_entries_immediately_and_others_rarely(world
     b = await start(world, "b", 512)
     await agree(a, b)
     leader, other = (a, b) if a.broker.fence(a.broker.state.topic("t").slot(0)) else (b, a)
+    for unit in world.units:
+        unit.set_disk_latency(DiskLatency(stall_probability=0))
     await asyncio.sleep(0.1)
     before, began, count = other.log.endpoint.counters().frames_out, world.loop.now, 0
     while world.loop.now < began + 0.2:

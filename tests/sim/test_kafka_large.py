@@ -152,7 +152,7 @@ async def test_consumers_skip_a_batch_with_a_lost_part(scenario, caplog):
     async def read_with_loss(offset, deadline):
         return Value(offset, State.LOST) if offset == lost else await read(offset, deadline)
 
-    backend.read = read_with_loss
+    backend.read_stored = read_with_loss
     assert await values(scenario) == [(0, b"0"), (3, b"3")]
     assert "consumers skip lost offsets 1 to 2" in caplog.text
 

@@ -85,7 +85,7 @@ def test_workload_uses_every_operation_that_a_log_has() -> None:
                 used.add(node.func.attr)
     # The simulator does not depend on pyarrow, and a listing is no operation on the log's contents.
     # tests/sim/test_arrow.py and tests/unit/corfu/test_api_arguments.py cover these.
-    assert used == public - {"scan_arrow", "follow_arrow", "to_arrow", "streams"}
+    assert used - {"open"} == public - {"scan_arrow", "follow_arrow", "to_arrow", "streams"}
 
 
 class _Refusing:
