@@ -320,3 +320,31 @@ def test_folder_with_an_archive_opens_with_its_records_policies_and_offsets(comm
     table = [(1, b"2"), (2, b"3")]
     assert output.splitlines()[:4] == ["clicks table", str(clicks), "b'2'", str(table)]
     assert "it keeps the last 36500 d" in output
+
+
+WITH_TABLES = """
+import sys, corfu
+with corfu.sync.local(sys.argv[1]) if sys.argv[1:] else corfu.sync.connect() as log:
+    log.stream("carts").append(b"3")
+    with log.group("seller", streams=["carts"]) as member:
+        member.process(lambda tx, record: (print(record.data), member.stop()))
+    print(log.table("stock").items())
+    try:
+        log.stream("orders", guarded=True).append(b"again", key="o-7", unchanged_since=0)
+    except corfu.ChangedError:
+        print("changed")
+"""
+
+
+@pytest.mark.more
+@pytest.mark.parametrize("commit", ["bb2762d"])
+def test_folders_with_guarded_streams_open_with_their_tables_and_mirror(commit, tmp_path):
+    """`seller` has processed two carts, and the cluster has mirrored them to itself as `east`."""
+    folder, expected = unpacked(commit, tmp_path), "b'3'\n[(b'n', b'2')]\nchanged\n"
+    argv = [sys.executable, "-c", WITH_TABLES, str(folder / "embedded")]
+    assert subprocess.check_output(argv, text=True, timeout=DEADLINE_S) == expected
+    script = '"$0" -c "$1" && corfu mirror promote east && corfu trim $(corfu tail) --dry-run 2>&1'
+    output = run_dev(folder / "cluster", "--", "sh", "-c", script, sys.executable, WITH_TABLES)
+    assert output.startswith(expected)
+    assert "group east.seller is ready" in output
+    assert "a trim cuts tables" in output

@@ -11,7 +11,7 @@ from corfu.client.log_client import LogClient, Prefix
 from corfu.client.trim_holds import read_trim_holds
 from corfu.display import timestamp_text
 from corfu.gateway.core.membership import live_gateways
-from corfu.messages import StatusIs, TrimReached
+from corfu.messages import GuardedKind, StatusIs, TrimReached
 from corfu.places import trim_end
 from corfu.types import Offset
 
@@ -96,7 +96,19 @@ async def _warn(cluster: str, offset: Offset, timeout_s: float) -> None:
 
 async def trim_warnings(log: LogClient, offset: Offset, timeout_s: float) -> list[str]:
     """Return warnings about a trim's effect on Kafka clients and on the archive."""
-    return await _kafka_warnings(log, offset, timeout_s) + await _archive_warnings(log, offset)
+    warnings = await _kafka_warnings(log, offset, timeout_s) + await _archive_warnings(log, offset)
+    return warnings + await _table_warnings(log, offset)
+
+
+async def _table_warnings(log: LogClient, offset: Offset) -> list[str]:
+    try:
+        streams = await log.guarded.list_all(request_deadline(log))
+    except corfu.OldReplicaError:
+        # A cluster too old for streams has no tables.
+        return []
+    names = sorted(s.name for s in streams if s.kind is GuardedKind.TABLE and s.start < offset)
+    more = f" and {len(names) - 1:,} more" if len(names) > 1 else ""
+    return [f"a trim cuts tables ({names[0]}{more}), which then refuse to load"] if names else []
 
 
 async def _archive_warnings(log: LogClient, offset: Offset) -> list[str]:
