@@ -258,10 +258,10 @@ asyncio.run(main())
 
 @pytest.mark.more
 @pytest.mark.parametrize("commit", ["b28b415"])
-def test_folder_with_removed_streams_keeps_the_others_and_the_permanent_one(commit, tmp_path):
-    """Two of four streams were removed, and a native client has appended to `written`."""
+def test_folder_with_removed_streams_keeps_the_others(commit, tmp_path):
+    """Two of four streams were removed, and the rest become permanent at `StartRemoval`."""
     folder = unpacked(commit, tmp_path) / "cluster"
-    assert run_dev(folder, "--", sys.executable, "-c", WITH_REMOVAL) == "written kept\nwritten\n"
+    assert run_dev(folder, "--", sys.executable, "-c", WITH_REMOVAL) == "written kept\n" * 2
 
 
 WITH_LARGE = """
