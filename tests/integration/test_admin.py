@@ -219,7 +219,7 @@ async def test_impossible_requests_are_refused_and_change_nothing(tmp_path: Path
         before = await _status(cluster)
         refusals = {
             ("unit", "drain", "1"): "no spare is available to replace unit 1",
-            ("unit", "drain", "1", "--dry-run"): "no spare is there",
+            ("unit", "drain", "1", "--dry-run"): "no spare is available",
             ("unit", "drain", "9"): "unit 9 is not known",
             ("unit", "replace", "1", "2"): "unit 2 is not a spare",
             ("unit", "drain", "1", "--undo"): "there is no drain of unit 1",

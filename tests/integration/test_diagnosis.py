@@ -22,10 +22,10 @@ TAKE_A_TOKEN = """
 import asyncio, os
 from corfu.addresses import parse_addresses
 from corfu.messages import GetToken, Grant
-from corfu.tools.cli.admin_client import asking
+from corfu.tools.cli.admin_client import connect_admin
 
 async def take(cluster):
-    async with asking(parse_addresses(cluster)) as asker:
+    async with connect_admin(parse_addresses(cluster)) as asker:
         health = await asker.health(cluster, 5.0)
         request = asker.new_request()
         token = GetToken(request, health.best.layout.epoch, 1, request.sequence, 0, 0, 0)
