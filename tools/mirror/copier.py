@@ -59,10 +59,6 @@ HEARTBEAT_S, _BUSY_HEARTBEAT_S = 30.0, 1.0
 _POLL_S, _RETRY_S, _GROUPS_S = 0.1, 1.0, 2.0
 
 
-def _deadline(log: LogClient) -> float:
-    return log.endpoint.now() + log.settings.timeout_s
-
-
 class Mirror:
     """Copies streams from `source` to `target`."""
 
@@ -96,7 +92,7 @@ class Mirror:
         if spec is None and row is None:
             raise UsageError(f"there is no mirror {self._name} yet: name the streams to copy")
         spec = spec or decode_state(row or b"").spec
-        ids = await source.directory.stream_ids(spec.streams, _deadline(source), create=False)
+        ids = await source.directory.stream_ids(spec.streams, source._deadline(None), create=False)
         self._streams = dict(zip(ids, spec.streams, strict=True))
         await self._refuse_copies(spec)
         await self._read_groups(spec)
@@ -105,9 +101,9 @@ class Mirror:
             if guarded is None:
                 await target.stream(own).create()
             else:
-                await open_guarded(target._backend, own, guarded.kind, _deadline(target))
+                await open_guarded(target._backend, own, guarded.kind, target._deadline(None))
         positions = positions_stream(self._name)
-        await open_guarded(target._backend, positions, GuardedKind.STREAM, _deadline(target))
+        await open_guarded(target._backend, positions, GuardedKind.STREAM, target._deadline(None))
         new = MirrorState(source.cluster, spec, await source.tail(), Position(Offset(0), 0))
         state: MirrorState = await target.transact(self._register, new)
         # Of two mirrors that register at once, at least one sees the other's targets now.
@@ -191,7 +187,7 @@ class Mirror:
             # A group or done table that does not exist now has no record below the tail.
             present = await self._read_groups(spec)
             names = [f"{DONE_PREFIX}{group.id}" for group in present.values()]
-            await source.guarded.find(names, _deadline(source))
+            await source.guarded.find(names, source._deadline(None))
             known = source.directory.guarded
             await self._copy_range(start, tail, {known[n].id: n for n in names if n in known})
         self._skips = False
@@ -211,7 +207,9 @@ class Mirror:
         source, found = self._source, {}
         for name in spec.groups:
             ask, request = source.directory.ask, source.endpoint.new_request
-            group = await ask(GetGroup(request(), name), _deadline(source), f"find group {name}")
+            group = await ask(
+                GetGroup(request(), name), source._deadline(None), f"find group {name}"
+            )
             if not isinstance(group, GroupIs):
                 continue
             streams = group.summary.streams
@@ -219,7 +217,9 @@ class Mirror:
                 raise UsageError(f"group {name} reads {missing[0]}, which is not mirrored")
             has_same_slots = not any(each in source.directory.shapes for each in streams)
             if not has_same_slots:
-                reply = await ask(GetGroupMapping(request(), name), _deadline(source), "find slots")
+                reply = await ask(
+                    GetGroupMapping(request(), name), source._deadline(None), "find slots"
+                )
                 by_key = isinstance(reply, GroupMappingIs) and reply.mapping.current
                 has_same_slots = by_key is SlotMapping.KEY
             cursors = tuple((r.slots.first, r.slots.end, r.slots.cursor) for r in group.ranges)

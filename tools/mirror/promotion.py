@@ -98,7 +98,7 @@ class Promotion:
         """Rule `translate-exactly`."""
         log, cursors, problem = self._log, group.cursors, ""
         streams = tuple(state.spec.prefix + each for each in group.streams)
-        await log.directory.stream_ids(streams, self._deadline(), create=False)
+        await log.directory.stream_ids(streams, self._log._deadline(None), create=False)
         if not group.has_same_slots or any(each in log.directory.shapes for each in streams):
             cursors, done = ((0, GROUP_SLOTS, min(cursor for *_, cursor in cursors)),), {}
             problem = "it may repeat records, because its keys have other slots here"
@@ -120,14 +120,11 @@ class Promotion:
             await log.transact(lambda tx: [tx.put(table, *row) for row in rows])
         return PromotedGroup(name, True, problem)
 
-    def _deadline(self) -> float:
-        return self._log.endpoint.now() + self._log.settings.timeout_s
-
     async def _commits(
         self, start: Offset, end: Offset
     ) -> AsyncGenerator[tuple[Position, CommitPositions], None]:
         name, log = positions_stream(self._name), self._log
-        stream = await log._backend.find_guarded(name, self._deadline())
+        stream = await log._backend.find_guarded(name, self._log._deadline(None))
         assert stream is not None
         batches = log._select_streams({stream.id: name}, start, end, EARLIEST, rules=KEPT)
         async with aclosing(batches):
@@ -141,7 +138,7 @@ class Promotion:
         """Map source positions to the first copy at or after each; None if that is unknown."""
         left, end = sorted(set(wanted), reverse=True), state.promoted_at
         assert end is not None
-        low, high = (await self._log._backend.edges(self._deadline())).trim_mark, end
+        low, high = (await self._log._backend.edges(self._log._deadline(None))).trim_mark, end
         while high - low > 1:
             middle = Offset((low + high) // 2)
             async with aclosing(self._commits(middle, high)) as commits:
@@ -181,7 +178,9 @@ class Promotion:
         return opened.group
 
     async def _ask(self, message: Message, name: str) -> Message:
-        reply = await self._log.directory.ask(message, self._deadline(), f"create group {name}")
+        reply = await self._log.directory.ask(
+            message, self._log._deadline(None), f"create group {name}"
+        )
         if isinstance(reply, GroupRefused):
             raise UsageError(f"group {name} cannot be set up: {reply.detail}")
         if not isinstance(reply, GroupDone | GroupIs):
