@@ -62,7 +62,7 @@ class BackupSettings(Struct, frozen=True, kw_only=True):
     """The settings of a backup.
 
     Attributes:
-        keep_s: Restore points are kept at least this long; None for ever.
+        keep_s: Restore points are kept at least this long; None forever.
         timeout_s: The timeout of one request to the cluster.
         interval_s: The time between the restore points of `follow`.
         series_s: A new series begins after this time.
