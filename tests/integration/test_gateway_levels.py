@@ -192,11 +192,11 @@ def test_rolling_upgrade_from_038a95d_keeps_offsets_and_then_stops_old_gateways(
         deadline = time.monotonic() + DEADLINE_S
         while (upgraded := run("gateway", "upgrade")).returncode:
             assert time.monotonic() < deadline, upgraded.stderr
-        assert upgraded.stdout == b"raised the gateway level from 1 to 2\n"
+        assert upgraded.stdout == b"raised the gateway level from 1 to 3\n"
         third.send_signal(signal.SIGCONT)
         for process in (third, start(is_old=True)[0]):
             assert process.wait(DEADLINE_S)
             assert "upgrade corfu-log here" in process.stderr.read()
-        assert b"gateway level: 2\n" in run("status").stdout
+        assert b"gateway level: 3\n" in run("status").stdout
         send(address, b"last")
         assert received(address, 3) == [*expected, (4, b"last")]

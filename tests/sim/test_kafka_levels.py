@@ -93,6 +93,21 @@ async def test_upgrade_without_a_running_gateway_takes_effect_at_the_next_start(
     assert await levels(scenario, log) == [LATEST_LEVEL] * 3
 
 
+@scenario_test(settings=BrokerSettings(initial_level=2))
+async def test_upgrade_from_level_2_is_refused_while_a_gateway_of_level_2_runs(scenario):
+    log, old_log = await scenario.log(), await scenario.log()
+    old = GatewayMembership(old_log, 77, "old:9092 level=2", lambda gained, lost: None)
+    running = asyncio.create_task(old.run())
+    await asyncio.sleep(1)
+    with pytest.raises(OldGatewaysError, match="gateways at old:9092: upgrade"):
+        await raise_level(log, 0)
+    old.leave()
+    await running
+    assert await raise_level(log, 0) == 2
+    await asyncio.sleep(3)
+    assert await levels(scenario, log) == [LATEST_LEVEL] * 3
+
+
 @scenario_test(settings=LEVEL_1)
 async def test_upgrade_that_was_interrupted_is_completed_by_a_gateway(scenario):
     await scenario.gateways[0].gateway.broker.write(RaiseLevel(2))

@@ -30,6 +30,6 @@ def with_level(health: Health, level: int | None) -> Health:
         return health
     remark = (
         f"the gateways run at level {level}, so the features of level {LATEST_LEVEL}, such as "
-        f"large records, are off: {UPGRADE_ADVICE}"
+        f"tenants, are off: {UPGRADE_ADVICE}"
     )
     return replace(health, remarks=(*health.remarks, remark))
