@@ -13,6 +13,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from msgspec import Struct, to_builtins
+from msgspec.structs import asdict
 
 from corfu.client.log_client import LogClient
 from corfu.errors import CorfuError
@@ -21,6 +22,7 @@ from corfu.gateway.state.groups import (
 )
 from corfu.gateway.state.model import GatewayState, slot_of_name
 from corfu.gateway.state.topics import Topic
+from corfu.gateway.state.usage import KeyUsage
 from corfu.types import Address
 
 from .membership import live_gateways
@@ -110,6 +112,8 @@ class GatewaySnapshot:
     topics: tuple[TopicStatus, ...] = ()
     groups: tuple[KafkaGroupStatus, ...] = ()
     problem: str = ""
+    usage: dict[str, KeyUsage] = field(default_factory=dict)
+    """The counters of tenants and of keys with quotas, by key label."""
 
     @property
     def leaderless(self) -> int:
@@ -137,6 +141,10 @@ class GatewaySnapshot:
             "topics": [_topic_json(each, _DETAILS_MAX // len(topics)) for each in topics],
             "group_count": len(self.groups),
             "groups": [_group_json(each, _DETAILS_MAX // len(groups)) for each in groups],
+            "keys": [
+                {"name": label, **asdict(self.usage[label])}
+                for label in sorted(list(self.usage)[-_LISTED_MAX:])
+            ],
         }
 
 
@@ -210,7 +218,7 @@ def take_snapshot(
         for id_, node in sorted(state.nodes.items())
         if id_ in up or id_ in state.leaders
     )
-    return GatewaySnapshot(at, state.era, gateways, topics, groups)
+    return GatewaySnapshot(at, state.era, gateways, topics, groups, usage=dict(state.usage))
 
 
 class GatewayMonitor:

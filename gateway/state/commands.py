@@ -53,6 +53,7 @@ from .transactions import (
     TransactionPhase,
     new_producer,
 )
+from .usage import KeyUsage, add_usage
 
 V_co = TypeVar("V_co", covariant=True)
 C = TypeVar("C", bound="GatewayCommand[object]")
@@ -806,3 +807,17 @@ class SkipRefusedBatch(GatewayCommand[None], frozen=True):
         partition = find_partition(state, self.generation, self.partition)
         if partition is not None and 0 <= self.producer < 2**63 and 0 <= self.epoch < 2**15:
             partition.skip_refused(self.producer, self.epoch, self.sequence, self.count, at.time_ms)
+
+
+# Access keys.
+
+
+@register_command(80, level=3)
+class RecordUsage(GatewayCommand[None], frozen=True):
+    """Reports by how much one gateway's counters have grown since its last report, by key label."""
+
+    increments: dict[str, KeyUsage]
+
+    def apply(self, state: GatewayState, at: ApplyContext) -> None:
+        """Add the increments to the totals."""
+        add_usage(state.usage, self.increments)

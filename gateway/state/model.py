@@ -52,6 +52,7 @@ from .partitions import (
 )
 from .topics import GENERATION_STEP, NATIVE_PARTITIONS, PARTITIONS_MAX, Topic, TopicSpec, stream_of
 from .transactions import Transactions
+from .usage import KeyUsage
 
 NO_NODE = -1
 
@@ -138,6 +139,7 @@ class GatewayState(Struct, kw_only=True, dict=True):
         deleted: The streams of deleted topics that can be removed from the directory.
         topics_revision: Incremented when a topic is created, deleted or given more partitions.
         broker_configs: Configs set by admins, by node id, or "" for all nodes. They have no effect.
+        usage: The counters of tenants and of keys with quotas, by key label.
         grown: Collects `AppliedEntry.grown` while an entry is being applied.
     """
 
@@ -165,6 +167,7 @@ class GatewayState(Struct, kw_only=True, dict=True):
     broker_configs: dict[str, dict[str, str]] = {}
     groups: KafkaGroups = field(default_factory=KafkaGroups)
     transactions: Transactions = field(default_factory=Transactions)
+    usage: dict[str, KeyUsage] = {}
     grown: list[tuple[int, int]] = []
 
     def pack(self) -> bytes:
