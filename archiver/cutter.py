@@ -24,6 +24,7 @@ from corfu.types import Offset, State
 
 from .data_file import FileWriter, NewFile
 from .entries import describe, head_of_row
+from .follower import request_deadline
 from .kafka_offsets import CheckpointReader, KafkaOffsets, decided_until
 from .manifest import PartitionKey
 from .pacer import Pacer
@@ -59,6 +60,8 @@ class Cutter:
         self._size = 0
         self._start = self._end = Offset(0)
         """The buffer has the entries of the offsets `[start, end)`."""
+        self._losses = 0
+        """The `ArchiveStatus.losses` under which the buffer was read."""
         self._requested = Offset(0)
         """The highest offset for which a checkpoint was requested."""
 
@@ -66,6 +69,10 @@ class Cutter:
         """Read what has been closed, and cut if that is due. Return True after a cut."""
         status = view.status
         self._drop_below(status.archived)
+        if status.losses != self._losses:
+            # The buffer may have entries that readers have skipped (rule `lost-stays-lost`).
+            await self._log.archive.learn_layout(request_deadline(self._log))
+            self._rows, self._size, self._end, self._losses = [], 0, self._start, status.losses
         await self._read(status.closed_until)
         is_full = self._size >= self._settings.file_bytes
         is_due = is_full or _is_awaited(status) or status.lag_s >= self._settings.cut_s
@@ -144,6 +151,7 @@ class Cutter:
             # On a disk that is shared with a unit, only the eviction after a cut frees that space.
             frees_space=deleted_bytes >= sum(len(file.data) for file in added),
             cut=(start, end),
+            losses=self._losses,
             is_uncounted=is_uncounted,
             partition_starts={key: first for key, first in starts.items() if first},
             is_topic=None if state is None else partial(_has_generation, state),

@@ -39,6 +39,7 @@ class ManifestEdit(Struct, frozen=True, kw_only=True):
         added: The new files.
         removed: The files that they replace.
         cut: The offsets that the archive gains. It must begin at the archive's end.
+        losses: For a cut, the `ArchiveStatus.losses` under which its entries were read.
         frees_space: Whether the step frees more than it writes, and so may use a disk's reserve.
         is_uncounted: See `ManifestCommit`.
         partition_starts: Starts of partitions that the manifest must have at least.
@@ -53,6 +54,7 @@ class ManifestEdit(Struct, frozen=True, kw_only=True):
     added: Sequence[NewFile] = ()
     removed: Sequence[DataFile] = ()
     cut: tuple[Offset, Offset] | None = None
+    losses: int | None = None
     frees_space: bool = True
     is_uncounted: bool = False
     partition_starts: Mapping[PartitionKey, int] = field(default_factory=dict)
@@ -135,7 +137,7 @@ class Publisher:
                 number, own, manifest.end, edit.is_uncounted, edit.based_on, edit.finished_run,
                 edit.abandoned,
             )  # fmt: skip
-            await self._ask(CommitManifest(self._log.endpoint.new_request(), commit))
+            await self._ask(CommitManifest(self._log.endpoint.new_request(), commit, edit.losses))
             self.bytes_written += sum(file.stored.size for file in added)
             view = await self._follower.current()
             await copies.delete_garbage(view)

@@ -150,6 +150,15 @@ class ArchiveClient:
             raise UsageError(ARCHIVE_IS_OFF)
         return status
 
+    async def learn_layout(self, deadline: float) -> None:
+        """Return once this client has the leader's layout. Raises UnavailableError."""
+        cluster, epoch = self._cluster, (await self.report(deadline)).epoch
+        while cluster.layout.epoch < epoch:
+            if self._endpoint.now() >= deadline:
+                raise UnavailableError(f"no replica has sent the layout of epoch {epoch}")
+            if not await cluster.refresh():
+                await self._endpoint.sleep(cluster.backoff().next_s())
+
     async def require_support(self) -> None:
         """Raise OldReplicaError if a replica is too old for the archive."""
         versions = VersionSurvey(ARCHIVE_VERSION)

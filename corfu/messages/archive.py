@@ -188,6 +188,7 @@ class ArchiveStatus(Struct, frozen=True):
         copies_min: A file is committed only when this many archivers have it.
         keys_revision: The revision of the cluster's key rules.
         has_gateways: Whether a Kafka gateway has ever run.
+        losses: A digest that changes whenever offsets are declared lost; 0 if none are.
     """
 
     config: ArchiveConfig
@@ -208,6 +209,7 @@ class ArchiveStatus(Struct, frozen=True):
     copies_min: int
     keys_revision: int
     has_gateways: bool
+    losses: int = 0
 
 
 # Requests to the sequencer.
@@ -351,9 +353,13 @@ class ManifestCommit(Struct, frozen=True):
 
 @numbered(218, Role.SERVER)
 class CommitManifest(SequencerMessage, frozen=True):
-    """Worker to leader: make a manifest the current one. The reply is an `ArchiveIs`."""
+    """Worker to leader: make a manifest the current one. The reply is an `ArchiveIs`.
+
+    For a cut, `losses` is the `ArchiveStatus.losses` under which its entries were read.
+    """
 
     commit: ManifestCommit
+    losses: int | None = None
 
 
 class StreamUpdates(Struct, frozen=True):

@@ -35,6 +35,7 @@ from corfu.messages import (
 from corfu.sequencer.events import ArchiveRequested, PendingEffects
 from corfu.sequencer.state.archive import (
     AbandonFile,
+    CommitCut,
     OpenArchive,
     ReplaceManifest,
     RequestRun,
@@ -45,6 +46,7 @@ from corfu.sequencer.state.archive import (
 from corfu.sequencer.state.credentials import revision_of
 from corfu.sequencer.state.directory import STREAMS_REVISION, DirectoryCommand, Kind
 from corfu.sequencer.state.groups import accepted_revision
+from corfu.sequencer.state.machine import losses_of
 from corfu.sequencer.state.marks import ARCHIVED, LOG_START, UNCOUNTED_UNTIL, mark_of
 from corfu.sequencer.state.model import ApplyResult
 from corfu.sequencer.state.policies import (
@@ -143,6 +145,7 @@ class ArchiveHandler:
             copies_min=min(config.copies, state.active.min_replicas),
             keys_revision=revision_of(directory),
             has_gateways=directory.has_gateways,
+            losses=losses_of(state),
         )
 
     # Reads.
@@ -173,13 +176,23 @@ class ArchiveHandler:
             self._core.not_leader(message.request, sender)
         elif len(info.problem) + len(info.version) > 2 * ARCHIVE_TEXT_MAX:
             self._directory.refuse(message, sender, "the heartbeat is too long")
-        elif info.id not in self._heard and len(self.archivers(now)) >= ARCHIVERS_MAX:
+        elif not self._make_room(info, now):
             self._directory.refuse(
                 message, sender, f"a cluster has at most {ARCHIVERS_MAX} archivers"
             )
         else:
             self._heard[info.id] = info, now
             self._on_get_archive(GetArchive(message.request, message.confirmed), sender, now)
+
+    def _make_room(self, info: ArchiverInfo, now: float) -> bool:
+        """Return True if the list has this archiver or room for it.
+
+        An archiver that restarts with an empty folder has a new id, and must not fill the list.
+        """
+        if info.id in self._heard or len(self.archivers(now)) < ARCHIVERS_MAX:
+            return True
+        self._heard = {k: v for k, v in self._heard.items() if v[0].address != info.address}
+        return len(self._heard) < ARCHIVERS_MAX
 
     def _on_get_states(self, message: GetStreamStates, sender: Address, now: float) -> None:
         def answer() -> Message:
@@ -241,7 +254,9 @@ class ArchiveHandler:
                 message, sender, "the manifest covers offsets that are not closed"
             )
         elif self._fits(message, sender, commit.based_on.streams):
-            self._change(ReplaceManifest(commit), message, sender, now)
+            losses = message.losses
+            command = ReplaceManifest(commit) if losses is None else CommitCut(commit, losses)
+            self._change(command, message, sender, now)
 
     def _on_update_streams(self, message: UpdateStreams, sender: Address, now: float) -> None:
         updates = message.updates

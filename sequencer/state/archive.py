@@ -168,6 +168,12 @@ class ReplaceManifest(DirectoryCommand, frozen=True):
         return None
 
 
+class CommitCut(ReplaceManifest, frozen=True):
+    """Command for a manifest that adds offsets. `apply_command` compares `losses`."""
+
+    losses: int
+
+
 def _is_released(directory: Directory) -> bool:
     """Return True after `corfu gateway release`, until a gateway runs again."""
     cell = cell_of(directory, LIMIT_CELL)

@@ -6,10 +6,10 @@ from msgspec.structs import replace
 
 from corfu.types import Slot
 
-from .archive import ConfigureArchive, RaiseLogStart, capped_trim_mark
+from .archive import CommitCut, ConfigureArchive, RaiseLogStart, capped_trim_mark
 from .directory import CreateStreams, Directory, DirectoryCommand
 from .guarded import AddGuarded
-from .machine import apply
+from .machine import apply, losses_of
 from .model import ACCEPTED, ApplyResult, Command, RaiseTrimMark, ReplicaState, rejected
 from .policies import reveal
 
@@ -23,6 +23,9 @@ def apply_command(
             command = RaiseTrimMark(capped_trim_mark(directory, mark))
         case RaiseLogStart(mark):
             command = RaiseLogStart(min(mark, state.closed_until))
+        case CommitCut() if command.losses != losses_of(state):
+            # Readers may have been told that an entry of this cut is lost (rule `lost-stays-lost`).
+            return rejected(state, "offsets were declared lost after the cut's entries were read")
         case ConfigureArchive():
             command = replace(command, trim_mark=state.trim_mark)
         case AddGuarded():

@@ -11,6 +11,7 @@ from collections.abc import Iterable
 from typing import assert_never
 
 from msgspec.structs import replace
+from xxhash import xxh3_64_intdigest
 
 from corfu.config import WINDOW_OFFSETS_MAX
 from corfu.goals import Goal, GoalKind, GoalRecord, GoalStatus
@@ -742,6 +743,15 @@ def _declare_lost(state: ReplicaState, command: DeclareLost) -> tuple[ReplicaSta
     if len(joined) > LOST_RANGES_MAX:
         return rejected(state, "too many separate lost ranges")
     return replace(state, lost=joined), ACCEPTED
+
+
+def losses_of(state: ReplicaState) -> int:
+    """Return a digest that changes whenever offsets are declared lost; 0 if none are."""
+    abandoned = sum(gone.bound is None for gone in state.left)
+    if not (abandoned or state.lost):
+        return 0
+    numbers = (abandoned, *(offset for lost in state.lost for offset in lost))
+    return xxh3_64_intdigest(b"".join(number.to_bytes(8, "little") for number in numbers))
 
 
 def join_ranges(ranges: list[Range]) -> tuple[Range, ...]:

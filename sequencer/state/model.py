@@ -38,6 +38,7 @@ from corfu.types import (
 
 from .archive import (
     AbandonFile,
+    CommitCut,
     ConfigureArchive,
     OpenArchive,
     RaiseLogStart,
@@ -451,6 +452,7 @@ KINDS: dict[int, type[Command]] = {
     48: ChangeStarts,
     49: OpenGuarded,
     50: AddGuarded,
+    60: CommitCut,
 }
 KIND_OF: dict[type[Command], int] = {command: number for number, command in KINDS.items()}
 

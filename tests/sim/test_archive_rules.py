@@ -7,8 +7,13 @@ from msgspec.structs import replace
 
 from corfu.archiver.data_file import FileWriter
 from corfu.archiver.manifest import DATA, stored_file
-from corfu.errors import UsageError
+from corfu.archiver.publisher import Publisher
+from corfu.errors import LostError, UsageError
+from corfu.goals import Goal, GoalKind
 from corfu.messages import (
+    ARCHIVERS_MAX,
+    ArchiverHeartbeat,
+    ArchiverInfo,
     CommitManifest,
     ManifestCommit,
     PolicyVersions,
@@ -16,7 +21,8 @@ from corfu.messages import (
     StreamUpdates,
     UpdateStreams,
 )
-from corfu.types import State
+from corfu.tools.cli.goal_client import set_goal
+from corfu.types import Address, GoalId, State
 from tests.sim.archive import archive_test
 from tests.sim.test_archive import fill, read
 
@@ -49,6 +55,68 @@ async def test_commit_on_an_old_manifest_or_policy_is_refused(scenario):
     with pytest.raises(UsageError, match=r"the policy of stream \d+ has changed"):
         await send(scenario, log, UpdateStreams, updates)
     assert await read(log, "a", "b") == records
+
+
+async def lose_the_chain(scenario, log):
+    """Replace the disks of all units of the only chain, and abandon it."""
+    cluster = log.archive._cluster
+    (chain,) = cluster.layout.open_segment.chains
+    for unit in chain:
+        scenario.wipe(scenario.units[unit - 1])
+    goal = Goal(GoalId(bytes(16)), GoalKind.ABANDON_CHAIN, chain)
+    await asyncio.sleep(10)
+    assert (await set_goal(cluster, goal, 30)).accepted
+    for unit in chain:
+        scenario.units[unit - 1].start()
+
+
+@pytest.mark.rule("lost-stays-lost")
+@pytest.mark.parametrize("is_committing", [False, True])
+@archive_test(archiver={"cut_s": 3600})
+async def test_offset_reported_as_lost_is_not_archived_from_the_workers_buffer(
+    scenario, monkeypatch, is_committing
+):
+    publish, is_lost, offered = Publisher.publish, asyncio.Event(), []
+
+    async def publish_after_the_loss(self, edit):
+        offered.append(edit)
+        await is_lost.wait()
+        return await publish(self, edit)
+
+    monkeypatch.setattr(Publisher, "publish", publish_after_the_loss)
+    log = await scenario.archive_on()
+    position = await log.stream("a").append(b"buffered")
+    if is_committing:
+        await log.archive.request_run(scenario.deadline())
+    await asyncio.sleep(10)
+    assert bool(offered) == is_committing
+    await lose_the_chain(scenario, log)
+    await asyncio.sleep(10)
+    with pytest.raises(LostError):
+        await (await scenario.log()).read(position)
+    is_lost.set()
+    await scenario.run_archive(log)
+    with pytest.raises(LostError):
+        await (await scenario.log()).read(position)
+
+
+@archive_test()
+async def test_archiver_that_often_restarts_with_an_empty_folder_is_admitted(scenario):
+    log = await scenario.archive_on()
+    info = ArchiverInfo(bytes(16), Address("10.9.9.9", 1), "", 0, 0, 0, 0, "")
+
+    async def heartbeat(number, port):
+        restarted = replace(info, id=bytes([number]) * 16, address=Address("10.9.9.9", port))
+        message = ArchiverHeartbeat(log.endpoint.new_request(), restarted, False)
+        return await log.archive.expect_report(message, scenario.deadline(), "heartbeat")
+
+    for number in range(2 * ARCHIVERS_MAX):
+        await heartbeat(number, 1)
+    await asyncio.sleep(10)
+    for number in range(101, 100 + ARCHIVERS_MAX):
+        await heartbeat(number, number)
+    with pytest.raises(UsageError, match="at most 16 archivers"):
+        await heartbeat(100, 100)
 
 
 @pytest.mark.rule("checked-before-named")
