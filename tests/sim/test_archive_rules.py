@@ -80,16 +80,18 @@ async def test_offset_reported_as_lost_is_not_archived_from_the_workers_buffer(
 
     async def publish_after_the_loss(self, edit):
         offered.append(edit)
-        await is_lost.wait()
+        if edit.added:
+            await is_lost.wait()
         return await publish(self, edit)
 
     monkeypatch.setattr(Publisher, "publish", publish_after_the_loss)
     log = await scenario.archive_on()
     position = await log.stream("a").append(b"buffered")
+    await asyncio.sleep(10)
     if is_committing:
         await log.archive.request_run(scenario.deadline())
     await asyncio.sleep(10)
-    assert bool(offered) == is_committing
+    assert any(edit.added for edit in offered) == is_committing
     await lose_the_chain(scenario, log)
     await asyncio.sleep(10)
     with pytest.raises(LostError):
