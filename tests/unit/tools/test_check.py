@@ -23,6 +23,7 @@ from corfu.tools.lab.history.operations import (
     Trim,
 )
 from corfu.tools.lab.history.options import CheckOptions, LostChain
+from corfu.tools.lab.history.transactions import TRANSACTION_RULES
 from corfu.tools.lab.history.violations import RULES, STREAM_RULES
 
 FINAL = FinalLog(
@@ -196,7 +197,7 @@ def test_check_planted_history_is_flagged_by_its_rule(bad: Bad) -> None:
 
 
 def test_planted_histories_cover_every_rule() -> None:
-    assert {bad.rule for bad in PLANTED} == RULES.keys() - STREAM_RULES  # test_check_groups.py
+    assert {bad.rule for bad in PLANTED} == RULES.keys() - STREAM_RULES - TRANSACTION_RULES.keys()
 
 
 def test_check_violation_names_the_operations() -> None:

@@ -25,6 +25,7 @@ from corfu.tools.lab.history.operations import (
     Trim,
 )
 from corfu.tools.lab.history.options import CheckOptions
+from corfu.tools.lab.history.transactions import TRANSACTION_RULES
 from corfu.tools.lab.history.violations import RULES, STREAM_RULES
 
 FINAL = FinalLog({0: ("a",), 1: ("b", "c"), 3: ("d",)}, 4, frozenset({2}))
@@ -201,7 +202,7 @@ def test_check_bad_history_is_flagged_and_its_legal_neighbour_passes(pair: Pair)
 
 
 def test_pairs_cover_every_rule() -> None:
-    assert {pair.rule for pair in PAIRS} == RULES.keys() - STREAM_RULES  # test_check_groups.py
+    assert {pair.rule for pair in PAIRS} == RULES.keys() - STREAM_RULES - TRANSACTION_RULES.keys()
 
 
 def test_check_records_of_others_are_allowed_where_said_so() -> None:

@@ -62,7 +62,9 @@ def test_survivable_kinds_omits_what_a_small_cluster_cannot_survive() -> None:
         FaultKind.KILL_MIDDLE,
         FaultKind.STOP_MIDDLE,
         FaultKind.KILL_TWO,
+        FaultKind.KILL_CLIENT,
+        FaultKind.STOP_CLIENT,
     }
     assert survivable_kinds(
-        tuple(FaultKind), sequencers=3, replicas=3, spares=2, members=3
+        tuple(FaultKind), sequencers=3, replicas=3, spares=2, members=3, bank_clients=1
     ) == tuple(FaultKind)

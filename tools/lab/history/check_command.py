@@ -86,7 +86,8 @@ def check_command(
         with without_gc():
             sys.exit(_benchmark(speed, output))
 
-    def adjust_options(known: CheckOptions) -> CheckOptions:
+    def adjust_options(recording: Recording) -> CheckOptions:
+        known = recording.options or CheckOptions()
         return replace(
             known,
             appends_complete=known.appends_complete and not others_append,
@@ -101,7 +102,7 @@ def check_command(
 
 def check_files(
     files: tuple[Path, ...],
-    adjust_options: Callable[[CheckOptions], CheckOptions],
+    adjust_options: Callable[[Recording], CheckOptions],
     output: str,
     *,
     needs_final: bool = False,
@@ -110,7 +111,7 @@ def check_files(
 
     Args:
         files: One history file, or one per client.
-        adjust_options: Derives the checker options from those recorded in the files.
+        adjust_options: Derives the checker options from the content of the files.
         output: "text" or "json".
         needs_final: Whether to reject a history without a final log.
 
@@ -127,7 +128,7 @@ def check_files(
                 Status.LOCAL,
             )
         status.update(f"checking {len(recording.history):,} operations")
-        options = adjust_options(recording.options or CheckOptions())
+        options = adjust_options(recording)
         violations = check(recording.history, recording.final, options=options)
     summary = summary_of(recording.history)
     if output == "json":

@@ -38,6 +38,7 @@ from .groups import StreamedRecord, check_groups
 from .observations import ObservationIndex
 from .operations import (
     Append,
+    Commit,
     Fill,
     FinalLog,
     GroupOperation,
@@ -58,6 +59,7 @@ from .ordering import (
     check_trims,
     is_value,
 )
+from .transactions import check_transactions
 from .violations import FINAL, Violation, Violations
 
 _NO_TAIL = 1 << 64
@@ -75,9 +77,11 @@ def check(
     Args:
         history: The operations of all clients, in any order, timed on one clock.
         final: The log after every operation had ended. If None, the loss of acknowledged records
-            that nobody read cannot be detected.
+            that nobody read cannot be detected, and transactions are checked only if the history
+            has their commits.
         options: Assumptions about the run.
     """
+    has_commits = final is not None or any(isinstance(each, Commit) for each in history)
     final = _placeholder_final(history) if final is None else final
     report = Violations(history, options.each_max)
     observations = ObservationIndex(history, final, options, report)
@@ -92,6 +96,15 @@ def check(
     checker.check_final()
     if any(isinstance(each, GroupOperation) for each in history):
         check_groups(history, checker.streamed, report.add, leases=options.leases_hold)
+    if has_commits:
+        check_transactions(history, report.add)
+    return report.violations
+
+
+def check_transaction_history(history: Sequence[Operation]) -> list[Violation]:
+    """Return the violations of strict serializability. The history must have all commits."""
+    report = Violations(history, DEFAULT_OPTIONS.each_max)
+    check_transactions(history, report.add)
     return report.violations
 
 

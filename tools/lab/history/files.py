@@ -15,6 +15,7 @@ import msgspec
 
 from .operations import (
     Append,
+    Commit,
     Cursors,
     Fill,
     FinalLog,
@@ -30,6 +31,8 @@ from .operations import (
     Scan,
     Seen,
     Tail,
+    Transaction,
+    TransactionOperation,
     Trim,
 )
 from .options import CheckOptions
@@ -47,9 +50,10 @@ _STORED_OPTIONS = {"appends_complete": bool, "own_prefix": str, "trims_complete"
 _STORED_OPTIONS |= {"allow_lost": bool, "allow_lost_unshown": bool, "holes_closed": bool}
 """Checker options that a history file can store, and their types."""
 
-_GROUP_OPERATIONS: dict[str, type[GroupOperation]] = {
-    kind.__name__.lower(): kind for kind in get_args(GroupOperation)
+_CONVERTED_OPERATIONS: dict[str, type[GroupOperation | TransactionOperation]] = {
+    kind.__name__.lower(): kind for kind in get_args(GroupOperation | TransactionOperation)
 }
+"""Operations whose lines have exactly their fields."""
 
 
 def encode_history(
@@ -195,7 +199,7 @@ def _encode(operation: Operation) -> dict[str, object]:
             line |= {"offset": offset, "seen": _encode_seen(seen)}
         case Trim(_, _, _, mark, reached):
             line |= {"mark": mark, "reached": reached}
-        case Join() | Handling() | Cursors() | Reset():
+        case Join() | Handling() | Cursors() | Reset() | Transaction() | Commit():
             line |= msgspec.to_builtins(operation)
         case _:
             assert_never(operation)
@@ -245,8 +249,8 @@ def _decode(fields: dict[str, Any], known: dict[tuple[int, int, str], Item]) -> 
             return Trim(invoked, completed, client, mark, reached)
         case "cursors" if not fields["runs"]:
             raise HistoryFormatError("runs is empty: expected at least one slot range")
-        case name if name in _GROUP_OPERATIONS:
-            return msgspec.convert(fields, _GROUP_OPERATIONS[name])
+        case name if name in _CONVERTED_OPERATIONS:
+            return msgspec.convert(fields, _CONVERTED_OPERATIONS[name])
         case other:
             raise HistoryFormatError(f"unknown operation {other!r}")
 

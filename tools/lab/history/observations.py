@@ -9,6 +9,7 @@ from typing import assert_never
 
 from .operations import (
     Append,
+    Commit,
     Cursors,
     Fill,
     FinalLog,
@@ -23,6 +24,7 @@ from .operations import (
     Scan,
     Seen,
     Tail,
+    Transaction,
     Trim,
 )
 from .options import CheckOptions
@@ -126,7 +128,7 @@ class ObservationIndex:
                     self._add_record(record, where, index)
             case Handling(place=where, record=record):
                 self._add_record(record, where, index)
-            case Tail() | Trim() | Join() | Cursors() | Reset():
+            case Tail() | Trim() | Join() | Cursors() | Reset() | Transaction() | Commit():
                 pass
             case _:
                 assert_never(operation)

@@ -7,6 +7,8 @@ import math
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 
+from msgspec import Struct
+
 Place = tuple[int, int]
 """A record's position as a tuple (offset, index)."""
 
@@ -208,8 +210,70 @@ class Reset:
     slot: int | None = None
 
 
+class Get(Struct, frozen=True, array_like=True, tag="get"):
+    """A transaction's read of one row. `value` is None if the row did not exist."""
+
+    table: str
+    key: str
+    value: str | None
+
+
+class Items(Struct, frozen=True, array_like=True, tag="items"):
+    """A transaction's read of a whole table, with the key and value of each row."""
+
+    table: str
+    rows: tuple[tuple[str, str], ...]
+
+
+class Put(Struct, frozen=True, array_like=True, tag="put"):
+    """A transaction's write of one row. A `value` of None deletes the row."""
+
+    table: str
+    key: str
+    value: str | None
+
+
+Step = Get | Items | Put
+
+
+@dataclass(frozen=True, slots=True)
+class Transaction:
+    """One call of transact. It may be missing if the client was killed.
+
+    Attributes:
+        name: A name that is unique in the history.
+        steps: The reads and writes of the last attempt, in order. The checker detects more if no
+            value is written twice.
+        outcome: APPENDED if the call succeeded, also without writes.
+    """
+
+    invoked: float
+    completed: float | None
+    client: str
+    name: str
+    steps: tuple[Step, ...]
+    outcome: Outcome = Outcome.APPENDED
+
+
+@dataclass(frozen=True, slots=True)
+class Commit:
+    """A transaction that was found in the log after all calls had ended.
+
+    `invoked`, `client`, `name` and `steps` are those of its call, and `completed` is when it was
+    found. Commits with the same offset in `place` are atomic together.
+    """
+
+    invoked: float
+    completed: float
+    client: str
+    name: str
+    steps: tuple[Step, ...]
+    place: Place
+
+
 GroupOperation = Join | Handling | Cursors | Reset
-Operation = Append | Read | Scan | Tail | Fill | Trim | GroupOperation
+TransactionOperation = Transaction | Commit
+Operation = Append | Read | Scan | Tail | Fill | Trim | GroupOperation | TransactionOperation
 
 
 @dataclass(frozen=True, slots=True)

@@ -12,6 +12,7 @@ from typing import assert_never
 from .observations import ObservationIndex
 from .operations import (
     Append,
+    Commit,
     Cursors,
     Fill,
     Handling,
@@ -23,6 +24,7 @@ from .operations import (
     Scan,
     Seen,
     Tail,
+    Transaction,
     Trim,
 )
 from .options import CheckOptions, LostChain
@@ -76,7 +78,7 @@ def _tail_bounds(operation: Operation, observations: ObservationIndex) -> tuple[
             return offset + 1, None
         case Cursors(runs=runs):
             return max(cursor[0] for _, _, cursor in runs), None
-        case Trim() | Join() | Reset():
+        case Trim() | Join() | Reset() | Transaction() | Commit():
             return 0, None
         case _:
             assert_never(operation)
@@ -132,7 +134,7 @@ def _highest_record(operation: Operation) -> int:
             return items[-1][0][0] if items else -1
         case Handling(place=(offset, _)):
             return offset
-        case Tail() | Trim() | Join() | Cursors() | Reset():
+        case Tail() | Trim() | Join() | Cursors() | Reset() | Transaction() | Commit():
             return -1
         case _:
             assert_never(operation)
@@ -207,6 +209,8 @@ def _lowest_value(operation: Operation) -> int | None:
         case Scan(items=items) if items:
             return min(place[0] for place, _ in items)
         case Append() | Scan() | Tail() | Trim() | Join() | Handling() | Cursors() | Reset():
+            return None
+        case Transaction() | Commit():
             return None
         case _:
             assert_never(operation)

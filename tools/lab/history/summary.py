@@ -11,6 +11,7 @@ from rich.table import Table
 
 from .operations import (
     Append,
+    Commit,
     Cursors,
     Fill,
     Handling,
@@ -21,6 +22,7 @@ from .operations import (
     Reset,
     Scan,
     Tail,
+    Transaction,
     Trim,
 )
 from .violations import RULES, Violation, describe
@@ -42,8 +44,8 @@ class KindStats:
         calls: Number of operations.
         answered: Number of operations with a definite result, which includes not_appended.
         records: Number of records acknowledged or returned.
-        p50_s: Median latency of the answered operations. None if there are none, and for follows,
-            whose duration depends on when records arrive.
+        p50_s: Median latency of the answered operations. None if there are none, and for follows
+            and commits, whose durations are not latencies.
         p99_s: 99th percentile of the same latencies.
         max_s: Maximum of the same latencies.
     """
@@ -87,11 +89,13 @@ def kind_of(operation: Operation) -> str:
 
 KINDS = ("append", "append_many", "read", "scan", "follow", "tail", "cheap tail", "fill", "trim")
 _GROUP_KINDS = ("join", "handling", "cursors", "reset")
+_TRANSACTION_KINDS = ("transaction", "commit")
 
 
 def summary_of(history: Sequence[Operation]) -> Summary:
     """Return the statistics of a history."""
-    groups: dict[str, list[Operation]] = {name: [] for name in (*KINDS, *_GROUP_KINDS)}
+    names = (*KINDS, *_GROUP_KINDS, *_TRANSACTION_KINDS)
+    groups: dict[str, list[Operation]] = {name: [] for name in names}
     for operation in history:
         groups[kind_of(operation)].append(operation)
     begun = min((each.invoked for each in history), default=0.0)
@@ -105,7 +109,7 @@ def _kind_stats(name: str, group: Sequence[Operation]) -> KindStats:
     latencies = [
         each.completed - each.invoked
         for each in answered
-        if each.completed is not None and name != "follow"
+        if each.completed is not None and name not in ("follow", "commit")
     ]
     figures = (
         [percentile(latencies, share) for share in (0.5, 0.99, 1.0)] if latencies else [None] * 3
@@ -115,7 +119,7 @@ def _kind_stats(name: str, group: Sequence[Operation]) -> KindStats:
 
 def _is_answered(operation: Operation) -> bool:
     match operation:
-        case Append(outcome=outcome):
+        case Append(outcome=outcome) | Transaction(outcome=outcome):
             return outcome is not Outcome.UNKNOWN
         case Read(seen=seen) | Fill(seen=seen):
             return seen is not None
@@ -125,7 +129,7 @@ def _is_answered(operation: Operation) -> bool:
             return reached is not None
         case Reset(completed=completed):
             return completed is not None
-        case Scan() | Join() | Handling() | Cursors():
+        case Scan() | Join() | Handling() | Cursors() | Commit():
             return True
 
 

@@ -9,19 +9,26 @@ from typing import assert_never
 from .groups import GROUP_RULES
 from .operations import (
     Append,
+    Commit,
     Cursors,
     Fill,
+    Get,
     Handling,
+    Items,
     Join,
     Mark,
     Operation,
+    Put,
     Read,
     Reset,
     Scan,
     Seen,
+    Step,
     Tail,
+    Transaction,
     Trim,
 )
+from .transactions import TRANSACTION_RULES
 
 FINAL = -1
 """Operation index that refers to the final log."""
@@ -54,6 +61,7 @@ RULES = {
     "lost": "no offset is lost (unless allowed), and a lost offset stays lost",
     "final": "the final log has no hole between its trim mark and its tail",
     **STREAM_RULES,
+    **TRANSACTION_RULES,
 }
 """Description of each rule, by the name used in `Violation.rule`."""
 
@@ -139,8 +147,30 @@ def _describe_call(operation: Operation) -> str:
             return f"cursors of {group} -> {', '.join(parts)}{', ...' if runs[8:] else ''}"
         case Reset(group=group, to=(offset, index), slot=slot):
             return f"reset of {group}{'' if slot is None else f', slot {slot}'} to {offset}.{index}"
+        case Transaction() | Commit():
+            return _describe_transaction(operation)
         case _:
             assert_never(operation)
+
+
+def _describe_transaction(operation: Transaction | Commit) -> str:
+    name, steps = operation.name, operation.steps
+    text = ", ".join(map(_describe_step, steps[:6])) + (", ..." if steps[6:] else "")
+    if isinstance(operation, Commit):
+        return f"commit of {name} ({text}) at {operation.place[0]}.{operation.place[1]}"
+    return f"transaction {name} ({text}) -> {operation.outcome.value}"
+
+
+def _describe_step(step: Step) -> str:
+    match step:
+        case Get(table=table, key=key, value=value):
+            return f"get {table}[{key}] -> {value!r:.40}"
+        case Items(table=table, rows=rows):
+            return f"items of {table} -> {len(rows)} rows"
+        case Put(table=table, key=key, value=value):
+            return f"put {table}[{key}] = {value!r:.40}"
+        case _:
+            assert_never(step)
 
 
 def _describe_seen(seen: Seen | None) -> str:

@@ -19,7 +19,7 @@ from corfu.tools.cli.failure import CommandError, Status
 from corfu.tools.cli.local_cluster import LocalCluster
 from corfu.tools.cli.processes import Process, exit_text, last_line, terminate_with_parent
 from corfu.tools.lab.workload.clients import GROUP
-from corfu.tools.lab.workload.load import Load
+from corfu.tools.lab.workload.load import Load, WorkloadProcess
 from corfu.tools.lab.workload.members import GroupAdminClient
 from corfu.tools.lab.workload.storm import storm
 from corfu.types import UnitId
@@ -176,15 +176,33 @@ async def inject_group_fault(cycle: Cycle, load: Load, admin: GroupAdminClient) 
     if cycle.kind is FaultKind.RESET_GROUP:
         await admin.reset(GROUP, random.Random(cycle.draw))  # noqa: S311
     elif cycle.kind is FaultKind.STOP_MEMBER:
-        member.process.send_signal(signal.SIGSTOP)
-        await asyncio.sleep(cycle.seconds)
-        load.require_all()
-        member.process.send_signal(signal.SIGCONT)
+        await _pause(member, cycle.seconds, load)
     else:
         kills = cycle.kind is FaultKind.KILL_MEMBER
         await load.end_member(member, signal.SIGKILL if kills else signal.SIGTERM)
         await asyncio.sleep(cycle.seconds)
         await load.start_members()
+
+
+async def inject_bank_fault(cycle: Cycle, load: Load) -> None:
+    """Inject a fault of `BANK_KINDS` and undo it.
+
+    Raises:
+        CommandError: A client exited unexpectedly, or failed to start.
+    """
+    load.require_all()
+    number = int(cycle.draw * len(load.bank_processes))
+    if cycle.kind is FaultKind.STOP_CLIENT:
+        await _pause(load.bank_processes[number], cycle.seconds, load)
+    else:
+        await load.replace_bank_process(number, cycle.seconds)
+
+
+async def _pause(client: WorkloadProcess, seconds: float, load: Load) -> None:
+    client.process.send_signal(signal.SIGSTOP)
+    await asyncio.sleep(seconds)
+    load.require_all()
+    client.process.send_signal(signal.SIGCONT)
 
 
 async def replace_unit(cluster: str, old: UnitId, new: UnitId) -> None:
@@ -243,6 +261,8 @@ _TEXTS = {
     FaultKind.STOP_MEMBER: "SIGSTOP a member {down}",
     FaultKind.RESTART_MEMBER: "SIGTERM a member, a new one {after}",
     FaultKind.RESET_GROUP: "reset the group",
+    FaultKind.KILL_CLIENT: "kill -9 clients of the bank, new ones {after}",
+    FaultKind.STOP_CLIENT: "SIGSTOP clients of the bank {down}",
 }
 
 

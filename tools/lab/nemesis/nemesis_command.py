@@ -29,6 +29,7 @@ from corfu.tools.cli.tables import new_console
 from corfu.tools.lab.history.check_command import check_files
 from corfu.tools.lab.history.files import encode_history
 from corfu.tools.lab.history.operations import FinalLog, Operation
+from corfu.tools.lab.workload.verify_command import transactions_option
 from corfu.types import SyncMode
 
 from .plan import Cycle, FaultKind, draw_cycles, survivable_kinds
@@ -37,6 +38,7 @@ from .report import (
     NemesisReport,
     as_json,
     delay_table,
+    options_for,
     totals_line,
 )
 from .run import NemesisRun
@@ -56,6 +58,7 @@ Examples:
   corfu nemesis --cycles 60 --seed 7 --resume-leader-s 1 --resume-unit-s 2
   corfu nemesis --kind kill-leader --cycles 10    one kind of fault only
   corfu nemesis --members 0                       without streams and a group
+  corfu nemesis --transactions 16                 also run a bank, whose total must not change
   corfu nemesis --keys                            encrypt all traffic and require keys
   corfu nemesis --data run --history run.jsonl    keep the folder and the history
   corfu nemesis --set unit_dead_s=3               test a sequencer setting
@@ -81,6 +84,7 @@ class NemesisOptions:
     seed: int
     clients: int
     members: int
+    bank_clients: int
     leader_s: float | None
     unit_s: float | None
     history: Path | None
@@ -152,6 +156,7 @@ class NemesisOptions:
     metavar="N",
     help="Run N consumer group members that share the records of two streams.",
 )
+@transactions_option
 @click.option(
     "--base-port",
     type=click.IntRange(1, 65535),
@@ -204,6 +209,7 @@ def nemesis(
     sync: str,
     clients: int,
     members: int,
+    bank_clients: int,
     base_port: int | None,
     keys: bool,
     settings: tuple[str, ...],
@@ -217,7 +223,9 @@ def nemesis(
     """Inject kills, pauses and disk wipes into a loaded local cluster, and check the result."""
     if kept is not None:
         # A nemesis history is always checked strictly, whatever options the file records.
-        sys.exit(check_files((kept,), lambda _: STRICT, output, needs_final=True))
+        sys.exit(
+            check_files((kept,), lambda found: options_for(found.history), output, needs_final=True)
+        )
     count_ = sequencers + chains * replicas + spares
     shape = Shape(
         base_port=base_port or free_base_port(count_),
@@ -233,10 +241,11 @@ def nemesis(
         history.open("w").close()
     seed = secrets.randbelow(1_000_000) if seed is None else seed
     options = NemesisOptions(
-        cycles=draw_cycles(seed, cycles, _kinds(kinds, shape, members)),
+        cycles=draw_cycles(seed, cycles, _kinds(kinds, shape, members, bank_clients)),
         seed=seed,
         clients=clients,
         members=members,
+        bank_clients=bank_clients,
         leader_s=resume_leader_s,
         unit_s=resume_unit_s,
         history=history,
@@ -248,7 +257,9 @@ def nemesis(
     sys.exit(report.status)
 
 
-def _kinds(names: tuple[str, ...], shape: Shape, members: int) -> tuple[FaultKind, ...]:
+def _kinds(
+    names: tuple[str, ...], shape: Shape, members: int, bank_clients: int
+) -> tuple[FaultKind, ...]:
     wanted = tuple(map(FaultKind, names)) or tuple(FaultKind)
     found = survivable_kinds(
         wanted,
@@ -256,12 +267,13 @@ def _kinds(names: tuple[str, ...], shape: Shape, members: int) -> tuple[FaultKin
         replicas=shape.replicas,
         spares=shape.spares,
         members=members,
+        bank_clients=bank_clients,
     )
     if not found or (names and len(found) < len(set(wanted))):
         excluded = sorted(set(wanted) - set(found))
         raise CommandError(
             f"a cluster of this shape cannot survive or does not support {', '.join(excluded)}: "
-            "increase --sequencers, --replicas, --spares or --members",
+            "increase --sequencers, --replicas, --spares, --members or --transactions",
             Status.USAGE,
         )
     return found
@@ -297,6 +309,7 @@ def _run(folder: Path, shape: Shape, options: NemesisOptions) -> NemesisReport:
         seed=options.seed,
         clients=options.clients,
         members=options.members,
+        bank_clients=options.bank_clients,
         echo=lambda text: _echo(options, text),
     )
     try:
@@ -330,6 +343,7 @@ def _announcement(cluster: LocalCluster, options: NemesisOptions) -> str:
         f"{shape.chains} chains of {shape.replicas} units, {shape.spares} spares, "
         f"{'keys required, ' if shape.keys else ''}"
         f"sync {shape.sync}, {options.clients} clients, {options.members} members, "
+        f"{f'{options.bank_clients} bank clients, ' if options.bank_clients else ''}"
         f"in {cluster.folder}"
     )
 
@@ -363,6 +377,7 @@ def _show(report: NemesisReport, options: NemesisOptions) -> None:
 
 def write_history(path: Path, history: Sequence[Operation], final: FinalLog | None) -> None:
     """Write a history in the format that `corfu nemesis --check` reads."""
+    options = options_for(history)
     with path.open("w") as file:
-        for line in encode_history(history, final):
+        for line in encode_history(history, final, None if options == STRICT else options):
             file.write(line + "\n")

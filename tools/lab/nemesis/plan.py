@@ -49,10 +49,16 @@ class FaultKind(enum.StrEnum):
     RESTART_MEMBER = "restart-member"
     RESET_GROUP = "reset-group"
 
+    KILL_CLIENT = "kill-client"
+    """Kill a process of the bank's clients."""
+
+    STOP_CLIENT = "stop-client"
+
 
 GROUP_KINDS = frozenset(
     {FaultKind.KILL_MEMBER, FaultKind.STOP_MEMBER, FaultKind.RESTART_MEMBER, FaultKind.RESET_GROUP}
 )
+BANK_KINDS = frozenset({FaultKind.KILL_CLIENT, FaultKind.STOP_CLIENT})
 LEADER_KINDS = frozenset({FaultKind.KILL_LEADER, FaultKind.STOP_LEADER})
 UNIT_KINDS = frozenset(
     {
@@ -109,7 +115,13 @@ class Cycle:
 
 
 def survivable_kinds(
-    kinds: Sequence[FaultKind], *, sequencers: int, replicas: int, spares: int, members: int = 0
+    kinds: Sequence[FaultKind],
+    *,
+    sequencers: int,
+    replicas: int,
+    spares: int,
+    members: int = 0,
+    bank_clients: int = 0,
 ) -> tuple[FaultKind, ...]:
     """Return those of `kinds` that a cluster of this shape is guaranteed to survive."""
     excluded: set[FaultKind] = set()
@@ -123,6 +135,8 @@ def survivable_kinds(
         excluded |= _SPARE
     if members < 1:
         excluded |= GROUP_KINDS
+    if bank_clients < 1:
+        excluded |= BANK_KINDS
     return tuple(kind for kind in kinds if kind not in excluded)
 
 

@@ -9,7 +9,16 @@ from rich.table import Table
 
 from corfu.tools.cli.failure import Status
 from corfu.tools.lab.history.checker import check
-from corfu.tools.lab.history.operations import Append, FinalLog, Handling, Operation, Scan
+from corfu.tools.lab.history.operations import (
+    Append,
+    Commit,
+    FinalLog,
+    Handling,
+    Operation,
+    Outcome,
+    Scan,
+    Transaction,
+)
 from corfu.tools.lab.history.options import CheckOptions
 from corfu.tools.lab.history.summary import percentile
 
@@ -20,6 +29,9 @@ PERCENTILE = 0.99
 
 STRICT = CheckOptions()
 """Checker options that allow no loss, because no fault destroys an entry's last good copy."""
+
+_WITH_BANK = CheckOptions(appends_complete=False, own_prefix="c")
+"""The records of the bank's tables and audit stream belong to no recorded append."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -65,6 +77,15 @@ class Totals:
     again: int = 0
     """Number of repeats in `handled`."""
 
+    transactions: int = 0
+    """Transactions that returned or raised, including those that only read."""
+
+    unknown: int = 0
+    """Those of `transactions` whose outcome was unknown."""
+
+    commits: int = 0
+    """Transactions in the final log."""
+
 
 @dataclass(frozen=True, slots=True)
 class NemesisReport:
@@ -85,9 +106,14 @@ class NemesisReport:
         return Status.NO if self.violations else Status.OK
 
 
+def options_for(history: Sequence[Operation]) -> CheckOptions:
+    """Return the checker options for the history of a nemesis run."""
+    return _WITH_BANK if any(isinstance(each, Transaction) for each in history) else STRICT
+
+
 def check_history(history: Sequence[Operation], final: FinalLog) -> list[str]:
     """Check a history and return a message for each violation."""
-    return [str(violation) for violation in check(history, final, options=STRICT)]
+    return [str(violation) for violation in check(history, final, options=options_for(history))]
 
 
 def count(history: Sequence[Operation], final: FinalLog) -> Totals:
@@ -95,6 +121,7 @@ def count(history: Sequence[Operation], final: FinalLog) -> Totals:
     appends = (each for each in history if isinstance(each, Append))
     scans = (each for each in history if isinstance(each, Scan))
     done = [each.place for each in history if isinstance(each, Handling) and each.done]
+    outcomes = [each.outcome for each in history if isinstance(each, Transaction)]
     return Totals(
         operations=len(history),
         appended=sum(place is not None for each in appends for place in each.places),
@@ -104,6 +131,9 @@ def count(history: Sequence[Operation], final: FinalLog) -> Totals:
         tail=final.tail,
         handled=len(done),
         again=len(done) - len(set(done)),
+        transactions=len(outcomes),
+        unknown=outcomes.count(Outcome.UNKNOWN),
+        commits=sum(isinstance(each, Commit) for each in history),
     )
 
 
@@ -140,10 +170,15 @@ def cycle_line(result: FaultResult, cycles: int) -> str:
 def totals_line(totals: Totals) -> str:
     """Return the totals as one line of text."""
     handled = f"; {totals.handled:,} processed by members, including {totals.again:,} repeats"
+    bank = (
+        f"; {totals.transactions:,} transactions, {totals.unknown:,} of unknown outcome, "
+        f"{totals.commits:,} commits"
+    )
     return (
         f"{totals.operations:,} operations; {totals.appended:,} records acknowledged, "
         f"{totals.found:,} in the final log ({totals.trimmed_below:,} of {totals.tail:,} offsets "
         f"trimmed), {totals.read:,} read during the run{handled if totals.handled else ''}"
+        f"{bank if totals.transactions else ''}"
     )
 
 
@@ -222,6 +257,9 @@ def as_json(report: NemesisReport) -> dict[str, object]:
         "records_read": None if totals is None else totals.read,
         "records_handled": None if totals is None else totals.handled,
         "records_handled_again": None if totals is None else totals.again,
+        "transactions": None if totals is None else totals.transactions,
+        "transactions_unknown": None if totals is None else totals.unknown,
+        "commits": None if totals is None else totals.commits,
         "trimmed_below": None if totals is None else totals.trimmed_below,
         "tail": None if totals is None else totals.tail,
     }

@@ -19,6 +19,7 @@ from corfu.tools.cli.local_cluster import (
 )
 from corfu.tools.cli.processes import exit_text, last_line
 from corfu.tools.lab.history.operations import FinalLog, Operation
+from corfu.tools.lab.workload.bank import audit_bank
 from corfu.tools.lab.workload.clients import GROUP
 from corfu.tools.lab.workload.final_log import FinalLogError, compare_units, read_final_log
 from corfu.tools.lab.workload.load import Clients, Load
@@ -26,8 +27,8 @@ from corfu.tools.lab.workload.members import GroupAdminClient
 from corfu.tools.lab.workload.recorder import Recorder
 
 from .delays import measure_delays
-from .injector import FaultInjector, describe, inject_group_fault
-from .plan import GROUP_KINDS, Cycle
+from .injector import FaultInjector, describe, inject_bank_fault, inject_group_fault
+from .plan import BANK_KINDS, GROUP_KINDS, Cycle
 from .report import (
     FaultResult,
     NemesisReport,
@@ -85,6 +86,7 @@ class NemesisRun:
         clients: int,
         echo: Callable[[str], None],
         members: int = 0,
+        bank_clients: int = 0,
     ) -> None:
         self.faults: list[FaultResult] = []
         self.violations: list[str] = []
@@ -95,7 +97,8 @@ class NemesisRun:
         self._cycles = cycles
         self._seed = seed
         self._echo = echo
-        self._load = Load(cluster.folder, cluster.cluster, seed, Clients(clients, members=members))
+        config = Clients(clients, members=members, bank_clients=bank_clients)
+        self._load = Load(cluster.folder, cluster.cluster, seed, config)
         self._admin: GroupAdminClient | None = None
         self._injector = FaultInjector(cluster)
         self._hits: list[_ActiveFault] = []
@@ -183,6 +186,9 @@ class NemesisRun:
         if hit.cycle.kind in GROUP_KINDS:
             assert self._admin is not None
             await inject_group_fault(hit.cycle, self._load, self._admin)
+            return
+        if hit.cycle.kind in BANK_KINDS:
+            await inject_bank_fault(hit.cycle, self._load)
             return
         try:
             await self._injector.inject(hit.cycle, chosen)
@@ -318,6 +324,9 @@ class NemesisRun:
 
     async def _read(self) -> FinalLog:
         async with corfu.connect(self._cluster.cluster) as log:
+            if self._load.bank_processes:
+                recorder = Recorder(time.monotonic, self.history.append)
+                self.violations += await audit_bank(log, recorder, "")
             final = await read_final_log(log)
         # Compare the units only if there is no violation, which implies full redundancy.
         if not self.violations:

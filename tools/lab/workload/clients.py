@@ -25,6 +25,7 @@ from corfu.compression import CodecName
 from corfu.tools.lab.history.files import encode_operation
 from corfu.tools.lab.history.operations import Operation
 
+from .bank import BankOptions, BankWorkload
 from .members import MemberOptions, MemberWorkload
 from .options import WorkloadOptions
 from .recorder import Recorder
@@ -69,6 +70,9 @@ class Settings:
     are_members: bool = False
     """Whether the clients are members of `GROUP`, which only consume records."""
 
+    bank: BankOptions | None = None
+    """If set, the clients only run the bank's transactions."""
+
     def encode(self) -> str:
         """Return the settings as a command-line argument."""
         return json.dumps(asdict(self))
@@ -84,7 +88,27 @@ class Settings:
             fields["compression"],
             tuple(fields["dictionaries"]),
             fields.get("are_members", False),
+            BankOptions(**fields["bank"]) if fields.get("bank") else None,
         )
+
+
+def _workload(
+    cluster: str, name: str, seed: int, recorder: Recorder, settings: Settings
+) -> Workload | MemberWorkload | BankWorkload:
+    if settings.are_members:
+        return MemberWorkload(name, GROUP, partial(corfu.connect, cluster), recorder, _MEMBER, seed)
+    connect = partial(
+        corfu.connect,
+        cluster,
+        ordered=name in settings.ordered,
+        compression=settings.compression,
+        dictionary=settings.dictionaries,
+        settings=_DISTANT_SETTINGS if name in settings.far else None,
+    )
+    if settings.bank is not None:
+        return BankWorkload(name, connect, recorder, settings.bank, seed)
+    ordered = name in settings.ordered
+    return Workload(name, connect, recorder, settings.options, seed, ordered=ordered)
 
 
 async def work(
@@ -97,26 +121,7 @@ async def work(
 
     # All processes of a machine share this clock. It is read afresh for every timestamp.
     recorder = Recorder(time.monotonic, save)
-    workloads: list[Workload | MemberWorkload] = [
-        MemberWorkload(name, GROUP, partial(corfu.connect, cluster), recorder, _MEMBER, seed)
-        if settings.are_members
-        else Workload(
-            name,
-            partial(
-                corfu.connect,
-                cluster,
-                ordered=name in settings.ordered,
-                compression=settings.compression,
-                dictionary=settings.dictionaries,
-                settings=_DISTANT_SETTINGS if name in settings.far else None,
-            ),
-            recorder,
-            settings.options,
-            seed,
-            ordered=name in settings.ordered,
-        )
-        for name in names
-    ]
+    workloads = [_workload(cluster, name, seed, recorder, settings) for name in names]
 
     def end() -> None:
         for workload in workloads:

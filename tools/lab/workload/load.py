@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
 import json
 import signal
 import sys
@@ -10,6 +11,7 @@ import time
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from pathlib import Path
+from typing import Any
 
 from corfu.compression import CodecName
 from corfu.tools.cli.failure import CommandError, Status
@@ -23,13 +25,17 @@ from corfu.tools.cli.processes import (
 from corfu.tools.lab.history.files import decode_history
 from corfu.tools.lab.history.operations import Operation, Outcome
 
+from .bank import BankOptions
 from .clients import OPTIONS, Settings
 from .options import WorkloadOptions
 
 WATCH_S = 0.05
 _LEAVE_S_MAX = 60.0
 APPEND_PREFIX = b'{"op":"append"'
-"""Start of an append's line in a history. Other lines are parsed only after the run."""
+"""Start of an append's line in a history."""
+
+_TRANSACTION_PREFIX = b'{"op":"transaction"'
+_BANK_PROCESSES_MAX = 4
 
 
 @dataclass(frozen=True, slots=True)
@@ -56,6 +62,9 @@ class Clients:
         dictionaries: Paths of the compression dictionaries.
         members: Number of additional consumer group members, each in its own process. If nonzero,
             the clients use streams.
+        bank_clients: Number of additional clients that run the bank's transactions. If nonzero, no
+            client trims, because that would remove rows.
+        bank: Workload of each of those.
     """
 
     count: int
@@ -65,6 +74,8 @@ class Clients:
     compression: CodecName | None = None
     dictionaries: tuple[str, ...] = ()
     members: int = 0
+    bank_clients: int = 0
+    bank: BankOptions = field(default_factory=BankOptions)
 
     def groups(self) -> list[list[str]]:
         """Return the names of the clients of each process."""
@@ -78,7 +89,13 @@ class Clients:
         ordered = tuple(names[1::2])
         far = tuple(name for at, name in enumerate(names) if at % 4 > 1)
         options = replace(self.options, streams=True) if self.members else self.options
+        options = replace(options, trim_clients=0.0) if self.bank_clients else options
         return Settings(options, ordered, far, self.compression, self.dictionaries)
+
+    def bank_groups(self) -> list[int]:
+        """Return the number of the bank's clients in each of their processes."""
+        processes = min(_BANK_PROCESSES_MAX, self.bank_clients)
+        return [len(range(first, self.bank_clients, processes)) for first in range(processes)]
 
 
 @dataclass(slots=True)
@@ -92,7 +109,7 @@ class WorkloadProcess:
     position: int = 0
     rest: bytes = b""
     acknowledged_at: float = field(default=0.0)
-    """Invocation time of its most recent acknowledged append."""
+    """Invocation time of its most recent acknowledged append or transaction."""
 
     def new_lines(self) -> list[bytes]:
         """Return the complete lines written since the last call."""
@@ -134,6 +151,10 @@ class Load:
         self.members: list[WorkloadProcess] = []
         """Member processes that should be running."""
 
+        self.bank_processes: list[WorkloadProcess] = []
+        """Processes of the bank's clients that should be running."""
+
+        self._bank_names = (f"{clients.bank.prefix}t{number}" for number in itertools.count(1))
         self._ended: list[WorkloadProcess] = []
         self._watcher: asyncio.Task[None] | None = None
 
@@ -145,6 +166,8 @@ class Load:
         """
         for names in self._config.groups():
             self._clients.append(await self._spawn(names, self._config.settings()))
+        for count in self._config.bank_groups():
+            self.bank_processes.append(await self._spawn_bank(count))
         self._watcher = asyncio.create_task(self._watch())
         await self.start_members()
 
@@ -164,6 +187,24 @@ class Load:
             raise CommandError(problem, Status.NO)
         self.members.remove(member)
         self._ended.append(member)
+
+    async def replace_bank_process(self, number: int, down_s: float) -> None:
+        """Kill a process of the bank, and start one with new clients. Raise as `start` does."""
+        await _kill([self.bank_processes[number]])
+        await asyncio.sleep(down_s)
+        started = await self._spawn_bank(self._config.bank_groups()[number])
+        self._ended.append(self.bank_processes[number])
+        self.bank_processes[number] = started
+        await self._wait_ready()
+
+    @property
+    def _writers(self) -> list[WorkloadProcess]:
+        return [*self._clients, *self.bank_processes]
+
+    async def _spawn_bank(self, count: int) -> WorkloadProcess:
+        names = list(itertools.islice(self._bank_names, count))
+        settings = replace(self._config.settings(), far=tuple(names[1::2]), bank=self._config.bank)
+        return await self._spawn(names, settings)
 
     async def _spawn(self, names: list[str], settings: Settings) -> WorkloadProcess:
         name = names[0]
@@ -185,7 +226,7 @@ class Load:
 
     async def _wait_ready(self) -> None:
         deadline = time.monotonic() + READY_S_MAX
-        for client in (*self._clients, *self.members):
+        for client in (*self._writers, *self.members):
             while not client.log.read_text().startswith("ready"):
                 self.require_all()
                 if time.monotonic() > deadline:
@@ -195,18 +236,18 @@ class Load:
                 await asyncio.sleep(POLL_S)  # must poll
 
     async def resumed(self, since: float) -> None:
-        """Wait until every client has an acknowledged append that was invoked after `since`.
+        """Wait until every process has an acknowledged append or commit invoked after `since`.
 
         Raises:
             CommandError: A client exited.
         """
-        while any(client.acknowledged_at <= since for client in self._clients):
+        while any(client.acknowledged_at <= since for client in self._writers):
             self.require_all()
             await asyncio.sleep(WATCH_S)  # must poll
 
     async def end(self, budget_s: float) -> list[str]:
         """Stop the clients gracefully, and return a message for each unclean exit."""
-        found = await _end(self._clients, budget_s)
+        found = await _end(self._writers, budget_s)
         if self._watcher is not None:
             self._watcher.cancel()
         self._poll()
@@ -220,12 +261,12 @@ class Load:
         """Kill all remaining client and member processes."""
         if self._watcher is not None:
             self._watcher.cancel()
-        await _kill([*self._clients, *self.members])
+        await _kill([*self._writers, *self.members])
 
     def history(self) -> list[Operation]:
         """Return the operations of all stopped clients, sorted by invocation time."""
         history: list[Operation] = []
-        for client in (*self._clients, *self.members, *self._ended):
+        for client in (*self._writers, *self.members, *self._ended):
             if client.history.exists():
                 with client.history.open() as lines:
                     # A client that was killed may have written half a line.
@@ -240,12 +281,14 @@ class Load:
             await asyncio.sleep(WATCH_S)
 
     def _poll(self) -> None:
-        for client in self._clients:
+        for client in self._writers:
             lines = client.new_lines()
             self.operations += len(lines)
             for line in lines if self._sampling else ():
                 if line.startswith(APPEND_PREFIX):
                     self._add_sample(client, line)
+                elif line.startswith(_TRANSACTION_PREFIX):
+                    _note_commit(client, json.loads(line))
 
     def _add_sample(self, client: WorkloadProcess, line: bytes) -> None:
         fields = json.loads(line)
@@ -257,7 +300,7 @@ class Load:
 
     def require_all(self) -> None:
         """Raise CommandError if a client or member has exited."""
-        for client in (*self._clients, *self.members):
+        for client in (*self._writers, *self.members):
             status = client.process.returncode
             if status is not None:
                 raise CommandError(
@@ -265,6 +308,12 @@ class Load:
                     f"{last_line(client.log.read_text())}",
                     Status.NO,
                 )
+
+
+def _note_commit(client: WorkloadProcess, fields: dict[str, Any]) -> None:
+    writes = any(step[0] == "put" for step in fields["steps"])
+    if writes and fields["outcome"] == Outcome.APPENDED.value:
+        client.acknowledged_at = max(client.acknowledged_at, fields["invoked"])
 
 
 async def _end(clients: list[WorkloadProcess], budget_s: float) -> list[str]:

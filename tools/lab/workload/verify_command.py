@@ -14,7 +14,7 @@ import click
 from corfu.compression import LEVELS_MAX
 from corfu.keys import Role
 from corfu.tools.cli.compression_options import compression_of_options, dictionary_option
-from corfu.tools.cli.failure import STATUS_HELP, Status
+from corfu.tools.cli.failure import STATUS_HELP, CommandError, Status
 from corfu.tools.cli.options import cluster_option, output_option, require_role
 from corfu.tools.cli.runner import run
 from corfu.tools.cli.tables import new_console
@@ -29,6 +29,7 @@ from corfu.tools.lab.history.summary import (
     violation_json,
 )
 
+from .bank import ACCOUNTS
 from .verify_run import VerifyRequest, VerifyRun
 
 EPILOG = f"""\
@@ -36,6 +37,7 @@ EPILOG = f"""\
 Examples:
   corfu verify --seconds 60
   corfu verify --seconds 600 --clients 8 --rate 500 -o json
+  corfu verify --seconds 60 --transactions 16
   corfu verify --seconds 10 --history run.jsonl && corfu check run.jsonl
 
 The command is safe to run beside other users of the log. It starts at the tail and reads nothing
@@ -45,11 +47,24 @@ others append during the run are read too, and must never change. The appends, r
 follows, tails and fills of all clients are checked together. A cancelled or unanswered call may or
 may not take effect.
 
+--transactions creates two tables (`verify.accounts-...`), which cannot be dropped. Without the
+archive, a log with tables can have no retention.
+
 Ctrl-C ends the workload early and checks the history so far; the exit status is then 130 if no
 rule was violated. Status 1 means that a rule was violated, or that a client or its follower did
 not finish. Status 4 means that the cluster stopped answering, so the final log could not be read.
 
 {STATUS_HELP}"""
+
+transactions_option = click.option(
+    "--transactions",
+    "bank_clients",
+    type=click.IntRange(0, 256),
+    default=0,
+    metavar="N",
+    help=f"Also run N clients that transfer money between {ACCOUNTS} accounts, and check their "
+    "transactions for strict serializability. No client trims then.",
+)
 
 
 @click.command(epilog=EPILOG)
@@ -105,6 +120,7 @@ not finish. Status 4 means that the cluster stopped answering, so the final log 
     is_flag=True,
     help="Also fill other users' offsets, which may force their in-flight appends to retry.",
 )
+@transactions_option
 @click.option(
     "--seed", type=click.IntRange(0), metavar="N", help="Draw the calls from this seed.  [random]"
 )
@@ -133,6 +149,7 @@ def verify(
     record_bytes: int,
     trim: bool,
     fill: bool,
+    bank_clients: int,
     seed: int | None,
     history_path: Path | None,
     compression: str,
@@ -140,6 +157,10 @@ def verify(
     output: str,
 ) -> None:
     """Run a workload against a live cluster and check the log's guarantees."""
+    if trim and bank_clients:
+        raise CommandError(
+            "--trim would remove rows of the tables of --transactions: pass only one", Status.USAGE
+        )
     require_role(Role.ADMIN if trim else Role.WRITER, "--trim" if trim else "verifying")
     if history_path is not None:
         # Fail now if the file is not writable, and not after the run.
@@ -153,6 +174,7 @@ def verify(
         record_bytes=record_bytes,
         trim=trim,
         fill=fill,
+        bank_clients=bank_clients,
         seed=secrets.randbelow(1_000_000) if seed is None else seed,
         compression=compression_of_options(compression, None, dictionaries).codec,
         dictionaries=dictionaries,

@@ -21,9 +21,11 @@ from corfu.tools.lab.history.recording import without_gc
 from corfu.tools.lab.history.violations import Violation
 from corfu.types import Offset
 
+from .bank import Bank, BankOptions, audit_bank
 from .final_log import FinalLogError, read_final_log
 from .load import Clients, Load
 from .options import WorkloadOptions
+from .recorder import Recorder
 
 POLL_S = 0.2
 END_S_MAX = 60.0
@@ -59,6 +61,8 @@ class VerifyRequest:
     compression: CodecName | None = None
     dictionaries: tuple[bytes, ...] = ()
     """Compression dictionaries, used by this run or by other users of the log."""
+
+    bank_clients: int = 0
 
 
 class VerifyRun:
@@ -122,6 +126,9 @@ class VerifyRun:
         ) as log:
             # Older entries belong to other users and are not read.
             self.start = await log.tail()
+            if self._request.bank_clients:
+                # Fail now if the cluster refuses tables, and not in every client.
+                await self._bank(log).create()
             loop = asyncio.get_running_loop()
             loop.add_signal_handler(signal.SIGINT, self._interrupt)
             try:
@@ -132,6 +139,12 @@ class VerifyRun:
         self._show_progress(f"checking {len(self.history):,} operations")
         with without_gc():
             self.violations = check(self.history, self.final, options=self.options)
+
+    def _bank(self, log: corfu.Log) -> Bank:
+        return Bank(log, self._recorder(), f"{self.prefix}admin", self.prefix)
+
+    def _recorder(self) -> Recorder:
+        return Recorder(time.monotonic, self.history.append)
 
     def _interrupt(self) -> None:
         self.interrupted = True
@@ -148,6 +161,8 @@ class VerifyRun:
             self._workload(),
             request.compression,
             self._dictionary_files(),
+            bank_clients=request.bank_clients,
+            bank=BankOptions(self.prefix),
         )
         load = Load(self._folder, request.cluster, request.seed, clients, sampling=False)
         try:
@@ -212,6 +227,11 @@ class VerifyRun:
         self._show_progress(f"reading the log from offset {self.start}")
         try:
             async with asyncio.timeout(FINAL_READ_S_MAX):
+                if self._request.bank_clients:
+                    self.problems += await audit_bank(
+                        log, self._recorder(), self.prefix, self.start
+                    )
+                    await self._bank(log).close_accounts()
                 self.final = await read_final_log(log, self.start)
         except TimeoutError:
             self.unavailable = f"the log was not read in {FINAL_READ_S_MAX:.0f} s"
