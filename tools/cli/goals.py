@@ -85,15 +85,21 @@ def run_goal(goal: Goal, options: GoalOptions, confirm: Callable[[], None] = lam
     if options.dry_run:
         _report(plan, options)
         return
-    if plan.record is None or options.undo:
+    record = None if options.undo else plan.record
+    if record is None:
         confirm()
-        plan = _submit(goal, options)
-        if not plan.accepted:
-            _refuse(plan, options)
-    record = plan.record
-    assert record is not None
-    if record.status is GoalStatus.ACTIVE and not (options.no_wait or options.undo):
-        record = _wait(record, options)
+    try:
+        if record is None:
+            plan = run(_ask(goal, options, dry_run=False))
+            if not plan.accepted:
+                _refuse(plan, options)
+            record = plan.record
+        assert record is not None
+        if record.status is GoalStatus.ACTIVE and not (options.no_wait or options.undo):
+            record = _wait(record, options)
+    except KeyboardInterrupt:
+        click.echo(_interruption_text(goal, record), err=True)
+        raise
     _report(plan, options, record)
     if record.status is GoalStatus.CANCELLED and not options.undo:
         raise CommandError(f"{record.goal}: cancelled: {record.detail}", Status.NO)
@@ -135,16 +141,16 @@ def wanted_replicas(options: GoalOptions) -> int:
     return run(ask())
 
 
-def _submit(goal: Goal, options: GoalOptions) -> GoalIs:
-    try:
-        return run(_ask(goal, options, dry_run=False))
-    except KeyboardInterrupt:
-        click.echo(
+def _interruption_text(goal: Goal, record: GoalRecord | None) -> str:
+    if record is None:
+        return (
             f"the {goal} may have been accepted; `corfu status` shows whether it was, "
-            "and the same command waits for it",
-            err=True,
+            "and the same command waits for it"
         )
-        raise
+    return (
+        f"the cluster continues with the {record.goal}; `corfu status` shows the progress, "
+        "the same command waits again, and --undo cancels it where possible"
+    )
 
 
 def _wait(record: GoalRecord, options: GoalOptions) -> GoalRecord:
@@ -159,16 +165,8 @@ def _wait(record: GoalRecord, options: GoalOptions) -> GoalRecord:
         async with open_leader_client(options) as cluster:
             return await watch(cluster, record.goal.id, on_status, WATCH_TIMEOUT_S)
 
-    try:
-        with spinner or contextlib.nullcontext():
-            return run(wait())
-    except KeyboardInterrupt:
-        click.echo(
-            f"the cluster continues with the {record.goal}; `corfu status` shows the progress, "
-            "the same command waits again, and --undo cancels it where possible",
-            err=True,
-        )
-        raise
+    with spinner or contextlib.nullcontext():
+        return run(wait())
 
 
 def _print_plan(goal: Goal, plan: GoalIs, options: GoalOptions) -> None:
