@@ -6,6 +6,7 @@ test then follows only the tools' advice until the cluster is healthy again.
 
 from __future__ import annotations
 
+import shutil
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -74,6 +75,7 @@ def test_dead_unit_is_reported_and_the_suggested_remedy_works(site: Site) -> Non
     assert [line for line in notes if "% full" not in line and "socket buffers" not in line] == []
 
 
+@pytest.mark.skipif(shutil.which("nft") is None, reason="needs nft: install nftables")
 def test_entry_of_a_killed_client_is_shown_half_written_and_completed(site: Site) -> None:
     second = site.chains()[0][1]
     # By whatever way it comes: how far the servers are from the client decides that.

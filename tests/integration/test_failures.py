@@ -161,8 +161,8 @@ async def test_unit_of_another_cluster_at_the_same_address_is_not_accepted(
         async with ContinuousAppender(cluster) as again:
             await again.more(10)
         found = await contents(cluster)
-        # The unanswered append may have got its place since, as its error said.
+        # Both appends had an unknown outcome, so each may have been completed since.
         late = {position for position, data in found.items() if data.startswith(b"must not")}
-        assert len(late) <= 1
+        assert len(late) <= 2
         expected = appending.acknowledged | again.acknowledged
         assert {p: data for p, data in found.items() if p not in late} == expected
