@@ -63,6 +63,8 @@ class ScanRules(NamedTuple):
     extends_end: bool = False
     """Whether the end stands for the tail, and so moves up if compaction passes it."""
     tombstones: TombstoneCheck = TombstoneCheck.NONE
+    harmless_drop: int = 0
+    """`TombstoneCheck.ALL` ignores what the manifests up to this number have dropped."""
 
 
 STRICT = ScanRules()
@@ -133,11 +135,11 @@ class Backend(abc.ABC):
         records: tuple[AnyRecord, ...],
         condition: Condition,
         deadline: float,
-        slots: Sequence[int] | None = None,
+        slots: Sequence[int | None] | None = None,
     ) -> tuple[Position, ...]:
         """Like `append`, or raise ChangedError. All streams must be appendable or `guarded`.
 
-        `slots` has a hash slot for each record, which is used if the record has no key.
+        `slots` has a hash slot for each record, or None where the usual one applies.
         """
 
     @abc.abstractmethod

@@ -299,11 +299,11 @@ def encode_new_headers(
     shapes: Mapping[str, Shape],
     slot: int,
     now_us: int,
-    keyless_slots: Sequence[int] | None = None,
+    given_slots: Sequence[int | None] | None = None,
 ) -> bytes:
     """Encode the uncompressed headers of an entry. `slot` and `now_us` are the default values.
 
-    `keyless_slots` replaces `slot` with a value for each record.
+    `given_slots` has a hash slot for each record, or None where the usual one applies.
     """
     if {*map(type, records)} != {NewRecord}:
         records = [each if type(each) is NewRecord else _BARE for each in records]
@@ -315,9 +315,9 @@ def encode_new_headers(
         count, shape = len([*same]), shapes.get(name)
         runs.append((ids[name] if name else NO_STREAM, count))
         slots += _slots_of(keys[len(slots) : len(slots) + count], shape, slot)
-    if keyless_slots is not None:
-        triples = zip(keys, slots, keyless_slots, strict=True)
-        slots = [given if key is None else hashed for key, hashed, given in triples]
+    if given_slots is not None:
+        pairs = zip(slots, given_slots, strict=True)
+        slots = [usual if given is None else given for usual, given in pairs]
     is_timed = times.count(None) < len(times)
     columns = _columns(
         keys,

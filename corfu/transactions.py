@@ -56,8 +56,8 @@ class Transaction:
         self._undo: list[tuple[_RowName, bool, bytes | None]] = []
         """For each write: its row, whether that had a buffered write before, and which."""
         self._appends: list[NewRecord] = []
-        self._slots: list[int] = []
-        """The hash slots of `_appends`, if these are copies."""
+        self._slots: list[int | None] = []
+        """The hash slots of `_appends`, in a `CopyTransaction`."""
         self._guarded: dict[str, GuardedStream] = {}
         self._failure: ChangedError | UnavailableError | None = None
         """Why a read has failed. The attempt is void then, even if the function caught that."""
@@ -167,14 +167,6 @@ class Transaction:
 
     # Internal methods, for the loops that run transactions.
 
-    def _append_copy(self, record: NewRecord, slot: int) -> None:
-        """Append a record that keeps `slot` if it has no key. Its stream must be open already.
-
-        A transaction cannot mix this with `append`. The stream may be a table.
-        """
-        self._appends.append(record)
-        self._slots.append(slot)
-
     def _savepoint(self) -> tuple[int, int]:
         return len(self._undo), len(self._appends)
 
@@ -224,7 +216,7 @@ class Transaction:
             raise TooLargeError(
                 f"a transaction may use at most {most:,} tables and guarded streams"
             )
-        slots = [0] * len(rows) + self._slots if self._slots else None
+        slots = [None] * len(rows) + self._slots if self._slots else None
         condition = Condition(snapshot, read, written, self._check_log)
         first, *_ = await backend.append_if(records, condition, deadline, slots)
         log._tables.on_written(first.offset)

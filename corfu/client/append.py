@@ -316,7 +316,7 @@ class Appender:
         records: Sequence[AnyRecord],
         condition: Condition,
         deadline: float,
-        slots: Sequence[int] | None,
+        slots: Sequence[int | None] | None,
     ) -> tuple[Position, ...]:
         """Like `append`, but bypass the queue, and get each token only if `condition` holds.
 

@@ -161,8 +161,8 @@ class Call(EntrySize):
         self.room = 0
         """Bytes that surely still fit, for records of the same stream and columns."""
         self.entry: OutgoingEntry | None = None
-        self.slots: Sequence[int] | None = None
-        """The hash slots of the records without a key. The call must have its own entry."""
+        self.slots: Sequence[int | None] | None = None
+        """The `given_slots` of `encode_new_headers`. The call must have its own entry."""
 
     @property
     def only_stream(self) -> str | None:

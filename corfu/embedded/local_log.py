@@ -195,7 +195,7 @@ class LocalBackend(Backend):
         records: tuple[AnyRecord, ...],
         condition: Condition,
         deadline: float,
-        slots: Sequence[int] | None = None,
+        slots: Sequence[int | None] | None = None,
     ) -> tuple[Position, ...]:
         """See `Backend`. Conditional appends take turns, so each sees all earlier ones."""
         assert slots is None, "only mirrors give slots, and their target is a cluster"

@@ -29,7 +29,13 @@ IS_GUARDED = "is guarded"
 DONE_PREFIX = "done:"
 """With a group's id, the name of the table that records what the group has processed."""
 
-_INTERNAL_PREFIXES = (DONE_PREFIX, "mirror:")
+MIRROR_PREFIX = "mirror:"
+"""The prefix of the tables and streams in which mirrors store their progress."""
+
+MIRROR_REGISTRY = "mirror:.targets"
+"""The table that maps each stream that a mirror writes to that mirror's name."""
+
+_INTERNAL_PREFIXES = (DONE_PREFIX, MIRROR_PREFIX)
 
 
 class GuardedKind(enum.IntEnum):

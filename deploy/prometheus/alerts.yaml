@@ -96,6 +96,16 @@ groups:
         for: 5m
         annotations:
           summary: The last backup is {{ $value | humanizeDuration }} old (see corfu backup show)
+      - alert: CorfuMirrorBehind
+        expr: corfu_mirror_lag_seconds > 120
+        for: 3m
+        annotations:
+          summary: Mirror {{ $labels.mirror }} is {{ $value | humanizeDuration }} behind its source (see corfu mirror show)
+      - alert: CorfuMirrorNotCaughtUp
+        expr: corfu_mirror_phase{phase=~"first_copy|unknown"} > 0
+        for: 1h
+        annotations:
+          summary: Mirror {{ $labels.mirror }} has not caught up with its source for an hour (see corfu mirror show)
       - alert: CorfuDiskSlow
         expr: corfu_commit_seconds > 0.1
         for: 5m

@@ -9,10 +9,11 @@ from __future__ import annotations
 from corfu.client.log_client import LogClient
 from corfu.entry import encode_entry
 from corfu.errors import CorfuError, UnavailableError
-from corfu.gateway.state.commands import RaiseLevel, encode_command
+from corfu.gateway.state.commands import GatewayCommand, RaiseLevel, encode_command
 from corfu.gateway.state.levels import LATEST_LEVEL, parse_label
 from corfu.labels import Label, encode_headers
 from corfu.messages import COMMANDS_STREAM
+from corfu.types import Offset
 
 from .checkpoints import REQUEST_TIMEOUT_S, CheckpointStore, request_deadline
 from .membership import live_gateways
@@ -52,15 +53,20 @@ async def raise_level(log: LogClient, time_us: int) -> int | None:
         return before.level
     if old := [name for name, level in await _supported_levels(log) if level < LATEST_LEVEL]:
         raise OldGatewaysError(sorted(old))
-    (stream,) = await log.directory.stream_ids(
-        [COMMANDS_STREAM], request_deadline(log), create=False
-    )
     for level in range(before.level + 1, LATEST_LEVEL + 1):
-        command, headers = encode_command(RaiseLevel(level)), encode_headers([Label(stream)])
-        await log.append_entry(encode_entry([command], time_us, headers), timeout=REQUEST_TIMEOUT_S)
+        await append_command(log, RaiseLevel(level), time_us)
     # The pointer changes last: it permits large appends, which must follow the command in the log.
     await store.update(lambda pointer: pointer._replace(level=LATEST_LEVEL))
     return before.level
+
+
+async def append_command(log: LogClient, command: GatewayCommand[object], time_us: int) -> Offset:
+    """Append an idempotent command from outside a gateway, and return its offset."""
+    (stream,) = await log.directory.stream_ids(
+        [COMMANDS_STREAM], request_deadline(log), create=False
+    )
+    entry = encode_entry([encode_command(command)], time_us, encode_headers([Label(stream)]))
+    return await log.append_entry(entry, timeout=REQUEST_TIMEOUT_S)
 
 
 async def _supported_levels(log: LogClient) -> list[tuple[str, int]]:

@@ -31,9 +31,9 @@ from .directory import (
     OpenDirectory,
 )
 from .gateways import OLD_GATEWAYS, cell_of, is_old_pointer
-from .guarded_rows import all_tables
+from .guarded_rows import all_guarded
 from .marks import ARCHIVED, EVICT_UNTIL, LOG_START, UNCOUNTED_UNTIL, mark_of, raise_mark
-from .policies import protect_compacted, protect_tables, stale_policy
+from .policies import protect_compacted, set_guarded_policies, stale_policy
 from .retention import OffsetAges, retention_of
 from .trim_holds import has_running_gateway
 
@@ -120,7 +120,7 @@ class ConfigureArchive(DirectoryCommand, frozen=True):
             raise_mark(directory, LOG_START, self.trim_mark)
             raise_mark(directory, ARCHIVED, self.trim_mark)
             protect_compacted(directory, list(directory.entries(Kind.COMPACTED)))
-            protect_tables(directory, all_tables(directory))
+            set_guarded_policies(directory, all_guarded(directory))
         return None
 
 

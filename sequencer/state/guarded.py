@@ -15,7 +15,7 @@ from corfu.types import Offset, StreamId
 from .directory import GUARDED_OPEN, Directory, DirectoryCommand, Kind, OpenDirectory
 from .groups import NO_GROUP, RangeTable
 from .guarded_rows import find_guarded, store_guarded
-from .policies import protect_tables
+from .policies import set_guarded_policies
 from .retention import retention_of
 
 _RETENTION_IS_SET = (
@@ -65,6 +65,6 @@ class AddGuarded(DirectoryCommand, frozen=True):
             return _RETENTION_IS_SET
         stream = GuardedInfo(name, StreamId(directory.new_id()), self.kind, self.start)
         store_guarded(directory, stream)
-        if is_table and directory.has_archive:
-            protect_tables(directory, [stream])
+        if directory.has_archive:
+            set_guarded_policies(directory, [stream])
         return None

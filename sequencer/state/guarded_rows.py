@@ -9,7 +9,7 @@ from __future__ import annotations
 import struct
 from collections.abc import Iterator
 
-from corfu.messages import DONE_PREFIX, GroupId, GuardedInfo, GuardedKind
+from corfu.messages import DONE_PREFIX, MIRROR_REGISTRY, GroupId, GuardedInfo, GuardedKind
 from corfu.types import StreamId
 
 from .directory import Directory, Kind
@@ -49,6 +49,11 @@ def readable_id(directory: Directory, name: str) -> StreamId | None:
     """Return the id of a plain or guarded stream; None if it does not exist."""
     guarded = find_guarded(directory, name)
     return directory.stream_id(name) if guarded is None else guarded.id
+
+
+def has_mirrors(directory: Directory) -> bool:
+    """Return True if a mirror has ever written to this cluster."""
+    return find_guarded(directory, MIRROR_REGISTRY) is not None
 
 
 def done_table_of(directory: Directory, group: GroupId) -> GuardedInfo | None:

@@ -14,8 +14,10 @@ from corfu import schema
 from corfu.messages import (
     ARCHIVE_IS_OFF,
     KEEP_FOREVER,
+    MIRROR_PREFIX,
     STREAM_HAS_CHANGED,
     GuardedInfo,
+    GuardedKind,
     PolicyOwner,
     PolicyVersions,
     StreamChange,
@@ -32,6 +34,9 @@ from .marks import ARCHIVED, EVICT_UNTIL, mark_of, raise_mark
 from .retention import retention_of
 
 _COMPACTED = replace(KEEP_FOREVER, compacts=True, tombstones_s=24 * 3600)
+
+_MIRROR_POSITIONS = replace(KEEP_FOREVER, time_s=30 * 24 * 3600)
+"""A promotion can translate the cursors of groups that are up to this far behind."""
 
 _REVISION_BYTES = 8
 """A row starts with its revision, so that finding the changed rows decodes no others."""
@@ -113,10 +118,13 @@ def protect_compacted(directory: Directory, names: Iterable[bytes]) -> None:
             store_state(directory, replace(state, owner=PolicyOwner.UNADOPTED, policy=_COMPACTED))
 
 
-def protect_tables(directory: Directory, tables: Iterable[GuardedInfo]) -> None:
-    """Compact these tables, and keep their rows forever."""
-    for table in tables:
-        store_state(directory, StreamState(table.id, owner=PolicyOwner.ADMIN, policy=_COMPACTED))
+def set_guarded_policies(directory: Directory, streams: Iterable[GuardedInfo]) -> None:
+    """Compact tables and keep their rows forever. Keep the source positions of mirrors 30 days."""
+    for each in streams:
+        is_table = each.kind is GuardedKind.TABLE
+        if is_table or each.name.startswith(MIRROR_PREFIX):
+            policy = _COMPACTED if is_table else _MIRROR_POSITIONS
+            store_state(directory, StreamState(each.id, owner=PolicyOwner.ADMIN, policy=policy))
 
 
 def expire_stream(directory: Directory, stream: StreamId) -> None:

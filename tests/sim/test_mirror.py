@@ -11,7 +11,14 @@ from corfu.errors import UsageError
 from corfu.tools.lab.sim import world
 from corfu.tools.mirror.copier import Mirror
 from corfu.tools.mirror.promotion import Promotion
-from corfu.tools.mirror.state import MirrorSpec, MirrorStoppedError
+from corfu.tools.mirror.state import (
+    STATE_KEY,
+    MirrorSpec,
+    MirrorStoppedError,
+    decode_state,
+    state_table,
+)
+from corfu.tools.mirror.status import MirrorMonitor
 from tests.sim.archive import ArchiveScenario
 
 SHOP = MirrorSpec(("carts", "sold", "stock"), ("seller",), "")
@@ -174,3 +181,31 @@ async def test_each_copied_input_has_one_output_after_a_promotion_under_load(eas
     await sell_all(copy, 2)
     assert sorted(each[1] for each in await contents(copy, ["sold"])) == sorted(inputs)
     assert await copy.table("stock").get("n") == b"%d" % len(inputs)
+
+
+@two_clusters
+async def test_monitor_finds_the_last_commit_far_behind_the_tail(east, west):
+    log, copy, spec = await east.log(), await west.log(), MirrorSpec(("a",), (), "")
+    monitor = MirrorMonitor(copy, lambda: 1 + east.loop.now)
+
+    async def phases(budget_s=None):
+        return [(each.name, each.phase, each.is_late) for each in await monitor.poll(budget_s)]
+
+    await log.stream("a").create()
+    assert await phases() == []
+    await opened(east, west, spec)
+    assert await phases(1e-9) == [("east", "unknown", False)]
+    assert await phases() == [("east", "first_copy", False)]
+    async with running(east, west, spec):
+        for _ in range(20):
+            await log.stream("a").append(b"x")
+            await asyncio.sleep(0.2)
+    assert await phases() == [("east", "following", False)]
+    for _ in range(40):
+        await copy.append(b"other")
+    await asyncio.sleep(61)
+    assert await phases() == [("east", "following", True)]
+    stored = decode_state(await state_table(copy, "east").get(STATE_KEY))
+    assert (await MirrorMonitor(copy, lambda: 0).poll())[0].state == stored
+    await Promotion(copy, "east").run()
+    assert await phases() == [("east", "promoted", False)]

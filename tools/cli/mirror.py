@@ -5,25 +5,20 @@ from __future__ import annotations
 import json
 import os
 import time
-from typing import Any
 
 import click
-from msgspec import to_builtins
 
 import corfu
-from corfu.display import duration_text
 from corfu.runtime.key_files import KEY_VARIABLE
-from corfu.tools.mirror.copier import HEARTBEAT_S, Mirror
+from corfu.tools.mirror.copier import Mirror
 from corfu.tools.mirror.promotion import PromotedGroup, Promotion
 from corfu.tools.mirror.state import (
-    STATE_KEY,
     MirrorSpec,
     MirrorState,
     MirrorStoppedError,
     checked_mirror_name,
-    decode_state,
-    state_table,
 )
+from corfu.tools.mirror.status import MirrorMonitor, MirrorStatus
 
 from .compression_options import dictionary_option
 from .failure import CommandError, SilentExit, Status
@@ -98,7 +93,8 @@ def run_mirror(
             opening = corfu.connect(source, key=from_key, timeout=timeout, dictionary=dictionaries)
             async with opening as other:
                 own = Mirror(checked_mirror_name(name), other, target, wall=time.time, warn=warn)
-                click.echo(_state_text(name, await own.open(spec)), err=True)
+                state = await own.open(spec)
+                click.echo(_status_text(MirrorStatus(name, state, time.time())), err=True)
                 await own.run(skips=skip)
 
     try:
@@ -115,23 +111,18 @@ def run_mirror(
 def show(name: str | None, cluster: str, timeout: float, output: str) -> None:
     """Show what each mirror copies, and how far behind it is."""
 
-    async def states() -> dict[str, MirrorState]:
+    async def statuses() -> list[MirrorStatus]:
         async with corfu.connect(cluster, timeout=timeout) as log:
-            listed = await log.guarded.list_all(log.endpoint.now() + timeout)
-            names = [
-                e.name[7:] for e in listed if e.name.startswith("mirror:") and "." not in e.name
-            ]
-            rows = {n: await state_table(log, n).get(STATE_KEY) for n in names if name in (None, n)}
-        return {each: decode_state(row) for each, row in rows.items() if row is not None}
+            return await MirrorMonitor(log, time.time).poll()
 
-    found = run(states())
+    found = [each for each in run(statuses()) if name in (None, each.name)]
     if name is not None and not found:
         raise CommandError(f"there is no mirror {name}", Status.NO)
     if output == "json":
-        click.echo(json.dumps([_state_json(*each) for each in found.items()]))
+        click.echo(json.dumps([each.as_json() for each in found]))
     else:
-        lines = [_state_text(*each) for each in found.items()]
-        click.echo("\n".join(lines) or "there is no mirror: see corfu mirror run", err=not found)
+        lines = "\n".join(map(_status_text, found))
+        click.echo(lines or "there is no mirror: see corfu mirror run", err=not found)
 
 
 @mirror.command(epilog="\b\nExamples:\n  corfu mirror promote east")
@@ -151,12 +142,11 @@ def promote(name: str, cluster: str, timeout: float, output: str) -> None:
             return await Promotion(log, checked_mirror_name(name)).run()
 
     state, groups = run(promoted())
+    status = MirrorStatus(name, state, time.time())
     if output == "json":
-        click.echo(
-            json.dumps(_state_json(name, state) | {"promoted": [g._asdict() for g in groups]})
-        )
+        click.echo(json.dumps(status.as_json() | {"promoted": [g._asdict() for g in groups]}))
     else:
-        click.echo(_state_text(name, state))
+        click.echo(_status_text(status))
         for group in groups:
             outcome = "is ready" if group.is_created else "was not created"
             click.echo(
@@ -166,29 +156,12 @@ def promote(name: str, cluster: str, timeout: float, output: str) -> None:
         raise SilentExit(Status.NO)
 
 
-def _lag_s(state: MirrorState) -> float | None:
-    """Return an upper bound on the age of the oldest record that is not copied."""
-    is_known = state.caught_up_at and state.promoted_at is None
-    return round(max(0.0, time.time() - state.caught_up_at), 1) if is_known else None
-
-
-def _state_json(name: str, state: MirrorState) -> dict[str, Any]:
-    return {
-        "name": name,
-        "source": state.source,
-        **to_builtins(state.spec),
-        "cursor": str(state.cursor),
-        "lag_s": _lag_s(state),
-        "is_promoted": state.promoted_at is not None,
-    }
-
-
-def _state_text(name: str, state: MirrorState) -> str:
-    spec, lag_s = state.spec, _lag_s(state)
-    progress = "promoted" if state.promoted_at is not None else "has not caught up yet"
-    if lag_s is not None:
-        progress = f"last caught up {duration_text(lag_s)} ago"
-        progress += ": is it running?" if lag_s > 2 * HEARTBEAT_S else ""
+def _status_text(status: MirrorStatus) -> str:
+    if (state := status.state) is None:
+        return f"mirror {status.name}: {status.progress}"
+    spec = state.spec
     streams = ", ".join(f"{each} -> {spec.prefix}{each}" for each in spec.streams)
     groups = f"; groups {', '.join(spec.groups)}" if spec.groups else ""
-    return f"mirror {name}: {streams}{groups}; copied below {state.cursor}; {progress}"
+    return (
+        f"mirror {status.name}: {streams}{groups}; copied below {state.cursor}; {status.progress}"
+    )

@@ -134,6 +134,11 @@ class ClusterSnapshot:
         return any((each.counts or {}).get("has_gateways") for each in self.servers)
 
     @property
+    def has_mirrors(self) -> bool:
+        """Whether a mirror has ever written to this cluster."""
+        return any((each.counts or {}).get("has_mirrors") for each in self.servers)
+
+    @property
     def cluster_id(self) -> ClusterId:
         """Id of the cluster that was polled."""
         return self.health.best.layout.cluster

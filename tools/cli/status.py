@@ -50,11 +50,14 @@ from .status_archive import (
     read_sizes,
     with_archive,
 )
+from .status_mirrors import read_mirrors
 from .tables import gigabytes, name_cell, place_text, plain_table, table_console
 from .version_status import Versions, find_versions, version_lines
 
 if TYPE_CHECKING:
     from rich.table import Table
+
+    from corfu.tools.mirror.status import MirrorStatus
 
 Compiled = Mapping[Address, bool]
 """Whether each server that replied uses the Rust fast path."""
@@ -84,6 +87,7 @@ class StatusReport:
     archive: ArchiveReport | None = None
     archive_sizes: ArchiveSizes | None = None
     backup: LastBackup | None = None
+    mirrors: tuple[MirrorStatus, ...] = ()
 
 
 @click.command(
@@ -140,11 +144,12 @@ async def _collect(client: AdminClient, cluster: str, budget_s: float) -> Status
     health = await client.with_trim_holds(with_level(health, level), counts)
     archive = await read_loss(client, await read_archive(client, health, counts))
     health, sizes = with_archive(health, archive), await read_sizes(client, health, archive)
+    health, mirrors = await read_mirrors(client, cluster, health, counts)
     if client.key is None and own_key() is not None:
         health = replace(health, remarks=(*health.remarks, _UNAUTHENTICATED_NOTE))
     return StatusReport(
         health, compiled, answer_s, commit_s, left, keys, versions, level, gateways,
-        archive, sizes, last_backup(counts),
+        archive, sizes, last_backup(counts), mirrors,
     )  # fmt: skip
 
 
@@ -231,6 +236,7 @@ def as_json(report: StatusReport) -> dict[str, object]:
         "gateways": gateways_json(report.gateways, report.versions.gateways),
         "archive": report.archive and archive_json(report.archive, report.archive_sizes),
         "backup": report.backup and asdict(report.backup),
+        "mirrors": [each.as_json() for each in report.mirrors],
     }
 
 
@@ -270,6 +276,7 @@ def _print(report: StatusReport) -> None:
         *zone_lines(health),
         *(() if archive is None else archive_lines(archive, report.archive_sizes)),
         *(() if report.backup is None else [backup_text(report.backup)]),
+        *(f"mirror {each.name}: {each.progress}" for each in report.mirrors),
         *version_lines(health, report.versions, archivers),
     ):
         console.print(line, soft_wrap=True, emoji=False, markup=False)

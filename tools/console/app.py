@@ -88,7 +88,7 @@ def application(
             return Response(outage_exposition(), headers={"content-type": CONTENT_TYPE})
         listing, keys = await monitor.listing(), await monitor.keys()
         kafka, sizes = await monitor.kafka(), await monitor.archive_sizes()
-        text = exposition(snapshots[-1], listing, keys, kafka, sizes)
+        text = exposition(snapshots[-1], listing, keys, kafka, sizes, await monitor.mirrors())
         return Response(text, headers={"content-type": CONTENT_TYPE})
 
     async def live(_request: Request) -> Response:

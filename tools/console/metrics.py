@@ -20,8 +20,10 @@ from corfu.tools.cli.chain import chain_units
 from corfu.tools.cli.group_starts import PassedStart
 from corfu.tools.cli.polling import DROPPED, ClusterSnapshot
 from corfu.tools.cli.status_archive import ArchiveSizes
+from corfu.tools.mirror.status import MirrorStatus
 
 from .archive_metrics import archive_gauges
+from .mirror_metrics import mirror_gauges
 
 if TYPE_CHECKING:
     from corfu.gateway.core.monitor import GatewaySnapshot
@@ -71,6 +73,7 @@ def exposition(
     keys: KeysAre | None = None,
     kafka: GatewaySnapshot | None = None,
     sizes: ArchiveSizes | None = None,
+    mirrors: Iterable[MirrorStatus] = (),
 ) -> str:
     """Return all metrics in the text format. `listing` is None if no leader provided it."""
     gauges = [
@@ -81,6 +84,7 @@ def exposition(
         *_key_gauges(keys),
         *([] if kafka is None else _gateway_gauges(kafka) + _consumer_gauges(kafka)),
         *archive_gauges(snapshot.archive, sizes, snapshot.backup),
+        *mirror_gauges(list(mirrors)),
     ]
     lines = _reachable(is_reachable=True) + [
         line for each in gauges for line in _family(*each, kind="gauge")

@@ -7,11 +7,12 @@ from __future__ import annotations
 
 import asyncio
 import time
+from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
 import corfu
 from corfu.client.log_client import LogClient
-from corfu.errors import CorfuError
+from corfu.errors import CorfuError, UnavailableError
 from corfu.keys import AccessKey, Role
 from corfu.messages import (
     GroupsAre,
@@ -40,6 +41,7 @@ from corfu.tools.cli.polling import KAFKA_TIMEOUT_S, ClusterPoller, ClusterSnaps
 from corfu.tools.cli.snapshot_json import snapshot_json
 from corfu.tools.cli.status_archive import ArchiveSizes, archive_json, read_sizes
 from corfu.tools.cli.stream_stats import ReadBudget, StreamMeter, StreamReport
+from corfu.tools.mirror.status import MirrorMonitor, MirrorStatus
 from corfu.types import ClusterId, Offset
 
 from .metrics import Listing
@@ -62,6 +64,8 @@ _ARCHIVED_SAMPLE_S = 60.0
 """Age at which a sample of the streams is discarded, if the archive may have deleted from it."""
 
 _ARCHIVED_SHOWN_MAX = 10
+
+_MIRRORS_FRESH_S, _MIRRORS_SEARCH_S = 2.0, 0.5
 
 _SHOWN_MAX = 200
 """Most streams and groups in a state event, and about the most groups fetched per second."""
@@ -96,6 +100,10 @@ class ClusterMonitor:
         self._sampled_at = 0.0
         self._sizes: ArchiveSizes | None = None
         self._sizes_until = 0.0
+        self._mirrors_lock = asyncio.Lock()
+        self._mirror_monitor: MirrorMonitor | None = None
+        self._mirrors: list[MirrorStatus] = []
+        self._mirrors_until = 0.0
 
     async def snapshots(self) -> tuple[ClusterSnapshot, ...]:
         """Return the recent snapshots, oldest first. The newest is less than a second old.
@@ -118,12 +126,17 @@ class ClusterMonitor:
             keys = await self.keys()
             kafka = await self.kafka()
             archive = await self.archive(_ARCHIVED_SHOWN_MAX)
+            mirrors = await self.mirrors()
         except (CommandError, CorfuError) as error:
             return {"error": str(error)}
         return {
             **state,
             "listing": listing and _listing_json(listing, state["trimmed"]),
             "archive": archive,
+            "mirrors": [
+                {**each.as_json(), "progress": each.progress, "is_late": each.is_late}
+                for each in mirrors
+            ],
             "kafka": kafka and kafka.as_json(),
             "keys": keys
             and {
@@ -150,6 +163,26 @@ class ClusterMonitor:
                 self._sizes = await read_sizes(client, snapshot.health, snapshot.archive)
                 self._sizes_until = time.monotonic() + _SIZES_FRESH_S
             return self._sizes
+
+    async def mirrors(self) -> list[MirrorStatus]:
+        """Return the mirrors into this cluster. While they cannot be read, their lag grows."""
+        snapshot = (await self.snapshots())[-1]
+        if not snapshot.has_mirrors:
+            return []
+        async with self._mirrors_lock:
+            if snapshot.health.leader is not None and time.monotonic() >= self._mirrors_until:
+                # The page and the metrics report an outage of the cluster by themselves.
+                with suppress(UnavailableError, TimeoutError):
+                    async with asyncio.timeout(STATUS_TIMEOUT_S):
+                        await self._poll_mirrors()
+                self._mirrors_until = time.monotonic() + _MIRRORS_FRESH_S
+            return [each._replace(now=time.time()) for each in self._mirrors]
+
+    async def _poll_mirrors(self) -> None:
+        log = await self.log()
+        if self._mirror_monitor is None or self._mirror_monitor.log is not log:
+            self._mirror_monitor = MirrorMonitor(log, time.time)
+        self._mirrors = await self._mirror_monitor.poll(_MIRRORS_SEARCH_S)
 
     async def keys(self) -> KeysAre | None:
         """Return the cluster's key status. With an admin key, it includes the list of keys."""

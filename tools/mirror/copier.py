@@ -11,6 +11,7 @@ from msgspec.structs import replace
 from corfu.backend import ScanRules, TombstoneCheck
 from corfu.client.directory import checked_name
 from corfu.client.log_client import LogClient
+from corfu.copy_transaction import CopyTransaction
 from corfu.errors import (
     AppendError,
     ChangedError,
@@ -38,6 +39,7 @@ from corfu.types import Offset, Position, StreamId
 
 from .state import (
     GROUP_PREFIX,
+    HEARTBEAT_S,
     REGISTRY,
     STATE_KEY,
     CommitPositions,
@@ -52,9 +54,10 @@ from .state import (
     positions_stream,
     state_table,
 )
+from .topics import add_partitions, create_topic
 
-HEARTBEAT_S, _BUSY_HEARTBEAT_S = 30.0, 1.0
-"""An idle mirror stores its cursor this often, so that its lag is known and trims can pass it."""
+_BUSY_HEARTBEAT_S = 1.0
+"""While records arrive, the time at which the mirror last caught up is stored this often."""
 
 _POLL_S, _RETRY_S, _GROUPS_S = 0.1, 1.0, 2.0
 
@@ -73,8 +76,9 @@ class Mirror:
         *,
         wall: Callable[[], float],
         warn: Callable[[str], None],
+        groups_s: float = _GROUPS_S,
     ) -> None:
-        """`wall` returns the Unix time."""
+        """`wall` returns the Unix time. The groups' cursors are copied every `groups_s` seconds."""
         self._name = name
         self._source, self._target = source, target
         self._wall, self._warn = wall, warn
@@ -82,7 +86,9 @@ class Mirror:
         self._streams: dict[StreamId, str] = {}
         self._groups: dict[str, MirroredGroup] = {}
         """The groups as they are stored in the target."""
-        self._groups_due = 0.0
+        self._groups_s, self._groups_due = groups_s, 0.0
+        self._partitions: dict[str, int] = {}
+        """The partition counts of the source's topics that the target was given."""
         self._skips = False
 
     async def open(self, spec: MirrorSpec | None) -> MirrorState:
@@ -97,18 +103,43 @@ class Mirror:
         await self._refuse_copies(spec)
         await self._read_groups(spec)
         for name in spec.streams:
-            own, guarded = checked_name(spec.prefix + name), source.directory.guarded.get(name)
-            if guarded is None:
-                await target.stream(own).create()
-            else:
-                await open_guarded(target._backend, own, guarded.kind, target._deadline(None))
+            await self._create_stream(name, checked_name(spec.prefix + name), is_new=row is None)
         positions = positions_stream(self._name)
         await open_guarded(target._backend, positions, GuardedKind.STREAM, target._deadline(None))
         new = MirrorState(source.cluster, spec, await source.tail(), Position(Offset(0), 0))
+        if await source.archive.is_on():
+            # From here on, the client also reads no evicted offset from a unit that still has it.
+            status = await source.archive.status(source._deadline(None))
+            new = replace(new, first_manifest=status.number)
         state: MirrorState = await target.transact(self._register, new)
         # Of two mirrors that register at once, at least one sees the other's targets now.
         await self._refuse_copies(spec)
         return state
+
+    async def _create_stream(self, name: str, own: str, *, is_new: bool) -> None:
+        """Open the stream `own` in the target, which is created like the source's stream `name`."""
+        source, target = self._source, self._target
+        if (guarded := source.directory.guarded.get(name)) is not None:
+            await open_guarded(target._backend, own, guarded.kind, target._deadline(None))
+            return
+        shape = source.directory.shapes.get(name)
+        if shape is not None and is_new:
+            await create_topic(target, own, shape, round(self._wall() * 1e6))
+        await target.stream(own).create()
+        if shape is not None and is_new and own not in target.directory.shapes:
+            self._warn(
+                f"the topic {name} is copied without its partitions, because no Kafka gateway has "
+                f"run in this cluster, or {own} already exists as a plain stream"
+            )
+
+    async def _copy_partition_counts(self) -> None:
+        """Pass on the source's new partitions. The source's client refreshes its shapes itself."""
+        for name in self._streams.values():
+            shape = self._source.directory.shapes.get(name)
+            if shape is not None and shape.partitions != self._partitions.get(name):
+                own, time_us = self._state.spec.prefix + name, round(self._wall() * 1e6)
+                await add_partitions(self._target, own, shape.partitions, time_us)
+                self._partitions[name] = shape.partitions
 
     async def _register(self, tx: Transaction, new: MirrorState) -> MirrorState:
         if (row := await tx.get(self._table, STATE_KEY)) is not None:
@@ -180,7 +211,8 @@ class Mirror:
         if source.endpoint.now() >= self._groups_due:
             # Rule `cursors-behind-outputs`: these are read before the tail, and stored after it.
             groups = await self._read_groups(spec)
-            self._groups_due = source.endpoint.now() + _GROUPS_S
+            self._groups_due = source.endpoint.now() + self._groups_s
+        await self._copy_partition_counts()
         began, tail = self._wall(), await source.tail()
         end, before = max(start, Position(tail, 0)), self._state
         if start < end:
@@ -230,8 +262,10 @@ class Mirror:
         source, skips = self._source, self._skips
         # The first copy takes what the source still has.
         is_first = start.offset < self._state.since
-        check = TombstoneCheck.SINCE_FIRST_PAGE if is_first else TombstoneCheck.ALL
-        rules = ScanRules(is_first or skips, tombstones=TombstoneCheck.NONE if skips else check)
+        check = TombstoneCheck.NONE if skips else TombstoneCheck.ALL
+        rules = ScanRules(
+            is_first or skips, tombstones=check, harmless_drop=self._state.first_manifest
+        )
         trim_mark = source._backend.known.trim_mark
         from_earliest = (skips or not any(start)) and start.offset < trim_mark
         batches = source._select_streams(
@@ -239,7 +273,7 @@ class Mirror:
             trim_mark if from_earliest else start.offset,
             end,
             EARLIEST if from_earliest else start,
-            mapping=SlotMapping.KEY,
+            mapping=SlotMapping.KEY if self._state.spec.groups else SlotMapping.STORED,
             on_lost="skip" if skips else "raise",
             rules=rules,
         )
@@ -261,9 +295,12 @@ class Mirror:
     async def _copy(self, records: list[StreamRecord], reached: Position) -> None:
         """Commit records, in as few parts as necessary (rule `entries-stay-whole`)."""
         first, middle = records[0].position.offset, records[len(records) // 2].position.offset
-        is_in_history = first < self._source._backend.archived_until
+        # Compaction may have passed these records even if a unit has served them, so only the end
+        # of a later step clears the flag.
+        state, archived_until = self._state, self._source._backend.archived_until
+        is_in_history = state.is_in_history or state.cursor.offset < archived_until
         try:
-            state = replace(self._state, cursor=reached, is_in_history=is_in_history)
+            state = replace(state, cursor=reached, is_in_history=is_in_history)
             await self._commit(records, state, {})
         except TooLargeError as error:
             if len(records) == 1:
@@ -285,8 +322,11 @@ class Mirror:
         groups: Mapping[str, MirroredGroup],
     ) -> None:
         table, prefix = self._table, state.spec.prefix
-        tx = Transaction(self._target, None)
-        try:
+        # A stored slot selects the Kafka partition. A mirror with groups reads the slots of
+        # `SlotMapping.KEY` instead, because cursors and done rows refer to those.
+        shapes = () if state.spec.groups else self._source.directory.shapes
+        topics = {name for name in shapes if prefix + name in self._target.directory.shapes}
+        with CopyTransaction(self._target) as tx:
             if decode_state(await tx.get(table, STATE_KEY, b"")) != self._state:
                 raise ChangedError("the mirror's state has changed")
             for name, group in groups.items():
@@ -298,15 +338,13 @@ class Mirror:
                     tx.put(table, key + (each.key or b""), each.data or b"")
                 else:
                     fields = each.data, each.key, each.headers, round(each.time * 1e6)
-                    tx._append_copy(new_record(prefix + each.stream, *fields), each.slot)
+                    slot = each.slot if each.key is None or each.stream in topics else None
+                    tx.append_copy(new_record(prefix + each.stream, *fields), slot)
                     positions.append(each.position)
             if positions:
                 listed = msgpack.encode(CommitPositions.of(state.listed_until, positions))
-                tx._append_copy(new_record(positions_stream(self._name), listed, None, (), None), 0)
+                tx.append_copy(new_record(positions_stream(self._name), listed, None, (), None), 0)
                 state = replace(state, listed_until=state.cursor)
             tx.put(table, STATE_KEY, msgpack.encode(state))
-            offsets = {each.position.offset for each in records}
-            await tx._commit(large=len(offsets) == 1)
-        finally:
-            tx._end()
+            await tx.commit(large=len({each.position.offset for each in records}) == 1)
         self._state = state

@@ -16,16 +16,21 @@ from corfu.messages import (
     DONE_PREFIX,
     GROUP_SLOTS,
     GetGroup,
+    GetGroupMapping,
     GroupDone,
     GroupIs,
+    GroupMapping,
+    GroupMappingIs,
     GroupRefused,
     Message,
     OpenGroup,
     RangeCursor,
     ResetGroup,
+    SlotMapping,
 )
 from corfu.places import EARLIEST
 from corfu.processing import decode_done_row, done_row
+from corfu.tables import Table
 from corfu.transactions import Transaction
 from corfu.types import Offset, Position
 
@@ -43,6 +48,8 @@ from .state import (
     positions_stream,
     state_table,
 )
+
+_MAPPING_POLL_S, _MAPPING_WAIT_S = 0.05, 5.0
 
 
 class PromotedGroup(NamedTuple):
@@ -98,27 +105,56 @@ class Promotion:
         """Rule `translate-exactly`."""
         log, cursors, problem = self._log, group.cursors, ""
         streams = tuple(state.spec.prefix + each for each in group.streams)
-        await log.directory.stream_ids(streams, self._log._deadline(None), create=False)
-        if not group.has_same_slots or any(each in log.directory.shapes for each in streams):
-            cursors, done = ((0, GROUP_SLOTS, min(cursor for *_, cursor in cursors)),), {}
+        await log.directory.stream_ids(streams, log._deadline(None), create=False)
+        # A slot is done below the position after its last processed record.
+        ends = {slot: Position(last.offset, last.index + 1) for slot, last in done.items()}
+        lowest = min(cursor for *_, cursor in cursors)
+        wanted = [cursor for *_, cursor in cursors] + [e for e in ends.values() if e > lowest]
+        found = {} if group.is_translated else await self._find(wanted, state)
+        if found is None:
+            return PromotedGroup(name, False, "it is too far behind: its positions were deleted")
+        has_same_slots = group.has_same_slots
+        if has_same_slots and any(each in log.directory.shapes for each in streams):
+            if not group.is_translated:
+                await self._switch_to_key_mapping(name, streams, found[lowest])
+            has_same_slots = await self._has_key_mapping(name)
+        if not has_same_slots:
+            cursors, done = ((0, GROUP_SLOTS, lowest),), {}
             problem = "it may repeat records, because its keys have other slots here"
         elif done and state.is_in_history:
             problem = "it may repeat records, because the mirror was reading the source's archive"
         if group.is_translated:
             return PromotedGroup(name, True, problem)
-        # A slot is done below the position after its last processed record.
-        ends = {slot: Position(last.offset, last.index + 1) for slot, last in done.items()}
-        lowest = min(cursor for *_, cursor in cursors)
-        wanted = [cursor for *_, cursor in cursors] + [e for e in ends.values() if e > lowest]
-        if (found := await self._find(wanted, state)) is None:
-            return PromotedGroup(name, False, "it is too far behind: its positions were deleted")
         group_id = await self._create(name, streams, [(*r[:2], found[r[2]]) for r in cursors])
         if done:
             table = internal_table(log, f"{DONE_PREFIX}{group_id}")
             rows = [done_row(slot, _before(found[e])) for slot, e in ends.items() if e > lowest]
             await table.create()
-            await log.transact(lambda tx: [tx.put(table, *row) for row in rows])
+            await log.transact(_raise_done_rows, table, rows)
         return PromotedGroup(name, True, problem)
+
+    async def _has_key_mapping(self, name: str) -> bool:
+        log = self._log
+        message = GetGroupMapping(log.endpoint.new_request(), name)
+        reply = await log.directory.ask(message, log._deadline(None), f"find group {name}")
+        return isinstance(reply, GroupMappingIs) and reply.mapping == GroupMapping(SlotMapping.KEY)
+
+    async def _switch_to_key_mapping(
+        self, name: str, streams: tuple[str, ...], start: Position
+    ) -> None:
+        """Create a group of topics, and try to give it the slots that it had in the source.
+
+        The leader switches a group's mapping once it has a member, and while its cursors are equal.
+        This member takes no records.
+        """
+        endpoint = self._log.endpoint
+        await self._ask(OpenGroup(endpoint.new_request(), name, streams, start), name)
+        if await self._has_key_mapping(name):
+            return
+        async with self._log.group(name, streams=streams, name="promotion"):
+            until = endpoint.now() + _MAPPING_WAIT_S
+            while endpoint.now() < until and not await self._has_key_mapping(name):
+                await endpoint.sleep(_MAPPING_POLL_S)
 
     async def _commits(
         self, start: Offset, end: Offset
@@ -186,6 +222,14 @@ class Promotion:
         if not isinstance(reply, GroupDone | GroupIs):
             raise UnavailableError(f"group {name}: the leader answered {type(reply).__name__}")
         return reply
+
+
+async def _raise_done_rows(tx: Transaction, done: Table, rows: list[tuple[bytes, bytes]]) -> None:
+    """Never lower a row: another promotion may have ended, and members may have started since."""
+    for key, value in rows:
+        # Positions are stored in big-endian order, so their bytes compare as they do.
+        if await tx.get(done, key, b"") < value:
+            tx.put(done, key, value)
 
 
 def _before(position: Position) -> Position:

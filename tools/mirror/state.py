@@ -13,7 +13,7 @@ from msgspec import Struct, msgpack
 
 from corfu.errors import CorfuError, UsageError
 from corfu.log import Log
-from corfu.messages import name_problem
+from corfu.messages import MIRROR_PREFIX, MIRROR_REGISTRY, name_problem
 from corfu.tables import Table
 from corfu.types import Offset, Position
 
@@ -21,8 +21,10 @@ STATE_KEY, GROUP_PREFIX = b"state", b"group:"
 
 _BEGINNING = Position(Offset(0), 0)
 
-REGISTRY = "mirror:.targets"
-"""The table that maps each stream that a mirror writes to that mirror's name."""
+REGISTRY = MIRROR_REGISTRY
+
+HEARTBEAT_S = 30.0
+"""An idle mirror stores its cursor this often, so that its lag is known and trims can pass it."""
 
 
 class MirrorStoppedError(CorfuError):
@@ -49,6 +51,8 @@ class MirrorState(Struct, frozen=True):
         caught_up_at: The Unix time at which the source had nothing beyond the cursor, or 0.
         is_in_history: Whether the cursor is in archived records, of which some may be compacted.
         promoted_at: The target's offset at the promotion, after which nothing is copied.
+        first_manifest: The source's manifest when the mirror was created. Tombstones that were
+            dropped until then are no gap, because their keys' records were never copied.
     """
 
     source: str
@@ -59,6 +63,7 @@ class MirrorState(Struct, frozen=True):
     caught_up_at: float = 0.0
     is_in_history: bool = False
     promoted_at: Offset | None = None
+    first_manifest: int = 0
 
 
 class MirroredGroup(Struct, frozen=True):
@@ -122,12 +127,12 @@ def internal_table(log: Log, name: str) -> Table:
 
 def state_table(log: Log, mirror: str) -> Table:
     """Return a mirror's table."""
-    return internal_table(log, f"mirror:{mirror}")
+    return internal_table(log, f"{MIRROR_PREFIX}{mirror}")
 
 
 def positions_stream(mirror: str) -> str:
     """Return the name of the stream of a mirror's `CommitPositions`."""
-    return f"mirror:{mirror}.positions"
+    return f"{MIRROR_PREFIX}{mirror}.positions"
 
 
 def done_prefix(group: int) -> bytes:

@@ -174,6 +174,8 @@ def kafka_series(lag, offsets):
         ({'corfu_archiver_problem{archiver="a"}': "1x20"}, 'alertname="CorfuArchiverProblem"'),
         ({"corfu_backup_age_seconds": "86400+60x20"}, None),
         ({"corfu_backup_age_seconds": "100000+60x20"}, 'alertname="CorfuBackupOld"'),
+        ({'corfu_mirror_lag_seconds{mirror="east"}': "30x20"}, None),
+        ({'corfu_mirror_lag_seconds{mirror="east"}': "0+60x20"}, 'alertname="CorfuMirrorBehind"'),
     ],
 )
 def test_alerts_fire_for_outages_and_for_kafka_groups_that_fall_behind(series, firing, tmp_path):

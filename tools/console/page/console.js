@@ -2,7 +2,7 @@
 
 import { href, route } from "./api.js";
 import { showArchive } from "./archive.js";
-import { $, box, cell, duration, el, number, perSecond, put, row, tiles, when } from "./dom.js";
+import { $, box, cell, counted, duration, el, number, perSecond, put, row, tiles, when } from "./dom.js";
 import { showKafka } from "./kafka.js";
 import { refresh, turn } from "./records.js";
 import { suggestStreams } from "./streams.js";
@@ -48,6 +48,7 @@ function show(state) {
     suggestStreams(state.listing.streams);
   }
   showArchive(state);
+  showMirrors(state.mirrors);
   showKafka(state.kafka);
   showKeys(state.keys);
   showServers(state);
@@ -154,6 +155,15 @@ function showOlderChains(state) {
   put($("older-chains").querySelector("tbody"), ...older.map((each) => row(
     cell(`${number(each.start)} to ${number(each.end - 1)}`),
     cell(each.chains.map((chain) => chain.join(" → ") || "LOST").join(",  "), "wide"))));
+}
+
+function showMirrors(mirrors) {
+  $("mirrors").hidden = !mirrors.length;
+  put($("mirror-boxes"), ...mirrors.map((each) => box(
+    each.is_late ? "bad" : { following: "", promoted: "spare" }[each.phase] ?? "late", each.name, each.phase.replace("_", " "),
+    (each.streams ?? []).join(", "), each.is_promoted ? "" : each.progress,
+    each.streams && `${counted(each.streams.length, "stream")} and ${counted(each.groups.length, "group")}`,
+    each.source && `from cluster ${each.source.slice(0, 8)}`)));
 }
 
 function showKeys(keys) {

@@ -1,0 +1,160 @@
+"""The state and lag of a cluster's mirrors, for commands, the console and the metrics.
+
+Loading a mirror's table would read every commit, including the copied records. The last version of
+its state row is therefore searched for backwards from the tail.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from contextlib import aclosing, suppress
+from typing import NamedTuple
+
+from msgspec import to_builtins
+
+from corfu.backend import KEPT
+from corfu.client.log_client import LogClient
+from corfu.display import duration_text
+from corfu.messages import MIRROR_PREFIX, GuardedInfo
+from corfu.places import EARLIEST
+from corfu.stream_records import StreamRecord
+from corfu.types import Offset
+
+from .state import HEARTBEAT_S, STATE_KEY, MirrorState, decode_state
+
+_FIRST_WINDOW_OFFSETS = 4
+
+
+class MirrorStatus(NamedTuple):
+    """A mirror at the Unix time `now`. `state` is None if it was not found in time."""
+
+    name: str
+    state: MirrorState | None
+    now: float
+
+    @property
+    def phase(self) -> str:
+        """One of "first_copy", "following", "promoted" and "unknown"."""
+        if self.state is None:
+            return "unknown"
+        if self.state.promoted_at is not None:
+            return "promoted"
+        return "following" if self.state.caught_up_at else "first_copy"
+
+    @property
+    def lag_s(self) -> float | None:
+        """An upper bound on the age of the oldest record that is not copied, while following."""
+        if self.state is None or self.phase != "following":
+            return None
+        return round(max(0.0, self.now - self.state.caught_up_at), 1)
+
+    @property
+    def is_late(self) -> bool:
+        """Whether it has missed two heartbeats."""
+        return (self.lag_s or 0) > 2 * HEARTBEAT_S
+
+    @property
+    def progress(self) -> str:
+        """The phase and the lag, as text."""
+        if self.lag_s is not None:
+            return f"last caught up {duration_text(self.lag_s)} ago" + (
+                ": check that it is running" if self.is_late else ""
+            )
+        return {
+            "promoted": "promoted",
+            "first_copy": "has not caught up yet",
+            "unknown": "no recent commit: see corfu mirror show",
+        }[self.phase]
+
+    def as_json(self) -> dict[str, object]:
+        """Return what `corfu mirror show -o json` prints."""
+        state = self.state
+        spec = dict.fromkeys(("streams", "groups", "prefix"))
+        return {
+            "name": self.name,
+            "source": state and state.source,
+            **(spec if state is None else to_builtins(state.spec)),
+            "cursor": state and str(state.cursor),
+            "phase": self.phase,
+            "lag_s": self.lag_s,
+            "is_promoted": self.phase == "promoted",
+        }
+
+
+class _StateSearch:
+    """Finds the last state row of one mirror. A cancelled search continues at the next call."""
+
+    def __init__(self, log: LogClient, table: GuardedInfo) -> None:
+        self.state: MirrorState | None = None
+        self.is_complete = False
+        """Whether a search has ended, so that a missing `state` means that there is none."""
+        self._log = log
+        self._table = table
+        self._low = self._high = self._end = table.start
+        """No row in `[_high, _end)` is a state, and `[_low, _high)` remains to be searched."""
+        self._has_found = False
+
+    async def advance(self, tail: Offset) -> None:
+        """Update `state` to the last row below `tail`."""
+        await self._search()
+        self._low, self._high, self._has_found = self._end, max(self._end, tail), False
+        self._end = self._high
+        await self._search()
+        self.is_complete = True
+
+    async def _search(self) -> None:
+        """Read growing windows until one has a row, and then bisect the rest of that window."""
+        while self._low < self._high:
+            start = Offset((self._low + self._high) // 2)
+            if not self._has_found:
+                width = max(_FIRST_WINDOW_OFFSETS, self._end - self._high)
+                start = Offset(max(self._low, self._high - width))
+            if (record := await self._any_state(start, self._high)) is None:
+                self._high = start
+            else:
+                self.state, self._has_found = decode_state(record.data or b""), True
+                self._low = Offset(record.position.offset + 1)
+
+    async def _any_state(self, start: Offset, end: Offset) -> StreamRecord | None:
+        wanted = {self._table.id: self._table.name}
+        batches = self._log._select_streams(
+            wanted, start, end, EARLIEST, on_lost="skip", rules=KEPT
+        )
+        async with aclosing(batches):
+            async for batch in batches:
+                if states := [each for each in batch.records if each.key == STATE_KEY]:
+                    return states[-1]
+        return None
+
+
+class MirrorMonitor:
+    """Reads the status of the mirrors that write to a cluster. Calls must not overlap."""
+
+    def __init__(self, log: LogClient, wall: Callable[[], float]) -> None:
+        """`wall` returns the Unix time."""
+        self.log = log
+        self._wall = wall
+        self._searches: dict[str, _StateSearch] = {}
+
+    async def poll(self, budget_s: float | None = None) -> list[MirrorStatus]:
+        """Return all mirrors by name, with what is known of them after `budget_s`.
+
+        Raises:
+            UnavailableError: The cluster did not answer.
+        """
+        log, searches = self.log, self._searches
+        for each in await log.guarded.list_all(log._deadline(None)):
+            name = each.name.removeprefix(MIRROR_PREFIX)
+            if name != each.name and "." not in name and name not in searches:
+                searches[name] = _StateSearch(log, each)
+        tail = await log.tail()
+        for search in searches.values():
+            with suppress(TimeoutError):
+                async with asyncio.timeout(budget_s and budget_s / len(searches)):
+                    await search.advance(tail)
+        return [
+            MirrorStatus(name, search.state, self._wall())
+            for name, search in sorted(searches.items())
+            if search.state is not None or not search.is_complete
+        ]
