@@ -49,6 +49,10 @@ class AccessError(UsageError):
     """The access key is missing, unknown or revoked, or its role does not allow the call."""
 
 
+class NotMarkedError(AccessError):
+    """The call needs an admin's key, or a writer's key that has the gateway mark."""
+
+
 class MissingCodecError(UsageError):
     """An intact entry cannot be decompressed, because a library or dictionary is missing.
 

@@ -15,7 +15,7 @@ from typing import NewType
 
 from msgspec import Struct
 
-from corfu.errors import UsageError
+from corfu.errors import AccessError, UsageError
 from corfu.types import ClusterId
 
 SECRET_BYTES = 32
@@ -42,8 +42,12 @@ FIRST_ADMIN_NUMBER = 1
 
 
 class Role(enum.IntEnum):
-    """The permissions of an access key. Each role includes the lower ones."""
+    """The permissions of an access key. Each role includes the lower ones.
 
+    A tenant's key is only a password for gateways: it cannot send any message to a server.
+    """
+
+    TENANT = 0
     READER = 1
     WRITER = 2
     ADMIN = 3
@@ -159,7 +163,9 @@ class ClusterKey(_Secret, frozen=True):
     def key(self, role: Role, number: int = OWN_NUMBER) -> AccessKey:
         """Derive the key with this role and number."""
         name = key_name(self.id, role, number)
-        secret = derive(self.secret, b"corfu key", self.cluster + name[4:])
+        # Rule `password-only`: servers derive the secrets of datagrams under the other label.
+        label = b"corfu tenant" if role is Role.TENANT else b"corfu key"
+        secret = derive(self.secret, label, self.cluster + name[4:])
         return AccessKey(self.cluster, secret, name)
 
     def first_admin(self) -> AccessKey:
@@ -224,6 +230,16 @@ def parse_keys(text: str, source: str) -> AccessKey | tuple[ClusterKey, ...]:
             f"{source} holds more than {CLUSTER_KEYS_MAX} cluster keys: remove the revoked ones"
         )
     return cluster_keys
+
+
+def native_key(key: AccessKey, source: str) -> AccessKey:
+    """Return a key with which to connect to servers. Raises AccessError for a tenant's key."""
+    if key.role is Role.TENANT:
+        raise AccessError(
+            f"{source} is a tenant's key, which works only as the password at a gateway: native "
+            "clients and commands need a reader's, writer's or admin's key"
+        )
+    return key
 
 
 def parse_key(text: str, source: str = "the text") -> AccessKey:

@@ -88,7 +88,7 @@ class KeysRequested(Struct, frozen=True):
 
 
 class OrderReceived(Struct, frozen=True):
-    """An administrative request has arrived. This event only serves to log it."""
+    """An administrative request to log: one that has arrived, or an applied change of rights."""
 
     order: Message
     sender: Address

@@ -36,8 +36,10 @@ from corfu.messages import (
     Heartbeat,
     HolesAre,
     ImagePart,
+    ListAllKeys,
     ListGroups,
     ListKeys,
+    ListRights,
     ListStreams,
     Message,
     Moved,
@@ -96,6 +98,7 @@ from .handlers.directory import DirectoryHandler
 from .handlers.groups import ConsumerGroupHandler
 from .handlers.guarded import GuardedHandler
 from .handlers.status import EpochTimes, history_of, layout_is, registered, status_of
+from .handlers.tenants import MARKED_REQUESTS, TenantHandler
 from .handlers.tokens import (
     GrantTimes,
     LeaderWaiters,
@@ -111,6 +114,7 @@ from .paxos.proposer import ProposalCallback
 from .paxos.storage import ReplicaIdentity, RestoredReplica, directory_operations
 from .settings import SequencerSettings
 from .state.directory import Directory
+from .state.guarded_rows import has_mirrors
 from .state.machine import find_replica
 from .state.marks import log_start_of
 from .state.model import ApplyResult, Command, RegisterUnit, ReplicaState, ReserveOffsets
@@ -134,7 +138,10 @@ stops being idle.
 _Query = GetLayout | GetStatus | GetHistory | GetTimes | GetReasons | GetState
 
 _INSPECTIONS = frozenset(
-    (GetStatus, GetHistory, GetState, GetHoles, ListStreams, ListGroups, GetGroup, ListKeys)
+    {
+        *(GetStatus, GetHistory, GetState, GetHoles, ListStreams, ListGroups, GetGroup),
+        *(ListKeys, ListAllKeys, ListRights),
+    }
 )
 """Requests with long replies. They yield to tokens and Paxos: rule `bulk-work-yields`."""
 
@@ -209,7 +216,10 @@ class ReplicaCore:
         self.group_handler = ConsumerGroupHandler(self, self._out, settings)
         self.archive_handler = ArchiveHandler(self, self._out, self.directory_handler)
         self.backup_handler = BackupHandler(self._out)
+        self.tenant_handler = TenantHandler(self, self._out, self.directory_handler)
         self._handlers = self._table()
+        for kind in MARKED_REQUESTS:
+            self._handlers[kind] = self.tenant_handler.checking_mark(self._handlers[kind])
 
     def _table(self) -> dict[type[Message], Handler]:
         return {
@@ -235,6 +245,7 @@ class ReplicaCore:
             **self.directory_handler.handlers,
             **self.group_handler.handlers,
             **self.archive_handler.handlers,
+            **self.tenant_handler.handlers,
             **GuardedHandler(
                 self, self.directory_handler, self.group_handler.is_remapping
             ).handlers,
@@ -302,6 +313,7 @@ class ReplicaCore:
             "read_wait_us": round(1e6 * self._scheduler.wait_s(now)),
             "has_gateways": int(self.directory.has_gateways),
             "has_archive": int(self.directory.has_archive),
+            "has_mirrors": int(has_mirrors(self.directory)),
             "retention_s": retention.time_s,
             "retention_bytes": retention.size_bytes,
             "trim_held": int(bool(holds.descriptions(retention))),

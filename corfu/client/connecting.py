@@ -304,5 +304,5 @@ def _access_key(key: KeyFile | AccessKey | None) -> AccessKey | None:
     if isinstance(key, str) and not os.path.exists(key):
         text = key.removeprefix("\ufeff")
         if any(line.strip().startswith(TEXT_PREFIX) for line in text.splitlines()):
-            return parse_key(text, "the text of the access key")
+            return find_key(parse_key(text, "the text of the access key"))
     return find_key(key)

@@ -10,6 +10,7 @@ from corfu.client.stream_listing import StreamListing
 from corfu.errors import (
     CorfuError,
     LimitError,
+    NotMarkedError,
     OldReplicaError,
     UnavailableError,
     UnknownStreamError,
@@ -23,6 +24,7 @@ from corfu.messages import (
     HANDLES_REMOVAL,
     IS_GUARDED,
     NAMES_PER_MESSAGE_MAX,
+    NOT_MARKED,
     REMOVAL_VERSION,
     RETENTION_IS_SET,
     SHAPES_PER_COMMAND_MAX,
@@ -491,5 +493,7 @@ class DirectoryClient:
 
 
 def _error_of(rejected: Rejected) -> UsageError:
+    if NOT_MARKED in rejected.detail:
+        return NotMarkedError(rejected.detail)
     known = RetentionSetError(RETENTION_IS_SET), LimitError("streams", STREAMS_MAX)
     return next((e for e in known if str(e) == rejected.detail), UsageError(rejected.detail))

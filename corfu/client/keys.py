@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from corfu.client.directory import checked_name
+from corfu.client.directory import DirectoryClient, checked_name
+from corfu.client.tenants import TenantClient
 from corfu.errors import UnavailableError, UsageError
 from corfu.keys import TEXT_PREFIX, Role
 from corfu.messages import (
@@ -12,6 +13,7 @@ from corfu.messages import (
     GetKeyStatus,
     KeysAre,
     KeysChanged,
+    ListAllKeys,
     ListKeys,
     Message,
     RequireKeys,
@@ -36,7 +38,8 @@ async def key_status(network: Network, replica: Address, budget_s: float) -> Key
     return reply if isinstance(reply, KeysAre) else None
 
 
-def _checked(label: str) -> str:
+def checked_label(label: str) -> str:
+    """Return `label` if it is a valid name for a key, or raise UsageError."""
     if TEXT_PREFIX in label:
         # Sending it would put the secret in the leader's log.
         raise UsageError("give a key's name, not its text: `corfu key ls` lists the names")
@@ -53,10 +56,12 @@ class KeyAdmin:
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
         self._new_request = cluster.endpoint.new_request
+        self.tenants = TenantClient(cluster, DirectoryClient(cluster))
 
     async def list(self, deadline: float) -> KeysAre:
         """Return all keys, and the key status of each server."""
-        reply = await self._ask(ListKeys(self._new_request()), deadline, "list the keys")
+        kind = ListAllKeys if await self.tenants.is_supported(deadline) else ListKeys
+        reply = await self._ask(kind(self._new_request()), deadline, "list the keys")
         if not isinstance(reply, KeysAre):
             raise UnavailableError(f"list the keys: the leader answered {type(reply).__name__}")
         return reply
@@ -65,7 +70,13 @@ class KeyAdmin:
         self, role: Role, label: str, deadline: float, *, dry_run: bool = False
     ) -> KeysChanged:
         """Create a key. The reply's `key` field holds its text."""
-        command = CreateKey(self._new_request(), role, _checked(label), dry_run)
+        if role is Role.TENANT and dry_run:
+            await self.tenants.require_support()
+        elif role is Role.TENANT:
+            # The dry run keeps a refused order from locking out older replicas.
+            await self.create(role, label, deadline, dry_run=True)
+            await self.tenants.change((), deadline)
+        command = CreateKey(self._new_request(), role, checked_label(label), dry_run)
         return await self._execute(command, deadline, "create the key")
 
     async def require(
@@ -82,7 +93,7 @@ class KeyAdmin:
     ) -> KeysChanged:
         """Revoke an access key, or a cluster key given by its id. With `undo`, restore it."""
         command = RevokeKey(
-            self._new_request(), "@".join(map(_checked, label.split("@", 1))), undo, dry_run
+            self._new_request(), "@".join(map(checked_label, label.split("@", 1))), undo, dry_run
         )
         return await self._execute(
             command, deadline, "restore the key" if undo else "revoke the key"

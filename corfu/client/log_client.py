@@ -36,6 +36,7 @@ from corfu.client.read import Reader
 from corfu.client.record_buffer import AnyBuffer
 from corfu.client.settings import ClientSettings
 from corfu.client.tail_estimate import estimate_tail
+from corfu.client.tenants import TenantClient
 from corfu.client.value import Value, head_value, stored_value
 from corfu.client.write import Inconclusive, ask_fill
 from corfu.conditions import Condition
@@ -108,6 +109,7 @@ class ClusterBackend(Backend):
         self.directory = directory
         self.guarded = directory.guarded
         self.guarded_directory = GuardedDirectory(cluster, directory)
+        self.tenants = TenantClient(cluster, directory)
         self.codec = cluster.codec
         self.allows_large = cluster.settings.large
         ordered = cluster.settings.ordered
@@ -212,7 +214,7 @@ class ClusterBackend(Backend):
         records: tuple[AnyRecord, ...],
         condition: Condition,
         deadline: float,
-        slots: Sequence[int] | None = None,
+        slots: Sequence[int | None] | None = None,
     ) -> tuple[Position, ...]:
         """See `Backend`."""
         if self._read_only:
@@ -584,6 +586,11 @@ class LogClient(Log):
     def guarded(self) -> GuardedDirectory:
         """The client of the guarded streams and tables, exposed for commands and gateways."""
         return self._backend.guarded_directory
+
+    @property
+    def tenants(self) -> TenantClient:
+        """The client of logins, rights and quotas, exposed for commands and gateways."""
+        return self._backend.tenants
 
     @property
     def archive(self) -> ArchiveClient:

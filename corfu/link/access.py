@@ -114,7 +114,7 @@ _ACTIONS: dict[type[messages.Message], str] = {
     messages.Fill: "filling",
     messages.FindStreams: "creating a stream",
     messages.ShapeStreams: "running a gateway",
-    messages.RemoveStreams: "running a gateway",
+    messages.RemoveStreams: "removing the streams of deleted topics",
     messages.GroupHeartbeat: "running a gateway",
     messages.Trim: "trimming",
     messages.SetGoal: "changing the cluster",
@@ -123,7 +123,7 @@ _ACTIONS: dict[type[messages.Message], str] = {
     messages.SetRetention: "setting the retention",
     messages.SetArchive: "configuring the archive",
     messages.SetStreamPolicy: "changing what a stream keeps",
-    messages.SetTopicPolicies: "running a gateway",
+    messages.SetTopicPolicies: "setting what a topic keeps",
     messages.RunArchive: "running the archive's policies",
     messages.AbandonArchiveFile: "abandoning an archive file",
     messages.CheckArchiveStore: "configuring the archive",
@@ -131,6 +131,11 @@ _ACTIONS: dict[type[messages.Message], str] = {
     messages.ResetGroup: "moving a group's cursor",
     messages.RemoveGroup: "removing a group",
     messages.ListKeys: "listing the keys",
+    messages.ListAllKeys: "listing the keys",
+    messages.FindLogins: "running a gateway",
+    messages.ListRights: "listing rights and quotas",
+    messages.ChangeRights: "changing rights and quotas",
+    messages.MarkGateway: "changing a gateway mark",
     messages.CreateKey: "creating a key",
     messages.RequireKeys: "changing whether keys are required",
     messages.RevokeKey: "revoking a key",
@@ -139,8 +144,13 @@ _ACTIONS: dict[type[messages.Message], str] = {
 _POSSESSIVES = {role: f"{'an' if role is Role.ADMIN else 'a'} {role}'s" for role in Role}
 
 
+def action_of(message: type[messages.Message]) -> str:
+    """Return what a request does, as the subject of an error message."""
+    return _ACTIONS.get(message, f"the request {message.__name__}")
+
+
 def role_text(message: type[messages.Message], needed: Role, actual: Role) -> str:
     """Return the error message for a request that needs a higher role than the key has."""
-    action = _ACTIONS.get(message, f"the request {message.__name__}")
+    action = action_of(message)
     advice = "" if needed is Role.SERVER else f" (`corfu key create {needed} NAME` makes one)"
     return f"{action} takes {_POSSESSIVES[needed]} key, not {_POSSESSIVES[actual]}{advice}"

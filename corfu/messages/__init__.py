@@ -11,6 +11,7 @@ request id, and a reply has the id of its request. This package re-exports its m
   metadata and access keys.
 - `archive`: the archive, its archivers and the policies of streams.
 - `transactions`: guarded streams and conditional appends.
+- `tenants`: rights, quotas and gateway marks.
 """
 
 from corfu.messages.archive import *
@@ -24,6 +25,7 @@ from corfu.messages.kinds import REPLIES as REPLIES
 from corfu.messages.kinds import Message as Message
 from corfu.messages.paxos import *
 from corfu.messages.sequencer import *
+from corfu.messages.tenants import *
 from corfu.messages.transactions import *
 from corfu.messages.units import *
 

@@ -1,4 +1,4 @@
-"""Messages about access keys and cluster keys, numbered 160 to 189."""
+"""Messages about access keys and cluster keys, numbered 160 to 170."""
 
 from __future__ import annotations
 

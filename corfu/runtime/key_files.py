@@ -9,10 +9,11 @@ from collections.abc import Callable
 from pathlib import Path
 
 from corfu.errors import UsageError
-from corfu.keys import TEXT_PREFIX, AccessKey, ClusterKey, parse_key, parse_keys
+from corfu.keys import TEXT_PREFIX, AccessKey, ClusterKey, native_key, parse_key, parse_keys
 from corfu.runtime.portability import sync_file
 
 KEY_VARIABLE = "CORFU_KEY"
+CREDENTIALS_VARIABLE = "CREDENTIALS_DIRECTORY"
 CREDENTIAL = "corfu.key"
 """Name of the systemd credential."""
 
@@ -31,10 +32,17 @@ def find_key(given: KeyFile | AccessKey | None = None, warn: Warn = _warn) -> Ac
 
     Raises:
         UsageError: The file cannot be read or holds no valid key.
+        AccessError: The key is a tenant's.
     """
     if isinstance(given, AccessKey):
-        return given
+        return native_key(given, f"the {given}")
     found = _find(given, warn)
+    return None if found is None else native_key(parse_key(*found), found[1])
+
+
+def find_credential_key(name: str) -> AccessKey | None:
+    """Return the key in another systemd credential; None if that is missing or empty."""
+    found = _find_credential(name)
     return None if found is None else parse_key(*found)
 
 
@@ -90,8 +98,12 @@ def _find(given: KeyFile | None, warn: Warn) -> tuple[str, str] | None:
         if stat.S_ISREG(mode) and mode & 0o077:
             warn(f"other users have access to the key file {named}: run chmod 600 on it")
         return text, named
-    folder = os.environ.get("CREDENTIALS_DIRECTORY")
-    if not folder or not os.path.exists(path := os.path.join(folder, CREDENTIAL)):
+    return _find_credential(CREDENTIAL)
+
+
+def _find_credential(name: str) -> tuple[str, str] | None:
+    folder = os.environ.get(CREDENTIALS_VARIABLE)
+    if not folder or not os.path.exists(path := os.path.join(folder, name)):
         return None
     # systemd protects the folder. An empty credential means no key, so that one unit file works
     # with and without keys.

@@ -14,15 +14,17 @@ from corfu.messages import (
     COMMANDS_STREAM,
     DIRECTORY_VERSION,
     GATEWAYS_VERSION,
-    GUARDED_VERSION,
     HANDLES_REMOVAL,
     NAMES_PER_MESSAGE_MAX,
     REMOVAL_VERSION,
     SHAPES_PER_COMMAND_MAX,
+    TENANTS_VERSION,
     CellsAre,
+    ChangeRights,
     CreateGuarded,
     CreateKey,
     DirectoryIs,
+    FindLogins,
     FindStreams,
     GetCells,
     GetDirectory,
@@ -31,8 +33,10 @@ from corfu.messages import (
     GetLogins,
     GetRetention,
     GetShapes,
+    ListAllKeys,
     ListKeys,
     ListStreams,
+    MarkGateway,
     Message,
     NamedStream,
     RaiseCell,
@@ -103,7 +107,7 @@ class DirectoryHandler:
             GetShapes: self._on_get_shapes,
             RaiseCell: self._on_raise_cell,
             GetCells: self._on_get_cells,
-            GetLogins: self._on_keys_as_leader,
+            **dict.fromkeys((GetLogins, FindLogins, ListAllKeys), self._on_keys_as_leader),
             GetRetention: self._on_retention,
             SetRetention: self._on_retention,
             **dict.fromkeys((SetKeyRules, GetKeyUses, GetKeyStatus), self._on_keys),
@@ -147,6 +151,19 @@ class DirectoryHandler:
         self.on_confirmed(now)
         self._core.paxos_changed()
 
+    def confirm_and_reply(
+        self, message: Message, sender: Address, answer: Callable[[], Message], now: float
+    ) -> None:
+        """Send `answer()` once a majority has confirmed this leader, or else ask to retry."""
+
+        def proceed(leads: bool) -> None:
+            if leads:
+                self.send(sender, answer())
+            else:
+                self.ask_to_retry(message, sender)
+
+        self.confirm(proceed, now)
+
     def send(self, to: Address, message: Message) -> None:
         """Send a reply that depends only on chosen commands, without waiting for the disk."""
         self._out.send(to, message, ordered=False)
@@ -170,6 +187,8 @@ class DirectoryHandler:
             is_open = core.directory.supports_archive
         elif isinstance(message, CreateGuarded):
             is_open = core.directory.supports_guarded
+        elif isinstance(message, ChangeRights | MarkGateway):
+            is_open = core.directory.supports_tenants
         why = "too many wait" if is_open else "not every replica has answered it"
         core.reject(message.request, sender, Rejection.BUSY, why)
 
@@ -206,7 +225,7 @@ class DirectoryHandler:
 
     def _on_get_directory(self, message: GetDirectory, sender: Address, _now: float) -> None:
         own, is_open = self._core.identity.incarnation, self._core.directory.is_open
-        self.send(sender, DirectoryIs(message.request, own, GUARDED_VERSION, is_open))
+        self.send(sender, DirectoryIs(message.request, own, TENANTS_VERSION, is_open))
 
     def _on_directory_is(self, message: DirectoryIs, _sender: Address, now: float) -> None:
         replicas = {replica.incarnation for replica in self._core.state.replicas}

@@ -19,6 +19,7 @@ from corfu.keys import (
     AccessKey,
     ClusterKeyId,
     KeyName,
+    Role,
     ScramHash,
     cluster_key_of,
     number_of,
@@ -28,7 +29,9 @@ from corfu.layout import Layout, Replica, Unit
 from corfu.messages import (
     KEYS_MAX,
     AbandonArchiveFile,
+    ChangeRights,
     CreateKey,
+    FindLogins,
     GetKeyStatus,
     GetKeyUses,
     GetLogins,
@@ -39,10 +42,13 @@ from corfu.messages import (
     KeysChanged,
     KeyUse,
     KeyUsesAre,
+    ListAllKeys,
     ListedKey,
     ListKeys,
     Login,
     LoginsAre,
+    LoginsFound,
+    MarkGateway,
     Message,
     Presence,
     Probed,
@@ -61,6 +67,7 @@ from corfu.messages import (
     Transfer,
     Trim,
 )
+from corfu.rights import Quotas
 from corfu.runtime.key_manager import OPEN, REQUIRED, KeyManager
 from corfu.sequencer.paxos.proposer import majority
 from corfu.sequencer.state.credentials import (
@@ -69,11 +76,20 @@ from corfu.sequencer.state.credentials import (
     KeyPlan,
     describe,
     is_done,
+    label_of,
     names_of,
     revision_of,
     rules_of,
+    valid_roles,
 )
-from corfu.sequencer.state.directory import KEYS_VERSION, OpenKeys
+from corfu.sequencer.state.directory import KEYS_VERSION, Directory, OpenKeys
+from corfu.sequencer.state.tenants import (
+    has_marks,
+    is_marked,
+    quotas_in_force,
+    rights_revision,
+    settings_of,
+)
 from corfu.sequencer.units.tracker import known_units, probe_of
 from corfu.types import Address, Incarnation, Offset, RequestId
 
@@ -95,6 +111,7 @@ _RESEND_S = 30.0
 
 _REQUESTS_MAX = 32
 _LOGGED_MAX = 256
+_STEPS_LOGGED_MAX = 20
 _USES_MAX = 4096
 
 Server = Replica | Unit
@@ -162,7 +179,9 @@ class KeyHandler:
         elif isinstance(message, GetKeyStatus | ListKeys):
             self._answer(message, sender, partial(self._status, message))
         elif isinstance(message, GetLogins):
-            self._context.driver.send(sender, self._logins(message))
+            self._context.driver.send(sender, self._get_logins(message))
+        elif isinstance(message, FindLogins):
+            self._context.driver.send(sender, self._find_logins(message))
         elif isinstance(message, KeyOrder) and term is not None:
             requester = self._requester(message.request)
             if task := self._answer(message, sender, partial(term.execute, message, requester)):
@@ -197,21 +216,46 @@ class KeyHandler:
         task.add_done_callback(lambda _: self._requests.discard(message.request))
         return task
 
-    def _logins(self, message: GetLogins) -> LoginsAre:
-        context, key_manager = self._context, self._key_manager
-        salt = ScramHash.SHA256.of(context.state.cluster + message.label.encode())[:16]
-        names = names_of(context.core.directory, message.label, key_manager.ids)
+    def _get_logins(self, message: GetLogins) -> LoginsAre:
+        # Rule `old-gateways-know-none`: they would give a tenant access to everything.
+        salt, logins = self._logins(message, message.label, with_tenants=False)
+        return LoginsAre(message.request, self._key_manager.rules.revision, salt, logins)
+
+    def _find_logins(self, message: FindLogins) -> LoginsFound:
+        directory, name = self._context.core.directory, message.name
+        label = message.label if name is None else label_of(directory, name) or ""
+        with_tenants = is_marked(directory, self._requester(message.request))
+        salt, logins = self._logins(message, label, with_tenants=with_tenants)
+        logins = tuple(each for each in logins if name in (None, each.name))
+        revision = rights_revision(directory)
+        if not logins:
+            asked = message.label if name is None else ""
+            return LoginsFound(message.request, revision, asked, self._salt(asked), (), Quotas(), 0)
+        is_tenant = any(role_of(each.name) is Role.TENANT for each in logins)
+        quotas = quotas_in_force(directory, label, is_tenant=is_tenant)
+        rules_revision = settings_of(directory, label).rules_revision
+        return LoginsFound(message.request, revision, label, salt, logins, quotas, rules_revision)
+
+    def _salt(self, label: str) -> bytes:
+        return ScramHash.SHA256.of(self._context.state.cluster + label.encode())[:16]
+
+    def _logins(
+        self, message: GetLogins | FindLogins, label: str, *, with_tenants: bool
+    ) -> tuple[bytes, tuple[Login, ...]]:
+        """Return the salt of a label, and the verifiers of its valid keys."""
+        key_manager, salt = self._key_manager, self._salt(label)
+        names = names_of(self._context.core.directory, label, key_manager.ids)
         # While keys are optional, a request without one counts as an admin's, but gets no logins.
         usable = key_manager.usable(key_manager.rules) if self._requester(message.request) else ()
-        logins = tuple(
+        return salt, tuple(
             _login(key.key(role_of(name), number_of(name)), message.hash, salt)
             for name in names
             for key in key_manager.keys
             if key.id == cluster_key_of(name)
             and key.id in usable
             and name not in key_manager.rules.revoked
+            and (with_tenants or role_of(name) is not Role.TENANT)
         )
-        return LoginsAre(message.request, key_manager.rules.revision, salt, logins)
 
     async def _status(self, message: GetKeyStatus | ListKeys) -> KeysAre:
         inventory, rules = await collect_inventory(self._context), self._key_manager.rules
@@ -220,6 +264,8 @@ class KeyHandler:
             keys = KeyPlan(
                 self._context.core.directory, rules, self._key_manager.ids, inventory
             ).listed()
+        if not isinstance(message, ListAllKeys):
+            keys = tuple(each for each in keys if role_of(each.name) is not Role.TENANT)
         retired = tuple(ClusterKeyId(each) for each in rules.revoked if len(each) == 4)
         return KeysAre(
             message.request, rules.required, rules.current, retired,
@@ -256,8 +302,25 @@ def _order_text(order: Message) -> str | None:
             return "stop requiring keys" if order.undo else "require keys"
         case RevokeKey(dry_run=False):
             return f"{'restore' if order.undo else 'revoke'} the key {order.label[:258]!r}"
+        case ChangeRights() | MarkGateway():
+            return _rights_text(order)
         case _:
             return None
+
+
+def _rights_text(order: ChangeRights | MarkGateway) -> str:
+    if isinstance(order, MarkGateway):
+        return f"{'set' if order.marked else 'remove'} the gateway mark of {order.label!r}"
+    steps = [
+        f"{change.label or 'default'}: {step}"
+        for change in order.changes
+        for step in change.steps()
+    ]
+    text = "; ".join(steps[:_STEPS_LOGGED_MAX])
+    if omitted := steps[_STEPS_LOGGED_MAX:]:
+        labels = ", ".join(dict.fromkeys(step.partition(":")[0] for step in omitted))
+        text += f"; and {len(omitted)} more for {labels}"
+    return f"change rights{f' for the admin {order.admin!r}' * bool(order.admin)}: {text}"
 
 
 def _archive_order_text(
@@ -274,6 +337,25 @@ def _archive_order_text(
             return "purge the archive" if run.purges else "apply the archive's policies"
         case AbandonArchiveFile():
             return f"abandon the archive file {order.name[:249]!r}"
+
+
+def _rights_warnings(directory: Directory, order: KeyOrder, plan: KeyPlan) -> list[str]:
+    """Return what an operator should know about the rights and marks that an order affects."""
+    if isinstance(order, CreateKey) and not valid_roles(directory, order.label):
+        settings = settings_of(directory, order.label)
+        if order.role is Role.WRITER and settings.is_gateway:
+            return [f"the key takes over the gateway mark of the revoked key {order.label}"]
+        if order.role is Role.TENANT and settings.rules_revision:
+            return [f"the key takes over any rules of the revoked key {order.label}"]
+    is_requiring = isinstance(order, RequireKeys) and not order.undo and bool(plan.steps)
+    if (
+        is_requiring
+        and directory.has_archive
+        and directory.has_gateways
+        and not has_marks(directory)
+    ):
+        return ["gateways can no longer set what topics keep: run `corfu key gateway add NAME`"]
+    return []
 
 
 async def collect_inventory(context: TermContext) -> KeyInventory:
@@ -532,6 +614,7 @@ class KeyDistributor:
                 plan.steps.append(f"done: {_order_text(order)}")
                 return plan
             plan.execute(order, requester)
+            plan.warnings += _rights_warnings(context.core.directory, order, plan)
             # Record the order even if it changes nothing, so that a late duplicate changes nothing
             # either.
             counts = not order.dry_run and (plan.steps or self._rules.revision)

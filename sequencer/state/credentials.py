@@ -6,7 +6,7 @@ directory holds only the names of keys.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -23,6 +23,7 @@ from corfu.keys import (
     cluster_key_of,
     key_name,
     number_of,
+    role_of,
     show_key_name,
 )
 from corfu.messages import (
@@ -40,6 +41,7 @@ from corfu.messages import (
 from corfu.types import RequestId
 
 from .directory import Directory, DirectoryCommand, Kind
+from .gateways import GATEWAYS_WITHOUT_TENANTS, admits_old_gateways
 
 KeyOrder = CreateKey | RequireKeys | RevokeKey
 
@@ -74,6 +76,9 @@ class ChangeKeys(DirectoryCommand, frozen=True):
         """Store the rules and keys, unless the rules have changed since `based_on`."""
         if not revision_of(directory) == self.based_on < self.rules.revision:
             return "the keys have changed meanwhile: try again"
+        has_tenant = any(role_of(key.name) is Role.TENANT for key in self.made)
+        if has_tenant and admits_old_gateways(directory):
+            return GATEWAYS_WITHOUT_TENANTS
         directory.put_number(Kind.KEY_RULES, b"revision", self.rules.revision)
         directory.put(Kind.KEY_RULES, b"rules", schema.pack(self.rules))
         for name in list(directory.entries(Kind.KEY)):
@@ -108,6 +113,32 @@ def names_of(directory: Directory, label: str, held: Iterable[ClusterKeyId]) -> 
     if label == _FIRST_LABEL:
         names += [key_name(id_, Role.ADMIN, FIRST_ADMIN_NUMBER) for id_ in held]
     return list(dict.fromkeys(names))
+
+
+def label_of(directory: Directory, name: KeyName) -> str | None:
+    """Return the label of a key, even a revoked one; None if it has none."""
+    if (packed := directory.get(Kind.KEY, name)) is not None:
+        return schema.unpack(CreatedKey, packed).label
+    is_first = name == key_name(cluster_key_of(name), Role.ADMIN, FIRST_ADMIN_NUMBER)
+    return _FIRST_LABEL if is_first else None
+
+
+def _unrevoked(rules: KeyRules | None, names: Iterable[KeyName]) -> Iterator[KeyName]:
+    revoked = frozenset(() if rules is None else rules.revoked)
+    return (name for name in names if revoked.isdisjoint((name, cluster_key_of(name))))
+
+
+def valid_roles(directory: Directory, label: str) -> set[Role]:
+    """Return the roles of the unrevoked keys with this label."""
+    rules = rules_of(directory)
+    current = () if rules is None or rules.current is None else (rules.current,)
+    return set(map(role_of, _unrevoked(rules, names_of(directory, label, current))))
+
+
+def has_tenants(directory: Directory) -> bool:
+    """Return True if an unrevoked tenant key exists."""
+    tenants = [KeyName(name) for name in directory.entries(Kind.KEY) if name[4] == Role.TENANT]
+    return bool(tenants) and any(_unrevoked(rules_of(directory), tenants))
 
 
 def order_id(request: RequestId) -> int:
@@ -183,6 +214,7 @@ class KeyPlan:
         self.rules = self._before = rules
         self.steps: list[str] = []
         self.warnings: list[str] = []
+        self._directory = directory
         self._inventory = inventory
         self._held = held
         self._revoked = frozenset(rules.revoked)
@@ -281,8 +313,21 @@ class KeyPlan:
             self._open()
         else:
             self._require()
+        self._check_tenants()
         if not self._before.revision and not self._before.required:
             self.steps.append("from now on every server needs cluster.key to start or to join")
+
+    def _check_tenants(self) -> None:
+        """Refuse a plan that leaves tenants in a cluster that is open: rule `no-way-around`."""
+        labels = {key.name: key.label for key in self._keys if role_of(key.name) is Role.TENANT}
+        tenants = dict.fromkeys(labels[name] for name in _unrevoked(self.rules, labels))
+        if self.rules.required or not tenants:
+            return
+        if self._before.required:
+            raise UsageError(
+                f"keys stay required while tenants exist: first revoke {_abbreviated(tenants)}"
+            )
+        raise UsageError("a tenant could connect without its key: first run `corfu key require`")
 
     def _is_accepted(self, key: CreatedKey) -> bool:
         """Return True if a key was valid before this plan."""
@@ -299,7 +344,13 @@ class KeyPlan:
         if label == _OWN_LABEL or label in map(bytes.hex, self._held):
             raise UsageError(f"{label!r} names a cluster key: choose another name")
         if order.role is Role.SERVER:
-            raise UsageError("a key's role is reader, writer or admin; servers use cluster.key")
+            raise UsageError(
+                "a key's role is tenant, reader, writer or admin; servers use cluster.key"
+            )
+        if order.role is Role.TENANT and admits_old_gateways(self._directory):
+            raise UsageError(GATEWAYS_WITHOUT_TENANTS)
+        if order.role is Role.TENANT and not (order.dry_run or self._directory.supports_tenants):
+            raise UsageError("the directory is not open to tenants yet: try again")
         self._need_everywhere(current)
         if current is None or current not in self._usable:
             raise UsageError("the leader lacks the cluster key in use: restart it with that key")
@@ -325,6 +376,13 @@ class KeyPlan:
             if (each.label, cluster_key_of(each.name)) == (key.label, cluster_key_of(key.name)):
                 raise UsageError(
                     f"there is a key named {key.label} already: revoke it, or choose another name"
+                )
+            # Rules are stored by label, and a gateway has one set of rights for each.
+            is_tenant = role_of(key.name) is Role.TENANT
+            if each.label == key.label and (role_of(each.name) is Role.TENANT) != is_tenant:
+                raise UsageError(
+                    f"the older key {key.label} has the role {role_of(each.name)}: use that role, "
+                    "revoke the older key, or choose another name"
                 )
 
     def _require(self) -> None:

@@ -52,6 +52,8 @@ class Kind(enum.IntEnum):
     ACCEPTED = 14
     MAPPING = 15
     GUARDED = 16
+    RULE = 17
+    KEY_SETTINGS = 18
 
 
 KEYS_VERSION = 2
@@ -75,7 +77,7 @@ _OPENED_AT, _LAST_ID = b"opened", b"id"
 EXEMPT_STREAMS = b"exempt"
 """The row with the number of streams that do not count towards the limit; see `StartRemoval`."""
 
-GUARDED_OPEN = b"guarded"
+GUARDED_OPEN, TENANTS_OPEN = b"guarded", b"tenants"
 
 ARCHIVE_OPEN, ARCHIVE_CONFIG = b"open", b"config"
 STREAMS_REVISION, HIDDEN_STREAMS = b"revision", b"hidden"
@@ -182,6 +184,11 @@ class Directory:
     def supports_guarded(self) -> bool:
         """Whether guarded streams may be created."""
         return self.get(Kind.OWN, GUARDED_OPEN) is not None
+
+    @property
+    def supports_tenants(self) -> bool:
+        """Whether tenant keys, rules, quotas and gateway marks may be stored."""
+        return self.get(Kind.OWN, TENANTS_OPEN) is not None
 
     @property
     def has_archive(self) -> bool:

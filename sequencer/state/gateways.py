@@ -9,12 +9,14 @@ from __future__ import annotations
 
 import struct
 
+from corfu.keys import Role
 from corfu.messages import (
     CELL_BYTES_MAX,
     COMMANDS_STREAM,
     GATEWAYS_GROUP,
     PARTITIONS_MAX,
     RETENTION_IS_SET,
+    TENANTS_LEVEL,
     Cell,
     KeyHash,
     Shape,
@@ -38,6 +40,11 @@ ARCHIVE_LEVEL = 2
 OLD_GATEWAYS = (
     f"the archive needs gateway level {ARCHIVE_LEVEL}: upgrade corfu-log on all gateways, and then "
     "run `corfu gateway upgrade`"
+)
+
+GATEWAYS_WITHOUT_TENANTS = (
+    f"tenants need gateway level {TENANTS_LEVEL}: upgrade corfu-log on all gateways, and then run "
+    "`corfu gateway upgrade`"
 )
 
 
@@ -120,9 +127,18 @@ def cell_of(directory: Directory, name: str) -> Cell | None:
     return None if row is None else Cell(name, int.from_bytes(row[:8], "little"), row[8:])
 
 
-def is_old_pointer(cell: Cell) -> bool:
-    """Return True for the checkpoint pointer of gateways that cannot read the archive."""
-    return cell.name == POINTER_CELL and int.from_bytes(cell.value[:2]) < ARCHIVE_LEVEL
+def is_old_pointer(cell: Cell, level: int = ARCHIVE_LEVEL) -> bool:
+    """Return True for the checkpoint pointer of gateways below `level`."""
+    return cell.name == POINTER_CELL and int.from_bytes(cell.value[:2]) < level
+
+
+def admits_old_gateways(directory: Directory) -> bool:
+    """Return True if gateways that know no tenants can run: rule `no-way-around`.
+
+    If no gateway has run yet, `ChangeCell` keeps an old one from becoming the first.
+    """
+    pointer = cell_of(directory, POINTER_CELL)
+    return pointer is not None and is_old_pointer(pointer, TENANTS_LEVEL)
 
 
 class ChangeCell(DirectoryCommand, frozen=True):
@@ -143,6 +159,9 @@ class ChangeCell(DirectoryCommand, frozen=True):
             return refusal
         if directory.has_archive and is_old_pointer(new):
             return OLD_GATEWAYS
+        roles = (name[4] for name in directory.entries(Kind.KEY))
+        if is_old_pointer(new, TENANTS_LEVEL) and Role.TENANT in roles:
+            return GATEWAYS_WITHOUT_TENANTS
         if old is None or old.number < new.number:
             row = new.number.to_bytes(8, "little") + new.value
             directory.put(Kind.CELL, new.name.encode(), row)

@@ -53,6 +53,7 @@ from .guarded import AddGuarded, OpenGuarded
 from .policies import ChangeStarts, ChangeStream, ChangeTopicPolicies
 from .removal import DeleteStreams, KeepStreams, OpenRemoval, StartRemoval
 from .retention import ChangeRetention, RecordTailSample
+from .tenants import ChangeKeyRights, ChangeMark, OpenTenants
 
 HISTORY_MAX = 64
 """Maximum number of past layouts that are kept."""
@@ -452,6 +453,9 @@ KINDS: dict[int, type[Command]] = {
     48: ChangeStarts,
     49: OpenGuarded,
     50: AddGuarded,
+    56: OpenTenants,
+    57: ChangeKeyRights,
+    58: ChangeMark,
     60: CommitCut,
 }
 KIND_OF: dict[type[Command], int] = {command: number for number, command in KINDS.items()}

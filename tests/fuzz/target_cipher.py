@@ -25,7 +25,7 @@ from .values import EDGES
 from .world import UNIT_NAMES
 
 CLUSTER_KEY = ClusterKey.of(UNIT_NAMES.cluster, bytes(range(32)))
-KEYS = {role: CLUSTER_KEY.key(role) for role in Role}
+KEYS = {role: CLUSTER_KEY.key(role) for role in Role if role is not Role.TENANT}
 _SESSION = b"fuzzing!"
 _RENEWED_EVERY = 500
 _STEP_S = 0.01
@@ -73,7 +73,7 @@ class CipherTarget:
         rng = self._rng
         self._now += _STEP_S
         to_program = rng.random() < 0.08
-        role = Role.WRITER if to_program else rng.choices(list(Role), (1, 1, 1, 14))[0]
+        role = Role.WRITER if to_program else rng.choices(list(KEYS), (1, 1, 1, 14))[0]
         (guard, link), key, peer = self._sides[to_program], KEYS[role], rng.choice(PEERS)
         if role is not Role.SERVER and rng.random() < 0.8:
             datagram = _in_the_name_of(key, datagram)

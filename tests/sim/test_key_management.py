@@ -49,9 +49,12 @@ class Keyed(Scenario):
         return driver
 
     def tool(self, key):
-        return Cluster(
+        cluster = Cluster(
             self.asking(key), ClientSettings(), self.rng, self.sequencers, lambda _: None
         )
+        # Commands open the cluster first, which a refused key could not do.
+        cluster._layout = self.leader.process.core.state.active
+        return cluster
 
     async def order(self, call, *arguments, by=..., **options):
         admin = KeyAdmin(self.tool(self.first.first_admin() if by is ... else by))

@@ -17,6 +17,7 @@ import corfu.labels
 import corfu.layout
 import corfu.link.control
 import corfu.messages
+import corfu.rights
 import corfu.sequencer.paxos.storage
 import corfu.sequencer.state.model
 import corfu.storage_units.identity
@@ -47,6 +48,7 @@ BLOCKS: dict[tuple[str, str], str] = {
 }
 
 MODULES = (
+    corfu.rights,
     corfu.codec,
     corfu.entry,
     corfu.goals,

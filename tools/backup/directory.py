@@ -48,7 +48,7 @@ def gateway_era(directory: Directory) -> int:
 
 def drop_keys(directory: Directory) -> None:
     """Remove the access keys, which are valid only in the cluster that made them."""
-    for kind in (Kind.KEY, Kind.KEY_RULES, Kind.KEY_ORDER):
+    for kind in (Kind.KEY, Kind.KEY_RULES, Kind.KEY_ORDER, Kind.RULE, Kind.KEY_SETTINGS):
         for name in list(directory.entries(kind)):
             directory.remove(kind, name)
 
