@@ -2,7 +2,7 @@
 # Formats, installs and starts this machine's servers of a cluster. Run it as root, in the folder
 # that `corfu deploy init` created for this machine. A second run keeps all data, keys and options.
 #
-#   sh install.sh                       for the first installation, and after adding gateway.key or s3.env
+#   sh install.sh                       for the first installation, and after adding a key file or s3.env
 #   sh install.sh --replace SERVER...   after the disk of these servers was lost, such as storage-3
 #
 #   CORFU   where corfu-log is installed (/opt/corfu)
@@ -53,8 +53,8 @@ command -v systemctl > /dev/null || refuse "systemctl not found: start the serve
     refuse "S3 needs the s3 extra: run $corfu/bin/pip install 'WHEEL[s3]'"
 
 CORFU_KEY=
-for key in cluster.key gateway.key; do
-    [ ! -e $key ] || [ ! -e /etc/corfu/$key ] || cmp -s $key /etc/corfu/$key ||
+for key in cluster.key gateway.key mirror.key mirror-*.key; do
+    [ ! -e "$key" ] || [ ! -e "/etc/corfu/$key" ] || cmp -s "$key" "/etc/corfu/$key" ||
         refuse "/etc/corfu/$key already exists and differs from $PWD/$key: remove the obsolete one"
 done
 for file in /etc/corfu/cluster.key cluster.key; do
@@ -107,11 +107,11 @@ for file in services/*.service services/*.service.d/*.conf; do
     mkdir -p "$(dirname "$target")"
     sed "/^ExecStart=/s|=/opt/corfu/|=$corfu/|" "$file" > "$target"
 done
-for key in cluster.key gateway.key; do
-    [ -e $key ] || continue
-    [ -e /etc/corfu/$key ] || install -m 600 $key /etc/corfu/
-    sync /etc/corfu/$key /etc/corfu
-    rm $key
+for key in cluster.key gateway.key mirror.key mirror-*.key; do
+    [ -e "$key" ] || continue
+    [ -e "/etc/corfu/$key" ] || install -m 600 "$key" /etc/corfu/
+    sync "/etc/corfu/$key" /etc/corfu
+    rm "$key"
     echo "moved $key to /etc/corfu"
 done
 has_new_credentials=false
@@ -131,11 +131,16 @@ for server in $SERVERS; do
     # The operator may have edited the options since the first run.
     [ -e "/etc/corfu/$name.env" ] || install -m 644 "etc/$name.env" /etc/corfu/
     cmp -s "etc/$name.env" "/etc/corfu/$name.env" || echo "kept /etc/corfu/$name.env, which differs from etc/$name.env"
-    if [ "${name%-*}" = gateway ] && [ "$KEYS" = true ] && [ ! -e /etc/corfu/gateway.key ]; then
-        echo "$name needs a key: once the cluster runs, run corfu key create writer gateway --file gateway.key,"
+    role=${name%%-*} needs_key=false needs_source_key=false
+    case $role in gateway | mirror) needs_key=$KEYS ;; esac
+    case " ${SOURCE_KEYS:-} " in *" $name.key "*) needs_source_key=true ;; esac
+    if [ "$needs_key" = true ] && [ ! -e "/etc/corfu/$role.key" ]; then
+        echo "$name needs a key: once the cluster runs, run corfu key create writer $role --file $role.key,"
         echo "copy that file into $PWD, and run this script again"
+    elif [ $needs_source_key = true ] && [ ! -e "/etc/corfu/$name.key" ]; then
+        echo "$name needs a reader key of its source: copy it to $PWD/$name.key, and run this script again"
     else
-        started="$started corfu-${name%-*}@$name"
+        started="$started corfu-$role@$name"
     fi
 done
 systemctl daemon-reload

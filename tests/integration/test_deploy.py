@@ -233,7 +233,9 @@ def test_install_formats_once_and_refuses_a_folder_that_has_disappeared(tmp_path
     """On a machine whose /etc and /var/lib only this test sees, and whose systemd only notes."""
     description = tmp_path / "clicks.toml"
     description.write_text(
-        f'copies = 1\njournal_mb = 4\n[machines]\n"{NETWORK}1" = {{replica = true, units = 1}}'
+        f'copies = 1\njournal_mb = 4\n[machines]\n"{NETWORK}1" = '
+        '{replica = true, units = 1, mirrors = ["us-east"]}\n'
+        f'[mirrors.us-east]\nfrom = "{NETWORK}2:9700"\nstreams = ["a"]\nfrom_keys = true'
     )
     assert corfu("deploy", "init", str(description)).returncode == 0
     machine = tmp_path / "clicks" / f"{NETWORK}1"
@@ -253,6 +255,7 @@ def test_install_formats_once_and_refuses_a_folder_that_has_disappeared(tmp_path
         echo '# edited' >> /etc/corfu/storage-1.env
         rm -r /var/lib/corfu/storage-1
         sh {machine}/install.sh || echo "refused with $?"
+        touch {machine}/mirror-us-east.key
         sh {machine}/install.sh --replace storage-1
         tail -n 1 /etc/corfu/storage-1.env
     """
@@ -269,6 +272,9 @@ def test_install_formats_once_and_refuses_a_folder_that_has_disappeared(tmp_path
         "enable --now corfu-sequencer@sequencer-1 corfu-storage@storage-1"
         in (tmp_path / "noted").read_text()
     )
+    assert done.stdout.count("mirror-us-east needs a reader key of its source") == 1
+    assert "moved mirror-us-east.key to /etc/corfu" in done.stdout
+    assert (tmp_path / "noted").read_text().count("corfu-mirror@mirror-us-east") == 1
     assert "storage-1 was formatted before" in done.stderr
     assert "refused with 5" in done.stdout
     assert done.stdout.count("sequencer-1 is formatted already") == 2

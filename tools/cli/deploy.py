@@ -49,6 +49,7 @@ def _as_json(plan: ClusterPlan, placement: Placement, folder: Path | None) -> di
         "spares": placement.spares,
         "gateways": [{"id": id_, "address": str(at)} for id_, at in placement.gateways.items()],
         "archivers": [{"id": id_, "address": str(at)} for id_, at in placement.archivers.items()],
+        "mirrors": [{"name": name, "hosts": plan.hosts_of(name)} for name in plan.mirrors],
         "zones": placement.zones,
         "delete": [str(each) for each in files_to_delete(folder)] if folder else [],
     }
@@ -109,6 +110,10 @@ For one machine:
   unit_data = ["/mnt/disk1", "/mnt/disk2"]     # in place of data, one for each unit
   archiver_data = "/mnt/large"                 # in place of data, for the archiver
   gateway_advertise = "kafka1.example:9092"    # if clients use another address
+  mirrors = ["east"]                           # runs the mirrors of these sections:
+  [mirrors.east]        # after [machines]; you can also set groups, prefix and from_keys
+  from = "10.1.0.1:9700"
+  streams = ["carts", "stock"]
 
 \b
 Then copy each folder to its machine. These commands format its data folders and start it:
@@ -169,8 +174,7 @@ def init(
     if restore_url is not None:
         source = run(choose_restore(restore_url, restore_end, plan, placement, how))
     if not as_json:
-        for line in placement_lines(placement):
-            click.echo(line)
+        click.echo("\n".join(placement_lines(placement) + _mirror_lines(plan, how)))
     if dry_run:
         if as_json:
             click.echo(json.dumps(_as_json(plan, placement, None)))
@@ -190,6 +194,14 @@ def init(
         click.echo("\n".join(next_steps(plan, placement, how, folder, source)))
 
 
+def _mirror_lines(plan: ClusterPlan, how: str) -> list[str]:
+    lines = []
+    for name, mirror in plan.mirrors.items():
+        hosts = "" if how == "kubernetes" else f" on {', '.join(plan.hosts_of(name))}"
+        lines.append(f"mirror {name}{hosts}: {', '.join(mirror.streams)} from {mirror.source}")
+    return lines
+
+
 def _load(file: Path, how: str, name: str) -> tuple[ClusterPlan, Placement]:
     """Read a cluster file and place its servers. Raises CommandError, naming the invalid line."""
     text = ""
@@ -201,7 +213,7 @@ def _load(file: Path, how: str, name: str) -> tuple[ClusterPlan, Placement]:
         check_hosts(
             host
             for host, each in plan.machines.items()
-            if each.replica or each.units or each.gateway or each.archiver
+            if each.replica or each.units or each.gateway or each.archiver or each.mirrors
         )
         if how == "systemd":
             check_for_systemd(plan)

@@ -161,6 +161,13 @@ def write_for_kubernetes(
     if placement.archivers:
         own = _archiver_values(plan, placement, folder.name)
         text += template("kubernetes/archivers").substitute(values | own)
+    for name, mirror in plan.mirrors.items():
+        text += template("kubernetes/mirror").substitute(
+            values,
+            server=f"mirror-{name}",
+            command=json.dumps(["corfu", "mirror", "run", *mirror.arguments(name)]),
+            is_source_open=json.dumps(not plan.needs_source_key(name)),
+        )
     (folder / "kubernetes.yaml").write_text(text)
     return bootstrap.cluster
 

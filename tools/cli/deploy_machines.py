@@ -24,6 +24,8 @@ from .deploy_toml import KeyPath, PlanError
 from .formatting import CLUSTER_KEY_FILE, new_bootstrap, write_first_keys
 
 GATEWAY_KEY_FILE = "gateway.key"
+MIRROR_KEY_FILE = "mirror.key"
+"""The writer key of a machine's mirrors. `source_key_file` names the reader keys."""
 S3_ENVIRONMENT_FILE = "s3.env"
 """Holds the credentials for S3. The operator writes it; no generated file has them."""
 FIRST_START_FOLDER = "first-start"
@@ -40,15 +42,20 @@ class _Server(NamedTuple):
 
     Attributes:
         options: The options of the command that starts it.
-        local: The address at which its own machine reaches it.
-        data: The parent of its data folder. None for the platform's default, and for a gateway.
+        local: The address at which its own machine reaches it. None for a mirror.
+        data: The parent of its data folder. None for the platform's default, or if it has none.
     """
 
     role: str
     name: str
     options: tuple[str, ...]
-    local: Address
+    local: Address | None
     data: str | None = None
+
+    @property
+    def has_folder(self) -> bool:
+        """Whether it has a data folder. Gateways and mirrors keep their state in the log."""
+        return self.role not in ("gateway", "mirror")
 
     @property
     def command(self) -> tuple[str, ...]:
@@ -60,6 +67,11 @@ class _Server(NamedTuple):
     def folder(self, default: str) -> str:
         """Return the path of its data folder."""
         return f"{(self.data or default).rstrip('/')}/{self.name}"
+
+
+def source_key_file(mirror: str) -> str:
+    """Return the name of the file with a mirror's reader key for its source."""
+    return f"mirror-{mirror}.key"
 
 
 def check_for_systemd(plan: ClusterPlan) -> None:
@@ -100,10 +112,10 @@ def write_for_systemd(
         for server in servers:
             _copy(_FILES / "systemd" / f"corfu-{server.role}@.service", services)
             options = f"CORFU_OPTIONS={' '.join(server.options)}\n"
-            if server.role in ("gateway", "archiver"):
+            if server.role in ("gateway", "archiver", "mirror"):
                 options = f"CORFU_CLUSTER={placement.cluster}\n{options}"
             (machine / "etc" / f"{server.name}.env").write_text(options)
-            data = "" if server.role == "gateway" else server.folder(_SYSTEMD_DATA)
+            data = server.folder(_SYSTEMD_DATA) if server.has_folder else ""
             lines.append(f"{server.name}:{data}")
             if server.data:
                 drop_in = services / f"corfu-{server.role}@{server.name}.service.d"
@@ -112,12 +124,18 @@ def write_for_systemd(
                 command = " ".join(server.command)
                 (drop_in / "data.conf").write_text(text.substitute(command=command, folder=data))
         uses_s3 = bool(plan.archive_store) and any(each.role == "archiver" for each in servers)
+        source_keys = [
+            source_key_file(name)
+            for name in plan.machines[machine.name].mirrors
+            if plan.needs_source_key(name)
+        ]
         (machine / "install.env").write_text(
             "# Read by install.sh. SERVERS lists NAME:DATA-FOLDER.\n"
             f"SERVERS='{' '.join(lines)}'\n"
             f"JOURNAL_MB={plan.journal_mb}\n"
             f"KEYS={json.dumps(bool(plan.keys))}\n"
             f"S3={json.dumps(uses_s3)}\n"
+            + (f"SOURCE_KEYS='{' '.join(source_keys)}'\n" if source_keys else "")
             + ("RESTORE_S3=true\n" if source and source.is_from_s3 else "")
         )
     return cluster
@@ -138,11 +156,13 @@ def write_for_compose(
         secrets = {"corfu.key": CLUSTER_KEY_FILE}
         if any(server.role == "gateway" for server in servers):
             secrets[GATEWAY_KEY_FILE] = GATEWAY_KEY_FILE
+        for mirror in plan.machines[machine.name].mirrors:
+            secrets |= {name: name for name in (MIRROR_KEY_FILE, source_key_file(mirror))}
         for name in secrets.values():
             (machine / name).touch(0o600)
         if source or any(server.role == "archiver" for server in servers):
             (machine / S3_ENVIRONMENT_FILE).touch(0o600)
-        stateful = [server for server in servers if server.role != "gateway"]
+        stateful = [server for server in servers if server.has_folder]
         owned = [f"./{name}:/owned/{name}" for name in secrets.values()]
         owned += [f"{server.folder('./data')}:/owned/{server.name}" for server in stateful]
         formatted = {"condition": "service_completed_successfully"}
@@ -166,6 +186,9 @@ def template(name: str) -> Template:
 
 
 def _compose_service(plan: ClusterPlan, server: _Server) -> str:
+    if server.local is None:
+        command = json.dumps(["corfu", "mirror", "run", *server.options])
+        return template("compose/mirror").substitute(server=server.name, command=command)
     if server.role == "gateway":
         return template("compose/gateway").substitute(
             server=server.name,
@@ -208,12 +231,12 @@ def _write_common(
     for host in plan.machines:
         machine, stateful = folder / host, list(_replicas_and_units(plan, placement, host))
         archivers = list(_archivers(plan, placement, host))
-        servers = [*stateful, *archivers, *_gateways(plan, placement, host)]
+        servers = [*stateful, *archivers, *_gateways(plan, placement, host), *_mirrors(plan, host)]
         if not servers:
             continue
         machine.mkdir()
         found[machine] = servers
-        # A machine with only a gateway gets neither the bootstrap nor the cluster key.
+        # A machine with only gateways and mirrors gets neither the bootstrap nor the cluster key.
         if formatted := stateful + (archivers if source and source.fills_archivers else []):
             (machine / "bootstrap.json").write_text(f"{text}\n")
             (machine / FIRST_START_FOLDER).mkdir()
@@ -253,6 +276,11 @@ def _gateways(plan: ClusterPlan, placement: Placement, host: str) -> Iterator[_S
         id_ = hosts.index(host) + 1
         address = address_of(host, plan.machines[host].gateway_port or plan.gateway_port)
         yield _Server("gateway", f"gateway-{id_}", *_listen(plan, address, placement.gateways[id_]))
+
+
+def _mirrors(plan: ClusterPlan, host: str) -> Iterator[_Server]:
+    for name in dict.fromkeys(plan.machines[host].mirrors):
+        yield _Server("mirror", f"mirror-{name}", plan.mirrors[name].arguments(name), None)
 
 
 def _listen(

@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 
 import msgspec
 
-from corfu.addresses import parse_reachable
+from corfu.addresses import parse_addresses, parse_reachable
 from corfu.types import Address, SyncMode
 
 from .deploy_hosts import address_of
@@ -24,6 +24,7 @@ class Machine(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         unit_data: A folder for each unit, in place of `data`.
         gateway_advertise: The gateway's address for clients, if it is not the machine's.
         archiver_data: A folder for the archiver, in place of `data`.
+        mirrors: The names of the mirrors that it runs.
     """
 
     replica: bool = False
@@ -39,6 +40,32 @@ class Machine(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     archiver: bool = False
     archiver_port: int | None = None
     archiver_data: str | None = None
+    mirrors: tuple[str, ...] = ()
+
+
+class MirrorPlan(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """A mirror into the cluster.
+
+    Attributes:
+        source: The replicas of the cluster that it copies from.
+        source_keys: Whether the source requires keys. None means the same as this cluster.
+    """
+
+    source: str = msgspec.field(name="from")
+    streams: tuple[str, ...]
+    groups: tuple[str, ...] = ()
+    prefix: str | None = None
+    source_keys: bool | None = msgspec.field(default=None, name="from_keys")
+
+    def arguments(self, name: str) -> tuple[str, ...]:
+        """Return the arguments of `corfu mirror run`. None has a space."""
+        source = ",".join(map(str, parse_addresses(self.source)))
+        found = [name, f"--from={source}", f"--streams={','.join(self.streams)}"]
+        if self.groups:
+            found.append(f"--groups={','.join(self.groups)}")
+        if self.prefix is not None:
+            found.append(f"--prefix={self.prefix}")
+        return tuple(found)
 
 
 class Kubernetes(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -77,6 +104,16 @@ class ClusterPlan(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     kubernetes: Kubernetes = Kubernetes()
     archiver_port: int = 9900
     archive_store: str | None = None
+    mirrors: dict[str, MirrorPlan] = {}
+
+    def needs_source_key(self, mirror: str) -> bool:
+        """Return True if a mirror's source requires keys."""
+        own = self.mirrors[mirror].source_keys
+        return bool(self.keys) if own is None else own
+
+    def hosts_of(self, mirror: str) -> list[str]:
+        """Return the machines that run a mirror."""
+        return [host for host, machine in self.machines.items() if mirror in machine.mirrors]
 
 
 @dataclass(frozen=True, slots=True)
@@ -125,7 +162,29 @@ def parse_plan(text: str) -> ClusterPlan:
             "there is an archive_store but no archiver: set archiver = true on two machines",
             ("archive_store",),
         )
+    _check_mirrors(plan)
     return plan
+
+
+def _check_mirrors(plan: ClusterPlan) -> None:
+    for host, machine in plan.machines.items():
+        if unknown := [name for name in machine.mirrors if name not in plan.mirrors]:
+            raise PlanError(
+                f"{host} runs the mirror {unknown[0]}, which is not defined: add a section "
+                f"[mirrors.{unknown[0]}] with from and streams",
+                ("machines", host, "mirrors"),
+            )
+    targets: dict[str, str] = {}
+    for name, mirror in plan.mirrors.items():
+        path = ("mirrors", name)
+        if not plan.hosts_of(name):
+            text = f'no machine runs the mirror {name}: add mirrors = ["{name}"] to a machine'
+            raise PlanError(text, path)
+        for stream in mirror.streams:
+            own = (f"{name}." if mirror.prefix is None else mirror.prefix) + stream
+            if (other := targets.setdefault(own, name)) != name:
+                text = f"the mirrors {other} and {name} both write to {own}: change a prefix"
+                raise PlanError(text, path)
 
 
 def _check_ports(plan: ClusterPlan, host: str) -> None:

@@ -8,10 +8,11 @@ from collections.abc import Callable, Mapping
 from difflib import get_close_matches
 from typing import NamedTuple
 
-from corfu.addresses import parse_reachable
+from corfu.addresses import parse_addresses, parse_reachable
 from corfu.archiver.s3 import parse_s3_url
 from corfu.archiver.store import StoreError
 from corfu.errors import UsageError
+from corfu.messages import name_problem
 from corfu.storage_units.settings import JOURNAL_MB
 from corfu.types import SyncMode
 
@@ -50,14 +51,20 @@ def _text(pattern: str, expected: str) -> _Rule:
     )
 
 
-def _is_address(value: object) -> bool:
+def _is_address(value: object, parse: Callable[[str], object] = parse_reachable) -> bool:
     if not isinstance(value, str):
         return False
     try:
-        parse_reachable(value)
+        parse(value)
     except UsageError:
         return False
     return True
+
+
+def _are_names(value: object) -> bool:
+    return isinstance(value, list) and all(
+        isinstance(each, str) and name_problem(each) is None for each in value
+    )
 
 
 def _is_store(value: object) -> bool:
@@ -108,6 +115,10 @@ _CLUSTER = {
     "kubernetes": _Rule(
         lambda value: isinstance(value, dict), "the line [kubernetes], followed by its settings"
     ),
+    "mirrors": _Rule(
+        lambda value: isinstance(value, dict) and all(isinstance(e, dict) for e in value.values()),
+        "a section such as [mirrors.east] for each mirror, followed by its settings",
+    ),
 }
 
 _MACHINE = {
@@ -128,7 +139,25 @@ _MACHINE = {
     "gateway_advertise": _Rule(
         _is_address, 'the HOST:PORT that clients connect to, such as "kafka1.example:9092"'
     ),
+    "mirrors": _Rule(_are_names, 'a list of the names of mirrors, such as ["east"]'),
 }
+
+_MIRROR = {
+    "from": _Rule(
+        lambda value: _is_address(value, parse_addresses),
+        'the replicas of the source cluster, such as "10.1.0.1:9700,10.1.0.2:9700"',
+    ),
+    "from_keys": _BOOLEAN,
+    "streams": _Rule(
+        lambda value: bool(value) and _are_names(value),
+        'a list of one or more streams and tables, such as ["carts", "stock"]',
+    ),
+    "groups": _Rule(_are_names, 'a list of groups, such as ["seller"]'),
+    "prefix": _text(r"[A-Za-z0-9_.-]*", 'letters, digits and _ . -, such as "east." or ""'),
+}
+
+_MIRROR_NAME = re.compile(r"[a-z]([a-z0-9-]{0,13}[a-z0-9])?")
+"""The name becomes part of a Kubernetes label, after the cluster's name."""
 
 _KUBERNETES = {
     "namespace": _text(
@@ -143,6 +172,7 @@ _SECTIONS = (
     (_CLUSTER, "the whole cluster: move it to the top of the file, above every [section]"),
     (_MACHINE, "a machine: move it between the braces of a line under [machines]"),
     (_KUBERNETES, "Kubernetes: move it under the line [kubernetes]"),
+    (_MIRROR, "a mirror: move it under a line such as [mirrors.east]"),
 )
 
 _SYNONYMS = {
@@ -151,6 +181,8 @@ _SYNONYMS = {
     "sequencer": "replica",
     "storage": "units",
     "kafka": "gateway",
+    "source": "from",
+    "topics": "streams",
     "store": "archive_store",
     "bucket": "archive_store",
     "rack": "zone",
@@ -179,6 +211,20 @@ def check_settings(table: Mapping[str, object]) -> None:
         )
     for host, machine in machines.items():
         _check_machine(host, machine)
+    mirrors = table.get("mirrors")
+    for name, mirror in mirrors.items() if isinstance(mirrors, dict) else ():
+        _check_mirror(name, mirror)
+
+
+def _check_mirror(name: str, mirror: Mapping[str, object]) -> None:
+    path = ("mirrors", name)
+    if not _MIRROR_NAME.fullmatch(name):
+        text = f"a mirror cannot be named {name!r}: use up to 15 of a-z, 0-9 and -, such as east"
+        raise PlanError(text, path)
+    _check_table(mirror, _MIRROR, path)
+    for setting in ("from", "streams"):
+        if setting not in mirror:
+            raise PlanError(f"the mirror {name} needs {setting}: {_MIRROR[setting].expected}", path)
 
 
 def _check_machine(host: str, machine: object) -> None:

@@ -3,10 +3,17 @@
 from __future__ import annotations
 
 import shlex
+from collections.abc import Iterable
 from pathlib import Path
 
 from .deploy_kubernetes import FIRST_START_HOURS
-from .deploy_machines import FIRST_START_FOLDER, GATEWAY_KEY_FILE, S3_ENVIRONMENT_FILE
+from .deploy_machines import (
+    FIRST_START_FOLDER,
+    GATEWAY_KEY_FILE,
+    MIRROR_KEY_FILE,
+    S3_ENVIRONMENT_FILE,
+    source_key_file,
+)
 from .deploy_plan import ClusterPlan, Placement
 from .deploy_restore import RestoreSource, restore_steps
 from .formatting import ADMIN_KEY_FILE, CLUSTER_KEY_FILE
@@ -35,7 +42,46 @@ def next_steps(
         # A restored archive is already on.
         archive = archive[:-2] if source.archivers else archive
         archive += restore_steps(source, how, folder, plan.kubernetes.namespace)
-    return [*lines, *archive, f"export CORFU_CLUSTER={placement.cluster}"]
+    mirrors = _mirror_steps(plan, placement, how, folder.name)
+    return [*lines, *archive, *mirrors, f"export CORFU_CLUSTER={placement.cluster}"]
+
+
+def _mirror_steps(plan: ClusterPlan, placement: Placement, how: str, cluster: str) -> list[str]:
+    kubectl, lines = f"kubectl -n {plan.kubernetes.namespace}", []
+
+    def deliver(file: str, mirrors: Iterable[str], secret: str, credential: str) -> str:
+        if how == "kubernetes":
+            create = f"{kubectl} create secret generic {cluster}-{secret}"
+            return f"  {create} --from-file={credential}={file} && rm {file}"
+        hosts = ", ".join(dict.fromkeys(host for each in mirrors for host in plan.hosts_of(each)))
+        return (
+            f"  copy it into the folder on {hosts}, run {_START[how]} again, and delete your copy"
+        )
+
+    if plan.keys and plan.mirrors:
+        lines += [
+            "once the cluster runs, give the mirrors a key:",
+            _create_key(plan, placement, how, "mirror", MIRROR_KEY_FILE),
+            deliver(MIRROR_KEY_FILE, plan.mirrors, "mirror-key", "corfu.key"),
+        ]
+    for name in filter(plan.needs_source_key, plan.mirrors):
+        file, source = source_key_file(name), shlex.quote(plan.mirrors[name].source)
+        lines += [
+            f"give the mirror {name} a key for its source, with that cluster's admin key:",
+            f"  corfu key create reader mirror-{name} --file {file} --cluster {source} --key FILE",
+            deliver(file, [name], f"mirror-{name}-source", "source.key"),
+        ]
+    return lines
+
+
+def _create_key(plan: ClusterPlan, placement: Placement, how: str, name: str, file: str) -> str:
+    """Return the command that writes a new writer key to a file."""
+    command = f"corfu key create writer {name}"
+    if how != "kubernetes":
+        return f"  {command} --file {file}"
+    pod = placement.replicas[1].host.split(".")[0]
+    kubectl = f"kubectl -n {plan.kubernetes.namespace}"
+    return f"  (umask 077; set -C; {kubectl} exec {pod} -c server -- {command} > {file})"
 
 
 def _archive_steps(plan: ClusterPlan, placement: Placement, how: str, folder: Path) -> list[str]:
@@ -77,7 +123,7 @@ def _machine_steps(plan: ClusterPlan, placement: Placement, how: str, folder: Pa
         hosts = ", ".join(host for host, machine in plan.machines.items() if machine.gateway)
         lines += [
             "once the cluster runs, give the gateways a key:",
-            f"  corfu key create writer gateway --file {GATEWAY_KEY_FILE}",
+            _create_key(plan, placement, how, "gateway", GATEWAY_KEY_FILE),
             f"  copy it into the folder on {hosts}, run {_START[how]} again, and delete your copy",
         ]
     if plan.keys:
@@ -109,8 +155,7 @@ def _kubernetes_steps(plan: ClusterPlan, placement: Placement, folder: Path) -> 
     if plan.keys and placement.gateways:
         lines += [
             "once the cluster runs, give the gateways a key:",
-            f"  (umask 077; set -C; {kubectl} exec {placement.replicas[1].host.split('.')[0]} "
-            f"-c server -- corfu key create writer gateway > {GATEWAY_KEY_FILE})",
+            _create_key(plan, placement, "kubernetes", "gateway", GATEWAY_KEY_FILE),
             f"  {secret} {name}-gateway-key --from-file=corfu.key={GATEWAY_KEY_FILE} "
             f"&& rm {GATEWAY_KEY_FILE}",
         ]

@@ -9,7 +9,7 @@ import time
 import click
 
 import corfu
-from corfu.runtime.key_files import KEY_VARIABLE
+from corfu.runtime.key_files import CREDENTIALS_VARIABLE, KEY_VARIABLE, find_credential_key
 from corfu.tools.mirror.copier import Mirror
 from corfu.tools.mirror.promotion import PromotedGroup, Promotion
 from corfu.tools.mirror.state import (
@@ -24,6 +24,8 @@ from .compression_options import dictionary_option
 from .failure import CommandError, SilentExit, Status
 from .options import cluster_option, output_option, timeout_option, warn
 from .runner import run
+
+SOURCE_CREDENTIAL = "source.key"
 
 
 @click.group(
@@ -57,7 +59,11 @@ Examples:
 @click.option(
     "--from", "source", required=True, metavar="HOST:PORT,...", help="The source's replicas."
 )
-@click.option("--from-key", metavar="FILE", help="A reader key of the source.")
+@click.option(
+    "--from-key",
+    metavar="FILE",
+    help=f"A reader key of the source.  [default: the systemd credential {SOURCE_CREDENTIAL}]",
+)
 @click.option("--streams", metavar="NAME,...", help="The streams and tables to copy.")
 @click.option("--groups", metavar="NAME,...", help="The groups whose cursors to copy.")
 @click.option("--prefix", help="The prefix of the names in this cluster.  [default: NAME.]")
@@ -88,9 +94,11 @@ def run_mirror(
 
     async def copy() -> None:
         async with corfu.connect(cluster, timeout=timeout) as target:
+            key = from_key or find_credential_key(SOURCE_CREDENTIAL)
             # This cluster's key is not valid in the source.
-            os.environ.pop(KEY_VARIABLE, None)
-            opening = corfu.connect(source, key=from_key, timeout=timeout, dictionary=dictionaries)
+            for variable in (KEY_VARIABLE, CREDENTIALS_VARIABLE):
+                os.environ.pop(variable, None)
+            opening = corfu.connect(source, key=key, timeout=timeout, dictionary=dictionaries)
             async with opening as other:
                 own = Mirror(checked_mirror_name(name), other, target, wall=time.time, warn=warn)
                 state = await own.open(spec)
