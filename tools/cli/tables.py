@@ -24,7 +24,8 @@ def new_console(*, stderr: bool = False, **options: Any) -> Console:
     from .escaping_console import EscapingConsole
 
     terminal = getattr(sys.stderr if stderr else sys.stdout, "unescaped", None)
-    return EscapingConsole(file=terminal, stderr=stderr, **options)
+    # Otherwise rich replaces parts of names, such as `:notes:` in `kafka:notes: 1 record`.
+    return EscapingConsole(file=terminal, stderr=stderr, emoji=False, **options)
 
 
 def table_console() -> Console:

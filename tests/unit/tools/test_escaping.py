@@ -67,6 +67,11 @@ def test_terminal_gets_the_colors_of_a_console_but_no_other_escapes(stream, monk
         assert screen.readline() == b"\x1b[1mb\\u009b\x1b[0m\r\n"
 
 
+def test_console_does_not_turn_names_into_emoji(capsys):
+    new_console().print("kafka:notes: 1 record")
+    assert capsys.readouterr().out == "kafka:notes: 1 record\n"
+
+
 def test_all_consoles_come_from_new_console():
     """`TerminalWriter` would escape the colors and cursor movements of any other console."""
     sources = (Path(__file__).parents[3] / "tools").rglob("*.py")
