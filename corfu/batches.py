@@ -194,8 +194,13 @@ def check_batch(batch: bytes | memoryview) -> BatchInfo:
     return finish(check_batch_steps(batch))
 
 
-def check_batch_steps(batch: bytes | memoryview) -> Steps[BatchInfo]:
-    """Like `check_batch`, but in steps: a batch of two kilobytes can expand to 64 MiB."""
+def check_batch_steps(
+    batch: bytes | memoryview, on_expanded: Callable[[int], None] | None = None
+) -> Steps[BatchInfo]:
+    """Like `check_batch`, but in steps: a batch of two kilobytes can expand to 64 MiB.
+
+    `on_expanded` receives the number of bytes decompressed so far, even if the batch is invalid.
+    """
     if cost_us := len(batch) // _COPIED_BYTES_PER_US:
         yield cost_us
     batch = bytes(batch)
@@ -213,7 +218,7 @@ def check_batch_steps(batch: bytes | memoryview) -> Steps[BatchInfo]:
         raise BadBatchError("a batch that asks for LogAppendTime", BatchErrorCode.INVALID_TIMESTAMP)
     if head.producer >= 0 > head.sequence:
         raise BadBatchError(f"a batch of producer {head.producer} with sequence {head.sequence}")
-    expanded = yield from _expand(batch, head)
+    expanded = yield from _expand(batch, head, on_expanded)
     if native() is None:
         survey = yield from _survey_steps(*expanded[:4])
     else:
@@ -404,7 +409,9 @@ def _head_of(batch: bytes) -> _Head:
     return head
 
 
-def _expand(batch: bytes, head: _Head) -> Steps[ExpandedBatch]:
+def _expand(
+    batch: bytes, head: _Head, on_expanded: Callable[[int], None] | None = None
+) -> Steps[ExpandedBatch]:
     if not 0 < head.count == head.last + 1:
         raise BadBatchError(f"a batch of {head.count} records and {head.last + 1} offsets")
     if head.count > BATCH_RECORDS_MAX:
@@ -418,6 +425,8 @@ def _expand(batch: bytes, head: _Head) -> Steps[ExpandedBatch]:
     chunks, size = [], 0
     for chunk in _DECOMPRESSORS[codec](batch[BATCH_HEAD_BYTES:]):
         size += len(chunk)
+        if on_expanded is not None:
+            on_expanded(size)
         if size > EXPANDED_BYTES_MAX:
             raise _too_large(EXPANDED_BYTES_MAX, "bytes")
         chunks.append(chunk)

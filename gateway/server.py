@@ -238,7 +238,8 @@ class _Server:
                 node=options.node,
                 listeners=[each.advertised for each in self._bound],
             )
-            gateway = RequestRouter(broker, options.defaults, SaslSettings(os.urandom))
+            sasl = SaslSettings(os.urandom, any(each.mechanisms for each in options.listeners))
+            gateway = RequestRouter(broker, options.defaults, sasl)
             await run_until_first(gateway.run(), self._listen(gateway))
         finally:
             # No client waits for the appends that are still in flight.

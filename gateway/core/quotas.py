@@ -27,16 +27,16 @@ class TokenBucket:
 
     Attributes:
         rate: Bytes per second, or None without a quota.
-        throttled_s: The total time for which charges have put the bucket in debt.
     """
 
     def __init__(self, now: Callable[[], float]) -> None:
         self.rate: int | None = None
-        self.throttled_s = 0.0
+        self._throttled_s = 0.0
         self._now = now
         self._tokens = 0.0
         self._filled_at = 0.0
         self._waiting: dict[Callable[[], None], None] = {}
+        self._resumed: Callable[[], None] | None = None
         self._timer: asyncio.TimerHandle | None = None
 
     @property
@@ -56,21 +56,29 @@ class TokenBucket:
         if self.rate is not None:
             self._fill()
             self._tokens -= size
-            self.throttled_s += max(min(size, -self._tokens), 0) / self.rate
+            self._throttled_s += max(min(size, -self._tokens), 0) / self.rate
 
     def delay_s(self) -> float:
         """Return the time until the debt is paid, or 0 if there is none."""
         self._fill()
         return 0.0 if self.rate is None else max(-self._tokens, 0) / self.rate
 
+    def take_throttled_ms(self) -> int:
+        """Return the delay that charges have caused since the last call."""
+        whole_ms = int(self._throttled_s * 1000)
+        self._throttled_s -= whole_ms / 1000
+        return whole_ms
+
     def admit(self, resume: Callable[[], None]) -> bool:
         """Return True if a client may start a request, or queue the client and return False.
 
-        Clients are admitted in order of arrival. `resume` identifies the client. It is called when
-        the client may be admitted, which then must call `admit` or `leave`.
+        Clients are admitted in order of arrival. `resume` identifies the client, and is called when
+        its turn has come. The client may then call `admit` again, for one request.
         """
-        if next(iter(self._waiting), resume) == resume and not self.delay_s():
-            self.leave(resume)
+        if self.rate is None or (
+            (resume == self._resumed or not self._waiting) and not self.delay_s()
+        ):
+            self._resumed = None
             return True
         self._waiting[resume] = None
         self._start_timer()
@@ -95,7 +103,9 @@ class TokenBucket:
         try:
             for _ in range(len(self._waiting)):
                 if self._waiting and not self.delay_s():
-                    next(iter(self._waiting))()
+                    resume = self._resumed = next(iter(self._waiting))
+                    self.leave(resume)
+                    resume()
         finally:
-            self._timer = None
+            self._timer = self._resumed = None
             self._start_timer()

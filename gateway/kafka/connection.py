@@ -6,6 +6,8 @@ share a log entry.
 
 Decoding, handling and encoding are charged to the connection's `WorkBudget`. While one of them
 waits for a time slice, the later requests or responses of that connection wait behind it.
+
+A Produce or Fetch request stays unread while its key's quota for that direction is exceeded.
 """
 
 from __future__ import annotations
@@ -18,6 +20,8 @@ from typing import cast
 from msgspec import Struct
 
 from corfu.errors import CorfuError
+from corfu.gateway.core.access import Principal
+from corfu.gateway.core.quotas import REQUEST_BYTES_MIN, TokenBucket
 from corfu.gateway.core.scheduler import SliceScheduler, WorkBudget
 from corfu.gateway.core.tasks import LOG
 from corfu.gateway.state.errors import Code, RefusedError
@@ -30,6 +34,7 @@ from .messages import (
     Buffer,
     ClientSession,
     FetchRequest,
+    FetchResponse,
     ProduceRequest,
     ProduceResponse,
     Request,
@@ -70,6 +75,13 @@ _OVERHEAD_BYTES = 4096
 _REQUEST_US = 20
 """Estimated cost of starting a request, in addition to that of its items."""
 _PRODUCE_KEY = ProduceRequest.api_key.to_bytes(2)
+_FETCH_KEY = FetchRequest.api_key.to_bytes(2)
+_FETCHES_PER_S = 4
+"""A Fetch returns at most this fraction of a second's quota, so that each delay is short."""
+_THROTTLE_MS_MAX = 10_000
+"""Limit on a reported delay. Clients pause for that long, even if the quota is raised meanwhile."""
+_THROTTLED_MAX = 1000
+"""A lost connection keeps its unread requests only while fewer than this many wait for a quota."""
 _TLS_HELLO = b"\x16\x03"
 _WARNING_INTERVAL_S = 1.0
 _BARE_SASL = wire.RequestHeader(SaslAuthenticateRequest.api_key, 0, 0, "", 0)
@@ -168,7 +180,6 @@ class ClientConnection(asyncio.BufferedProtocol):
         self._loop = asyncio.get_running_loop()
         manager.accepted += 1
         self.session = ClientSession(role, self.close, connection_number=manager.accepted)
-        self._host = ""
         self._transport: asyncio.Transport | None = None
         """None once nothing more can be sent."""
         self._unread = memoryview(b"")
@@ -178,6 +189,7 @@ class ClientConnection(asyncio.BufferedProtocol):
         self._budget = WorkBudget(manager.scheduler)
         self._decoding: _DecodingRequest | None = None
         self._in_flight: deque[_InFlightRequest] = deque()
+        self._throttled_by: TokenBucket | None = None
         self._reserved_bytes = 0
         self._unsent_bytes = 0
         self._reading = True
@@ -187,7 +199,7 @@ class ClientConnection(asyncio.BufferedProtocol):
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         """Register the connection, enforce the connection limit, and start the login timer."""
         self._transport = cast("asyncio.Transport", transport)
-        self._host = (transport.get_extra_info("peername") or ("",))[0]
+        self.session.host = (transport.get_extra_info("peername") or ("",))[0]
         self._manager.open[self] = None
         if len(self._manager.open) > CONNECTIONS_MAX:
             self._close_with_error(
@@ -241,6 +253,8 @@ class ClientConnection(asyncio.BufferedProtocol):
         """Close the connection once the requests in progress have been answered."""
         self._closing = True
         self._manager.leave_queue(self)
+        if self._throttled_by is not None:
+            self._throttled_by.leave(self.advance)
         if self._large is not None:
             self._release(len(self._large) + _OVERHEAD_BYTES)
         self._unread, self._large, self._missing_bytes = memoryview(b""), None, 0
@@ -285,7 +299,9 @@ class ClientConnection(asyncio.BufferedProtocol):
             self._start(frame, len(frame) + _OVERHEAD_BYTES)
             return True
         size = self._next_size()
-        if size is None:
+        principal = self.session.principal
+        metered = principal if principal is not None and principal.is_metered else None
+        if size is None or (metered is not None and self._is_throttled(metered)):
             self._manager.leave_queue(self)
             return False
         reserved = size + _OVERHEAD_BYTES if self._in_flight or size > SMALL_BYTES_MAX else 0
@@ -294,6 +310,8 @@ class ClientConnection(asyncio.BufferedProtocol):
         elif not self._manager.reserve(self, reserved):
             return False
         self._reserved_bytes += reserved
+        if metered is not None:
+            self._charge_request(metered, size)
         end = _SIZE_BYTES + size
         frame, self._unread = self._unread[_SIZE_BYTES:end], self._unread[end:]
         if len(frame) == size:
@@ -331,6 +349,27 @@ class ClientConnection(asyncio.BufferedProtocol):
             if len(unread) - _SIZE_BYTES >= (enough if size > SMALL_BYTES_MAX else size)
             else None
         )
+
+    def _is_throttled(self, principal: Principal) -> bool:
+        """Return True if the next request must wait for a quota, which then calls `advance`."""
+        api_key = self._unread[_SIZE_BYTES : _SIZE_BYTES + 2]
+        if api_key not in (_PRODUCE_KEY, _FETCH_KEY):
+            return False
+        bucket = principal.produce if api_key == _PRODUCE_KEY else principal.fetch
+        if bucket.admit(self.advance):
+            return False
+        self._throttled_by = bucket
+        if self._transport is None and bucket.waiting_count > _THROTTLED_MAX:
+            self.close()
+        return True
+
+    def _charge_request(self, principal: Principal, size: int) -> None:
+        """Charge the next request before it is received, so that other connections wait for it."""
+        api_key = self._unread[_SIZE_BYTES : _SIZE_BYTES + 2]
+        if api_key == _PRODUCE_KEY:
+            principal.charge_produce(size)
+        elif api_key == _FETCH_KEY:
+            principal.fetch.charge(REQUEST_BYTES_MIN)
 
     def _start(self, frame: memoryview, reserved: int) -> None:
         if not self._in_flight:
@@ -384,11 +423,15 @@ class ClientConnection(asyncio.BufferedProtocol):
         if isinstance(request, FetchRequest):
             room = (UNSENT_BYTES_MAX - self._manager.unsent_bytes) // 8
             request.max_bytes = min(request.max_bytes, max(room, SMALL_BYTES_MAX))
+            if (principal := self.session.principal) is not None and principal.fetch.rate:
+                request.max_bytes = min(
+                    request.max_bytes, principal.fetch.rate // _FETCHES_PER_S + 1
+                )
             if self._transport is None:
                 # The client is gone, so do not read any records.
                 request.topics = ()
         context = RequestContext(
-            header.version, header.client_id, self._host, self.session, self._budget
+            header.version, header.client_id, self.session.host, self.session, self._budget
         )
         try:
             response = self._manager.handle(request, context)
@@ -412,7 +455,7 @@ class ClientConnection(asyncio.BufferedProtocol):
             except asyncio.CancelledError:
                 failed |= self._transport is not None
             except Exception as error:  # noqa: BLE001 - logged; it must not harm other clients
-                self._manager.log_close(self._host, error)
+                self._manager.log_close(self.session.host, error)
                 failed = True
             else:
                 # After a failure, drop later responses: they would be taken for the missing one.
@@ -439,6 +482,8 @@ class ClientConnection(asyncio.BufferedProtocol):
             response = in_flight.response.result()
         except RefusedError as error:
             response = yield from wire.error_response(request, error)
+        if (principal := self.session.principal) is not None and principal.is_metered:
+            yield from _meter_response(principal, response)
         if in_flight.header is _BARE_SASL:
             assert isinstance(response, SaslAuthenticateResponse)
             # Raw SASL has no way to report an error, so the connection is just closed.
@@ -452,7 +497,7 @@ class ClientConnection(asyncio.BufferedProtocol):
                 if partition.error_code in _BATCH_ERRORS:
                     # Kafka closes here too, which drops the valid batches that follow.
                     reason = partition.error_message or partition.error_code.name
-                    where = f"{self._host} for partition {partition.index} of {topic.name}"
+                    where = f"{self.session.host} for partition {partition.index} of {topic.name}"
                     self._manager.warn(f"dropped a batch with acks=0 from {where}: {reason}")
                 elif partition.error_code:
                     # Closing is the only way to make an acks=0 client refresh its metadata.
@@ -485,7 +530,7 @@ class ClientConnection(asyncio.BufferedProtocol):
             )
 
     def _close_with_error(self, error: Exception) -> None:
-        self._manager.log_close(self._host, error)
+        self._manager.log_close(self.session.host, error)
         self.close()
 
     def _close_transport(self) -> None:
@@ -495,3 +540,19 @@ class ClientConnection(asyncio.BufferedProtocol):
             self._clear_deadline()
             self._deadline = self._loop.call_later(CLIENT_TIMEOUT_S, transport.abort)
             transport.close()
+
+
+def _meter_response(principal: Principal, response: Response) -> Steps[None]:
+    """Charge the records of a Fetch response, and report the key's debt in `throttle_time_ms`."""
+    if isinstance(response, FetchResponse):
+        size = 0
+        for topic in response.responses:
+            yield 1 + len(topic.partitions) // 4
+            size += sum([sum(map(len, each.records)) for each in topic.partitions])
+        principal.charge_fetch(size, paid=REQUEST_BYTES_MIN)
+        bucket = principal.fetch
+    elif isinstance(response, ProduceResponse):
+        bucket = principal.produce
+    else:
+        return
+    response.throttle_time_ms = min(int(bucket.delay_s() * 1000), _THROTTLE_MS_MAX)

@@ -12,6 +12,7 @@ from typing import ClassVar, TypeVar
 
 from msgspec import Struct
 
+from corfu.gateway.core.access import Principal
 from corfu.gateway.core.scheduler import WorkBudget
 from corfu.gateway.state.errors import Code
 from corfu.gateway.state.listeners import Listener
@@ -49,6 +50,15 @@ class ClientSession(Struct, eq=False, weakref=True):
     """The SASL mechanisms that the listener offers."""
     on_closed: list[Callable[[], None]] = []
     """Callbacks that run when the connection is lost."""
+    host: str = ""
+    principal: Principal | None = None
+    """The rights and quotas of the key that has logged in. They outlast the key's revocation."""
+
+    @property
+    def tenant(self) -> Principal | None:
+        """The principal, if the client has logged in as a tenant."""
+        principal = self.principal
+        return None if principal is None or principal.rules is None else principal
 
 
 class RequestContext(Struct, frozen=True):
@@ -119,6 +129,7 @@ class ProduceResponse(Response):
         partition_responses: Sequence[ProduceResponse.Partition] = ()
 
     responses: Sequence[ProduceResponse.Topic] = ()
+    throttle_time_ms: int = 0
 
 
 class FetchRequest(Request):
@@ -166,6 +177,7 @@ class FetchResponse(Response):
     error_code: Code = Code.NONE
     session_id: int = 0
     responses: Sequence[FetchResponse.Topic] = ()
+    throttle_time_ms: int = 0
 
 
 class ListOffsetsRequest(Request):
@@ -745,13 +757,95 @@ class TxnOffsetCommitResponse(Response):
     topics: Sequence[TxnOffsetCommitResponse.Topic] = ()
 
 
+class AclFilter(Struct):
+    """Selects ACLs. None and the number 1 match anything."""
+
+    resource_type_filter: int = 1
+    resource_name_filter: str | None = None
+    pattern_type_filter: int = 1
+    principal_filter: str | None = None
+    host_filter: str | None = None
+    operation: int = 1
+    permission_type: int = 1
+
+
 class DescribeAclsRequest(Request):
     api_key, versions = 29, (1, 3)
 
+    resource_type_filter: int = 1
+    resource_name_filter: str | None = None
+    pattern_type_filter: int = 1
+    principal_filter: str | None = None
+    host_filter: str | None = None
+    operation: int = 1
+    permission_type: int = 1
+
 
 class DescribeAclsResponse(Response):
+    class Acl(Struct):
+        principal: str = ""
+        host: str = ""
+        operation: int = 0
+        permission_type: int = 0
+
+    class Resource(Struct):
+        resource_type: int = 0
+        resource_name: str = ""
+        pattern_type: int = 3
+        acls: Sequence[DescribeAclsResponse.Acl] = ()
+
     error_code: Code = Code.NONE
     error_message: str | None = None
+    resources: Sequence[DescribeAclsResponse.Resource] = ()
+
+
+class CreateAclsRequest(Request):
+    api_key, versions = 30, (1, 3)
+
+    class Creation(Struct):
+        resource_type: int = 0
+        resource_name: str = ""
+        resource_pattern_type: int = 3
+        principal: str = ""
+        host: str = ""
+        operation: int = 0
+        permission_type: int = 0
+
+    creations: Sequence[CreateAclsRequest.Creation] = ()
+
+
+class CreateAclsResponse(Response):
+    class Result(Struct):
+        error_code: Code = Code.NONE
+        error_message: str | None = None
+
+    results: Sequence[CreateAclsResponse.Result] = ()
+
+
+class DeleteAclsRequest(Request):
+    api_key, versions = 31, (1, 3)
+
+    filters: Sequence[AclFilter] = ()
+
+
+class DeleteAclsResponse(Response):
+    class Acl(Struct):
+        error_code: Code = Code.NONE
+        error_message: str | None = None
+        resource_type: int = 0
+        resource_name: str = ""
+        pattern_type: int = 3
+        principal: str = ""
+        host: str = ""
+        operation: int = 0
+        permission_type: int = 0
+
+    class Result(Struct):
+        error_code: Code = Code.NONE
+        error_message: str | None = None
+        matching_acls: Sequence[DeleteAclsResponse.Acl] = ()
+
+    filter_results: Sequence[DeleteAclsResponse.Result] = ()
 
 
 class DescribeConfigsRequest(Request):
@@ -979,6 +1073,84 @@ class OffsetDeleteResponse(Response):
 
     error_code: Code = Code.NONE
     topics: Sequence[OffsetDeleteResponse.Topic] = ()
+
+
+class QuotaEntity(Struct):
+    """One part of what a quota applies to. The name None means the default."""
+
+    entity_type: str = ""
+    entity_name: str | None = None
+
+
+class DescribeClientQuotasRequest(Request):
+    api_key, versions = 48, (0, 1)
+
+    class Component(Struct):
+        entity_type: str = ""
+        match_type: int = 0
+        match: str | None = None
+
+    components: Sequence[DescribeClientQuotasRequest.Component] = ()
+    strict: bool = False
+
+
+class DescribeClientQuotasResponse(Response):
+    class Value(Struct):
+        key: str = ""
+        value: float = 0.0
+
+    class Entry(Struct):
+        entity: Sequence[QuotaEntity] = ()
+        values: Sequence[DescribeClientQuotasResponse.Value] = ()
+
+    error_code: Code = Code.NONE
+    error_message: str | None = None
+    entries: Sequence[DescribeClientQuotasResponse.Entry] | None = None
+
+
+class AlterClientQuotasRequest(Request):
+    api_key, versions = 49, (0, 1)
+
+    class Op(Struct):
+        key: str = ""
+        value: float = 0.0
+        remove: bool = False
+
+    class Entry(Struct):
+        entity: Sequence[QuotaEntity] = ()
+        ops: Sequence[AlterClientQuotasRequest.Op] = ()
+
+    entries: Sequence[AlterClientQuotasRequest.Entry] = ()
+    validate_only: bool = False
+
+
+class AlterClientQuotasResponse(Response):
+    class Entry(Struct):
+        error_code: Code = Code.NONE
+        error_message: str | None = None
+        entity: Sequence[QuotaEntity] = ()
+
+    entries: Sequence[AlterClientQuotasResponse.Entry] = ()
+
+
+class DescribeUserScramCredentialsRequest(Request):
+    api_key, versions = 50, (0, 0)
+
+    class User(Struct):
+        name: str = ""
+
+    users: Sequence[DescribeUserScramCredentialsRequest.User] | None = None
+
+
+class DescribeUserScramCredentialsResponse(Response):
+    class Result(Struct):
+        user: str = ""
+        error_code: Code = Code.NONE
+        error_message: str | None = None
+
+    error_code: Code = Code.NONE
+    error_message: str | None = None
+    results: Sequence[DescribeUserScramCredentialsResponse.Result] = ()
 
 
 class DescribeClusterRequest(Request):

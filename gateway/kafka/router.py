@@ -1,4 +1,4 @@
-"""Routes each Kafka request to its handler, after checking the client's role.
+"""Routes each Kafka request to its handler, after checking the client's role or rights.
 
 Together with a `Broker`, this is a complete gateway except for the sockets.
 """
@@ -8,10 +8,14 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from typing import Any
 
+from corfu.gateway.core.access import AccessControl
 from corfu.gateway.core.broker import Broker
 from corfu.gateway.core.commit_copier import CommitCopier
 from corfu.gateway.core.read_cache import ReadCache
 from corfu.gateway.core.tasks import run_until_first
+from corfu.gateway.core.usage_report import report_usage
+from corfu.gateway.kafka.handlers.acls import AclHandler
+from corfu.gateway.kafka.handlers.client_quotas import ClientQuotaHandler
 from corfu.gateway.kafka.handlers.config_defs import TopicDefaults
 from corfu.gateway.kafka.handlers.configs import ConfigHandler
 from corfu.gateway.kafka.handlers.fetch import FetchHandler
@@ -27,8 +31,10 @@ from corfu.gateway.state.listeners import Listener
 from corfu.keys import Role
 
 from . import messages as m
+from .authorization import serve_checked
 from .connection import ClientConnection, CloseConnectionError, ConnectionManager
 from .messages import Request, RequestContext, Response
+from .required_rights import REQUIRED_RIGHTS
 
 Handler = Callable[[Any, RequestContext], Awaitable[Response]]
 """Called in the order in which requests arrive. It may return a future, which saves a task."""
@@ -39,18 +45,23 @@ class RequestRouter:
 
     def __init__(self, broker: Broker, defaults: TopicDefaults, sasl: SaslSettings) -> None:
         self.broker = broker
+        self.access = AccessControl(broker.log, has_key=sasl.has_key)
         self._background_tasks: list[Callable[[], Awaitable[None]]] = []
         """The `run` methods of the handlers and other components that have one."""
         self._routes: dict[type[Request], tuple[Handler, Role | None]] = {
             m.ApiVersionsRequest: (self._api_versions, None)
         }
-        """The handler and minimum role for each request. A role of None needs no login."""
+        """The handler and minimum role for each request. A role of None needs no login.
+
+        Tenants need the rights in `REQUIRED_RIGHTS` instead of a role.
+        """
         cache = ReadCache(broker)
         self._add_records(cache)
         self._add_groups(cache)
         self._add_transactions()
         self._add_topics(defaults)
         self._add_logins(sasl)
+        self._add_rights()
         self.connections = ConnectionManager(self._routes, self._dispatch, broker.scheduler)
         broker.on_slots.append(self._on_slots_changed)
 
@@ -118,7 +129,6 @@ class RequestRouter:
             m.ElectLeadersRequest: (handler.elect_leaders, Role.ADMIN),
             m.ListPartitionReassignmentsRequest: (handler.list_reassignments, Role.READER),
             m.DescribeLogDirsRequest: (handler.describe_log_dirs, Role.READER),
-            m.DescribeAclsRequest: (handler.describe_acls, Role.READER),
             m.DescribeConfigsRequest: (configs.describe, Role.READER),
             m.ListConfigResourcesRequest: (configs.list_resources, Role.READER),
             m.AlterConfigsRequest: (configs.alter, Role.ADMIN),
@@ -128,14 +138,29 @@ class RequestRouter:
     def _add_logins(self, settings: SaslSettings) -> None:
         handler = SaslHandler(
             self.broker.log,
+            self.access,
             settings,
             self._sessions,
             lambda host, reason: self.connections.log_close(host, CloseConnectionError(reason)),
         )
-        self._background_tasks.append(handler.run)
+        if settings.has_key:
+            self._background_tasks.append(lambda: report_usage(self.access, self.broker))
         self._routes |= {
             m.SaslHandshakeRequest: (handler.handshake, None),
             m.SaslAuthenticateRequest: (handler.authenticate, None),
+        }
+
+    def _add_rights(self) -> None:
+        acls = AclHandler(self.broker, self.access)
+        quotas = ClientQuotaHandler(self.broker, self.access)
+        # These handlers check for an admin's login themselves, once there is something to protect.
+        self._routes |= {
+            m.DescribeAclsRequest: (acls.describe, Role.READER),
+            m.CreateAclsRequest: (acls.create, Role.READER),
+            m.DeleteAclsRequest: (acls.delete, Role.READER),
+            m.DescribeClientQuotasRequest: (quotas.describe, Role.READER),
+            m.AlterClientQuotasRequest: (quotas.alter, Role.READER),
+            m.DescribeUserScramCredentialsRequest: (quotas.describe_credentials, Role.READER),
         }
 
     def _sessions(self) -> list[m.ClientSession]:
@@ -144,8 +169,11 @@ class RequestRouter:
     def connect(
         self, role: Role | None, listener: Listener, mechanisms: tuple[str, ...]
     ) -> ClientConnection:
-        """Return the protocol for a new connection, which has `role` without logging in."""
-        connection = ClientConnection(self.connections, role)
+        """Return the protocol for a new connection, which has `role` without logging in.
+
+        While tenants exist, every client must log in.
+        """
+        connection = ClientConnection(self.connections, None if self.access.has_tenants else role)
         connection.session.listener, connection.session.mechanisms = listener, mechanisms
         return connection
 
@@ -155,8 +183,10 @@ class RequestRouter:
         Raises:
             CorfuError: The gateway cannot continue.
         """
+        await self.access.refresh(self.broker.log.settings.timeout_s)
+        tasks = [self.broker.run(), *map(self._when_ready, self._background_tasks)]
         try:
-            await run_until_first(self.broker.run(), *map(self._when_ready, self._background_tasks))
+            await run_until_first(*tasks, self.access.run())
         finally:
             for connection in self.connections.open:
                 connection.close()
@@ -167,15 +197,26 @@ class RequestRouter:
 
     def _dispatch(self, request: Request, context: RequestContext) -> Awaitable[Response]:
         handler, required_role = self._routes[type(request)]
-        role = context.session.role
-        if required_role is not None:
-            if role is None:
-                raise CloseConnectionError("it did not log in; this port takes SASL")
-            if role < required_role:
+        role, principal = context.session.role, context.session.principal
+        if required_role is not None and role is None:
+            raise CloseConnectionError("it did not log in; this port takes SASL")
+        if principal is not None and principal.rules is not None:
+            if (checks := REQUIRED_RIGHTS.get(type(request))) is None:
+                principal.record_denial(type(request).__name__)
                 raise RefusedError(
-                    _authorization_error(request),
-                    f"this request requires the role {required_role}, not {role}",
+                    Code.CLUSTER_AUTHORIZATION_FAILED, "tenants cannot send this request"
                 )
+            identify_client(request, context)
+            return serve_checked(checks, handler, principal, context, request)
+        if required_role is not None and role is not None and role < required_role:
+            if principal is not None:
+                principal.record_denial(
+                    f"{type(request).__name__}, which needs the role {required_role}"
+                )
+            raise RefusedError(
+                _authorization_error(request),
+                f"this request requires the role {required_role}, not {role}",
+            )
         identify_client(request, context)
         return handler(request, context)
 

@@ -72,6 +72,7 @@ _FORMATS = {
     "int64": "q",
     "timedelta_i64": "q",
     "datetime_i64": "q",
+    "float64": "d",
     "uuid": "16s",
 }
 
@@ -195,7 +196,7 @@ def _for_version(response: Response, version: int) -> Struct:
 
 _KEY_FIELDS = {
     *("name", "topic", "topic_id", "group_id", "key", "transactional_id"),
-    *("index", "partition", "partition_index", "resource_type", "resource_name"),
+    *("index", "partition", "partition_index", "resource_type", "resource_name", "entity"),
 }
 """The fields that identify which part of the request a part of a response belongs to."""
 
@@ -207,6 +208,11 @@ def error_response(request: Request, error: RefusedError) -> Steps[Response]:
     """
     response: Response = yield from _error_struct(RESPONSES[type(request)], request, error)
     return response
+
+
+def error_item(kind: type[Response], field: str, item: object, error: RefusedError) -> Steps[Any]:
+    """Return the part of a response, for its list `field`, that rejects one item of a request."""
+    return _error_struct(_nested_structs(kind)[field], item, error)
 
 
 def _error_struct(kind: type[Struct], requested: Any, error: RefusedError) -> Steps[Any]:

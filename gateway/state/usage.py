@@ -18,7 +18,7 @@ class KeyUsage(Struct, array_like=True):
     """The counters of one access key.
 
     Attributes:
-        produced_bytes: The bytes that were charged for writes.
+        produced_bytes: The bytes of the key's write requests.
         fetched_bytes: The bytes of records that were sent to the key's clients.
         produce_throttled_ms: The time for which the produce quota was exceeded.
         fetch_throttled_ms: The time for which the fetch quota was exceeded.

@@ -8,8 +8,8 @@ from scramp import ScramClient
 
 from corfu.batches import make_batch
 from corfu.errors import AccessError
+from corfu.gateway.core.access import POLL_EVERY_S
 from corfu.gateway.kafka import messages as m
-from corfu.gateway.kafka.handlers.sasl import CHECK_EVERY_S
 from corfu.gateway.state.errors import Code
 from corfu.keys import Role, ScramHash
 from corfu.messages import GATEWAYS_GROUP, GetLogins, GroupHeartbeat
@@ -156,7 +156,7 @@ async def test_revoked_key_loses_its_connections_even_one_that_was_logging_in(wo
     await world.order("revoke", "shop")
     assert await log_in(host, "shop", shop.text()) is None
     again = await log_in(host, "shop", (await world.create("shop")).text())
-    await asyncio.sleep(CHECK_EVERY_S + 0.1)
+    await asyncio.sleep(POLL_EVERY_S + 0.1)
     assert early.is_closing()
     assert (await say(late, client.get_client_final())).error_code == FAILED
     world.leader.kill()
@@ -187,7 +187,7 @@ async def test_both_keys_of_a_name_log_in_until_the_old_cluster_key_is_revoked(w
     host = await started(world)
     lines = [await log_in(host, "shop", key.text(), "SCRAM-SHA-512") for key in (old, new)]
     await world.order("revoke", world.first.id.hex(), by=admin)
-    await asyncio.sleep(CHECK_EVERY_S + 0.1)
+    await asyncio.sleep(POLL_EVERY_S + 0.1)
     assert [await is_served(each) for each in lines] == [False, True]
 
 

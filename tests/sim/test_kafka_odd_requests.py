@@ -53,6 +53,7 @@ class Odd:
             return make_batch([(None, b"x", (), 0)])[: None if usual else chance.randrange(70)]
         common, rare = {
             bool: ([False], [True]),
+            float: ([1000.0], [-1.0, 0.5, 1e300, float("nan"), float("inf")]),
             int: ([10_000] if name.endswith("_ms") else [-1, 0, 0, 1, 2], NUMBERS),
             str: (["t", "t", "u"], TEXTS),
             bytes: ([bytes(16)], [b"", b"\xff" * 16]),

@@ -35,6 +35,7 @@ from corfu.gateway.state.groups import (
 )
 from corfu.gateway.state.model import slot_of_name
 from corfu.keys import Role
+from corfu.rights import ResourceType
 from corfu.steps import Steps
 
 from .groups import ITEM_US, ActiveKafkaGroup, KafkaGroupHandler, require_group_id
@@ -138,7 +139,7 @@ class GroupAdminHandler:
                     async for each in context.budget.paced(roster.members.values(), ITEM_US)
                 ]
             if request.include_authorized_operations and not response.error_code:
-                response.authorized_operations = _operations(context)
+                response.authorized_operations = _operations(context, name)
         return DescribeGroupsResponse(groups=responses)
 
     async def describe_consumers(
@@ -161,7 +162,7 @@ class GroupAdminHandler:
                 await context.budget.spend(ITEM_US * (1 + len(each.given) + len(each.target)))
                 members.append(self._consumer(each))
             if request.include_authorized_operations:
-                response.authorized_operations = _operations(context)
+                response.authorized_operations = _operations(context, name)
         return ConsumerGroupDescribeResponse(groups=responses)
 
     async def _roster(self, name: str, kind: str) -> Roster:
@@ -279,7 +280,10 @@ def _classic_member(roster: Roster, member: KafkaMember) -> DescribeGroupsRespon
     return shown
 
 
-def _operations(context: RequestContext) -> int:
+def _operations(context: RequestContext, group: str) -> int:
     """Return the group operations that a client may perform, as Kafka's ACL bit field."""
+    if (tenant := context.session.tenant) is not None and tenant.rules is not None:
+        known = _READ | _DESCRIBE | _DESCRIBE_CONFIGS | _DELETE | _ALTER_CONFIGS
+        return tenant.rules.operation_bits(ResourceType.GROUP, group) & known
     admin = (context.session.role or Role.READER) >= Role.ADMIN
     return _READ | _DESCRIBE | _DESCRIBE_CONFIGS | (_DELETE | _ALTER_CONFIGS if admin else 0)

@@ -326,6 +326,7 @@ class KafkaGroupHandler:
                 async with group.change():
                     if not group.roster.classic:
                         await self.refresh_catalog(group)
+                        _restrict(group, member.id, context)
                     steps = group.rebalancer.join(join, response.put_nowait, group.now())
                     await context.budget.run(steps)
                 await group.flush()
@@ -378,6 +379,7 @@ class KafkaGroupHandler:
         check_heartbeat(request)
         async with self.use_group(request.group_id) as group, group.change():
             await self.refresh_catalog(group, request.subscribed_topic_regex or "")
+            _restrict(group, request.member_id, context)
             groups = self._broker.state.groups
             session_ms = groups.config(group.name, SESSION_CONFIG)
             interval_ms = min(groups.config(group.name, INTERVAL_CONFIG), session_ms // 3)
@@ -453,6 +455,13 @@ def require_group_id(group_id: str) -> str:
     if not group_id:
         raise RefusedError(Code.INVALID_GROUP_ID)
     return group_id
+
+
+def _restrict(group: ActiveKafkaGroup, member_id: str, context: RequestContext) -> None:
+    """Keep the coordinator from assigning a tenant any topic that it may not describe."""
+    principal = context.session.principal
+    rules = None if principal is None else principal.rules
+    group.rebalancer.catalog.restrict(member_id, rules, group.roster.members)
 
 
 def _validate_commits(

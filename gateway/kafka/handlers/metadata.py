@@ -7,10 +7,13 @@ import base64
 import contextlib
 from collections import Counter
 from collections.abc import Sequence
+from functools import partial
 from itertools import starmap
 
 from corfu.errors import UnavailableError
+from corfu.gateway.core.access import Principal
 from corfu.gateway.core.broker import Broker
+from corfu.gateway.core.partition_quota import PartitionAllowance, partition_allowance
 from corfu.gateway.core.topic_retention import check_retention
 from corfu.gateway.core.topics import (
     RESERVED_TOPICS,
@@ -19,6 +22,7 @@ from corfu.gateway.core.topics import (
     delete_topic,
     discover_topics,
 )
+from corfu.gateway.kafka.authorization import require
 from corfu.gateway.kafka.messages import (
     NO_ID,
     OPERATIONS_OMITTED,
@@ -28,8 +32,6 @@ from corfu.gateway.kafka.messages import (
     CreateTopicsResponse,
     DeleteTopicsRequest,
     DeleteTopicsResponse,
-    DescribeAclsRequest,
-    DescribeAclsResponse,
     DescribeClusterRequest,
     DescribeClusterResponse,
     DescribeLogDirsRequest,
@@ -51,6 +53,7 @@ from corfu.gateway.state.topics import Topic
 from corfu.keys import Role
 from corfu.labels import SLOTS
 from corfu.messages import KeyHash
+from corfu.rights import Operation, ResourceType
 
 from .admin_common import (
     REPLICAS_MAX,
@@ -97,16 +100,18 @@ class MetadataHandler:
 
     async def metadata(self, request: MetadataRequest, context: RequestContext) -> MetadataResponse:
         """Handle Metadata: describe brokers and topics, and auto-create missing topics."""
+        tenant = context.session.tenant
         if request.topics is None or (not request.topics and context.version == 0):
             # While the log is unavailable, stale metadata is more useful to clients than an error.
             with contextlib.suppress(UnavailableError):
                 await discover_topics(self._broker)
             topics = [
                 await self._describe(topic, context)
-                for topic in list(self._broker.state.topics.values())
+                async for topic in context.budget.paced(list(self._broker.state.topics.values()), 1)
+                if _may_describe(tenant, topic.name)
             ]
         else:
-            writes = (context.session.role or Role.READER) >= Role.WRITER
+            writes = tenant is not None or (context.session.role or Role.READER) >= Role.WRITER
             auto_create = (
                 writes and request.allow_auto_topic_creation and self._defaults.auto_create
             )
@@ -117,7 +122,11 @@ class MetadataHandler:
             _TOPIC_OPERATIONS, context, request.include_topic_authorized_operations
         )
         for topic in topics:
-            topic.topic_authorized_operations = allowed
+            if tenant is None or tenant.rules is None or allowed == OPERATIONS_OMITTED:
+                topic.topic_authorized_operations = allowed
+            elif topic.name is not None and topic.error_code is not Code.TOPIC_AUTHORIZATION_FAILED:
+                bits = tenant.rules.operation_bits(ResourceType.TOPIC, topic.name)
+                topic.topic_authorized_operations = bits & sum(_TOPIC_OPERATIONS.values())
         nodes = self._brokers(context)
         return MetadataResponse(
             brokers=[MetadataResponse.Broker(node.id, node.host, node.port) for node in nodes],
@@ -136,39 +145,69 @@ class MetadataHandler:
         *,
         auto_create: bool,
     ) -> list[MetadataResponse.Topic]:
-        budget = context.budget
+        budget, tenant = context.budget, context.session.tenant
         keys = await budget.count(map(_name_or_id, requested))
+        missing = [
+            key
+            async for key in budget.paced(keys, 1)
+            if not self._find(key) and (isinstance(key, bytes) or _may_describe(tenant, key))
+        ]
         errors: dict[str | bytes, Code] = {}
-        if not all(map(self._find, keys)):
+        if missing:
             try:
                 await discover_topics(self._broker)
             except UnavailableError:
-                errors = dict.fromkeys(keys, Code.LEADER_NOT_AVAILABLE)
+                errors = dict.fromkeys(missing, Code.LEADER_NOT_AVAILABLE)
             else:
-                new = [
-                    key
-                    async for key in budget.paced(keys, _PARTITION_US)
-                    if auto_create
-                    and isinstance(key, str)
-                    and not self._find(key)
-                    and key not in RESERVED_TOPICS
-                ]
-                # The remaining topics are created when the client retries.
-                del new[NEW_PARTITIONS_MAX // self._defaults.partitions :]
-                errors = dict(
-                    zip(new, await budget.gather(self._auto_create, new, _CHANGE_US), strict=True)
-                )
+                if auto_create:
+                    errors = await self._auto_create_all(missing, context)
         return [
-            await self._describe(topic, context)
-            if (topic := self._find(key))
-            else _missing(key, errors.get(key))
+            await self._describe_key(key, errors.get(key), context)
             async for key in budget.paced(keys, _TOPIC_US)
         ]
 
-    async def _auto_create(self, name: str) -> Code:
+    async def _describe_key(
+        self, key: str | bytes, error: Code | None, context: RequestContext
+    ) -> MetadataResponse.Topic:
+        """Describe the topic with a name or an id. A denied id does not reveal the name."""
+        topic, tenant = self._find(key), context.session.tenant
+        name = key if isinstance(key, str) else topic and topic.name
+        if (
+            tenant is not None
+            and name is not None
+            and not tenant.check(Operation.DESCRIBE, ResourceType.TOPIC, name)
+        ):
+            denied = partial(MetadataResponse.Topic, Code.TOPIC_AUTHORIZATION_FAILED)
+            return denied(name=key) if isinstance(key, str) else denied(topic_id=key)
+        return _missing(key, error) if topic is None else await self._describe(topic, context)
+
+    async def _auto_create_all(
+        self, keys: Sequence[str | bytes], context: RequestContext
+    ) -> dict[str | bytes, Code]:
+        """Create the topics that are named and still missing. Return each one's error code."""
+        budget, session = context.budget, context.session
+        new = [
+            key
+            async for key in budget.paced(keys, _PARTITION_US)
+            if isinstance(key, str) and not self._find(key) and key not in RESERVED_TOPICS
+        ]
+        # The remaining topics are created when the client retries.
+        del new[NEW_PARTITIONS_MAX // self._defaults.partitions :]
+        if not new:
+            return {}
+        async with partition_allowance(self._broker, session.principal, budget) as allowance:
+            create = partial(self._auto_create, session.tenant, allowance)
+            return dict(zip(new, await budget.gather(create, new, _CHANGE_US), strict=True))
+
+    async def _auto_create(
+        self, tenant: Principal | None, allowance: PartitionAllowance, name: str
+    ) -> Code:
         """Create a topic. Return the error code to report if it still does not exist afterwards."""
         try:
+            if tenant is not None:
+                require(tenant, Operation.CREATE, ResourceType.TOPIC, name)
             check_topic_name(name)
+            allowance.take(name, self._defaults.partitions)
             await self._create(name, self._defaults.partitions, {}, self._defaults.hash)
         except UnavailableError:
             return Code.LEADER_NOT_AVAILABLE
@@ -285,6 +324,7 @@ class MetadataHandler:
                 partitions = self._partitions(requested)
                 given = {each.name: each.value for each in requested.configs}
                 configs, hash_ = new_topic_configs(given, self._defaults, retention)
+                allowance.take(requested.name, partitions)
                 if request.validate_only:
                     await check_retention(self._broker.log, requested.name, {}, configs)
                 else:
@@ -299,9 +339,11 @@ class MetadataHandler:
             return reply
 
         distinct = {each.name: each for each in request.topics}
-        return CreateTopicsResponse(
-            await context.budget.gather(create, distinct.values(), _CHANGE_US)
-        )
+        budget = context.budget
+        async with partition_allowance(
+            self._broker, context.session.principal, budget
+        ) as allowance:
+            return CreateTopicsResponse(await budget.gather(create, distinct.values(), _CHANGE_US))
 
     def _partitions(self, requested: CreateTopicsRequest.Topic) -> int:
         if requested.num_partitions != -1:
@@ -357,7 +399,10 @@ class MetadataHandler:
                 _check_not_duplicate(named[each.name, each.topic_id])
                 if (each.name is None) == (each.topic_id == NO_ID):
                     raise RefusedError(Code.INVALID_REQUEST, "give either a name or an id")
-                if (topic := self._find(key := _name_or_id(each))) is None:
+                topic = self._find(key := _name_or_id(each))
+                if (tenant := context.session.tenant) is not None:
+                    _authorize_deletion(tenant, each, topic)
+                if topic is None:
                     raise RefusedError(_unknown(key), "there is no such topic")
                 deletions.append((topic, each))
         await context.budget.gather(delete, deletions, _CHANGE_US)
@@ -371,28 +416,19 @@ class MetadataHandler:
             await discover_topics(self._broker)
         named = await context.budget.count(each.name for each in request.topics)
         distinct = {each.name: each async for each in context.budget.paced(request.topics, 1)}
-        results = []
-        for requested in distinct.values():
-            await context.budget.spend(_TOPIC_US)
-            results.append(CreatePartitionsResponse.Result(requested.name))
-            with report_errors(results[-1]):
-                _check_not_duplicate(named[requested.name])
-                topic = require_topic(self._broker, requested.name)
-                old_count = len(topic.partitions)
-                if not old_count < requested.count <= SLOTS:
-                    text = (
-                        f"the partition count must be above the current {old_count} "
-                        f"and at most {SLOTS}, not {requested.count}"
-                    )
-                    raise RefusedError(Code.INVALID_PARTITIONS, text)
-                if (
-                    requested.assignments
-                    and len(requested.assignments) != requested.count - old_count
-                ):
-                    text = "an assignment must name each new partition"
-                    raise RefusedError(Code.INVALID_REPLICA_ASSIGNMENT, text)
-                if not request.validate_only:
-                    await add_partitions(self._broker, topic, requested.count)
+        budget, results = context.budget, []
+        async with partition_allowance(
+            self._broker, context.session.principal, budget
+        ) as allowance:
+            async for requested in budget.paced(distinct.values(), _TOPIC_US):
+                results.append(CreatePartitionsResponse.Result(requested.name))
+                with report_errors(results[-1]):
+                    _check_not_duplicate(named[requested.name])
+                    topic = require_topic(self._broker, requested.name)
+                    _check_increase(requested, len(topic.partitions))
+                    allowance.take(topic.name, requested.count - len(topic.partitions))
+                    if not request.validate_only:
+                        await add_partitions(self._broker, topic, requested.count)
         return CreatePartitionsResponse(results)
 
     async def elect_leaders(
@@ -444,11 +480,33 @@ class MetadataHandler:
         """Handle ListPartitionReassignments. There are none: leader changes move no data."""
         return ListPartitionReassignmentsResponse()
 
-    async def describe_acls(
-        self, request: DescribeAclsRequest, context: RequestContext
-    ) -> DescribeAclsResponse:
-        """Handle DescribeAcls like a Kafka without an authorizer, which MirrorMaker accepts."""
-        raise RefusedError(Code.SECURITY_DISABLED, "there are no ACLs: keys have roles (corfu key)")
+
+def _may_describe(tenant: Principal | None, name: str) -> bool:
+    return tenant is None or tenant.allows(Operation.DESCRIBE, ResourceType.TOPIC, name)
+
+
+def _authorize_deletion(
+    tenant: Principal, result: DeleteTopicsResponse.Topic, topic: Topic | None
+) -> None:
+    """Raise RefusedError unless a tenant may delete a topic, or may learn that it is missing."""
+    if topic is not None:
+        if _may_describe(tenant, topic.name):
+            result.name = topic.name
+        require(tenant, Operation.DELETE, ResourceType.TOPIC, topic.name)
+    elif result.name is not None and not _may_describe(tenant, result.name):
+        require(tenant, Operation.DELETE, ResourceType.TOPIC, result.name)
+
+
+def _check_increase(requested: CreatePartitionsRequest.Topic, old_count: int) -> None:
+    if not old_count < requested.count <= SLOTS:
+        text = (
+            f"the partition count must be above the current {old_count} "
+            f"and at most {SLOTS}, not {requested.count}"
+        )
+        raise RefusedError(Code.INVALID_PARTITIONS, text)
+    if requested.assignments and len(requested.assignments) != requested.count - old_count:
+        text = "an assignment must name each new partition"
+        raise RefusedError(Code.INVALID_REPLICA_ASSIGNMENT, text)
 
 
 def _name_or_id(topic: MetadataRequest.Topic | DeleteTopicsResponse.Topic) -> str | bytes:

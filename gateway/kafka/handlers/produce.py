@@ -31,6 +31,7 @@ from corfu.batches import (
 from corfu.client.gateway_level import LARGE_LEVEL
 from corfu.config import ENTRY_BYTES_MAX
 from corfu.errors import UnavailableError
+from corfu.gateway.core.access import Principal
 from corfu.gateway.core.broker import Broker
 from corfu.gateway.core.full_disk import FULL_DISK_TEXT
 from corfu.gateway.core.read_cache import LedPartition, ReadCache, find_led_partition
@@ -49,6 +50,7 @@ from corfu.labels import BATCH_JOINS, BATCH_TRANSACTIONAL, BatchLabel
 from corfu.steps import Steps
 
 from .config_defs import TOPIC_CONFIGS
+from .produce_rights import authorize_batch
 from .refused_batches import RefusedBatches
 
 _ENTRIES_IN_FLIGHT_MAX = 8
@@ -181,11 +183,11 @@ class ProduceHandler:
         """Handle Produce. Respond once every batch is durable or rejected, whatever `acks` is."""
         loop, before, budget = self._loop, self._delayed.get(context.session), context.budget
         pending = _PendingRequest(loop.create_future(), ProduceResponse([]))
-        queueing = None
+        queueing, tenant = None, context.session.tenant
         lookups = sum([1 + len(topic.partition_data) for topic in request.topic_data])
         if before is None and budget.try_spend(_LOOKUP_US * lookups):
             found = [
-                self._find(request, topic.name, each.index)
+                self._find(request, topic.name, each, tenant)
                 for topic in request.topic_data
                 for each in topic.partition_data
             ]
@@ -206,18 +208,28 @@ class ProduceHandler:
 
         return loop.create_task(delayed())
 
-    def _find(self, request: ProduceRequest, topic: str, number: int) -> LedPartition | Code:
+    def _find(
+        self,
+        request: ProduceRequest,
+        topic: str,
+        data: ProduceRequest.Partition,
+        tenant: Principal | None,
+    ) -> LedPartition | Code:
+        if tenant is not None and (
+            code := authorize_batch(tenant.allows, self._broker.state, request, topic, data.records)
+        ):
+            return code
         if request.acks not in (-1, 0, 1):
             return Code.INVALID_REQUIRED_ACKS
-        return find_led_partition(self._broker, topic, number)
+        return find_led_partition(self._broker, topic, data.index)
 
-    def _find_all(self, request: ProduceRequest) -> Steps[_Found]:
+    def _find_all(self, request: ProduceRequest, tenant: Principal | None) -> Steps[_Found]:
         found: _Found = []
         for topic in request.topic_data:
             yield _LOOKUP_US
             for each in topic.partition_data:
                 yield _LOOKUP_US
-                found.append(self._find(request, topic.name, each.index))
+                found.append(self._find(request, topic.name, each, tenant))
         return found
 
     async def _catch_up_and_enqueue(
@@ -228,13 +240,14 @@ class ProduceHandler:
         before: asyncio.Event | None,
     ) -> None:
         """Catch up if the client may have newer metadata, and wait for the previous request."""
-        if Code in map(type, await context.budget.run(self._find_all(request))):
+        tenant = context.session.tenant
+        if Code in map(type, await context.budget.run(self._find_all(request, tenant))):
             # If the log is unavailable, use the current state; the client will retry.
             with suppress(UnavailableError):
                 await self._broker.catch_up()
         if before is not None:
             await before.wait()
-        found = await context.budget.run(self._find_all(request))
+        found = await context.budget.run(self._find_all(request, tenant))
         for steps in self._enqueue_request(request, context, pending, found):
             await context.budget.run_limited(steps)
 
@@ -253,11 +266,17 @@ class ProduceHandler:
             topics.append(ProduceResponse.Topic(topic.name, responses))
             for each in topic.partition_data:
                 responses.append(response := ProduceResponse.Partition(each.index))
+                led = next(leds)
+                if isinstance(led, Code) and (tenant := context.session.tenant) is not None:
+                    # The lookups may be repeated, so only this call counts and logs a denial.
+                    authorize_batch(
+                        tenant.check, self._broker.state, request, topic.name, each.records
+                    )
                 batch: bytes | memoryview = each.records or b""
                 if len(found) == 1 and len(batch) <= ENTRY_BYTES_MAX:
                     # Validation and the read cache share this copy, and the request is freed.
                     batch, each.records = bytes(batch), None
-                yield self._enqueue_batch(next(leds), batch, response, context, pending)
+                yield self._enqueue_batch(led, batch, response, context, pending)
         pending.count_down()
 
     def _enqueue_batch(
@@ -281,7 +300,7 @@ class ProduceHandler:
         now_ms = self._broker.wall_ms()
         try:
             _check_size(len(batch), limits, self._broker.state.level)
-            checked = yield from _validate_batch(batch, limits, context.version, now_ms)
+            checked = yield from _validate_batch(batch, limits, context, now_ms)
         except RefusedError as error:
             pending.refuse(response, error, self._refused.record(led, batch, error.code))
             return
@@ -469,14 +488,17 @@ def _check_size(size: int, limits: _BatchLimits, level: int) -> None:
 
 
 def _validate_batch(
-    batch: bytes | memoryview, limits: _BatchLimits, version: int, now_ms: int
+    batch: bytes | memoryview, limits: _BatchLimits, context: RequestContext, now_ms: int
 ) -> Steps[BatchInfo]:
     """Validate a batch and return its summary. Raise RefusedError if the topic rejects it."""
+    principal, meter = context.session.principal, None
+    if principal is not None and principal.produce.rate is not None:
+        meter = principal.expansion_meter(len(batch))
     try:
-        checked = yield from check_batch_steps(batch)
+        checked = yield from check_batch_steps(batch, meter)
     except BadBatchError as error:
         raise RefusedError(Code(error.error_code), str(error)) from error
-    if checked.codec is Codec.ZSTD and version < _ZSTD_SINCE:
+    if checked.codec is Codec.ZSTD and context.version < _ZSTD_SINCE:
         raise RefusedError(Code.UNSUPPORTED_COMPRESSION_TYPE, "zstd needs a newer client")
     if checked.is_transactional and checked.producer < 0:
         raise RefusedError(Code.INVALID_RECORD, "a transactional batch needs a producer id")

@@ -1,8 +1,8 @@
 """SASL authentication with access keys.
 
-The user name is a key's name and the password is the key's text. The client gets the key's role. A
-gateway holds only its own key, so for each login it asks the sequencer leader for that user's
-password verifiers.
+The user name is a key's name and the password is the key's text. The client gets the key's role,
+rights and quotas. A gateway holds only its own key, so for each login it asks the sequencer leader
+for that user's password verifiers.
 
 SCRAM is implemented here because libraries support only one password per user (there are two while
 the cluster key is being replaced), and reject the nonce that older librdkafka sends.
@@ -10,19 +10,19 @@ the cluster key is being replaced), and reject the nonce that older librdkafka s
 
 from __future__ import annotations
 
-import asyncio
 import binascii
 import hmac
 import re
 from base64 import b64decode, b64encode
 from collections.abc import Callable, Iterable
-from contextlib import suppress
 from weakref import WeakKeyDictionary
 
 from msgspec import Struct
 
 from corfu.client.log_client import LogClient
-from corfu.errors import UnavailableError, UsageError
+from corfu.client.tenants import KeyLogins
+from corfu.errors import UsageError
+from corfu.gateway.core.access import AccessControl
 from corfu.gateway.core.scheduler import WorkBudget
 from corfu.gateway.kafka.messages import (
     ClientSession,
@@ -34,20 +34,13 @@ from corfu.gateway.kafka.messages import (
 )
 from corfu.gateway.state.errors import Code
 from corfu.keys import SCRAM_ITERATIONS, TEXT_PREFIX, KeyName, ScramHash, parse_key, role_of
-from corfu.messages import GetLogins, Login, LoginsAre, name_problem
-
-CHECK_EVERY_S = 1.0
-"""Interval at which the sequencer is asked about revoked keys while clients are logged in."""
+from corfu.messages import Login, name_problem
 
 _HASH_US = 2000
 """Estimated cost of hashing a PLAIN password."""
 
 _FAILURE_DELAY_S = 0.1
 """Delay of a failed login's response, as in Kafka, because some clients retry without a pause."""
-
-_LOOKUP_TIMEOUT_S = 5.0
-_LOOKUPS_MAX = 4
-"""Limit on concurrent lookups at the sequencer, since untrusted clients can start logins."""
 
 _HASHES = {"SCRAM-SHA-256": ScramHash.SHA256, "SCRAM-SHA-512": ScramHash.SHA512}
 _MESSAGE_BYTES_MAX = 2048
@@ -66,9 +59,12 @@ _MALFORMED = "the message does not fit the SASL mechanism"
 
 
 class SaslSettings(Struct, frozen=True):
-    """A source of cryptographically secure random bytes. Each listener has its own mechanisms."""
+    """The settings of logins. Each listener has its own mechanisms."""
 
     entropy: Callable[[int], bytes]
+    """A source of cryptographically secure random bytes."""
+    has_key: bool = True
+    """Whether the gateway has a key."""
 
 
 class _LoginError(Exception):
@@ -87,32 +83,32 @@ class _Exchange(Struct):
     """The login progress of one connection. The login has succeeded once `key` is set."""
 
     mechanism: str
-    host: str
     user: str = ""
-    revision: int = 0
-    """The revision of the key rules when the user was last looked up."""
+    found: KeyLogins | None = None
+    """The result of the last lookup of the user."""
     challenge: _Challenge | None = None
     key: KeyName | None = None
 
 
 class SaslHandler:
-    """Authenticates clients, and disconnects them when their key is revoked."""
+    """Authenticates clients, and disconnects those that are no longer admitted."""
 
     def __init__(
         self,
         log: LogClient,
+        access: AccessControl,
         settings: SaslSettings,
         sessions: Callable[[], Iterable[ClientSession]],
         log_close: Callable[[str, str], None],
     ) -> None:
         """`sessions` lists the open connections; `log_close` logs a host and a reason."""
         self._log = log
+        self._access = access
         self._settings = settings
         self._sessions = sessions
         self._log_close = log_close
         self._exchanges: WeakKeyDictionary[ClientSession, _Exchange] = WeakKeyDictionary()
-        self._lookups = asyncio.Semaphore(_LOOKUPS_MAX)
-        self._has_logins = asyncio.Event()
+        access.on_changed.append(self._check_sessions)
 
     async def handshake(
         self, request: SaslHandshakeRequest, context: RequestContext
@@ -123,11 +119,9 @@ class SaslHandler:
             return SaslHandshakeResponse(Code.ILLEGAL_SASL_STATE)
         if request.mechanism not in offered:
             supported = ", ".join(offered) or "none: it has no key"
-            self._disconnect(
-                session, context.host, f"wrong SASL mechanism; this gateway takes {supported}"
-            )
+            self._disconnect(session, f"wrong SASL mechanism; this gateway takes {supported}")
             return SaslHandshakeResponse(Code.UNSUPPORTED_SASL_MECHANISM, offered)
-        self._exchanges[session] = _Exchange(request.mechanism, context.host)
+        self._exchanges[session] = _Exchange(request.mechanism)
         session.sends_bare_sasl = context.version == 0
         return SaslHandshakeResponse(Code.NONE, offered)
 
@@ -153,45 +147,44 @@ class SaslHandler:
                 # Look the user up again: the key may have been revoked since the first message.
                 reply = await self._look_up(exchange)
                 response = _check_proof(exchange, exchange.challenge, reply.logins, message)
+            self._admit(session, exchange)
         except _LoginError as error:
             await self._log.endpoint.sleep(_FAILURE_DELAY_S)
-            self._disconnect(session, context.host, f"its login failed: {error}")
+            self._disconnect(session, f"its login failed: {error}")
             return SaslAuthenticateResponse(
                 Code.SASL_AUTHENTICATION_FAILED, f"Authentication failed: {error}"
             )
-        if exchange.key is not None:
-            session.role, session.user = role_of(exchange.key), exchange.user
-            session.sends_bare_sasl = False
-            self._has_logins.set()
         return SaslAuthenticateResponse(auth_bytes=response)
 
-    async def run(self) -> None:
-        """Close the connections whose keys are revoked, until cancelled."""
-        while True:
-            await self._has_logins.wait()
-            await self._log.endpoint.sleep(CHECK_EVERY_S)
-            # The membership already logs that the sequencer is unavailable. The next round retries.
-            with suppress(UnavailableError):
-                await self._check_keys()
+    def _admit(self, session: ClientSession, exchange: _Exchange) -> None:
+        """Give a session its role and principal, if its login is complete."""
+        if exchange.key is None or exchange.found is None:
+            return
+        if (principal := self._access.admit(exchange.found, exchange.key)) is None:
+            raise _LoginError(_BAD_CREDENTIALS)
+        session.role, session.user = role_of(exchange.key), exchange.user
+        session.principal, session.sends_bare_sasl = principal, False
 
-    async def _check_keys(self) -> None:
-        revision = (await self._get_logins("")).revision
-        logged_in = [each for each in self._sessions() if each.user]
-        if not logged_in:
-            self._has_logins.clear()
-        reply: dict[str, LoginsAre] = {}
-        for session in logged_in:
-            exchange, user = self._exchanges[session], session.user
-            if exchange.revision != revision:
-                reply[user] = reply.get(user) or await self._get_logins(user)
-                exchange.revision = reply[user].revision
-                if all(login.name != exchange.key for login in reply[user].logins):
-                    self._disconnect(session, exchange.host, f"its key {user} was revoked")
+    def _check_sessions(self) -> None:
+        for session in self._sessions():
+            principal = session.principal
+            if session.role is None:
+                continue
+            if principal is None:
+                if self._access.has_tenants:
+                    self._disconnect(session, "it has not logged in, and tenants exist")
+            elif self._exchanges[session].key not in principal.keys:
+                why = (
+                    "cannot be confirmed without a leader"
+                    if principal.is_expired
+                    else "was revoked"
+                )
+                self._disconnect(session, f"its key {session.user} {why}")
 
-    def _disconnect(self, session: ClientSession, host: str, reason: str) -> None:
+    def _disconnect(self, session: ClientSession, reason: str) -> None:
         session.role, session.user = None, ""
         session.close()
-        self._log_close(host, reason)
+        self._log_close(session.host, reason)
 
     async def _check_plain(self, exchange: _Exchange, message: bytes, budget: WorkBudget) -> bytes:
         found = _parse(_PLAIN, message)
@@ -221,22 +214,10 @@ class SaslHandler:
         exchange.challenge = _Challenge(b64encode(found["header"]), nonce, auth_message)
         return response
 
-    async def _look_up(self, exchange: _Exchange) -> LoginsAre:
+    async def _look_up(self, exchange: _Exchange) -> KeyLogins:
         hash_ = _HASHES.get(exchange.mechanism, ScramHash.SHA256)
-        deadline = self._log.endpoint.now() + _LOOKUP_TIMEOUT_S
-        async with self._lookups:
-            reply = await self._get_logins(exchange.user, hash_, deadline)
-        exchange.revision = reply.revision
-        return reply
-
-    async def _get_logins(
-        self, user: str, hash_: ScramHash = ScramHash.SHA256, deadline: float | None = None
-    ) -> LoginsAre:
-        endpoint = self._log.endpoint
-        message = GetLogins(endpoint.new_request(), user, hash_)
-        return await self._log.directory.expect(
-            LoginsAre, message, deadline or endpoint.now() + _LOOKUP_TIMEOUT_S, "check a login"
-        )
+        exchange.found = await self._access.find_logins(exchange.user, hash_)
+        return exchange.found
 
 
 def _parse(pattern: re.Pattern[bytes], message: bytes) -> re.Match[bytes]:

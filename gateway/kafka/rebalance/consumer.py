@@ -63,6 +63,7 @@ class ConsumerProtocol(GroupProtocol):
         super().__init__(roster, now)
         self._catalog = catalog
         self._assigned_from: Mapping[str, TopicInfo] | None = None
+        self._rights_revision = 0
         for member in roster.members.values():
             if member.revoking:
                 self._start_rebalance_timer(member, now)
@@ -212,10 +213,15 @@ class ConsumerProtocol(GroupProtocol):
         return missing
 
     def _assign(self) -> Steps[None]:
-        """Recompute the target assignments if the members or the topics have changed."""
-        if self.roster.phase is GroupPhase.ASSIGNED and self._assigned_from is self._catalog.topics:
+        """Recompute the target assignments if the members, rights or topics have changed."""
+        catalog = self._catalog
+        if (
+            self.roster.phase is GroupPhase.ASSIGNED
+            and self._assigned_from is catalog.topics
+            and self._rights_revision == catalog.rights_revision
+        ):
             return
-        self._assigned_from = self._catalog.topics
+        self._assigned_from, self._rights_revision = catalog.topics, catalog.rights_revision
         members = self.roster.members.values()
         targets = yield from assign(members, self._catalog)
         if any(each.target != targets[each.id] for each in members):

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import NamedTuple
 
 import re2
 
 from corfu.gateway.state.errors import Code, RefusedError
 from corfu.gateway.state.groups import KafkaMember, PartitionAssignment
+from corfu.rights import Operation, ResourceType, RuleSet
 
 REGEX_BYTES_MAX = 256 << 10
 """Size limit of a compiled regex. RE2's time is proportional to this and to the name's length."""
@@ -85,7 +86,23 @@ class TopicCatalog:
     def __init__(self) -> None:
         self.topics: Mapping[str, TopicInfo] = {}
         """Topics by name. The mapping is replaced, not mutated, when topics change."""
+        self.rights_revision = 0
+        """Incremented when the topics that a member may describe have changed."""
         self._regexes: dict[str, _RegexMatcher] = {}
+        self._rules: dict[str, RuleSet | None] = {}
+        """The rules of each member at its last request. Empty until a tenant has sent one."""
+
+    def restrict(self, member_id: str, rules: RuleSet | None, members: Collection[str]) -> None:
+        """Limit a member to the topics that a tenant's rules let it describe; None for no limit.
+
+        Call this before each of the member's requests, with the ids of the current members.
+        """
+        if rules is None and not self._rules:
+            return
+        if member_id not in self._rules or self._rules[member_id] is not rules:
+            self._rules = {id_: each for id_, each in self._rules.items() if id_ in members}
+            self._rules[member_id] = rules
+            self.rights_revision += 1
 
     def refresh(self, topics: Mapping[str, TopicInfo], regexes: Iterable[str]) -> bool:
         """Match a few more topic names. Call until it returns False, yielding between calls.
@@ -107,8 +124,16 @@ class TopicCatalog:
 
     def names(self, member: KafkaMember) -> list[str]:
         """Return the topics that a member subscribes to. Its regex must have been refreshed."""
-        names = {*member.topics, *(self._regexes[member.regex].matching if member.regex else ())}
-        return sorted(name for name in names if name in self.topics)
+        matching: Iterable[str] = self._regexes[member.regex].matching if member.regex else ()
+        if self._rules and member.id not in self._rules:
+            # A new coordinator does not know this member's rights yet, so it gains no topic.
+            matching = [name for name in matching if self.topics[name].id in member.target]
+        names = sorted(name for name in {*member.topics, *matching} if name in self.topics)
+        if (rules := self._rules.get(member.id)) is None:
+            return names
+        return [
+            name for name in names if rules.allows(Operation.DESCRIBE, ResourceType.TOPIC, name)
+        ]
 
     def by_id(self, named: Mapping[str, Sequence[int]]) -> set[TopicPartition]:
         """Convert a classic member's partitions from topic names to ids; omit unknown topics."""

@@ -85,7 +85,8 @@ class GatewayHost:
             listeners=self.listeners,
         )
         self.on_broker(broker)
-        self.gateway = RequestRouter(broker, self.defaults, SaslSettings(world.entropy))
+        sasl = SaslSettings(world.entropy, has_key=world.clients_key is not None)
+        self.gateway = RequestRouter(broker, self.defaults, sasl)
         await self.gateway.run()
 
     def _ended(self, task: asyncio.Task[None]) -> None:
