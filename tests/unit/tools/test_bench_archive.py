@@ -4,12 +4,13 @@ import pytest
 
 from corfu.histogram import Histogram
 from corfu.tools.lab.bench.archive_goals import (
+    GOALS,
     ArchiverUsage,
-    judge,
     latency_figures,
     longest_lag_s,
     retention_figures,
 )
+from corfu.tools.lab.bench.goals import judge
 
 
 def _latencies(usual_ms, slowest_ms):
@@ -69,5 +70,5 @@ def test_lag_excludes_the_time_in_which_nothing_was_appended():
     ],
 )
 def test_figure_is_compared_with_the_goal_of_its_own_workload(work, figure, value, goal, is_met):
-    (outcome,) = judge({work: {figure: value}})
+    (outcome,) = judge({work: {figure: value}}, GOALS)
     assert (outcome.goal, outcome.is_met) == (goal, is_met)

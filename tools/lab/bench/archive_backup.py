@@ -12,9 +12,10 @@ from typing import IO
 from corfu.tools.cli.failure import CommandError, Status
 from corfu.tools.cli.processes import exit_text, last_line, terminate_with_parent
 
-from .archive_goals import MB, Figures, longest_lag_s
+from .archive_goals import longest_lag_s
 from .archive_target import STALL_S_MAX, ArchiveTarget
 from .archive_workloads import Sizes, load_job, run_jobs
+from .goals import MB, Figures
 
 _SAMPLE_S = 0.25
 

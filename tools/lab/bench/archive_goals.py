@@ -3,31 +3,13 @@
 from __future__ import annotations
 
 import statistics
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
 from itertools import pairwise
 
 from corfu.histogram import Histogram
 
-Figures = dict[str, float]
-"""The results of one workload, by name."""
-
-MB = 1e6
-
-
-@dataclass(frozen=True, slots=True)
-class Goal:
-    """A limit on one figure of a workload: a maximum, unless `is_minimum`."""
-
-    work: str
-    figure: str
-    limit: float
-    is_minimum: bool = False
-
-    def is_met(self, value: float) -> bool:
-        """Return True if a value is within the limit."""
-        return value >= self.limit if self.is_minimum else value <= self.limit
-
+from .goals import MB, Figures, Goal
 
 GOALS = (
     Goal("latency", "p50_ratio", 1.05),
@@ -45,31 +27,6 @@ GOALS = (
     Goal("compaction", "peak_memory_mb", 512),
     Goal("backup", "lag_s_max", 90),
 )
-
-
-@dataclass(frozen=True, slots=True)
-class GoalResult:
-    """One measured figure. `goal` and `is_met` are None if the figure has no goal."""
-
-    work: str
-    figure: str
-    value: float
-    goal: str | None
-    is_met: bool | None
-
-
-def judge(results: Mapping[str, Figures]) -> list[GoalResult]:
-    """Compare each figure with its goal."""
-    goals = {(goal.work, goal.figure): goal for goal in GOALS}
-    outcomes = []
-    for work, figures in results.items():
-        for figure, value in figures.items():
-            text = is_met = None
-            if (goal := goals.get((work, figure))) is not None:
-                text = f"{'at least' if goal.is_minimum else 'at most'} {goal.limit:,g}"
-                is_met = goal.is_met(value)
-            outcomes.append(GoalResult(work, figure, value, text, is_met))
-    return outcomes
 
 
 def latency_figures(rounds: Sequence[tuple[Histogram, Histogram]]) -> Figures:

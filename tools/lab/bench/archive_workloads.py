@@ -14,9 +14,10 @@ from corfu.histogram import Histogram
 from corfu.labels import NewRecord
 from corfu.tools.cli.failure import CommandError, Status
 
-from .archive_goals import MB, Figures, latency_figures, retention_figures
+from .archive_goals import latency_figures, retention_figures
 from .archive_target import ArchiveTarget, archive_target, open_log
 from .benchmark import BenchmarkPlan, StatusCallback, measure
+from .goals import MB, Figures
 from .jobs.base import JobKind, JobSpec
 from .target import ClusterSpec, Target, target
 

@@ -41,6 +41,7 @@ COMMANDS: dict[str, str] = {
     "group": "corfu.tools.lab.bench.commands.group:group",
     "large": "corfu.tools.lab.bench.commands.large:large",
     "archive": "corfu.tools.lab.bench.commands.archive:archive",
+    "transactions": "corfu.tools.lab.bench.commands.transactions:transactions",
     "cli": "corfu.tools.lab.bench.commands.cli:cli",
     "arrow": "corfu.tools.lab.bench.commands.arrow:arrow",
     "keys": "corfu.tools.lab.bench.commands.encryption:keys",

@@ -55,6 +55,10 @@ def make_job(spec: JobSpec) -> Job:
             from .jobs.cursors import CursorJob
 
             return CursorJob(spec)
+        case JobKind.CONDITIONAL | JobKind.TRANSACT:
+            from .jobs.commits import CommitJob
+
+            return CommitJob(spec)
         case JobKind.DISK:
             from .jobs.disk import DiskWriteJob
 

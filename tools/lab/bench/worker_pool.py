@@ -254,6 +254,7 @@ class WorkerPool:
 async def _start(name: str, role: str, spec: JobSpec) -> WorkerProcess:
     errors = tempfile.TemporaryFile()  # noqa: SIM115 - closed by WorkerProcess.kill
     process = await asyncio.create_subprocess_exec(
+        *spec.enter,
         *(sys.executable, "-m", "corfu.tools.lab.bench.worker", spec.encode()),
         stdin=asyncio.subprocess.PIPE,
         stdout=asyncio.subprocess.PIPE,

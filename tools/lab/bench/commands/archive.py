@@ -11,9 +11,9 @@ from corfu.messages import ARCHIVERS_MAX
 from corfu.tools.cli.failure import STATUS_HELP
 from corfu.tools.cli.options import output_option
 from corfu.tools.cli.runner import run
-from corfu.tools.cli.tables import new_console, plain_table
+from corfu.tools.cli.tables import new_console
 from corfu.tools.lab.bench.archive_backup import measure_backup
-from corfu.tools.lab.bench.archive_goals import Figures, judge
+from corfu.tools.lab.bench.archive_goals import GOALS
 from corfu.tools.lab.bench.archive_target import archive_target
 from corfu.tools.lab.bench.archive_workloads import (
     LOAD_MB_PER_S,
@@ -33,7 +33,7 @@ from corfu.tools.lab.bench.bench_command import (
     temporary_cluster_options,
 )
 from corfu.tools.lab.bench.benchmark import StatusCallback
-from corfu.tools.lab.bench.stats.formatting import count_text
+from corfu.tools.lab.bench.goals import Figures, goal_table, judge
 from corfu.tools.lab.bench.target import ClusterSpec
 
 WORKLOADS = ("latency", "worker", "retention", "lookup", "scan", "compaction", "backup")
@@ -123,12 +123,7 @@ def archive(work: str | None, archivers: int, output: str, **options: Any) -> No
                     results.update(await _measure(name, wanted, spec, sizes, show_status))
 
     run(measure_all())
-    outcomes = judge(results)
-    table = plain_table("workload", "figure", "value", "goal", "")
-    for each in outcomes:
-        outcome = {None: "", True: "met", False: "missed"}[each.is_met]
-        figure = each.figure.replace("_", " ")
-        table.add_row(each.work, figure, count_text(each.value), each.goal or "", outcome)
+    outcomes = judge(results, GOALS)
     shape = {name: getattr(spec, name) for name in ("chains", "replicas", "archivers", "sealed")}
     settings = {**asdict(sizes), **shape, "sync": spec.sync.value}
-    print_report("archive", settings, table, output, results=outcomes)
+    print_report("archive", settings, goal_table(outcomes), output, results=outcomes)

@@ -33,6 +33,8 @@ class JobKind(enum.StrEnum):
     FOLLOW = "follow"
     TOKENS = "tokens"
     CURSORS = "cursors"
+    CONDITIONAL = "conditional"
+    TRANSACT = "transact"
     DISK = "disk"
     UNIT = "unit"
 
@@ -57,11 +59,13 @@ class JobSpec:
         limit: Number of records after which the job ends. 0 means no limit.
         tag: Hex of the `TAG_BYTES` bytes that start each record, followed by the time of the call.
             A follower counts only records with this tag. If empty, records are all random.
-        sessions: Number of token clients, each with its own socket, or of group members.
+        sessions: Number of token clients, each with its own socket, of group members, or of
+            connections that commit.
         trimmed: Whether a unit job trims its log behind the newest entries.
         once: Whether a scan stops at the tail instead of starting over.
         timeout_s: Timeout of each call.
         settings: Client settings that override the defaults.
+        enter: Command prefix that runs the worker on an emulated host.
     """
 
     kind: JobKind
@@ -83,6 +87,7 @@ class JobSpec:
     once: bool = False
     timeout_s: float = 30.0
     settings: Mapping[str, Scalar] = field(default_factory=dict)
+    enter: tuple[str, ...] = ()
 
     def encode(self) -> str:
         """Encode the spec as JSON, for use as a command-line argument."""
@@ -92,7 +97,7 @@ class JobSpec:
     def decode(cls, text: str) -> JobSpec:
         """Decode the output of `encode`."""
         known = cls(**json.loads(text))
-        return replace(known, kind=JobKind(known.kind))
+        return replace(known, kind=JobKind(known.kind), enter=tuple(known.enter))
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,0 +1,66 @@
+"""Compares the figures of benchmarks with their goals. No I/O."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass
+
+from rich.table import Table
+
+from corfu.tools.cli.tables import plain_table
+
+from .stats.formatting import count_text
+
+Figures = dict[str, float]
+"""The results of one workload, by name."""
+
+MB = 1e6
+
+
+@dataclass(frozen=True, slots=True)
+class Goal:
+    """A limit on one figure of a workload: a maximum, unless `is_minimum`."""
+
+    work: str
+    figure: str
+    limit: float
+    is_minimum: bool = False
+
+    def is_met(self, value: float) -> bool:
+        """Return True if a value is within the limit."""
+        return value >= self.limit if self.is_minimum else value <= self.limit
+
+
+@dataclass(frozen=True, slots=True)
+class GoalResult:
+    """One measured figure. `goal` and `is_met` are None if the figure has no goal."""
+
+    work: str
+    figure: str
+    value: float
+    goal: str | None
+    is_met: bool | None
+
+
+def judge(results: Mapping[str, Figures], goals: Iterable[Goal]) -> list[GoalResult]:
+    """Compare each figure with its goal."""
+    by_figure = {(goal.work, goal.figure): goal for goal in goals}
+    outcomes = []
+    for work, figures in results.items():
+        for figure, value in figures.items():
+            text = is_met = None
+            if (goal := by_figure.get((work, figure))) is not None:
+                text = f"{'at least' if goal.is_minimum else 'at most'} {goal.limit:,g}"
+                is_met = goal.is_met(value)
+            outcomes.append(GoalResult(work, figure, value, text, is_met))
+    return outcomes
+
+
+def goal_table(outcomes: Iterable[GoalResult]) -> Table:
+    """Return a table with one row for each figure."""
+    table = plain_table("workload", "figure", "value", "goal", "")
+    for each in outcomes:
+        outcome = {None: "", True: "met", False: "missed"}[each.is_met]
+        figure = each.figure.replace("_", " ")
+        table.add_row(each.work, figure, count_text(each.value), each.goal or "", outcome)
+    return table
