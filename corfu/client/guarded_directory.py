@@ -36,6 +36,8 @@ class GuardedDirectory:
     def __init__(self, cluster: Cluster, directory: DirectoryClient) -> None:
         self._cluster = cluster
         self._directory = directory
+        self._listed_until = StreamId(0)
+        """All guarded streams up to this id are cached."""
         directory.find_guarded = self.find
 
     async def create(self, name: str, kind: GuardedKind, deadline: float) -> GuardedInfo:
@@ -58,15 +60,17 @@ class GuardedDirectory:
 
     async def list_all(self, deadline: float) -> list[GuardedInfo]:
         """Return all guarded streams that were created before this call, internal ones too."""
-        found: list[GuardedInfo] = []
+        await self.learn_new(deadline)
+        return sorted(self._directory.guarded.values(), key=lambda each: each.id)
+
+    async def learn_new(self, deadline: float) -> None:
+        """Cache all guarded streams. Their ids ascend, and none is ever removed."""
         more = await self._leader_supports(deadline)
         while more:
-            after = found[-1].id if found else StreamId(0)
-            message = FindGuarded(self._cluster.endpoint.new_request(), (), after)
+            message = FindGuarded(self._cluster.endpoint.new_request(), (), self._listed_until)
             page = await self._ask(message, deadline, "list the guarded streams")
-            found += page.streams
+            self._listed_until = max([self._listed_until, *(each.id for each in page.streams)])
             more = page.more
-        return found
 
     async def _ask(self, message: Message, deadline: float, doing: str) -> GuardedAre:
         directory = self._directory

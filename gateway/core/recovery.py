@@ -284,6 +284,7 @@ class _StateRebuild:
         log, draft = self._replayer.log, self._draft
         tail = await log.tail(timeout=REQUEST_TIMEOUT_S)
         await self._directory.streams(request_deadline(log))
+        await log.guarded.learn_new(request_deadline(log))
         await self._directory.refresh_shapes(request_deadline(log))
         if self._lacks_checkpoint and await log.archive.is_on():
             # Under any other generation, a topic would not find its records in the archive.

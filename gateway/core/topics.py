@@ -16,8 +16,10 @@ from msgspec.structs import replace
 from corfu.client.directory import RetentionSetError
 from corfu.errors import LimitError, UsageError
 from corfu.gateway.state.commands import (
+    COMMAND_LEVELS,
     ConfigureTopic,
     CreatePartitions,
+    CreateReadOnlyTopic,
     CreateTopic,
     CreateTopicIfCurrent,
     DeleteTopic,
@@ -29,11 +31,13 @@ from corfu.messages import IS_GUARDED, KeyHash, Shape, StreamPolicy, is_internal
 from corfu.types import StreamId
 
 from .checkpoints import request_deadline
+from .gateway_mark import require_mark
 from .scheduler import SliceScheduler, WorkBudget
 from .stream_removal import StreamRemover, remove_streams
 from .tasks import LOG
 from .topic_policies import (
     POLICY_CONFIGS,
+    check_deletion,
     check_policy_change,
     hold_records,
     policy_of,
@@ -68,7 +72,7 @@ async def discover_topics(broker: StateWriter) -> None:
     """Catch up, and create a topic for each native stream that does not have one yet."""
     directory = broker.log.directory
     await asyncio.gather(
-        directory.learn_new_streams(request_deadline(broker.log)), broker.catch_up()
+        directory.learn_new_streams(request_deadline(broker.log)), _discover_guarded(broker)
     )
     # A stream with a shape needs a name only if it has native records. Otherwise the gateway that
     # created it will write its command. The cached name may be that of a removed stream.
@@ -83,9 +87,33 @@ async def discover_topics(broker: StateWriter) -> None:
         for name, stream in streams.items()
         if stream not in state.generations
         and (name not in directory.shapes or stream in state.unnamed)
-        and not (is_internal(name) or name in RESERVED_TOPICS)
+        and not (is_internal(name) or name in RESERVED_TOPICS or name in directory.guarded)
     ]
     await asyncio.gather(*map(broker.write, commands))
+
+
+async def _discover_guarded(broker: StateWriter) -> None:
+    """Catch up, and create a read-only topic for each guarded stream, if the level allows that."""
+    log = broker.log
+    await asyncio.gather(log.guarded.learn_new(request_deadline(log)), broker.catch_up())
+    if broker.state.level >= COMMAND_LEVELS[CreateReadOnlyTopic]:
+        commands = [
+            CreateReadOnlyTopic(name, each.id)
+            for name, each in log.directory.guarded.items()
+            if each.id not in broker.state.generations
+            and not (":" in name or name in RESERVED_TOPICS)
+        ]
+        await asyncio.gather(*map(broker.write, commands))
+
+
+def check_writable(topic: Topic) -> None:
+    """Raise RefusedError, which clients do not retry, if a topic is a guarded stream."""
+    if topic.is_read_only:
+        raise RefusedError(
+            Code.POLICY_VIOLATION,
+            f"{topic.name} is a guarded stream or a table, which Kafka clients can only read: "
+            "write to it with corfu's own client",
+        )
 
 
 async def create_topic(
@@ -105,6 +133,8 @@ async def create_topic(
             raise RefusedError(Code.TOPIC_ALREADY_EXISTS, f"Topic '{name}' already exists.")
         _check_partition_limit(broker, partitions)
         await check_retention(broker.log, name, {}, configs)
+        if policy_of(configs, partitions) != StreamPolicy() and await broker.log.archive.is_on():
+            await require_mark(broker.log, f"set what the topic {name} keeps")
         shape = Shape(partitions, hash, is_compacted(configs), broker.state.at)
         if topic := await _try_create(broker, name, shape, configs):
             await _publish(broker, topic.stream, {}, configs)
@@ -150,7 +180,9 @@ async def delete_topic(broker: StateWriter, topic: Topic) -> None:
 
     Its records are deleted too if its configs decide its stream's policy.
     """
+    check_writable(topic)
     if await broker.log.archive.is_on():
+        await check_deletion(broker.log, topic)
         await broker.catch_up()
     # If the command succeeds, no record below this offset belongs to a later topic of that name.
     deleted_at = broker.state.at
@@ -162,12 +194,15 @@ async def delete_topic(broker: StateWriter, topic: Topic) -> None:
 
 async def add_partitions(broker: StateWriter, topic: Topic, partitions: int) -> None:
     """Increase a topic's partition count. May raise RefusedError."""
+    check_writable(topic)
+    # The policy has retention.bytes for all partitions together.
+    if "retention.bytes" in topic.configs and await broker.log.archive.is_on():
+        await require_mark(broker.log, f"raise the size limit of the topic {topic.name}")
     if not await broker.write(CreatePartitions(topic.generation, partitions)):
         if topic.generation not in broker.state.topics:
             raise _deleted_error(topic.name)
         _check_partition_limit(broker, partitions - len(topic.partitions))
         raise RefusedError(Code.INVALID_PARTITIONS, f"Topic already has {partitions} partitions.")
-    # The policy has retention.bytes for all partitions together.
     if "retention.bytes" in topic.configs and await broker.log.archive.is_on():
         await store_policy(broker.log, broker.state, topic.stream)
     await repair_shapes(broker, [topic.name])
@@ -196,6 +231,7 @@ async def configure_topic(
 
 async def check_configs(broker: StateWriter, topic: Topic, after: Mapping[str, str]) -> bool:
     """Raise RefusedError if a topic may not get these configs. Return True for a new policy."""
+    check_writable(topic)
     if await broker.log.archive.is_on():
         return await check_policy_change(broker.log, topic, after)
     await check_retention(broker.log, topic.name, topic.configs, after)
@@ -241,7 +277,10 @@ async def _set_shape(broker: StateWriter, name: str, shape: Shape) -> None:
     except UsageError as error:
         if IS_GUARDED not in str(error):
             raise
-        why = f"{name} is a guarded stream or a table, which Kafka's clients cannot use."
+        why = (
+            f"{name} is a guarded stream or a table. Kafka clients can only read it, and that "
+            f"needs gateway level {COMMAND_LEVELS[CreateReadOnlyTopic]}."
+        )
         raise RefusedError(Code.POLICY_VIOLATION, why) from error
 
 

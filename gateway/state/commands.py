@@ -45,7 +45,7 @@ from .partitions import (
     PartitionKey,
     make_page,
 )
-from .topics import GENERATION_STEP, TopicSpec, stream_of
+from .topics import GENERATION_STEP, NATIVE_PARTITIONS, TopicSpec, stream_of
 from .transactions import (
     TIMEOUT_MS_MAX,
     ProducerIdentity,
@@ -402,6 +402,25 @@ class CreateTopic(GatewayCommand[bool], frozen=True):
         state.add_topic(
             TopicSpec(self.name, self.generation, self.partitions, self.hash, self.configs)
         )
+        return True
+
+
+@register_command(12, level=3)
+class CreateReadOnlyTopic(GatewayCommand[bool], frozen=True):
+    """Names a guarded stream, unless another gateway did so first.
+
+    Its earlier records keep the offsets that they got at any level, as those of an unnamed stream.
+    """
+
+    name: str
+    stream: StreamId
+
+    def apply(self, state: GatewayState, at: ApplyContext) -> bool:
+        """Add the topic, and return True on success."""
+        create = CreateTopic(self.name, self.stream, NATIVE_PARTITIONS)
+        if self.stream >= GENERATION_STEP or not create.apply(state, at):
+            return False
+        state.topics[self.stream].is_read_only = True
         return True
 
 

@@ -46,6 +46,8 @@ class Topic(Struct):
     """One item per partition increase: its log offset, and the partition count before it."""
     is_removable: bool = False
     """Whether a gateway created the stream at level 2, and it holds no native records."""
+    is_read_only: bool = False
+    """Whether the stream is guarded. Its writers' conditions would miss a producer's batches."""
 
     @property
     def stream(self) -> StreamId:

@@ -267,7 +267,8 @@ class OffsetHandler:
         response = DeleteRecordsResponse.Partition(requested.partition_index)
         try:
             led = self._require_led(name, requested.partition_index)
-            if "delete" not in led.topic.configs.get("cleanup.policy", "delete"):
+            policy = led.topic.configs.get("cleanup.policy", "delete")
+            if led.topic.is_read_only or "delete" not in policy:
                 response.error_code = Code.POLICY_VIOLATION
             else:
                 response.error_code = await self._broker.write(

@@ -36,6 +36,7 @@ from corfu.gateway.core.broker import Broker
 from corfu.gateway.core.full_disk import FULL_DISK_TEXT
 from corfu.gateway.core.read_cache import LedPartition, ReadCache, find_led_partition
 from corfu.gateway.core.tasks import run_until_first
+from corfu.gateway.core.topics import check_writable
 from corfu.gateway.kafka.messages import (
     ClientSession,
     ProduceRequest,
@@ -299,6 +300,7 @@ class ProduceHandler:
         limits = _limits_from(led.topic.configs) if led.topic.configs else _DEFAULT_LIMITS
         now_ms = self._broker.wall_ms()
         try:
+            check_writable(led.topic)
             _check_size(len(batch), limits, self._broker.state.level)
             checked = yield from _validate_batch(batch, limits, context, now_ms)
         except RefusedError as error:
