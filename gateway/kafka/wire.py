@@ -109,7 +109,7 @@ def read_request(kind: type[Request], header: RequestHeader, frame: memoryview) 
         MalformedError: The frame is not a valid request.
     """
     try:
-        request: Request = yield from _reader(kind, header.version, False)(frame, header.end)
+        request: Request = yield from _reader(kind, header.version, kind)(frame, header.end)
     except (struct.error, IndexError, ValueError) as error:
         raise MalformedError(f"{kind.__name__} {header.version} is malformed: {error}") from None
     return request
@@ -176,7 +176,16 @@ def write_request(request: Request, version: int, correlation_id: int, client_id
 
 def read_response(kind: type[Request], version: int, frame: memoryview) -> Response:
     """Decode a response frame without its size prefix, as a client does."""
-    response: Response = finish(_reader(kind, version, True)(frame, _SIZE.size))
+
+    def read(into: type[Struct]) -> Any:
+        return finish(_reader(kind, version, into)(frame, _SIZE.size))
+
+    expected = RESPONSES[kind]
+    if expected is FindCoordinatorResponse and version < 4:
+        return FindCoordinatorResponse([read(FindCoordinatorResponse.Coordinator)])
+    if expected is OffsetFetchResponse and version < 8:
+        return OffsetFetchResponse([read(OffsetFetchResponse.Group)])
+    response: Response = read(expected)
     return response
 
 
@@ -357,14 +366,14 @@ class _CodeGenerator:
 
 @functools.cache
 def _reader(
-    kind: type[Request], version: int, response: bool
+    kind: type[Request], version: int, into: type[Struct]
 ) -> Callable[[memoryview, int], Steps[Any]]:
-    source = _ReaderGenerator(kind, version, response=response)
+    source = _ReaderGenerator(kind, version, response=into is not kind)
     with source.generator("def read(data, at):"):
         source.add("items = 0")
         if source.header_has_tags:
             source.tags()
-        message = source.part(source.schema, RESPONSES[kind] if response else kind)
+        message = source.part(source.schema, into)
         source.fail_if("at > len(data)", "it ends too early")
         source.add(f"return {message}")
     return typing.cast("Callable[[memoryview, int], Steps[Any]]", source.function("read"))
