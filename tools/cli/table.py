@@ -15,7 +15,7 @@ import corfu
 from corfu.client.directory import nearest
 from corfu.client.log_client import LogClient
 from corfu.escaping import escape_bytes
-from corfu.messages import GuardedKind
+from corfu.messages import GuardedInfo, GuardedKind
 from corfu.tables import Change, Table
 from corfu.types import Position
 
@@ -52,7 +52,7 @@ def ls(cluster: str, timeout: float, output: str) -> None:
 
     async def names() -> list[str]:
         async with corfu.connect(cluster, timeout=timeout) as log:
-            return await _table_names(log)
+            return await table_names(log)
 
     found = run(names())
     if output == "json":
@@ -171,16 +171,25 @@ def watch(
     run(follow())
 
 
-async def _table_names(log: LogClient) -> list[str]:
+async def table_names(log: LogClient) -> list[str]:
+    """Return the sorted names of the users' tables."""
     streams = await log.guarded.list_all(log.endpoint.now() + log.settings.timeout_s)
     return sorted(s.name for s in streams if s.kind is GuardedKind.TABLE and ":" not in s.name)
 
 
-async def _existing(log: LogClient, name: str, *, skip_lost: bool = False) -> Table:
-    """Return a table, without creating it for a mistyped name."""
-    if name not in (names := await _table_names(log)):
+async def find_table(log: LogClient, name: str) -> GuardedInfo:
+    """Return a user's table. Raises CommandError, with a similar name, if there is none."""
+    known = log.directory.guarded.get(name)
+    is_cached = known is not None and known.kind is GuardedKind.TABLE and ":" not in name
+    if not is_cached and name not in (names := await table_names(log)):
         hint = f"; did you mean {similar!r}?" if (similar := nearest(name, names)) else ""
         raise CommandError(f"there is no table {name!r}{hint}", Status.NO)
+    return log.directory.guarded[name]
+
+
+async def _existing(log: LogClient, name: str, *, skip_lost: bool = False) -> Table:
+    """Return a table, without creating it for a mistyped name."""
+    await find_table(log, name)
     return log.table(name, on_lost="skip" if skip_lost else "raise")
 
 

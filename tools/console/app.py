@@ -25,12 +25,14 @@ from starlette.routing import Route
 from corfu.errors import AccessError, CorfuError, UnavailableError, UsageError
 from corfu.tools.cli.failure import CommandError
 from corfu.tools.cli.group_listing import NATIVE
+from corfu.tools.cli.table import table_names
 
 from .access import AccessMiddleware
 from .actions import ActionRequest, ActionRunner
 from .metrics import CONTENT_TYPE, exposition, outage_exposition
 from .monitor import ClusterMonitor
 from .records import record_value, records_json
+from .tables import TableBrowser
 
 EVENT_INTERVAL_S = 1.0
 """Interval between state events to each open page."""
@@ -103,6 +105,7 @@ def application(
         Route("/history", _with_json_errors(history)),
         Route("/archive", _with_json_errors(archive)),
         *_browser_routes(monitor),
+        *_table_routes(monitor),
         Route("/metrics", _with_json_errors(metrics)),
         Route("/livez", live),
         Route("/readyz", _with_json_errors(ready)),
@@ -147,6 +150,23 @@ def _browser_routes(monitor: ClusterMonitor) -> list[Route]:
 
     endpoints = streams, groups, group, records, record
     return [Route(f"/{each.__name__}", _with_json_errors(each)) for each in endpoints]
+
+
+def _table_routes(monitor: ClusterMonitor) -> list[Route]:
+    browser = TableBrowser()
+
+    async def tables(_request: Request) -> Response:
+        names = set(await table_names(await monitor.log()))
+        if not names:
+            return _JsonResponse({"tables": [], "notes": [], "problems": []})
+        report = await monitor.streams()
+        found = [each for each in report.streams_json() if each["name"] in names]
+        return _JsonResponse({"tables": found, "notes": report.notes, "problems": report.problems})
+
+    async def table(request: Request) -> Response:
+        return _JsonResponse(await browser.rows_json(await monitor.log(), request.query_params))
+
+    return [Route(f"/{each.__name__}", _with_json_errors(each)) for each in (tables, table)]
 
 
 def _admin_routes(actions: ActionRunner) -> list[Route]:

@@ -61,7 +61,7 @@ async def records_json(log: LogClient, query: Mapping[str, str]) -> dict[str, ob
         start = max(first, _position(query["until"])) if query.get("until") else first
         page = await search.run(start, max(first, end), count, backwards=True)
     return {
-        "records": [_match_json(each) for each in page.matches],
+        "records": [match_json(each) for each in page.matches],
         "tail": tail,
         "trimmed": trim_mark,
         **position_fields(page.start, "start"),
@@ -102,7 +102,8 @@ def _time_text(seconds: float) -> str | None:
         return None
 
 
-def _match_json(match: Match) -> dict[str, object]:
+def match_json(match: Match) -> dict[str, object]:
+    """Return a record as JSON values. A long value, key or header is truncated."""
     record, data = match.record, match.record.data or b""
     headers = [
         {

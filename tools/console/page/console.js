@@ -6,6 +6,7 @@ import { $, box, cell, counted, duration, el, number, perSecond, put, row, tiles
 import { showKafka } from "./kafka.js";
 import { refresh, turn } from "./records.js";
 import { suggestStreams } from "./streams.js";
+import "./tables.js";
 
 const LATE_MS = 700;
 const SILENT_MS = 15000;
@@ -227,7 +228,8 @@ function focusFilter() {
     location.hash = href("records");
     showView();
   }
-  $({ records: "filter-text", streams: "streams-filter", groups: "groups-filter" }[route().view]).focus();
+  const tables = route().query.name ? "rows-filter" : "tables-filter";
+  $({ records: "filter-text", streams: "streams-filter", tables, groups: "groups-filter" }[route().view]).focus();
 }
 
 function theme(name) {

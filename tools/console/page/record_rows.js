@@ -11,7 +11,7 @@ const COLUMNS = 7;
 const dim = (textContent) => el("span", { className: "dim", textContent });
 const headerValue = (header) => (header.value === null ? dim("null") : visible(labelText(header.value, header.bytes)));
 
-function timeText(iso) {
+export function timeText(iso) {
   const date = new Date(iso ?? NaN);
   return Number.isNaN(date.getTime()) ? "invalid" : `${when(date)}.${String(date.getMilliseconds()).padStart(3, "0")}`;
 }
@@ -27,6 +27,8 @@ function valueNodes(record, bytes, view, isExpanded) {
   }
   return [fragment(render(bytes, view, { isTruncated: bytes.length < record.bytes, isExpanded }))];
 }
+
+export const previewNodes = (record, view) => valueNodes(record, fromBase64(record.data).subarray(0, PREVIEW_BYTES), view, false);
 
 function keyNodes(record, query) {
   if (record.key === null || !record.key_bytes) {
@@ -47,7 +49,7 @@ export function summaryRow(record, view, query) {
     cell(timeText(record.record_time), "dim"),
     el("td", { className: "stream" }, ...(record.stream === null ? [] : [link(record.stream, href("records", { stream: record.stream }))])),
     el("td", { className: "key" }, ...keyNodes(record, query)),
-    el("td", { className: "data value" }, ...valueNodes(record, fromBase64(record.data).subarray(0, PREVIEW_BYTES), view, false)),
+    el("td", { className: "data value" }, ...previewNodes(record, view)),
     el("td", { className: "headers" }, ...headers, ...(more ? [dim(`+${number(more)}`)] : [])),
     cell(size(record.bytes), "count dim"));
   made.dataset.position = record.position;

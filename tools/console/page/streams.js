@@ -29,7 +29,7 @@ function groupLinks(name, most) {
   return groups.length > most ? [...links, `and ${groups.length - most} more`] : links;
 }
 
-const figureColumn = (title, field, more = () => []) =>
+export const figureColumn = (title, field, more = () => []) =>
   ({ title, isNumber: true, sortKey: (each) => each[field], cell: (each) => [FIGURES[title](each), ...more(each)] });
 
 const showTable = sortableTable("streams", [

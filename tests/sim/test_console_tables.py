@@ -1,0 +1,36 @@
+"""The console's loader of tables, in a simulated cluster."""
+
+import asyncio
+import base64
+
+import pytest
+
+import corfu
+from corfu.tools.console.tables import TableBrowser
+from tests.sim.archive import archive_test
+
+
+async def rows(browser, log, **query):
+    while "loaded" in (page := await browser.rows_json(log, {"name": "t", **query})):
+        pass
+    return {base64.b64decode(e["key"]): base64.b64decode(e["data"]) for e in page["rows"]}
+
+
+@archive_test(archivers=0)
+async def test_table_is_shown_whole_or_not_at_all(scenario):
+    log, browser = await scenario.log(), TableBrowser(bytes_max=2000)
+    table = log.table("t")
+    for key in "cab":
+        await table.put(key, key.upper())
+    assert await rows(browser, log, count="2", skip="2") == {b"c": b"C"}
+    await table.delete("c")
+    assert await rows(browser, log, count="2", skip="2") == {b"a": b"A", b"b": b"B"}
+    await table.put("large", bytes(2000))
+    for _ in range(2):
+        with pytest.raises(ValueError, match="use corfu table get t"):
+            await rows(browser, log)
+    await table.delete("large")
+    await log.trim(corfu.LATEST)
+    await asyncio.sleep(121)
+    with pytest.raises(corfu.TrimmedError, match="--skip-lost"):
+        await rows(browser, log)

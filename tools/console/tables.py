@@ -1,0 +1,176 @@
+"""The console's route that serves pages of a table's rows.
+
+The console has its own loader, because a `Table` keeps its rows until the log is closed. This one
+limits their size, drops them when no page asks for them, and knows the position of each.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import heapq
+from collections.abc import Mapping
+from contextlib import aclosing, suppress
+
+from corfu.backend import ScanRules, TombstoneCheck
+from corfu.client.log_client import LogClient
+from corfu.errors import LostError, TrimmedError
+from corfu.messages import GuardedInfo
+from corfu.runtime.event_loop import background_task
+from corfu.stream_records import StreamRecord
+from corfu.table_follower import GAP_ERRORS
+from corfu.tools.cli.table import find_table
+from corfu.types import Offset
+
+from .records import RECORDS_MAX, match_json
+from .search import Match, RecordFilter
+
+TABLE_BYTES_MAX = 512 << 20
+"""Limit on the memory of one table, counted as its keys and values, plus `_ROW_BYTES` a row."""
+
+_ROW_BYTES = 300
+_TABLES_MAX = 2
+_IDLE_S = 120.0
+"""A table is dropped this long after the last request for it."""
+
+_WAIT_S = 1.0
+"""A request that has waited this long for the rows is answered with the progress."""
+
+
+class _TableCopy:
+    """The rows of one table. They may be read only while no update runs."""
+
+    def __init__(self, log: LogClient, table: GuardedInfo, bytes_max: int) -> None:
+        self.log = log
+        self.lock = asyncio.Lock()
+        self._table = table
+        self._bytes_max = bytes_max
+        self._rows: dict[bytes, StreamRecord] = {}
+        self._bytes = 0
+        self._offset = self._tail = table.start
+        self._update: asyncio.Task[None] | None = None
+
+    def close(self) -> None:
+        """Stop a running update."""
+        if self._update is not None:
+            self._update.cancel()
+
+    async def catch_up(self) -> float | None:
+        """Return None once the rows are current, or else the fraction that has been loaded."""
+        if self._update is None:
+            self._update = background_task(asyncio.get_running_loop(), self._read_to_tail())
+            # The page that waited for the result may have been closed.
+            self._update.add_done_callback(lambda task: task.cancelled() or task.exception())
+        update = self._update
+        await asyncio.wait((update,), timeout=_WAIT_S)
+        if not update.done() or update.cancelled():
+            start = self._table.start
+            return (self._offset - start) / max(1, self._tail - start)
+        # A table that is too large keeps its error, so that it is not loaded again and again.
+        if not isinstance(update.exception(), ValueError):
+            self._update = None
+        update.result()
+        return None
+
+    async def _read_to_tail(self) -> None:
+        self._tail = await self.log.tail()
+        if self._rows:
+            with suppress(*GAP_ERRORS):
+                await self._read(TombstoneCheck.ALL)
+                return
+        self._rows, self._bytes, self._offset = {}, 0, self._table.start
+        try:
+            await self._read(TombstoneCheck.SINCE_FIRST_PAGE)
+        except BaseException as error:
+            self._rows = {}
+            if isinstance(error, TrimmedError | LostError):
+                error.args = (
+                    f"{error}. The table may lack rows: restore a backup, or see the remaining "
+                    f"ones with corfu table get {self._table.name} --skip-lost",
+                )
+            raise
+
+    async def _read(self, tombstones: TombstoneCheck) -> None:
+        wanted, rules = {self._table.id: self._table.name}, ScanRules(True, tombstones=tombstones)
+        batches = self.log._select_streams(wanted, self._offset, self._tail, rules=rules)
+        async with aclosing(batches):
+            async for batch in batches:
+                for record in batch.records:
+                    self._apply(record)
+                self._offset = max(self._offset, batch.reached.offset)
+                if self._bytes + _ROW_BYTES * len(self._rows) > self._bytes_max:
+                    self._rows = {}
+                    raise ValueError(
+                        f"the table needs more than the {self._bytes_max >> 20} MiB that the "
+                        f"console allows: use corfu table get {self._table.name}"
+                    )
+        self._offset = Offset(max(self._offset, self._tail))
+
+    def _apply(self, record: StreamRecord) -> None:
+        key = record.key or b""
+        if (old := self._rows.pop(key, None)) is not None:
+            self._bytes -= len(key) + len(old.data or b"")
+        if record.data is not None:
+            self._rows[key] = record
+            self._bytes += len(key) + len(record.data)
+
+    def page(self, text: str, skip: int, count: int) -> dict[str, object]:
+        """Return rows in the order of their keys. `text` may also be a whole key in hex."""
+        rows = self._rows
+        keys = list(rows)
+        if text:
+            has_text, is_key = RecordFilter(text=text).matches, RecordFilter(key=text).matches
+            keys = [key for key, row in rows.items() if has_text(row) or is_key(row)]
+        # After rows were deleted, the last page takes the place of a missing one.
+        skip = min(skip, max(0, len(keys) - 1) // count * count)
+        shown = [rows[key] for key in heapq.nsmallest(skip + count, keys)[skip:]]
+        return {
+            "rows": [match_json(Match(row, row.time)) for row in shown],
+            "skip": skip,
+            "matching": len(keys),
+            "row_count": len(rows),
+            "bytes": self._bytes,
+            "offset": self._offset,
+        }
+
+
+class TableBrowser:
+    """Keeps the few tables that pages are showing."""
+
+    def __init__(self, bytes_max: int = TABLE_BYTES_MAX) -> None:
+        self._bytes_max = bytes_max
+        self._copies: dict[str, tuple[_TableCopy, asyncio.TimerHandle]] = {}
+
+    async def rows_json(self, log: LogClient, query: Mapping[str, str]) -> dict[str, object]:
+        """Return a page of a table's rows, or only the fraction `loaded` while it is loading.
+
+        Raises:
+            ValueError: A parameter is invalid, or the table is too large.
+            CommandError: There is no such table.
+            TrimmedError, LostError: The table may lack rows.
+        """
+        count = min(RECORDS_MAX, max(1, int(query.get("count", 50))))
+        skip = max(0, int(query.get("skip", 0)))
+        copy = self._copy_of(log, await find_table(log, query.get("name", "")))
+        async with copy.lock:
+            if (loaded := await copy.catch_up()) is not None:
+                return {"loaded": round(loaded, 3)}
+            return copy.page(query.get("text", ""), skip, count)
+
+    def _copy_of(self, log: LogClient, table: GuardedInfo) -> _TableCopy:
+        name = table.name
+        if name in self._copies and self._copies[name][0].log is log:
+            copy, timer = self._copies.pop(name)
+            timer.cancel()
+        else:
+            self._drop(name)
+            copy = _TableCopy(log, table, self._bytes_max)
+        self._copies[name] = copy, asyncio.get_running_loop().call_later(_IDLE_S, self._drop, name)
+        for oldest in list(self._copies)[:-_TABLES_MAX]:
+            self._drop(oldest)
+        return copy
+
+    def _drop(self, name: str) -> None:
+        if name in self._copies:
+            copy, timer = self._copies.pop(name)
+            timer.cancel()
+            copy.close()
