@@ -33,26 +33,23 @@ class Update(Struct, frozen=True):
 
 
 def learn(last: Update | None, event: Event, position: Position) -> Update:
-    """Return a shopper's next update. It is deterministic, so any worker can recompute it."""
+    """Return a shopper's next update. It is deterministic, so a replay can check it."""
     trail = last.trail if last and last.event.session == event.session else ()
     return Update(position, event, tuple(item for item in trail if item != event.item))
 
 
 class Model:
-    """The sum of all updates, each counted once."""
+    """The sum of all updates."""
 
     def __init__(self) -> None:
         self.together: defaultdict[int, Counter[int]] = defaultdict(Counter)
         self.popularity: Counter[int] = Counter()
         self.last: dict[int, Update] = {}  # by shopper
-        self.events = self.repeats = self.newest_session = 0
+        self.events = self.newest_session = 0
 
     def add(self, update: Update) -> None:
-        """Apply an update, unless it is a duplicate."""
-        event, last = update.event, self.last.get(update.event.shopper)
-        if last and update.position <= last.position:
-            self.repeats += 1
-            return
+        """Apply an update."""
+        event = update.event
         self.last[event.shopper] = update
         self.events += 1
         self.newest_session = max(self.newest_session, event.session)

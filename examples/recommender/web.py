@@ -89,7 +89,6 @@ class Site:
             "items": on_sale,
             "new": [item.id for item in on_sale if is_new(item, model.newest_session)],
             "events": model.events,
-            "repeats": model.repeats,
             "pids": {name: self.supervisor.pid(name) for name in NAMES},
             "handled": self.handled,
         }

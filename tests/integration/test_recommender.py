@@ -19,7 +19,6 @@ from tests.integration.running import (
     alive,
     command,
     complaint,
-    corfu,
     environment,
     shape_options,
 )
@@ -91,9 +90,8 @@ async def until_answer(page, path, holds):
 
 
 @pytest.mark.skipif(CHROMIUM is None, reason="needs a browser: install chromium")
-async def test_clicks_change_the_page_and_replay_agrees_after_a_kill_and_a_reset(tmp_path):
-    port = free_base_port(2)
-    options = (*shape_options(port), "--set", "member_dead_s=3")
+async def test_clicks_change_the_page_and_replay_agrees_after_a_kill(tmp_path):
+    options = (*shape_options(free_base_port(2)), "--set", "member_dead_s=3")
     async with shop(tmp_path, options, "--history", "300") as page:
         await until_answer(page, "shoppers/0", lambda now: len(now["handled"]) == 4)
         await until_answer(page, "shoppers/0", lambda now: now["events"] > 1900)
@@ -113,10 +111,6 @@ async def test_clicks_change_the_page_and_replay_agrees_after_a_kill_and_a_reset
         assert after["trail"][1:] == before["trail"]
 
         await click(page, button)
-        reset = ("group", "reset", "recommender", "--to", "beginning")
-        done = await asyncio.to_thread(corfu, *reset, cluster=f"127.0.0.1:{port}")
-        assert done.returncode == 0, done.stderr
-        await until_answer(page, "shoppers/0", lambda now: now["repeats"] >= after["events"])
 
         await page.evaluate("shopper.value = 5000; shopper.dispatchEvent(new Event('change'))")
         await page.until("because.textContent.includes('most popular')")

@@ -3,7 +3,6 @@
 import asyncio
 import re
 from pathlib import Path
-from random import Random
 
 from msgspec import json
 
@@ -51,14 +50,9 @@ def test_model_pairs_items_of_one_shopper_and_session_only():
     assert model.recommend((8,)) == [7, 5, 9]
 
 
-def test_model_is_the_same_when_shoppers_overtake_and_updates_repeat():
-    rng, updates = Random(1), list(updates_of(events_of(Shop(1), 100)))
-    delivered = []
-    for update in sorted(updates, key=lambda each: -each.event.shopper):
-        delivered.append(update)
-        delivered.append(rng.choice(delivered[-10:]))
-    model = model_of(delivered)
-    assert model.repeats == len(updates)
+def test_model_is_the_same_when_shoppers_overtake():
+    updates = list(updates_of(events_of(Shop(1), 100)))
+    model = model_of(sorted(updates, key=lambda each: -each.event.shopper))
     assert model.digest() == model_of(updates).digest() != model_of(updates[1:]).digest()
 
 

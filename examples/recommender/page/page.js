@@ -44,7 +44,7 @@ function draw() {
       <button data-worker="${name}">${page.pids[name] ? "Kill" : "Start"}</button>
     </div>`));
   for (const name of workers) $(name).textContent = count(page.handled[name] ?? 0);
-  $("counts").textContent = `${count(page.events)} events, ${count(page.repeats)} repeats ignored`;
+  $("counts").textContent = `${count(page.events)} events`;
   timeClick();
 }
 
