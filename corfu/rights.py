@@ -195,8 +195,10 @@ class Quotas(Struct, frozen=True):
         return Quotas(*((defaults if self.of(k) is None else self).of(k) for k in QuotaKind))
 
 
-TENANT_QUOTAS = Quotas(partitions=PARTITIONS_DEFAULT)
-"""The limits of a tenant where neither its own quotas nor those of `DEFAULT_LABEL` set one."""
+def quotas_in_force(own: Quotas, defaults: Quotas, *, is_tenant: bool) -> Quotas:
+    """Return a key's own quotas, completed by the defaults. Only tenants have a partition limit."""
+    quotas = own.or_else(defaults).or_else(Quotas(partitions=PARTITIONS_DEFAULT))
+    return quotas if is_tenant else quotas.with_limit(QuotaKind.PARTITIONS, None)
 
 
 class QuotaChange(Struct, frozen=True):

@@ -151,6 +151,16 @@ class TenantClient:
             "change the rights",
         )
 
+    async def change_in_parts(self, change: RightsChange, deadline: float) -> None:
+        """Like `change`, for a change of any size. A failure may leave it partly applied."""
+        parts = [
+            *(RightsChange(change.label, remove=(rule,)) for rule in change.remove),
+            *(RightsChange(change.label, add=(rule,)) for rule in change.add),
+            *(RightsChange(change.label, quotas=(limit,)) for limit in change.quotas),
+        ]
+        for at in range(0, len(parts), RIGHTS_PER_MESSAGE_MAX):
+            await self.change(parts[at : at + RIGHTS_PER_MESSAGE_MAX], deadline)
+
     async def mark_gateway(self, label: str, deadline: float, *, marked: bool = True) -> int:
         """Set or remove the gateway mark of a writer's key, as an admin. Raises like `change`."""
         return await self._compare_and_set(

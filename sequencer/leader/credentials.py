@@ -24,10 +24,12 @@ from corfu.keys import (
     cluster_key_of,
     number_of,
     role_of,
+    signing_key,
 )
 from corfu.layout import Layout, Replica, Unit
 from corfu.messages import (
     KEYS_MAX,
+    NOT_MARKED,
     AbandonArchiveFile,
     ChangeRights,
     CreateKey,
@@ -35,6 +37,7 @@ from corfu.messages import (
     GetKeyStatus,
     GetKeyUses,
     GetLogins,
+    GetSigningKeys,
     GetStatus,
     KeyRules,
     KeyRulesStored,
@@ -52,6 +55,8 @@ from corfu.messages import (
     Message,
     Presence,
     Probed,
+    Rejected,
+    Rejection,
     RemoveGroup,
     RequireKeys,
     ResetGroup,
@@ -63,6 +68,8 @@ from corfu.messages import (
     SetKeyRules,
     SetRetention,
     SetStreamPolicy,
+    SigningKey,
+    SigningKeysAre,
     StatusIs,
     Transfer,
     Trim,
@@ -86,7 +93,7 @@ from corfu.sequencer.state.directory import KEYS_VERSION, Directory, OpenKeys
 from corfu.sequencer.state.tenants import (
     has_marks,
     is_marked,
-    quotas_in_force,
+    quotas_of,
     rights_revision,
     settings_of,
 )
@@ -182,6 +189,8 @@ class KeyHandler:
             self._context.driver.send(sender, self._get_logins(message))
         elif isinstance(message, FindLogins):
             self._context.driver.send(sender, self._find_logins(message))
+        elif isinstance(message, GetSigningKeys):
+            self._context.driver.send(sender, self._signing_keys(message))
         elif isinstance(message, KeyOrder) and term is not None:
             requester = self._requester(message.request)
             if task := self._answer(message, sender, partial(term.execute, message, requester)):
@@ -232,9 +241,26 @@ class KeyHandler:
             asked = message.label if name is None else ""
             return LoginsFound(message.request, revision, asked, self._salt(asked), (), Quotas(), 0)
         is_tenant = any(role_of(each.name) is Role.TENANT for each in logins)
-        quotas = quotas_in_force(directory, label, is_tenant=is_tenant)
+        quotas = quotas_of(directory, label, is_tenant=is_tenant)
         rules_revision = settings_of(directory, label).rules_revision
         return LoginsFound(message.request, revision, label, salt, logins, quotas, rules_revision)
+
+    def _signing_keys(self, message: GetSigningKeys) -> SigningKeysAre | Rejected:
+        directory, requester = self._context.core.directory, self._requester(message.request)
+        # Rule `signing-needs-mark`: unlike a verifier, the result lets its holder act as the key.
+        if not is_marked(directory, requester):
+            label = (requester and label_of(directory, requester)) or "NAME"
+            advice = f"an admin can run `corfu key gateway add {label}`"
+            epoch, text = (
+                self._context.state.active.epoch,
+                f"a Kinesis gateway {NOT_MARKED}: {advice}",
+            )
+            return Rejected(message.request, epoch, Rejection.MALFORMED, text)
+        keys = tuple(
+            SigningKey(key.name, signing_key(key.text(), message.date, message.region))
+            for key in self._valid_keys(message, message.label)
+        )
+        return SigningKeysAre(message.request, keys)
 
     def _salt(self, label: str) -> bytes:
         return ScramHash.SHA256.of(self._context.state.cluster + label.encode())[:16]
@@ -243,18 +269,25 @@ class KeyHandler:
         self, message: GetLogins | FindLogins, label: str, *, with_tenants: bool
     ) -> tuple[bytes, tuple[Login, ...]]:
         """Return the salt of a label, and the verifiers of its valid keys."""
-        key_manager, salt = self._key_manager, self._salt(label)
+        salt = self._salt(label)
+        return salt, tuple(
+            _login(key, message.hash, salt)
+            for key in self._valid_keys(message, label)
+            if with_tenants or key.role is not Role.TENANT
+        )
+
+    def _valid_keys(self, message: Message, label: str) -> tuple[AccessKey, ...]:
+        key_manager = self._key_manager
         names = names_of(self._context.core.directory, label, key_manager.ids)
         # While keys are optional, a request without one counts as an admin's, but gets no logins.
         usable = key_manager.usable(key_manager.rules) if self._requester(message.request) else ()
-        return salt, tuple(
-            _login(key.key(role_of(name), number_of(name)), message.hash, salt)
+        return tuple(
+            key.key(role_of(name), number_of(name))
             for name in names
             for key in key_manager.keys
             if key.id == cluster_key_of(name)
             and key.id in usable
             and name not in key_manager.rules.revoked
-            and (with_tenants or role_of(name) is not Role.TENANT)
         )
 
     async def _status(self, message: GetKeyStatus | ListKeys) -> KeysAre:

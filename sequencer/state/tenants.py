@@ -8,7 +8,8 @@ changes nothing.
 from __future__ import annotations
 
 import struct
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from functools import cache, partial
 from itertools import chain, groupby, islice
 
 from msgspec import Struct
@@ -20,13 +21,13 @@ from corfu.messages import RIGHTS_CHANGED, RIGHTS_PER_MESSAGE_MAX, name_problem
 from corfu.rights import (
     DEFAULT_LABEL,
     RULES_MAX,
-    TENANT_QUOTAS,
     KeyRights,
     Operation,
     Quotas,
     ResourceType,
     RightsChange,
     Rule,
+    quotas_in_force,
 )
 
 from .credentials import label_of, revision_of, valid_roles
@@ -57,11 +58,10 @@ def settings_of(directory: Directory, label: str) -> KeySettings:
     return KeySettings() if row is None else schema.unpack(KeySettings, row)
 
 
-def quotas_in_force(directory: Directory, label: str, *, is_tenant: bool) -> Quotas:
+def quotas_of(directory: Directory, label: str, *, is_tenant: bool) -> Quotas:
     """Return a label's own quotas, completed by the defaults."""
     defaults = settings_of(directory, DEFAULT_LABEL).quotas
-    quotas = settings_of(directory, label).quotas.or_else(defaults)
-    return quotas.or_else(TENANT_QUOTAS) if is_tenant else replace(quotas, partitions=None)
+    return quotas_in_force(settings_of(directory, label).quotas, defaults, is_tenant=is_tenant)
 
 
 def is_marked(directory: Directory, name: KeyName | None) -> bool:
@@ -152,7 +152,8 @@ class ChangeKeyRights(DirectoryCommand, frozen=True):
             return f"a change has at most {RIGHTS_PER_MESSAGE_MAX} rules and limits"
         if self.based_on != rights_revision(directory):
             return RIGHTS_CHANGED
-        problems = (_change_problem(directory, change) for change in self.changes)
+        roles_of = cache(partial(valid_roles, directory))
+        problems = (_change_problem(change, roles_of) for change in self.changes)
         return next(filter(None, problems), None) or self._excess(directory)
 
     def _excess(self, directory: Directory) -> str | None:
@@ -185,7 +186,7 @@ class ChangeKeyRights(DirectoryCommand, frozen=True):
         return None
 
 
-def _change_problem(directory: Directory, change: RightsChange) -> str | None:
+def _change_problem(change: RightsChange, roles_of: Callable[[str], set[Role]]) -> str | None:
     """Return why a change is invalid. What a revoked key has left behind can still be removed."""
     label = change.label
     if label == DEFAULT_LABEL:
@@ -194,7 +195,7 @@ def _change_problem(directory: Directory, change: RightsChange) -> str | None:
         return problem
     if not change.add and all(each.limit is None for each in change.quotas):
         return None
-    if not (roles := valid_roles(directory, label)):
+    if not (roles := roles_of(label)):
         return _unknown_key(label)
     if change.add and Role.TENANT not in roles:
         return (

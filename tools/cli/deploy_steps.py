@@ -76,12 +76,26 @@ def _mirror_steps(plan: ClusterPlan, placement: Placement, how: str, cluster: st
 
 def _create_key(plan: ClusterPlan, placement: Placement, how: str, name: str, file: str) -> str:
     """Return the command that writes a new writer key to a file."""
-    command = f"corfu key create writer {name}"
+    command = _as_admin(plan, placement, how, f"corfu key create writer {name}")
     if how != "kubernetes":
         return f"  {command} --file {file}"
+    return f"  (umask 077; set -C; {command} > {file})"
+
+
+def _as_admin(plan: ClusterPlan, placement: Placement, how: str, command: str) -> str:
+    """Return a command as the operator runs it. In Kubernetes, it uses a replica's cluster key."""
+    if how != "kubernetes":
+        return command
     pod = placement.replicas[1].host.split(".")[0]
-    kubectl = f"kubectl -n {plan.kubernetes.namespace}"
-    return f"  (umask 077; set -C; {kubectl} exec {pod} -c server -- {command} > {file})"
+    return f"kubectl -n {plan.kubernetes.namespace} exec {pod} -c server -- {command}"
+
+
+def _gateway_key_steps(plan: ClusterPlan, placement: Placement, how: str) -> list[str]:
+    return [
+        "once the cluster runs, give the gateways a key:",
+        _create_key(plan, placement, how, "gateway", GATEWAY_KEY_FILE),
+        f"  {_as_admin(plan, placement, how, 'corfu key gateway add gateway')}",
+    ]
 
 
 def _archive_steps(plan: ClusterPlan, placement: Placement, how: str, folder: Path) -> list[str]:
@@ -122,8 +136,7 @@ def _machine_steps(plan: ClusterPlan, placement: Placement, how: str, folder: Pa
     if plan.keys and placement.gateways:
         hosts = ", ".join(host for host, machine in plan.machines.items() if machine.gateway)
         lines += [
-            "once the cluster runs, give the gateways a key:",
-            _create_key(plan, placement, how, "gateway", GATEWAY_KEY_FILE),
+            *_gateway_key_steps(plan, placement, how),
             f"  copy it into the folder on {hosts}, run {_START[how]} again, and delete your copy",
         ]
     if plan.keys:
@@ -154,8 +167,7 @@ def _kubernetes_steps(plan: ClusterPlan, placement: Placement, folder: Path) -> 
         lines.append(f"its pods wait for: {secret} {name}-key --from-file=corfu.key={key}")
     if plan.keys and placement.gateways:
         lines += [
-            "once the cluster runs, give the gateways a key:",
-            _create_key(plan, placement, "kubernetes", "gateway", GATEWAY_KEY_FILE),
+            *_gateway_key_steps(plan, placement, "kubernetes"),
             f"  {secret} {name}-gateway-key --from-file=corfu.key={GATEWAY_KEY_FILE} "
             f"&& rm {GATEWAY_KEY_FILE}",
         ]

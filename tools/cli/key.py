@@ -12,45 +12,48 @@ from pathlib import Path
 from typing import Any
 
 import click
+from msgspec.structs import replace
 
 from corfu.addresses import parse_addresses
 from corfu.client.directory import checked_name
 from corfu.client.keys import KeyAdmin
-from corfu.errors import AccessError, UnavailableError, UsageError
+from corfu.errors import AccessError, UnavailableError
 from corfu.keys import CLUSTER_KEYS_MAX, ClusterKey, Role, parse_key, role_of, show_key_name
 from corfu.messages import KeysAre, KeysChanged
+from corfu.rights import RightsChange
 from corfu.runtime.key_files import find_cluster_keys, write_key_file
 from corfu.types import ClusterId
 
 from .admin_client import connect_admin_with_key
 from .failure import CommandError, Status, text_of
 from .formatting import ADMIN_KEY_FILE, CLUSTER_KEY_FILE, write_first_keys
-from .goals import GoalOptions, open_leader_client
+from .goals import GoalOptions
+from .key_requests import (
+    REPEAT_ADVICE,
+    apply_as_admin,
+    ask_as_admin,
+    change_options,
+    dry_run_option,
+    numbered_steps,
+    plan_text,
+)
+from .key_rights import KeyDirectory, allow, gateway, quota, rule_option, rules_of_options, show
 from .key_status import ago_text, has_keys, key_lines, key_state, keys_json, listed_json
 from .options import (
     STATUS_TIMEOUT_S,
-    Command,
     cluster_option,
     output_option,
-    own_key,
     timeout_option,
     warn,
 )
 from .prompts import on_terminal, prompt
-from .runner import Result, run
+from .runner import run
 from .tables import plain_table, table_console
 
 KeyChange = Callable[[KeyAdmin, float, bool], Awaitable[KeysChanged]]
 """A key change request. It is called with the admin, the deadline and the dry-run flag."""
 
-_dry_run_option = click.option(
-    "--dry-run", is_flag=True, help="Print the plan without applying it."
-)
 _yes_option = click.option("--yes", is_flag=True, help="Skip the confirmation prompt.")
-
-
-def _change_options(command: Command) -> Command:
-    return _dry_run_option(cluster_option(timeout_option(output_option(command))))
 
 
 @click.group(
@@ -62,12 +65,17 @@ Examples:
   corfu key create writer shop --file shop.key    one file for each program
   corfu key require                               reject programs without a key from now on
   corfu key revoke shop                           if that key file was lost
+  corfu key create tenant ads --own 'ads.*'       a team that may use only these topics
 
 corfu status shows the next step. On a server, cluster.key works in place of admin.key.
 """
 )
 def key() -> None:
     """Control who may read, append and administer, and encrypt all traffic."""
+
+
+for _command in (allow, quota, show, gateway):
+    key.add_command(_command)
 
 
 # Cluster keys. These two commands only write files.
@@ -98,7 +106,7 @@ existing file.
 @click.option(
     "--new", is_flag=True, help="Write keys for a new cluster (the default without --cluster)."
 )
-@_dry_run_option
+@dry_run_option
 @timeout_option
 @output_option
 def init(
@@ -151,7 +159,7 @@ steps. All keys keep working until you revoke the old cluster key.
 """
 )
 @click.argument("file", type=click.Path(dir_okay=False, path_type=Path), default=CLUSTER_KEY_FILE)
-@_dry_run_option
+@dry_run_option
 @output_option
 def rotate(file: Path, dry_run: bool, output: str) -> None:
     """Add a new cluster key to cluster.key, to replace the old one."""
@@ -208,11 +216,9 @@ def _report_files(
         "admin_key_file": str(admin),
         "next": steps,
     }
-    click.echo(json.dumps(report) if output == "json" else f"{done}\nnext:\n{_numbered(steps)}")
-
-
-def _numbered(steps: Sequence[str]) -> str:
-    return "\n".join(f"  {number}. {step}" for number, step in enumerate(steps, 1))
+    click.echo(
+        json.dumps(report) if output == "json" else f"{done}\nnext:\n{numbered_steps(steps)}"
+    )
 
 
 # Admin requests to the leader.
@@ -224,9 +230,11 @@ def _numbered(steps: Sequence[str]) -> str:
 Examples:
   corfu key create writer shop --file shop.key    then export CORFU_KEY=shop.key
   corfu key create reader reports                 on a terminal: writes reports.key
+  corfu key create tenant ads --own 'ads.*'       may use the topics and groups with this prefix
 
 \b
 Roles:
+  tenant    only logs in at gateways, and does only what corfu key allow permits
   reader    reads, joins consumer groups and sees the status
   writer    also appends, fills holes and creates streams
   admin     also trims, changes the cluster and manages keys
@@ -235,16 +243,20 @@ A key is issued only once. --file makes a file that only its owner can read, and
 one. Do not redirect the output instead: if the command is run twice, the shell empties the file.
 """
 )
-@click.argument("role", type=click.Choice(["reader", "writer", "admin"]))
+@click.argument("role", type=click.Choice(["tenant", "reader", "writer", "admin"]))
 @click.argument("name")
 @click.option(
     "--file",
     type=click.Path(dir_okay=False, path_type=Path),
     help="Write the key to this new file.  [default: standard output; NAME.key on a terminal]",
 )
-@_change_options
-def create(role: str, name: str, file: Path | None, **options: Any) -> None:
-    """Create an access key for one program or person."""
+@rule_option("own")
+@change_options
+def create(role: str, name: str, file: Path | None, own: tuple[str, ...], **options: Any) -> None:
+    """Create an access key for one program, person or tenant."""
+    if own and role != "tenant":
+        raise click.UsageError(f"--own is for tenants: the role {role} applies to the whole log")
+    owned = RightsChange(name, rules_of_options({"own": own}))
     opts = GoalOptions(undo=False, no_wait=False, **options)
     checked_name(name, "key")
     if file is None and sys.stdout.isatty():
@@ -258,12 +270,15 @@ def create(role: str, name: str, file: Path | None, **options: Any) -> None:
         return admin.create(Role[role.upper()], name, deadline, dry_run=opts.dry_run)
 
     if opts.dry_run:
-        plan = _ask(opts, change)
-        click.echo(json.dumps(_as_json(plan, opts)) if opts.json else _plan_text(plan))
+        plan = ask_as_admin(opts, change)
+        plan = replace(plan, steps=(*plan.steps, *owned.steps()))
+        click.echo(
+            json.dumps(_as_json(plan, opts)) if opts.json else plan_text(plan.steps, plan.warnings)
+        )
         return
     again = f"corfu key revoke {name}, and create it again"
-    done = _apply(opts, change, f"if corfu key ls shows the key: {again}")
-    made = parse_key(done.key)
+    done = apply_as_admin(opts, change, f"if corfu key ls shows the key: {again}")
+    made, done = parse_key(done.key), replace(done, steps=(*done.steps, *owned.steps()))
     report = {**_as_json(done, opts), "name": name, "role": role, "id": show_key_name(made.name)}
     try:
         if file is None:
@@ -278,6 +293,21 @@ def create(role: str, name: str, file: Path | None, **options: Any) -> None:
         click.echo(json.dumps({**report, "file": str(file)}) if opts.json else text)
     for warning in done.warnings:
         warn(warning)
+    if own:
+        _allow_new_tenant(opts, owned)
+
+
+def _allow_new_tenant(opts: GoalOptions, owned: RightsChange) -> None:
+    """Store the rules of `--own`. The key is saved first, because it is issued only once."""
+    advice = f"the key is valid, but may lack its rules: run corfu key allow {owned.label} --own"
+    try:
+        apply_as_admin(
+            opts, lambda admin, deadline: admin.tenants.change_in_parts(owned, deadline), advice
+        )
+    except (CommandError, UnavailableError) as error:
+        if advice not in str(error):
+            warn(advice)
+        raise
 
 
 def _print_secret(text: str) -> None:
@@ -298,7 +328,7 @@ Examples:
   corfu key ls -o json
 
 An "old" key stops working when the old cluster key is revoked: create it again, with the same name.
-A server forgets the last use of each key when it restarts.
+A server forgets the last use of each key when it restarts. Logins at gateways do not count as use.
 """
 )
 @cluster_option
@@ -307,19 +337,23 @@ A server forgets the last use of each key when it restarts.
 def ls(**options: Any) -> None:
     """List the keys with their roles, and when and where each was last used."""
     opts = GoalOptions(dry_run=False, undo=False, no_wait=False, **options)
-    found = _ask(opts, KeyAdmin.list)
+    stored = ask_as_admin(opts, KeyDirectory.read)
+    found = stored.keys
+    marks = [role_of(e.name) is Role.WRITER and stored.of(e.label).is_gateway for e in found.keys]
     if opts.json:
-        click.echo(json.dumps({**keys_json(found), "keys": listed_json(found)}))
+        pairs = zip(listed_json(found), marks, strict=True)
+        listed = [{**each, "gateway": is_marked} for each, is_marked in pairs]
+        click.echo(json.dumps({**keys_json(found), "keys": listed}))
     else:
-        _print_keys(found)
+        _print_keys(found, marks)
 
 
-def _print_keys(found: KeysAre) -> None:
+def _print_keys(found: KeysAre, marks: Sequence[bool]) -> None:
     table = plain_table("name", "role", "state", "last used", "from", "created by", "id")
-    for each in found.keys:
+    for each, is_marked in zip(found.keys, marks, strict=True):
         use = each.last_use
         heard = ("", "") if use is None else (ago_text(use.ago_s), use.address.host)
-        role, state = str(role_of(each.name)), key_state(each, found)
+        role, state = str(role_of(each.name)) + ", gateway" * is_marked, key_state(each, found)
         table.add_row(each.label, role, state, *heard, each.maker, show_key_name(each.name))
     table_console().print(table, emoji=False)
     for line in key_lines(found):
@@ -340,7 +374,7 @@ Archivers need cluster.key too. The leader does not check that: restart them wit
 )
 @click.option("--undo", is_flag=True, help="Accept programs without a key again.")
 @_yes_option
-@_change_options
+@change_options
 def require(yes: bool, **options: Any) -> None:
     """Make all servers reject programs that have no key."""
     opts = GoalOptions(no_wait=False, **options)
@@ -367,7 +401,7 @@ restart the archivers with the new one.
 @click.argument("name")
 @click.option("--undo", is_flag=True, help="Accept the key again.")
 @_yes_option
-@_change_options
+@change_options
 def revoke(name: str, yes: bool, **options: Any) -> None:
     """Make all servers reject a key."""
     opts = GoalOptions(no_wait=False, **options)
@@ -381,17 +415,18 @@ def revoke(name: str, yes: bool, **options: Any) -> None:
 
 def _plan_and_apply(change: KeyChange, opts: GoalOptions, outcome: str, *, yes: bool) -> None:
     """Print the plan, ask for confirmation if it has warnings, and apply the change."""
-    plan = done = _ask(opts, lambda admin, deadline: change(admin, deadline, True))
+    plan = done = ask_as_admin(opts, lambda admin, deadline: change(admin, deadline, True))
     must_confirm = (
         bool(plan.steps and plan.warnings) and not (yes or opts.dry_run) and on_terminal()
     )
     if must_confirm or not opts.json:
-        click.echo(_plan_text(plan), err=opts.json)
+        click.echo(plan_text(plan.steps, plan.warnings), err=opts.json)
     if must_confirm and prompt("Continue? [y/N]").lower() not in ("y", "yes"):
         raise CommandError("not confirmed: nothing was changed", Status.NO)
     if not opts.dry_run:
-        advice = "it may have been done; run the same command again to be sure"
-        done = _apply(opts, lambda admin, deadline: change(admin, deadline, False), advice)
+        done = apply_as_admin(
+            opts, lambda admin, deadline: change(admin, deadline, False), REPEAT_ADVICE
+        )
     if opts.json:
         click.echo(json.dumps(_as_json(done, opts)))
     elif not opts.dry_run:
@@ -400,46 +435,6 @@ def _plan_and_apply(change: KeyChange, opts: GoalOptions, outcome: str, *, yes: 
             click.echo(
                 f"note: not yet confirmed by {', '.join(done.pending)}: the leader keeps trying"
             )
-
-
-def _ask(opts: GoalOptions, call: Callable[[KeyAdmin, float], Awaitable[Result]]) -> Result:
-    if own_key() is None:
-        raise CommandError(
-            "this command requires an admin's key: give --key FILE, or set CORFU_KEY "
-            "(corfu key init creates the first one)",
-            Status.USAGE,
-        )
-
-    async def ask() -> Result:
-        async with open_leader_client(opts) as cluster:
-            try:
-                return await call(KeyAdmin(cluster), cluster.endpoint.now() + opts.timeout)
-            except AccessError:
-                raise
-            except UsageError as error:
-                raise CommandError(f"refused: {error}", Status.NO) from error
-
-    return run(ask())
-
-
-def _apply(
-    opts: GoalOptions, change: Callable[[KeyAdmin, float], Awaitable[KeysChanged]], advice: str
-) -> KeysChanged:
-    """Apply a change. `advice` is shown if the outcome is unknown."""
-    try:
-        return _ask(opts, change)
-    except KeyboardInterrupt:
-        click.echo(advice, err=True)
-        raise
-    except UnavailableError as error:
-        if error.outcome != "unknown":
-            raise
-        raise CommandError(f"{error}; {advice}", Status.UNKNOWN) from error
-
-
-def _plan_text(plan: KeysChanged) -> str:
-    steps = f"plan:\n{_numbered(plan.steps)}" if plan.steps else "nothing to change"
-    return "\n".join([steps, *(f"warning: {each}" for each in plan.warnings)])
 
 
 def _as_json(done: KeysChanged, opts: GoalOptions) -> dict[str, object]:
