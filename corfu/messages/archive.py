@@ -128,6 +128,11 @@ class StreamState(Struct, frozen=True):
     topic_revision: int = 0
     is_hidden: bool = False
 
+    @property
+    def is_new_topic(self) -> bool:
+        """Whether a gateway has created the stream, and nobody has stored a policy for it yet."""
+        return (self.owner, self.version, self.topic_revision) == (PolicyOwner.TOPIC, 1, 0)
+
 
 class ArchiverInfo(Struct, frozen=True):
     """What an archiver reports about itself.

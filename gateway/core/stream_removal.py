@@ -10,12 +10,14 @@ from itertools import islice
 from typing import Protocol, TypeVar
 
 from corfu.client.log_client import LogClient
-from corfu.errors import UnavailableError
+from corfu.errors import NotMarkedError, UnavailableError
 from corfu.gateway.state.commands import BeginStreamRemoval, EndStreamRemoval, GatewayCommand
+from corfu.gateway.state.errors import Code, RefusedError
 from corfu.gateway.state.model import GatewayState
 from corfu.messages import NAMES_PER_MESSAGE_MAX, STREAMS_MAX, NamedStream
 
 from .checkpoints import request_deadline
+from .gateway_mark import require_mark
 from .recovery import BrokerSettings
 from .tasks import LOG
 
@@ -50,7 +52,7 @@ async def run_stream_removal(broker: StreamRemover) -> None:
                 broker.state.deleted.removing or _surplus(broker)
             ):
                 await remove_streams(broker, _surplus(broker))
-        except UnavailableError as error:
+        except (UnavailableError, RefusedError) as error:
             if broker.state.deleted:
                 LOG.warning("cannot free the names of deleted topics: %s", error)
             await broker.log.endpoint.sleep(broker.settings.maintenance_s)
@@ -70,15 +72,21 @@ async def remove_streams(broker: StreamRemover, count: int) -> None:
 
     Raises:
         UnavailableError: The cluster did not respond, or a replica is too old.
+        RefusedError: The gateway's key lacks the gateway mark.
     """
     directory = broker.log.directory
     # This comes first, because a removal that cannot end would block the names of its streams.
     await directory.open_removal(request_deadline(broker.log))
+    if count or broker.state.deleted.removing:
+        await require_mark(broker.log, "remove the streams of deleted topics")
     if count and not broker.state.deleted.removing:
         oldest = islice(broker.state.deleted.waiting, min(count, NAMES_PER_MESSAGE_MAX))
         await broker.write(BeginStreamRemoval(tuple(oldest)))
     removing = islice(broker.state.deleted.removing.items(), NAMES_PER_MESSAGE_MAX)
     if streams := [NamedStream(name, id_) for id_, name in removing]:
-        kept = await directory.remove_streams(streams, request_deadline(broker.log))
+        try:
+            kept = await directory.remove_streams(streams, request_deadline(broker.log))
+        except NotMarkedError as refusal:
+            raise RefusedError(Code.POLICY_VIOLATION, str(refusal)) from refusal
         removed = tuple(each.id for each in streams if each.id not in kept)
         await broker.write(EndStreamRemoval(removed, tuple(sorted(kept))))

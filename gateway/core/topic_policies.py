@@ -9,8 +9,12 @@ UnavailableError.
 from __future__ import annotations
 
 from collections.abc import Mapping
+from contextlib import suppress
+
+from msgspec.structs import replace
 
 from corfu.client.log_client import LogClient
+from corfu.errors import NotMarkedError
 from corfu.gateway.state.errors import Code, RefusedError
 from corfu.gateway.state.model import GatewayState
 from corfu.gateway.state.topics import Topic
@@ -19,6 +23,7 @@ from corfu.policy_arguments import TOMBSTONES_S
 from corfu.types import Offset, StreamId
 
 from .checkpoints import request_deadline
+from .gateway_mark import require_mark
 
 POLICY_CONFIGS = frozenset(
     {
@@ -105,13 +110,40 @@ async def check_policy_change(log: LogClient, topic: Topic, after: Mapping[str, 
             f"an admin has set what {topic.name} keeps: change that with `corfu retention set "
             "--stream`, or let the topic's configs decide with `corfu archive adopt`",
         )
+    if state.owner is PolicyOwner.TOPIC:
+        await require_mark(log, f"change what the topic {topic.name} keeps")
     return True
+
+
+async def check_deletion(log: LogClient, topic: Topic) -> None:
+    """Raise RefusedError if deleting a topic must delete its records, and this gateway cannot."""
+    state = await log.archive.state_of(topic.stream, request_deadline(log))
+    if state.owner is PolicyOwner.TOPIC:
+        await require_mark(log, f"delete the records of the topic {topic.name}")
+
+
+async def _set_policy(log: LogClient, wanted: TopicPolicy) -> None:
+    """Store a policy or, without the gateway mark, the nearest one that the leader accepts."""
+    try:
+        await log.archive.set_topic_policies([wanted], request_deadline(log))
+    except NotMarkedError as refusal:
+        state = await log.archive.state_of(wanted.stream, request_deadline(log))
+        if state.owner is not PolicyOwner.TOPIC:
+            nearest = replace(wanted, protects_only=True)
+        elif state.is_new_topic and wanted.policy == StreamPolicy():
+            nearest = TopicPolicy(wanted.stream, 0, wanted.policy)
+        elif wanted.policy == state.policy and not wanted.start:
+            return
+        else:
+            raise RefusedError(Code.POLICY_VIOLATION, str(refusal)) from refusal
+        # A refusal means that another gateway has just stored the new topic's policy.
+        with suppress(NotMarkedError):
+            await log.archive.set_topic_policies([nearest], request_deadline(log))
 
 
 async def hold_records(log: LogClient, state: GatewayState, stream: StreamId) -> None:
     """Keep all records of a stream until `store_policy` is called with a later state."""
-    held = TopicPolicy(stream, state.at, KEEP_FOREVER)
-    await log.archive.set_topic_policies([held], request_deadline(log))
+    await _set_policy(log, TopicPolicy(stream, state.at, KEEP_FOREVER))
 
 
 async def store_policy(
@@ -120,8 +152,7 @@ async def store_policy(
     """Store the policy of a stream's present topic. Delete the records below `deleted_at`."""
     topic = state.topic_of(stream)
     policy = StreamPolicy() if topic is None else policy_of(topic.configs, len(topic.partitions))
-    stored = TopicPolicy(stream, state.at, policy, Offset(deleted_at))
-    await log.archive.set_topic_policies([stored], request_deadline(log))
+    await _set_policy(log, TopicPolicy(stream, state.at, policy, Offset(deleted_at)))
 
 
 async def protect_topics(log: LogClient, state: GatewayState) -> None:

@@ -18,10 +18,14 @@ from corfu.messages import (
     RightsAre,
     RightsStatusIs,
     SetTopicPolicies,
+    StreamPolicy,
+    TopicPolicy,
 )
 from corfu.sequencer.events import OrderReceived, PendingEffects
 from corfu.sequencer.state.credentials import has_tenants, label_of, rules_of, valid_roles
+from corfu.sequencer.state.directory import Directory
 from corfu.sequencer.state.model import ApplyResult
+from corfu.sequencer.state.policies import state_of
 from corfu.sequencer.state.tenants import (
     ChangeKeyRights,
     ChangeMark,
@@ -41,11 +45,23 @@ MARKED_REQUESTS = (ListRights, ChangeRights, RemoveStreams, SetTopicPolicies)
 _NO_KEYS = "rights and quotas belong to keys, and this cluster has none: see `corfu key init`"
 
 
-def needs_mark(message: Message) -> bool:
-    """Return False for the forms of `MARKED_REQUESTS` that can neither delete nor reveal."""
+def needs_mark(directory: Directory, message: Message) -> bool:
+    """Return False for the forms of `MARKED_REQUESTS` that any writer may send."""
     if isinstance(message, RemoveStreams):
         return bool(message.streams)
+    if isinstance(message, SetTopicPolicies):
+        return not all(_is_within_retention(directory, topic) for topic in message.topics)
     return True
+
+
+def _is_within_retention(directory: Directory, topic: TopicPolicy) -> bool:
+    """Return True if a policy deletes at most what the log's retention, set by an admin, does.
+
+    `protects_only` leaves managed streams unchanged. The other case lets a new topic inherit the
+    log's retention; with revision 0, it loses against any policy that is stored concurrently.
+    """
+    is_default = topic == TopicPolicy(topic.stream, 0, StreamPolicy())
+    return topic.protects_only or (is_default and state_of(directory, topic.stream).is_new_topic)
 
 
 class TenantHandler:
@@ -73,7 +89,9 @@ class TenantHandler:
         def check_and_handle(message: Message, sender: Address, now: float) -> None:
             if not self._core.leads:
                 self._core.not_leader(message.request, sender)
-            elif self._counts_as_marked(message.request) or not needs_mark(message):
+            elif self._counts_as_marked(message.request) or not needs_mark(
+                self._core.directory, message
+            ):
                 handle(message, sender, now)
             else:
                 name = self.key_of_request(message.request)
