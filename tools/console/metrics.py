@@ -104,6 +104,8 @@ def exposition(
     ]
     help_text = "Received datagrams that were dropped, by reason."
     lines += _family("corfu_datagrams_dropped_total", help_text, drops, kind="counter")
+    for each in [] if kafka is None else _key_counters(kafka):
+        lines += _family(*each, kind="counter")
     lines += _commit_times(snapshot)
     return "\n".join(lines) + "\n"
 
@@ -393,6 +395,35 @@ def _gateway_gauges(kafka: GatewaySnapshot) -> list[tuple[str, str, list[Sample]
             "corfu_kafka_partition_end_offset",
             "A partition's next offset.",
             _within_series_limit(ends),
+        ),
+    ]
+
+
+def _key_counters(kafka: GatewaySnapshot) -> list[tuple[str, str, list[Sample]]]:
+    sizes: list[Sample] = []
+    delays: list[Sample] = []
+    for label, usage in sorted(kafka.usage.items()):
+        produce, fetch = ({"key": label, "direction": each} for each in ("produce", "fetch"))
+        sizes += [(produce, usage.produced_bytes), (fetch, usage.fetched_bytes)]
+        delays += [
+            (produce, usage.produce_throttled_ms / 1000),
+            (fetch, usage.fetch_throttled_ms / 1000),
+        ]
+    return [
+        (
+            "corfu_kafka_key_bytes_total",
+            "Bytes that a tenant, or a key with a quota, has produced or fetched at all gateways.",
+            sizes,
+        ),
+        (
+            "corfu_kafka_key_throttled_seconds_total",
+            "Time for which a key has exceeded its quota, summed over the gateways.",
+            delays,
+        ),
+        (
+            "corfu_kafka_key_denials_total",
+            "Operations that gateways have denied to a key.",
+            [({"key": label}, usage.denials) for label, usage in sorted(kafka.usage.items())],
         ),
     ]
 

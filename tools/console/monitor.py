@@ -15,9 +15,13 @@ from corfu.client.log_client import LogClient
 from corfu.errors import CorfuError, UnavailableError
 from corfu.keys import AccessKey, Role
 from corfu.messages import (
+    TENANTS_VERSION,
+    DirectoryIs,
+    GetDirectory,
     GroupsAre,
     GroupSummary,
     KeysAre,
+    ListAllKeys,
     ListGroups,
     ListKeys,
     is_internal,
@@ -42,7 +46,7 @@ from corfu.tools.cli.snapshot_json import snapshot_json
 from corfu.tools.cli.status_archive import ArchiveSizes, archive_json, read_sizes
 from corfu.tools.cli.stream_stats import ReadBudget, StreamMeter, StreamReport
 from corfu.tools.mirror.status import MirrorMonitor, MirrorStatus
-from corfu.types import ClusterId, Offset
+from corfu.types import Address, ClusterId, Offset
 
 from .metrics import Listing
 
@@ -193,10 +197,7 @@ class ClusterMonitor:
                     self._keys = await client.keys(health)
                 else:
                     leader = health.leader_address
-                    found = leader and await client.ask(
-                        leader, ListKeys(client.new_request()), KEYS_TIMEOUT_S
-                    )
-                    self._keys = found if isinstance(found, KeysAre) else None
+                    self._keys = None if leader is None else await _ask_keys(client, leader)
                 self._keys_until = time.monotonic() + _KEYS_FRESH_S
             return self._keys
 
@@ -308,6 +309,15 @@ class ClusterMonitor:
         if self._log is not None:
             (_, log), self._log = self._log, None
             await log.close()
+
+
+async def _ask_keys(client: AdminClient, leader: Address) -> KeysAre | None:
+    """Fetch the list of keys, with tenants if the leader supports them; None on failure."""
+    support = await client.ask(leader, GetDirectory(client.new_request()), SERVER_TIMEOUT_S)
+    has_tenants = isinstance(support, DirectoryIs) and support.version >= TENANTS_VERSION
+    message = (ListAllKeys if has_tenants else ListKeys)(client.new_request())
+    found = await client.ask(leader, message, KEYS_TIMEOUT_S)
+    return found if isinstance(found, KeysAre) else None
 
 
 async def _ask_listing(client: AdminClient, snapshot: ClusterSnapshot) -> Listing | None:

@@ -1,6 +1,6 @@
 // Kafka gateways and topics. Clicking a name expands its partitions.
 
-import { $, box, cell, counted, el, number, perSecond, put, row } from "./dom.js";
+import { $, box, cell, counted, el, number, perSecond, put, row, size } from "./dom.js";
 
 const opened = new Set();
 let last = null;
@@ -28,6 +28,15 @@ function draw() {
     cell(each.records_s === null ? "" : perSecond(each.records_s), "count"), cell(each.compacted ? "compacted" : ""),
   ], (each) => `${each.partition}: ends at ${number(each.end)}, ${each.leader === null ? "no leader" : `gateway ${each.leader}`}`);
   $("kafka-unlisted").textContent = last.topic_count > last.topics.length ? `Showing the busiest of ${number(last.topic_count)} topics.` : "";
+  $("key-usage").hidden = !last.keys.length;
+  put($("key-usage").tBodies[0], ...last.keys.map((each) => row(cell(each.name, "wraps"), ...[
+    size(each.produced_bytes), size(each.fetched_bytes), throttled(each.produce_throttled_ms),
+    throttled(each.fetch_throttled_ms), number(each.denials),
+  ].map((text) => cell(text, "count")))));
+}
+
+function throttled(ms) {
+  return ms ? `${number(Math.ceil(ms / 1000))} s` : "";
 }
 
 function fill(table, all, cells, partitionText) {
