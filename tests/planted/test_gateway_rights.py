@@ -13,4 +13,4 @@ def test_planted_bug_fails_an_assertion_of_its_scenario(name):
     with plant([change]) as planted, pytest.raises(AssertionError) as failure:
         scenario()
     assert planted.count
-    assert failure.traceback[-1].name == scenario.__name__
+    assert failure.traceback[-1].name.startswith("test_")

@@ -53,6 +53,7 @@ COMMANDS: dict[str, str] = {
     "calls": "corfu.tools.lab.bench.commands.calls:calls",
     "compare": "corfu.tools.lab.bench.commands.compare:compare_command",
     "kafka": "corfu.tools.lab.bench.commands.kafka:kafka",
+    "tenants": "corfu.tools.lab.bench.commands.tenants:tenants",
     "network": "corfu.tools.lab.bench.commands.network:network",
     "scale": "corfu.tools.lab.bench.commands.scale:scale",
 }
