@@ -114,6 +114,14 @@ class ScramHash(enum.IntEnum):
         return self.of(self.sign(salted, b"Client Key")), self.sign(salted, b"Server Key")
 
 
+def signing_key(secret: str, date: str, region: str) -> bytes:
+    """Return the key that signs Kinesis requests of one day and region (Signature Version 4)."""
+    key = f"AWS4{secret}".encode()
+    for part in (date, region, "kinesis", "aws4_request"):
+        key = hmac.digest(key, part.encode(), "sha256")
+    return key
+
+
 class _Secret(Struct, frozen=True):
     """Base class of keys. It prints only the key's name, even in tracebacks and pretty printers."""
 

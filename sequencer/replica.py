@@ -97,6 +97,7 @@ from .handlers.context import Handler
 from .handlers.directory import DirectoryHandler
 from .handlers.groups import ConsumerGroupHandler
 from .handlers.guarded import GuardedHandler
+from .handlers.kinesis import KinesisGatewayHandler
 from .handlers.status import EpochTimes, history_of, layout_is, registered, status_of
 from .handlers.tenants import MARKED_REQUESTS, TenantHandler
 from .handlers.tokens import (
@@ -217,6 +218,7 @@ class ReplicaCore:
         self.archive_handler = ArchiveHandler(self, self._out, self.directory_handler)
         self.backup_handler = BackupHandler(self._out)
         self.tenant_handler = TenantHandler(self, self._out, self.directory_handler)
+        self._kinesis_handler = KinesisGatewayHandler(self.directory_handler)
         self._handlers = self._table()
         for kind in MARKED_REQUESTS:
             self._handlers[kind] = self.tenant_handler.checking_mark(self._handlers[kind])
@@ -246,6 +248,7 @@ class ReplicaCore:
             **self.group_handler.handlers,
             **self.archive_handler.handlers,
             **self.tenant_handler.handlers,
+            **self._kinesis_handler.handlers,
             **GuardedHandler(
                 self, self.directory_handler, self.group_handler.is_remapping
             ).handlers,
@@ -312,6 +315,7 @@ class ReplicaCore:
             "reads_queued": self._scheduler.queued,
             "read_wait_us": round(1e6 * self._scheduler.wait_s(now)),
             "has_gateways": int(self.directory.has_gateways),
+            "kinesis_gateways": len(self._kinesis_handler.live(now)),
             "has_archive": int(self.directory.has_archive),
             "has_mirrors": int(has_mirrors(self.directory)),
             "retention_s": retention.time_s,

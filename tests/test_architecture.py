@@ -51,6 +51,7 @@ SHELLS = (
     "archiver/s3.py",
     "archiver/server.py",
     "gateway/server.py",
+    "gateway/kinesis/server.py",
     "sequencer/server.py",
     "sequencer/__main__.py",
     "storage_units/server.py",
@@ -77,7 +78,7 @@ LAYERS = {
         "kafka.rebalance",
         "kafka.handlers",
         "kafka.router",
-        "server",
+        "server kinesis",
     ),
 }
 """Layers of each server, lowest first. A module imports only from its own and lower layers."""

@@ -133,6 +133,8 @@ _ACTIONS: dict[type[messages.Message], str] = {
     messages.ListKeys: "listing the keys",
     messages.ListAllKeys: "listing the keys",
     messages.FindLogins: "running a gateway",
+    messages.GetSigningKeys: "running a gateway",
+    messages.ReportKinesisGateway: "running a gateway",
     messages.ListRights: "listing rights and quotas",
     messages.ChangeRights: "changing rights and quotas",
     messages.MarkGateway: "changing a gateway mark",

@@ -12,6 +12,7 @@ request id, and a reply has the id of its request. This package re-exports its m
 - `archive`: the archive, its archivers and the policies of streams.
 - `transactions`: guarded streams and conditional appends.
 - `tenants`: rights, quotas and gateway marks.
+- `kinesis`: signing keys and heartbeats of Kinesis gateways.
 """
 
 from corfu.messages.archive import *
@@ -23,6 +24,7 @@ from corfu.messages.keys import *
 from corfu.messages.kinds import NUMBERED
 from corfu.messages.kinds import REPLIES as REPLIES
 from corfu.messages.kinds import Message as Message
+from corfu.messages.kinesis import *
 from corfu.messages.paxos import *
 from corfu.messages.sequencer import *
 from corfu.messages.tenants import *

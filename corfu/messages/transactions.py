@@ -35,7 +35,7 @@ MIRROR_PREFIX = "mirror:"
 MIRROR_REGISTRY = "mirror:.targets"
 """The table that maps each stream that a mirror writes to that mirror's name."""
 
-_INTERNAL_PREFIXES = (DONE_PREFIX, MIRROR_PREFIX)
+_INTERNAL_PREFIXES = (DONE_PREFIX, MIRROR_PREFIX, "kinesis:")
 
 
 class GuardedKind(enum.IntEnum):
@@ -63,7 +63,8 @@ def guarded_refusal(name: str) -> str:
     """Return the reason for refusing a plain append to a guarded stream."""
     return (
         f"the stream {name!r} {IS_GUARDED}: write to it with log.stream(name, guarded=True) or "
-        "log.table(name). Programs from before guarded streams cannot read it either"
+        "log.table(name), or corfu table put. Programs from before guarded streams cannot read it "
+        "either"
     )
 
 

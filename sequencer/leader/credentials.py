@@ -251,10 +251,8 @@ class KeyHandler:
         if not is_marked(directory, requester):
             label = (requester and label_of(directory, requester)) or "NAME"
             advice = f"an admin can run `corfu key gateway add {label}`"
-            epoch, text = (
-                self._context.state.active.epoch,
-                f"a Kinesis gateway {NOT_MARKED}: {advice}",
-            )
+            text = f"a Kinesis gateway {NOT_MARKED}: {advice}"
+            epoch = self._context.state.active.epoch
             return Rejected(message.request, epoch, Rejection.MALFORMED, text)
         keys = tuple(
             SigningKey(key.name, signing_key(key.text(), message.date, message.region))

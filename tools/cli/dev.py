@@ -25,6 +25,7 @@ from corfu.types import SyncMode
 
 from .archive_settings import ArchiveChange, HotLimits, apply_plan, archive_options, plan_change
 from .failure import CommandError, Status
+from .gateway_kinesis import KINESIS_PORT, require_kinesis_extra
 from .local_cluster import SERVING_S_MAX, LocalCluster, Shape, open_cluster, set_option
 from .options import output_option, use_key
 from .processes import exit_text, last_line
@@ -34,6 +35,7 @@ from .tables import counted
 DEFAULT_FOLDER = Path("corfu-dev")
 KAFKA_PORT = 9092
 KAFKA_VARIABLE = "KAFKA_BOOTSTRAP_SERVERS"
+KINESIS_VARIABLE = "AWS_ENDPOINT_URL_KINESIS"
 COMMAND_INTERRUPT_S = 3.0
 """Time for COMMAND to exit by itself after Ctrl-C, which it also gets from the terminal."""
 COMMAND_TERMINATE_S = 5.0
@@ -47,6 +49,7 @@ Examples:
   corfu dev --keys                        require access keys; yours is DIR/admin.key
   corfu dev --kafka                       Kafka clients connect to 127.0.0.1:9092
   corfu dev --gateways 3                  the same with three gateways, on consecutive ports
+  corfu dev --kinesis                     Kinesis clients use http://127.0.0.1:4567
   corfu dev --archive --hot 10m           archive the log, so that streams can have policies
   corfu dev --data drill --restore URL    create the cluster from a backup (see corfu backup)
   corfu dev --sequencers 1 --chains 1 --replicas 1
@@ -116,6 +119,15 @@ The archive cannot be turned off again: later runs on the folder start its archi
     metavar="N",
     help=f"Use gateway ports from N upwards, 0 for any; implies --kafka.  [default: {KAFKA_PORT}]",
 )
+@click.option(
+    "--kinesis", is_flag=True, help=f"Run a Kinesis gateway too; sets {KINESIS_VARIABLE}."
+)
+@click.option(
+    "--kinesis-port",
+    type=click.IntRange(0, 65535),
+    metavar="N",
+    help=f"Use this Kinesis port, 0 for any; implies --kinesis.  [default: {KINESIS_PORT}]",
+)
 @click.option("--archive", is_flag=True, help="Run an archiver too, and turn the archive on.")
 @click.option(
     "--archivers",
@@ -141,6 +153,8 @@ def dev(
     kafka: bool,
     gateways: int | None,
     kafka_port: int | None,
+    kinesis: bool,
+    kinesis_port: int | None,
     archive: bool,
     archivers: int | None,
     hot: HotLimits | None,
@@ -169,6 +183,8 @@ def dev(
         from .gateway import require_extra
 
         require_extra()
+    if kinesis := kinesis or kinesis_port is not None:
+        require_kinesis_extra()
     restore = local_restore(restore_url, restore_end, store, archivers or 1)
     cluster = open_cluster(
         folder.absolute(), lambda known: _shape(folder, known, _given(requested)), settings, restore
@@ -177,6 +193,8 @@ def dev(
     try:
         if kafka:
             cluster.add_gateways(gateways or 1, KAFKA_PORT if kafka_port is None else kafka_port)
+        if kinesis:
+            cluster.add_kinesis_gateway(KINESIS_PORT if kinesis_port is None else kinesis_port)
         change = _add_archivers(cluster, ArchiveChange(hot, store, archivers), is_wanted=archive)
         status = asyncio.run(_run(cluster, change, command, as_json=output == "json"))
     finally:
@@ -308,9 +326,14 @@ def _announce(cluster: LocalCluster, *, quiet: bool) -> None:
         click.echo(f"export CORFU_CLUSTER={cluster.cluster}")
         if cluster.key is not None:
             click.echo(f"export CORFU_KEY={shlex.quote(str(cluster.key))}")
-        if cluster.kafka:
-            click.echo(f"export {KAFKA_VARIABLE}={cluster.kafka}")
+        for name, value in _gateway_variables(cluster).items():
+            click.echo(f"export {name}={value}")
         click.echo("Ctrl-C stops it")
+
+
+def _gateway_variables(cluster: LocalCluster) -> dict[str, str]:
+    variables = {KAFKA_VARIABLE: cluster.kafka, KINESIS_VARIABLE: cluster.kinesis}
+    return {name: value for name, value in variables.items() if value}
 
 
 async def _watch(cluster: LocalCluster) -> None:
@@ -334,9 +357,8 @@ async def _run_command(
     cluster: LocalCluster, command: tuple[str, ...], stopped: asyncio.Future[int]
 ) -> int:
     """Run the command until it exits or a stop signal arrives. Return its exit status."""
-    kafka = {KAFKA_VARIABLE: cluster.kafka} if cluster.kafka else {}
     try:
-        popen = _spawn(command, _environment(cluster.cluster) | kafka)
+        popen = _spawn(command, _environment(cluster.cluster) | _gateway_variables(cluster))
     except OSError as error:
         raise CommandError(f"cannot run {command[0]}: {error.strerror}", Status.USAGE) from error
     # Wait in a thread, because the wait for a child process blocks.

@@ -1,4 +1,4 @@
-"""The command group `corfu gateway`, with `kafka` and `upgrade`."""
+"""The command group `corfu gateway`, with `kafka` and `upgrade`, and other modules' subcommands."""
 
 from __future__ import annotations
 
@@ -27,6 +27,7 @@ from corfu.messages import KeyHash
 
 from .compression_options import dictionary_option
 from .failure import CommandError, Status
+from .gateway_kinesis import kinesis
 from .gateway_release import release
 from .listener_option import MECHANISMS, ROLES, ListenerFlags, parse_listener
 from .options import TIMEOUT_S, cluster_option, output_option, own_key, require_role, timeout_option
@@ -48,7 +49,7 @@ def require_extra() -> None:
 
 @click.group(epilog="Example: corfu gateway kafka --listen 127.0.0.1:9092")
 def gateway() -> None:
-    """Serve the log to Kafka clients."""
+    """Serve the log to Kafka and Kinesis clients."""
 
 
 @gateway.command(
@@ -239,6 +240,7 @@ def upgrade(cluster: str, timeout: float, output: str) -> None:
         click.echo(f"raised the gateway level from {before} to {LATEST_LEVEL}")
 
 
+gateway.add_command(kinesis)
 gateway.add_command(release)
 
 

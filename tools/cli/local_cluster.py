@@ -53,7 +53,8 @@ from .processes import READY_S_MAX, Process, Program, Role, stop_all
 
 HOST = "127.0.0.1"
 _PROTOCOLS = {socket.SOCK_DGRAM: "UDP", socket.SOCK_STREAM: "TCP"}
-_CLIENT_ROLES = ("archiver", "gateway")
+_GATEWAY_ROLES = ("gateway", "kinesis")
+_CLIENT_ROLES = ("archiver", *_GATEWAY_ROLES)
 """The processes that are started once the cluster serves."""
 
 FORMAT = 1
@@ -174,6 +175,7 @@ class LocalCluster:
         self.processes: list[Process] = []
         self._lock = lock
         self._gateways: list[Program] = []
+        self._kinesis: list[Program] = []
         self._archivers: list[Program] = []
 
     def add_archivers(self, count: int, more: Sequence[str] = ()) -> None:
@@ -216,6 +218,21 @@ class LocalCluster:
             )
             self._gateways.append(Program("gateway", id_, address, self.folder, argv))
 
+    def add_kinesis_gateway(self, port: int = 0, more: Sequence[str] = ()) -> None:
+        """Make `start` also run a Kinesis gateway, with `more` options. Port 0 picks a free one."""
+        address = Address(HOST, port or free_base_port(1, socket.SOCK_STREAM))
+        _check_port(address, "another --kinesis-port may be free", socket.SOCK_STREAM)
+        argv = (
+            *(sys.executable, "-m", "corfu.tools", "gateway", "kinesis", "--listen", str(address)),
+            *("--cluster", self.cluster, *(("--key", str(self.key)) if self.key else ()), *more),
+        )
+        self._kinesis.append(Program("kinesis", len(self._kinesis) + 1, address, self.folder, argv))
+
+    @property
+    def kinesis(self) -> str:
+        """The endpoint of the first Kinesis gateway; empty if there is none."""
+        return f"http://{self._kinesis[0].address}" if self._kinesis else ""
+
     @property
     def kafka(self) -> str:
         """The bootstrap servers for Kafka clients; empty if there are no gateways."""
@@ -244,7 +261,7 @@ class LocalCluster:
             server_program(self.folder, "sequencer", id_, address, chosen + key)
             for id_, address in self.shape.sequencer_addresses().items()
         ]
-        return storage + sequencers + self._archivers + self._gateways
+        return storage + sequencers + self._archivers + self._gateways + self._kinesis
 
     async def start(self) -> None:
         """Start every process and wait until each is ready. On failure, all are stopped.
@@ -270,12 +287,12 @@ class LocalCluster:
         self._write_description()
 
     async def _start_clients(self) -> None:
-        if self._gateways or self._archivers:
+        if self._gateways or self._kinesis or self._archivers:
             await self.serving()
         started = [Process(p, self._log(p)) for p in self.programs() if p.role in _CLIENT_ROLES]
         self.processes += started
         for process in started:
-            is_gateway = process.program.role == "gateway"
+            is_gateway = process.program.role in _GATEWAY_ROLES
             await process.ready(GATEWAY_READY_S_MAX if is_gateway else READY_S_MAX)
 
     def _require_own_folders(self) -> None:
@@ -354,7 +371,9 @@ class LocalCluster:
         killed = []
         try:
             # Stop the gateways first: they need a running cluster to deregister.
-            killed += await stop_all([p for p in self.processes if p.program.role == "gateway"])
+            killed += await stop_all(
+                [p for p in self.processes if p.program.role in _GATEWAY_ROLES]
+            )
         finally:
             killed += await stop_all(self.processes)
         self.processes = []
@@ -379,6 +398,7 @@ class LocalCluster:
             "cluster": self.cluster,
             **({} if self.key is None else {"key": str(self.key)}),
             **({"kafka": self.kafka} if self.kafka else {}),
+            **({"kinesis": self.kinesis} if self.kinesis else {}),
             "processes": [
                 {
                     "role": program.role,
@@ -386,7 +406,7 @@ class LocalCluster:
                     "pid": pids.get(program.name),
                     "argv": list(program.argv),
                     "address": str(program.address),
-                    **({} if program.role == "gateway" else {"data": str(program.data)}),
+                    **({} if program.role in _GATEWAY_ROLES else {"data": str(program.data)}),
                 }
                 for program in self.programs()
             ],

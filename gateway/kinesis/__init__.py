@@ -1,0 +1,1 @@
+"""The Kinesis gateway, which serves the API of Amazon Kinesis Data Streams (docs/kinesis.md)."""

@@ -1,0 +1,56 @@
+"""A gateway's background tasks: heartbeats to the leader, and the maintenance of its caches."""
+
+from __future__ import annotations
+
+from corfu.errors import CorfuError
+from corfu.gateway.core.tasks import LOG
+from corfu.messages import (
+    KINESIS_REPORT_S,
+    KinesisGatewaysAre,
+    KinesisGatewayStatus,
+    ReportKinesisGateway,
+)
+
+from .app import KinesisApp
+
+_CATCH_UP_S = 5.0
+
+
+async def report_status(
+    app: KinesisApp, url: str, version: str, *, is_stopping: bool = False
+) -> None:
+    """Send the leader one heartbeat. Raises the errors of `DirectoryClient.ask`."""
+    log = app.service.log
+    status = KinesisGatewayStatus(url, version, app.service.followers.subscriptions, app.counters())
+    message = ReportKinesisGateway(log.endpoint.new_request(), status, is_stopping)
+    deadline = log._deadline(KINESIS_REPORT_S)
+    await log.directory.expect(KinesisGatewaysAre, message, deadline, "report to the leader")
+
+
+async def run_heartbeats(app: KinesisApp, url: str, version: str) -> None:
+    """Report to the leader until cancelled. Requests are served whether or not this succeeds."""
+    has_failed = False
+    while True:
+        try:
+            await report_status(app, url, version)
+            has_failed = False
+        except CorfuError as error:
+            if not has_failed:
+                LOG.warning("corfu status cannot show this gateway: %s", error)
+            has_failed = True
+        await app.service.log.endpoint.sleep(KINESIS_REPORT_S)
+
+
+async def run_maintenance(app: KinesisApp) -> None:
+    """Free old chunks, and keep the catalog near the tail, so that no request has much to read."""
+    service, has_failed = app.service, False
+    while True:
+        await service.log.endpoint.sleep(_CATCH_UP_S)
+        service.cache.evict()
+        try:
+            await service.catalog.catch_up(service.log._deadline(None))
+            has_failed = False
+        except CorfuError as error:
+            if not has_failed:
+                LOG.warning("cannot read the shards of streams: %s", error)
+            has_failed = True

@@ -1,0 +1,179 @@
+"""A gateway's copy of the table `kinesis:streams`.
+
+`corfu.Table` cannot serve here: the offset of a row's entry is the boundary of a resharding, and a
+table does not report it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from contextlib import aclosing
+
+from corfu.backend import KEPT
+from corfu.client.log_client import LogClient
+from corfu.conditions import Condition
+from corfu.errors import ChangedError, UnavailableError
+from corfu.labels import new_record
+from corfu.messages import GuardedInfo
+from corfu.places import EARLIEST, OnLost
+from corfu.runtime.event_loop import background_task
+from corfu.stream_records import StreamRecord
+from corfu.types import Offset
+
+from .errors import ErrorType, KinesisError
+from .rows import TABLE, StreamRow, decode_row, encode_row
+
+
+class StreamCatalog:
+    """The rows of all streams. It reads the log only when a caller needs a later offset.
+
+    A row may be newer than `offset`. That is harmless, because it includes the earlier shards.
+
+    Attributes:
+        table: The table's stream.
+        offset: Every row below this offset has been applied, or a later version of it.
+    """
+
+    def __init__(self, log: LogClient, table: GuardedInfo, on_lost: OnLost) -> None:
+        """With `on_lost="skip"`, ignore that trimmed or lost offsets may have held rows."""
+        self.table = table
+        self.offset = self._wanted = table.start
+        self._log = log
+        self._on_lost: OnLost = on_lost
+        self._rows: dict[str, tuple[Offset, StreamRow | None]] = {}
+        self._without_rows: set[Offset] = set()
+        self._reading: asyncio.Task[None] | None = None
+
+    def row(self, name: str) -> StreamRow | None:
+        """Return a stream's row; None if it has none. Raises KinesisError if it is unreadable."""
+        offset, row = self._rows.get(name, (None, None))
+        if row is None and offset is not None:
+            raise KinesisError(
+                ErrorType.INTERNAL_FAILURE,
+                f"this gateway cannot read the shards of stream {name} at offset {offset}: a newer "
+                "version may have written them, so upgrade it",
+            )
+        return row
+
+    def rows(self) -> dict[str, StreamRow]:
+        """Return all readable rows, by the stream's name."""
+        return {name: row for name, (_, row) in self._rows.items() if row is not None}
+
+    def apply(self, record: StreamRecord) -> None:
+        """Store a record of the table, unless a later version of its row is known."""
+        name, offset = (record.key or b"").decode(errors="replace"), record.position.offset
+        if name not in self._rows or self._rows[name][0] < offset:
+            self._rows[name] = offset, decode_row(record.data or b"", offset)
+
+    def on_applied(self, start: Offset, end: Offset) -> None:
+        """Record that another reader has applied all the table's records in `[start, end)`."""
+        if start <= self.offset:
+            self.offset = max(self.offset, end)
+
+    def on_put(self, offset: Offset) -> None:
+        """Record that this gateway has appended records at an offset, which then has no row.
+
+        A gateway that is the log's only writer thus answers puts without reading.
+        """
+        self._without_rows.add(offset)
+
+    async def catch_up(self, deadline: float) -> Offset:
+        """Reach a tail that is confirmed during this call, and return it. See `reach`."""
+        tail = (await self._log._backend.edges(deadline)).tail
+        await self.reach(tail, deadline)
+        return tail
+
+    async def reach(self, until: Offset, deadline: float) -> None:
+        """Wait until `offset` is at least `until`, which is granted. Callers share one read.
+
+        Raises:
+            UnavailableError: The deadline has passed. The read continues.
+            TrimmedError, LostError: Rows may be missing.
+        """
+        self._wanted = max(self._wanted, until)
+        while self._skip_puts() < until:
+            if self._reading is None or self._reading.done():
+                self._reading = background_task(asyncio.get_running_loop(), self._read())
+                # If all callers have left, the next one repeats the read and gets its error.
+                self._reading.add_done_callback(lambda task: task.cancelled() or task.exception())
+            reading = self._reading
+            await asyncio.wait((reading,), timeout=max(0.0, deadline - self._log._now()))
+            if not reading.done():
+                raise UnavailableError(f"the table {TABLE} is still catching up")
+            reading.result()
+
+    async def update(
+        self,
+        name: str,
+        change: Callable[[StreamRow | None], Awaitable[StreamRow]],
+        deadline: float,
+    ) -> StreamRow:
+        """Replace a row by compare-and-set, and return it. `change` is repeated after a conflict.
+
+        Raises the errors of `change`, `reach` and `Log.append`.
+        """
+        backend = self._log._backend
+        next_pause_s = backend.new_backoff()
+        while True:
+            await self.catch_up(deadline)
+            snapshot, version = self.offset, self._rows.get(name)
+            old = self.row(name)
+            if (new := await change(old)) == old:
+                return new
+
+            async def check(
+                _start: Offset, until: Offset, by: float, version: object = version
+            ) -> Offset:
+                await self.reach(until, by)
+                if self._rows.get(name) is not version:
+                    raise ChangedError(f"another request has changed stream {name}")
+                return until
+
+            keys, data = {self.table.id: [name.encode()]}, encode_row(new)
+            record = new_record(TABLE, data, name.encode(), (), None)
+            try:
+                condition = Condition(snapshot, keys, keys, check)
+                (position,) = await backend.append_if((record,), condition, deadline)
+            except ChangedError:
+                if self._log._now() >= deadline:
+                    raise
+                await self._log.endpoint.sleep(next_pause_s())
+            else:
+                self.apply(StreamRecord(TABLE, position, data, record.key))
+                return decode_row(data, position.offset) or new
+
+    def _skip_puts(self) -> Offset:
+        while self.offset in self._without_rows:
+            self._without_rows.remove(self.offset)
+            self.offset = Offset(self.offset + 1)
+        return self.offset
+
+    async def _read(self) -> None:
+        log, backend = self._log, self._log._backend
+        start, end = self.offset, self._wanted
+        while start < end:
+            await self._apply_range(start, end)
+            is_archived, start = start < backend.archived_until, end
+            if is_archived:
+                # Compaction may have removed a row in favour of a version beyond `end`. It has not
+                # passed a tail that is confirmed now.
+                end = (await backend.edges(log._deadline(None))).tail
+        self.offset = max(self.offset, end)
+        self._without_rows = {each for each in self._without_rows if each >= self.offset}
+
+    async def _apply_range(self, start: Offset, end: Offset) -> None:
+        log, skips = self._log, self._on_lost == "skip"
+        begin = max(start, log._backend.known.trim_mark) if skips else start
+        batches = log._select_streams(
+            {self.table.id: TABLE},
+            begin,
+            end,
+            EARLIEST if skips else begin,
+            on_lost=self._on_lost,
+            rules=KEPT,
+        )
+        async with aclosing(batches):
+            async for batch in batches:
+                for record in batch.records:
+                    self.apply(record)

@@ -1,0 +1,219 @@
+"""Reads a stream from the log as chunks of decoded entries, which the readers of its shards share.
+
+Every shard's records are spread over all entries of the stream. Without the cache, each shard's
+reader would fetch and hash the whole stream.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import base64
+from bisect import bisect_left, bisect_right, insort
+from collections import deque
+from collections.abc import AsyncGenerator
+from contextlib import aclosing
+from operator import attrgetter
+from typing import NamedTuple
+
+from msgspec import Struct, field
+
+from corfu.backend import KEPT
+from corfu.client.log_client import LogClient
+from corfu.client.value import Value
+from corfu.errors import TrimmedError
+from corfu.filters import Filter
+from corfu.messages import NamedStream
+from corfu.runtime.event_loop import background_task
+from corfu.runtime.loggers import GATEWAY_LOG
+from corfu.stream_records import RecordSelector, StreamRecord
+from corfu.types import Offset, State, StreamId
+
+from .catalog import StreamCatalog
+from .shards import HASH_HEADER, hash_key, parse_hash_key
+
+CACHE_BYTES = 128 << 20
+CACHE_S = 10.0
+"""A chunk is dropped after this time, because retention or compaction may delete its records."""
+
+_CHUNK_BYTES = 4 << 20
+_LOAD_S = 0.5
+"""A load ends after this time, even if it has found nothing."""
+_LOADS_MAX = 8
+_OVERHEAD_BYTES = 250
+"""The memory for a record or a chunk, besides keys and data."""
+
+HashedRecord = tuple[int, int, str, bytes]
+"""A record's hash key, index in its entry, partition key and data."""
+
+
+class DecodedEntry(NamedTuple):
+    """A stream's records in one entry, and the time at which the entry was appended."""
+
+    offset: Offset
+    time_ms: int
+    records: list[HashedRecord]
+
+
+class Chunk(Struct, eq=False):
+    """All entries of a stream at the offsets `[start, end)`."""
+
+    stream: StreamId
+    start: Offset
+    end: Offset
+    entries: list[DecodedEntry] = field(default_factory=list)
+    size_bytes: int = _OVERHEAD_BYTES
+
+    def entries_from(self, offset: Offset) -> list[DecodedEntry]:
+        """Return the entries at and above an offset."""
+        return self.entries[bisect_left(self.entries, offset, key=attrgetter("offset")) :]
+
+
+def hashed(record: StreamRecord) -> HashedRecord:
+    """Return a record as Kinesis clients see it. Every record has a partition key and data."""
+    key = record.key or b"%d" % record.slot
+    try:
+        text = key.decode()
+    except UnicodeDecodeError:
+        key = base64.b64encode(key)
+        text = key.decode()
+    explicit = parse_hash_key(dict(record.headers).get(HASH_HEADER)) if record.headers else None
+    hash_ = hash_key(key) if explicit is None else explicit
+    return hash_, record.position.index, text, record.data or b""
+
+
+class ChunkCache:
+    """Loads chunks, and keeps the newest ones.
+
+    Attributes:
+        size_bytes: The approximate memory of the cached chunks.
+        lost_entries: How often a read has skipped an offset without an intact copy.
+    """
+
+    def __init__(
+        self, log: LogClient, catalog: StreamCatalog, bytes_max: int = CACHE_BYTES
+    ) -> None:
+        self.size_bytes = self.lost_entries = 0
+        self._log = log
+        self._catalog = catalog
+        self._bytes_max = bytes_max
+        self._by_stream: dict[StreamId, list[Chunk]] = {}
+        """Sorted by start. Chunks may overlap."""
+        self._by_age: deque[tuple[float, Chunk]] = deque()
+        self._loads: dict[tuple[StreamId, Offset], asyncio.Task[Chunk]] = {}
+        self._load_semaphore = asyncio.Semaphore(_LOADS_MAX)
+
+    async def chunk_at(self, stream: NamedStream, offset: Offset, tail: Offset) -> Chunk:
+        """Return a chunk that includes an offset below the tail. Raises the errors of a scan."""
+        self.evict()
+        chunks = self._by_stream.get(stream.id, [])
+        after = bisect_right(chunks, offset, key=attrgetter("start"))
+        if after and offset < chunks[after - 1].end:
+            return chunks[after - 1]
+        key = stream.id, offset
+        if (load := self._loads.get(key)) is None:
+            end = min(tail, chunks[after].start) if after < len(chunks) else tail
+            loading = self._load(stream, offset, end)
+            load = self._loads[key] = background_task(asyncio.get_running_loop(), loading)
+            # If all readers have left, the next one repeats the load and gets its error.
+            load.add_done_callback(lambda task: task.cancelled() or task.exception())
+        return await asyncio.shield(load)
+
+    async def follow(self, stream: NamedStream, start: Offset) -> AsyncGenerator[Offset, None]:
+        """Cache a stream's entries as they are appended. Yield the end of each new chunk."""
+        async with aclosing(self._scan(stream, start, None)) as chunks:
+            async for chunk in chunks:
+                self._add(chunk)
+                yield chunk.end
+
+    def evict(self) -> None:
+        """Drop the oldest chunks, until the others are within the limits of age and size."""
+        by_age, oldest = self._by_age, self._log._now() - CACHE_S
+        while by_age and (self.size_bytes > self._bytes_max or by_age[0][0] < oldest):
+            _, chunk = by_age.popleft()
+            chunks = self._by_stream[chunk.stream]
+            first = bisect_left(chunks, chunk.start, key=attrgetter("start"))
+            del chunks[chunks.index(chunk, first)]
+            self.size_bytes -= chunk.size_bytes
+            if not chunks:
+                del self._by_stream[chunk.stream]
+
+    def _add(self, chunk: Chunk) -> None:
+        insort(self._by_stream.setdefault(chunk.stream, []), chunk, key=attrgetter("start"))
+        self._by_age.append((self._log._now(), chunk))
+        self.size_bytes += chunk.size_bytes
+        self.evict()
+
+    async def _load(self, stream: NamedStream, start: Offset, end: Offset) -> Chunk:
+        whole = Chunk(stream.id, start, start)
+        try:
+            async with self._load_semaphore, aclosing(self._scan(stream, start, end)) as chunks:
+                until = self._log._now() + _LOAD_S
+                async for chunk in chunks:
+                    whole.end = chunk.end
+                    whole.entries += chunk.entries
+                    whole.size_bytes += chunk.size_bytes
+                    if whole.size_bytes >= _CHUNK_BYTES or self._log._now() >= until:
+                        break
+        finally:
+            del self._loads[stream.id, start]
+        self._add(whole)
+        return whole
+
+    async def _scan(
+        self, stream: NamedStream, start: Offset, end: Offset | None
+    ) -> AsyncGenerator[Chunk, None]:
+        """Yield adjacent chunks that cover `[start, end)`. Skip deleted and lost entries.
+
+        The catalog's table is read too, which saves a subscriber a second read.
+        """
+        log, table = self._log, self._catalog.table
+        names = {stream.id: stream.name, table.id: table.name}
+        while end is None or start < end:
+            selector = RecordSelector(names, None, 0, None, log._backend.codec, may_be_shaped=False)
+            scan = log._joined_scan(start, end, log._timeout_s, Filter(frozenset(names)), KEPT)
+            try:
+                async with aclosing(scan):
+                    async for values in scan:
+                        left = deque(values)
+                        while left:
+                            chunk = self._decode(Chunk(stream.id, start, start), left, selector)
+                            start = chunk.end
+                            yield chunk
+                reached = start if end is None else end
+            except TrimmedError as error:
+                reached = error.trim_mark if end is None else min(error.trim_mark, end)
+            if reached > start:
+                yield Chunk(stream.id, start, reached)
+                start = reached
+
+    def _decode(self, chunk: Chunk, values: deque[Value], selector: RecordSelector) -> Chunk:
+        """Move values into an empty chunk until it is full."""
+        has_gap = chunk.start < self._log._backend.archived_until
+        while values and chunk.size_bytes < _CHUNK_BYTES:
+            value = values.popleft()
+            chunk.end = Offset(value.offset + 1)
+            has_gap |= value.state in (State.TRIMMED, State.LOST)
+            if value.state is State.LOST:
+                self.lost_entries += 1
+                if self.lost_entries.bit_count() == 1:
+                    GATEWAY_LOG.warning("a reader has skipped the lost offset %d", value.offset)
+            elif value.state is State.DATA and (records := self._records(value, selector)):
+                chunk.entries.append(
+                    DecodedEntry(value.offset, value.timestamp_us // 1000, records)
+                )
+                chunk.size_bytes += sum([_OVERHEAD_BYTES + len(e[2]) + len(e[3]) for e in records])
+        if not has_gap:
+            self._catalog.on_applied(chunk.start, chunk.end)
+        return chunk
+
+    def _records(self, value: Value, selector: RecordSelector) -> list[HashedRecord]:
+        found: list[HashedRecord] = []
+        log, table, is_done = self._log, self._catalog.table.name, False
+        while not is_done:
+            is_done = selector.take(value)
+            for record in selector.batch(log._read, log._now()).records:
+                if record.stream == table:
+                    self._catalog.apply(record)
+                else:
+                    found.append(hashed(record))
+        return found

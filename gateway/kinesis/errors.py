@@ -1,0 +1,55 @@
+"""The errors that the gateway reports to Kinesis clients."""
+
+from __future__ import annotations
+
+import enum
+
+
+class ErrorType(enum.StrEnum):
+    """The `__type` of an error response, from which an SDK chooses its exception class."""
+
+    ACCESS_DENIED = "AccessDeniedException"
+    DRY_RUN = "DryRunOperationException"
+    INCOMPLETE_SIGNATURE = "IncompleteSignatureException"
+    INTERNAL_FAILURE = "InternalFailureException"
+    INVALID_ARGUMENT = "InvalidArgumentException"
+    INVALID_SIGNATURE = "InvalidSignatureException"
+    IN_USE = "ResourceInUseException"
+    LIMIT_EXCEEDED = "LimitExceededException"
+    MISSING_AUTHENTICATION = "MissingAuthenticationTokenException"
+    NOT_FOUND = "ResourceNotFoundException"
+    SERIALIZATION = "SerializationException"
+    THROUGHPUT_EXCEEDED = "ProvisionedThroughputExceededException"
+    UNKNOWN_OPERATION = "UnknownOperationException"
+    UNRECOGNIZED_CLIENT = "UnrecognizedClientException"
+    VALIDATION = "ValidationException"
+
+    @property
+    def status(self) -> int:
+        """The HTTP status. SDKs retry a request after status 500."""
+        return 500 if self is ErrorType.INTERNAL_FAILURE else 400
+
+
+class KinesisError(Exception):
+    """A refused or failed request. Its text is sent to the client."""
+
+    def __init__(self, type_: ErrorType, message: str) -> None:
+        super().__init__(message)
+        self.type = type_
+
+
+def invalid_argument(message: str) -> KinesisError:
+    """Return the error for a well-formed request with an unusable value."""
+    return KinesisError(ErrorType.INVALID_ARGUMENT, message)
+
+
+def not_found(what: str) -> KinesisError:
+    """Return the error for a missing stream, shard or consumer."""
+    return KinesisError(ErrorType.NOT_FOUND, f"{what} not found")
+
+
+def check_limit(count: int, limit: int, what: str) -> None:
+    """Raise KinesisError if a change would give a stream more than `limit` of something."""
+    if count > limit:
+        text = f"a stream has at most {limit:,} {what}, and this one would have {count:,}"
+        raise KinesisError(ErrorType.LIMIT_EXCEEDED, text)

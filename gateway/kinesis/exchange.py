@@ -1,0 +1,156 @@
+"""One HTTP request and its response over ASGI, with limits on their memory and their time."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Mapping
+from typing import Any
+
+from .errors import ErrorType, KinesisError
+from .signatures import HttpHead
+
+AsgiMessage = Mapping[str, Any]
+Receive = Callable[[], Awaitable[AsgiMessage]]
+Send = Callable[[AsgiMessage], Awaitable[None]]
+
+BODY_S = 30.0
+"""The time in which a client must send a request's body."""
+STALL_S = 60.0
+"""A response is abandoned when its client has taken nothing for this long."""
+
+_DISCARD_BYTES_MAX = 64 << 20
+_PIECE_BYTES = 256 << 10
+
+
+class ClientGoneError(Exception):
+    """The client has disconnected, or has stopped sending or reading."""
+
+
+class BufferBudget:
+    """The bytes that all requests, or all responses, hold in memory."""
+
+    def __init__(self, bytes_max: int) -> None:
+        self.held_bytes = 0
+        self._bytes_max = bytes_max
+
+    def take(self, size_bytes: int) -> None:
+        """Count a buffer. Raises KinesisError, which SDKs retry, if there is no room for it."""
+        if self.held_bytes + size_bytes > self._bytes_max:
+            text = "the gateway's buffers are full: try again, or add a gateway"
+            raise KinesisError(ErrorType.THROUGHPUT_EXCEEDED, text)
+        self.held_bytes += size_bytes
+
+
+class HttpExchange:
+    """One request and its response. Each asynchronous method may raise ClientGoneError.
+
+    Attributes:
+        head: The request line and the headers.
+    """
+
+    def __init__(
+        self,
+        scope: AsgiMessage,
+        receive: Receive,
+        send: Send,
+        budgets: tuple[BufferBudget, BufferBudget],
+    ) -> None:
+        """`budgets` are those for requests and for responses."""
+        headers: dict[str, str] = {}
+        for raw_name, raw_value in scope["headers"]:
+            name, value = raw_name.decode("latin-1"), raw_value.decode("latin-1")
+            headers[name] = f"{headers[name]},{value}" if name in headers else value
+        path, query = scope["raw_path"].decode("latin-1"), scope["query_string"].decode("latin-1")
+        self.head = HttpHead(scope["method"], path, query, headers)
+        self._receive = receive
+        self._send = send
+        self._requests, self._responses = budgets
+        self._held_bytes = 0
+        self._has_more = True
+        length = headers.get("content-length", "")
+        self._announced_bytes = int(length) if length.isdecimal() and len(length) < 30 else 0
+
+    async def read_body(self, bytes_max: int) -> bytes:
+        """Return the body, which counts against the budget until `release`. Raises KinesisError."""
+        pieces: list[bytes] = []
+        deadline = asyncio.get_running_loop().time() + BODY_S
+        while max(self._announced_bytes, self._held_bytes) <= bytes_max:
+            if not self._has_more:
+                return b"".join(pieces)
+            pieces.append(await self._next_piece(deadline))
+            self._requests.take(len(pieces[-1]))
+            self._held_bytes += len(pieces[-1])
+        text = f"the body exceeds {bytes_max:,} bytes, the limit for this operation"
+        raise KinesisError(ErrorType.VALIDATION, text)
+
+    def release(self) -> None:
+        """Return the body's memory to the budget."""
+        self._requests.held_bytes -= self._held_bytes
+        self._held_bytes = 0
+
+    async def discard_body(self) -> None:
+        """Read the rest of a refused request. Most clients see a response only after sending it."""
+        left = _DISCARD_BYTES_MAX if self._announced_bytes <= _DISCARD_BYTES_MAX else 0
+        deadline = asyncio.get_running_loop().time() + BODY_S
+        while self._has_more and left > 0:
+            left -= len(await self._next_piece(deadline))
+
+    async def respond(self, status: int, headers: list[tuple[bytes, bytes]], body: bytes) -> None:
+        """Send a whole response. Raises KinesisError, before sending, if it has to be buffered."""
+        headers = [*headers, (b"content-length", b"%d" % len(body))]
+        if len(body) <= _PIECE_BYTES:
+            await self.begin(status, headers)
+            await self._send({"type": "http.response.body", "body": body})
+        else:
+            await self.write(body, lambda: self.begin(status, headers))
+            await self.end()
+
+    async def begin(self, status: int, headers: list[tuple[bytes, bytes]]) -> None:
+        """Send the status and the headers."""
+        await self._send({"type": "http.response.start", "status": status, "headers": headers})
+
+    async def write(self, data: bytes, before: Callable[[], Awaitable[None]] | None = None) -> None:
+        """Send part of a body at the client's pace. Raises KinesisError if there is no room for it.
+
+        `before` is awaited once there is room.
+        """
+        self._responses.take(len(data))
+        try:
+            if before is not None:
+                await before()
+            for at in range(0, len(data), _PIECE_BYTES):
+                await self._send_piece(data[at : at + _PIECE_BYTES], has_more=True)
+        finally:
+            self._responses.held_bytes -= len(data)
+
+    async def end(self, data: bytes = b"") -> None:
+        """Send the last, short part of a body."""
+        await self._send_piece(data, has_more=False)
+
+    async def disconnected(self) -> None:
+        """Raise ClientGoneError when the client disconnects. The body must have been read."""
+        while (await self._receive())["type"] != "http.disconnect":
+            pass
+        raise ClientGoneError
+
+    async def _send_piece(self, data: bytes, *, has_more: bool) -> None:
+        try:
+            async with asyncio.timeout(STALL_S):
+                await self._send(
+                    {"type": "http.response.body", "body": data, "more_body": has_more}
+                )
+        except OSError as error:
+            raise ClientGoneError from error
+
+    async def _next_piece(self, deadline: float) -> bytes:
+        try:
+            async with asyncio.timeout_at(deadline):
+                message = await self._receive()
+        except TimeoutError:
+            self._has_more = False
+            text = f"the body did not arrive within {BODY_S:g} seconds"
+            raise KinesisError(ErrorType.SERIALIZATION, text) from None
+        if message["type"] != "http.request":
+            raise ClientGoneError
+        self._has_more = message.get("more_body", False)
+        return bytes(message.get("body", b""))

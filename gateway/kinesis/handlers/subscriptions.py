@@ -1,0 +1,80 @@
+"""SubscribeToShard: repeated reads of a shard, which are pushed to the client as events."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncGenerator
+
+from corfu.gateway.kinesis.calls import KinesisCall, KinesisReply, end_dry_run
+from corfu.gateway.kinesis.errors import ErrorType, KinesisError
+from corfu.gateway.kinesis.positions import ShardIterator, gap_number
+from corfu.gateway.kinesis.requests import SubscribeToShardInput
+from corfu.gateway.kinesis.service import KinesisService, KinesisStream
+from corfu.rights import Operation, QuotaKind
+from corfu.types import Offset
+
+from .consumers import ConsumerName
+from .reads import PAGE_RECORDS_MAX, ShardPage, first_iterator, read_page
+
+SUBSCRIPTION_S = 300.0
+SUBSCRIPTIONS_MAX = 4096
+_HEARTBEAT_S = 4.5
+"""The longest time between events. Clients expect one every 5 seconds."""
+_EVENT_BYTES_MAX = 1 << 20
+
+ShardEvents = AsyncGenerator[KinesisReply, None]
+
+
+async def subscribe_to_shard(
+    service: KinesisService, call: KinesisCall, request: SubscribeToShardInput
+) -> ShardEvents:
+    """Validate a subscription, and return its events. Competing subscriptions are all served."""
+    consumer = ConsumerName.of_arn(request.consumer_arn)
+    call.caller.require(Operation.READ, consumer.stream)
+    stream, tail = await service.find(consumer.stream, call.deadline)
+    consumer.find(stream.row)
+    start = request.starting_position
+    iterator = await first_iterator(service, call, stream, request.shard_id, start, tail)
+    if service.followers.subscriptions >= SUBSCRIPTIONS_MAX:
+        text = f"this gateway already serves {SUBSCRIPTIONS_MAX:,} subscriptions: use another one"
+        raise KinesisError(ErrorType.LIMIT_EXCEEDED, text)
+    end_dry_run(request.dry_run)
+    return _events(service, call, stream, consumer, iterator, tail)
+
+
+async def _events(
+    service: KinesisService,
+    call: KinesisCall,
+    stream: KinesisStream,
+    consumer: ConsumerName,
+    iterator: ShardIterator,
+    tail: Offset,
+) -> ShardEvents:
+    log = service.log
+    heartbeat_at = log._now()
+    ends_at = heartbeat_at + SUBSCRIPTION_S
+    with service.followers.subscribed(stream.in_log, tail) as follower:
+        while (now := log._now()) < ends_at:
+            tail, is_due = max(tail, follower.end), now >= heartbeat_at
+            await service.catalog.reach(tail, log._deadline(None))
+            call.caller.require(Operation.READ, stream.name)
+            consumer.find(service.current(stream))
+            delay_s = call.caller.delay_s(QuotaKind.FETCH)
+            page = ShardPage(iterator, 0 if delay_s else PAGE_RECORDS_MAX, _EVENT_BYTES_MAX)
+            await read_page(service, call, stream, page, tail)
+            iterator = page.iterator
+            if page.children is not None:
+                # KCL accepts child shards only in an event without a continuation number.
+                yield page.reply()
+                return
+            if page.records or is_due:
+                continuation = gap_number(iterator.shard, *iterator.position)
+                yield page.reply() | {"ContinuationSequenceNumber": continuation}
+                heartbeat_at = log._now() + _HEARTBEAT_S
+            wait_s = max(0.0, min(heartbeat_at, ends_at) - log._now())
+            if delay_s:
+                await log.endpoint.sleep(min(delay_s, wait_s))
+            elif iterator.offset >= tail:
+                await follower.wait_beyond(tail, wait_s)
+                if follower.end <= tail:
+                    # A gateway that is cut off from the cluster must not report that it is current.
+                    tail = await service.catalog.catch_up(log._deadline(None))

@@ -1,0 +1,160 @@
+"""The state that the handlers of one gateway share, and the lookup of streams."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from collections.abc import Callable
+from typing import NamedTuple, Self
+
+from corfu.client.log_client import LogClient
+from corfu.errors import UnknownStreamError
+from corfu.guarded import open_guarded
+from corfu.messages import GuardedKind, NamedStream, StreamState, name_problem
+from corfu.places import OnLost
+from corfu.types import Offset
+
+from .catalog import StreamCatalog
+from .chunks import ChunkCache
+from .errors import KinesisError, not_found
+from .followers import StreamFollowers
+from .rows import DEFAULT_ROW, TABLE, StreamRow
+from .shards import ShardMap
+
+_READS_MAX = 16
+"""Limits the concurrent reads, each of which collects up to 10 MiB."""
+
+
+class KinesisStream(NamedTuple):
+    """An existing stream, and its row at the time of the lookup."""
+
+    in_log: NamedStream
+    row: StreamRow
+
+    @property
+    def name(self) -> str:
+        """The stream's name."""
+        return self.in_log.name
+
+
+class KinesisService:
+    """A gateway's view of the log. It holds nothing that another gateway would need.
+
+    Attributes:
+        log: A client that allows large appends.
+        wall_ms: Returns the Unix time in milliseconds.
+        sets_policies: Whether the client's key may set the policies of streams, and delete records.
+        counts: Totals since the start, for metrics.
+    """
+
+    def __init__(
+        self,
+        log: LogClient,
+        catalog: StreamCatalog,
+        wall_ms: Callable[[], int],
+        *,
+        sets_policies: bool,
+    ) -> None:
+        self.log = log
+        self.wall_ms = wall_ms
+        self.sets_policies = sets_policies
+        self.catalog = catalog
+        self.cache = ChunkCache(log, catalog)
+        self.followers = StreamFollowers(self.cache)
+        self.read_semaphore = asyncio.Semaphore(_READS_MAX)
+        self.counts: Counter[str] = Counter()
+        self._shard_maps: dict[str, tuple[StreamRow, ShardMap]] = {}
+
+    @classmethod
+    async def open(
+        cls,
+        log: LogClient,
+        wall_ms: Callable[[], int],
+        *,
+        sets_policies: bool,
+        on_lost: OnLost = "raise",
+    ) -> Self:
+        """Create the table if necessary. The caller loads it, with `catalog.catch_up`."""
+        table = await open_guarded(log._backend, TABLE, GuardedKind.TABLE, log._deadline(None))
+        return cls(log, StreamCatalog(log, table, on_lost), wall_ms, sets_policies=sets_policies)
+
+    async def find(self, name: str, deadline: float) -> tuple[KinesisStream, Offset]:
+        """Return a stream as of a tail that is confirmed during this call, and that tail.
+
+        Raises:
+            KinesisError: The stream does not exist.
+        """
+        tail = await self.catalog.catch_up(deadline)
+        return await self._with_row(name, self.catalog.row(name), deadline), tail
+
+    def cached(self, name: str) -> KinesisStream | None:
+        """Return a stream as of the catalog's offset; None if it is not known to exist."""
+        row, id_ = self.catalog.row(name) or DEFAULT_ROW, self.log.directory.known.get(name)
+        is_visible = id_ is not None and not row.is_deleted and not name_problem(name)
+        return KinesisStream(NamedStream(name, id_), row) if id_ and is_visible else None
+
+    def current(self, stream: KinesisStream) -> StreamRow:
+        """Return a stream's newest known row. Raises KinesisError if it was deleted meanwhile."""
+        row = self.catalog.row(stream.name) or DEFAULT_ROW
+        if row.is_deleted or row.start != stream.row.start:
+            raise missing_stream(stream.name)
+        return row
+
+    async def update(
+        self, stream: KinesisStream, change: Callable[[StreamRow], StreamRow], deadline: float
+    ) -> StreamRow:
+        """Change the row of an existing stream atomically. `change` may be called repeatedly."""
+
+        async def changed(_row: StreamRow | None) -> StreamRow:
+            return change(self.current(stream))
+
+        return await self.catalog.update(stream.name, changed, deadline)
+
+    async def find_in_log(self, name: str, deadline: float) -> NamedStream | None:
+        """Return the log's stream of this name, whether or not Kinesis clients see it."""
+        if name_problem(name):
+            return None
+        try:
+            (id_,) = await self.log._backend.stream_ids((name,), deadline, create=False)
+        except UnknownStreamError:
+            return None
+        return NamedStream(name, id_)
+
+    async def policy_state(self, stream: NamedStream, deadline: float) -> StreamState | None:
+        """Return a stream's policy and start in the archive; None if the archive is off."""
+        if not await self.log.archive.is_on(fresh=False):
+            return None
+        return await self.log.archive.state_of(stream.id, deadline)
+
+    async def trim_horizon(self, stream: KinesisStream, deadline: float) -> Offset:
+        """Return the offset below which a stream has no records."""
+        state = await self.policy_state(stream.in_log, deadline)
+        trim_mark = self.log._backend.known.trim_mark
+        return max(stream.row.start, trim_mark, Offset(0) if state is None else state.start)
+
+    def shard_map(self, name: str, row: StreamRow, offset: Offset) -> ShardMap:
+        """Return the shards that were open at an offset, which the catalog must have reached."""
+        cached = self._shard_maps.get(name)
+        if cached is None or cached[0] is not row or not cached[1].covers(offset):
+            found = ShardMap(row.shards, offset)
+            if not found.is_complete:
+                raise missing_stream(name)
+            cached = self._shard_maps[name] = row, found
+        return cached[1]
+
+    async def _with_row(self, name: str, row: StreamRow | None, deadline: float) -> KinesisStream:
+        if row is not None and row.is_deleted:
+            raise missing_stream(name)
+        found = await self.find_in_log(name, deadline)
+        if found is None and row is not None and row.is_managed:
+            # CreateStream writes the row first, and its gateway may have failed after that.
+            (id_,) = await self.log._backend.stream_ids((name,), deadline, create=True)
+            found = NamedStream(name, id_)
+        if found is None:
+            raise missing_stream(name)
+        return KinesisStream(found, row or DEFAULT_ROW)
+
+
+def missing_stream(name: str) -> KinesisError:
+    """Return the error for a stream that does not exist."""
+    return not_found(f"stream {name[:249]}")

@@ -1,0 +1,117 @@
+"""`corfu gateway kinesis`."""
+
+from __future__ import annotations
+
+import importlib.util
+import socket
+from pathlib import Path
+
+import click
+
+from corfu.addresses import is_unspecified, parse_address, parse_addresses, parse_reachable
+from corfu.keys import Role
+from corfu.places import OnLost
+from corfu.types import Address
+
+from .compression_options import dictionary_option
+from .failure import CommandError, Status
+from .options import TIMEOUT_S, cluster_option, own_key, require_role
+
+KINESIS_PORT = 4567
+
+_FILE = click.Path(exists=True, dir_okay=False, path_type=Path)
+_EXTRA = ("granian", "cramjam", "lz4", "zstandard")
+
+
+def require_kinesis_extra() -> None:
+    """Fail at startup if a package of the `kinesis` extra is missing."""
+    for name in _EXTRA:
+        if importlib.util.find_spec(name) is None:
+            raise CommandError(f"{name} is missing: pip install 'corfu-log[kinesis]'", Status.USAGE)
+
+
+@click.command(
+    epilog="""\
+\b
+Examples:
+  corfu gateway kinesis                  for clients on this machine
+  corfu gateway kinesis --listen 0.0.0.0:4567 --key gateway.key --tls-cert host.pem
+  aws kinesis list-streams --endpoint-url http://127.0.0.1:4567
+
+Each Kinesis stream is the stream of that name. A gateway keeps its state in the log and needs no
+data folder. Any gateway answers any request, so several can run behind a load balancer.
+
+In a cluster with keys, the gateway needs an admin's key, or a writer's with the gateway mark
+(corfu key gateway add). Clients then sign their requests: the access key id is a key's name, and
+the secret access key is the key's text. A gateway without a key accepts every client that can
+reach it.
+
+The gateway logs to stderr, and prints a line that begins with "ready" once it serves. On Ctrl-C
+or SIGTERM it finishes the requests in progress and exits with status 0.
+"""
+)
+@click.option(
+    "--listen",
+    default=f"127.0.0.1:{KINESIS_PORT}",
+    show_default=True,
+    metavar="HOST:PORT",
+    help="Listen on this address; port 0 picks a free port.",
+)
+@click.option(
+    "--advertise",
+    metavar="HOST:PORT",
+    help="Show this address in corfu status.  [default: the listen address, or the host's name]",
+)
+@click.option("--tls-cert", type=_FILE, help="Enable TLS with this PEM certificate chain.")
+@click.option(
+    "--tls-key",
+    type=_FILE,
+    help="Read the TLS private key from this file.  [default: the --tls-cert file]",
+)
+@click.option(
+    "--on-lost",
+    type=click.Choice(["raise", "skip"]),
+    default="raise",
+    show_default=True,
+    help="Choose what to do if trimmed or lost offsets may have held the shards of streams.",
+)
+@dictionary_option
+@cluster_option
+def kinesis(
+    listen: str,
+    advertise: str | None,
+    tls_cert: Path | None,
+    tls_key: Path | None,
+    on_lost: OnLost,
+    dictionaries: tuple[bytes, ...],
+    cluster: str,
+) -> None:
+    """Run a Kinesis gateway until Ctrl-C."""
+    parse_addresses(cluster)
+    address = parse_address(listen, port_min=0)
+    advertised = None if advertise is None else parse_reachable(advertise)
+    if advertised is None and is_unspecified(address) and address.port:
+        advertised = Address(socket.gethostname(), address.port)
+    if tls_key is not None and tls_cert is None:
+        raise CommandError("TLS needs the gateway's certificate: add --tls-cert", Status.USAGE)
+    require_role(Role.WRITER, "a gateway")
+    require_kinesis_extra()
+    # Imported late because it is slow to load, and `corfu --help` loads this module.
+    from corfu.gateway.kinesis.server import HttpServerError, KinesisOptions, serve
+
+    key = own_key()
+    options = KinesisOptions(
+        cluster=cluster,
+        timeout_s=TIMEOUT_S,
+        role=None if key is None else key.role,
+        listen=address,
+        advertise=advertised,
+        tls_cert=tls_cert,
+        tls_key=tls_key,
+        on_lost=on_lost,
+        dictionaries=dictionaries,
+    )
+    try:
+        serve(options)
+    except HttpServerError as error:
+        raise CommandError(str(error), Status.LOCAL) from error
