@@ -211,8 +211,9 @@ class ConsumerGroupHandler:
 
         self._directory_handler.propose(command, done, self._coordinator.now)
 
-    def is_remapping(self, id_: GroupId) -> bool:
-        """Return True if a group's slot mapping is about to change."""
+    def is_remapping(self, id_: GroupId, now: float) -> bool:
+        """Return True if a group's slot mapping is about to change. Only a leader may call this."""
+        self.mark_leading(now)
         group, has_gateways = self._coordinator.group(id_), self._core.directory.has_gateways
         return group is not None and group.next_step(has_gateways=has_gateways) is not None
 

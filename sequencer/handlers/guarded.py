@@ -32,7 +32,7 @@ class GuardedHandler:
         self,
         core: HandlerContext,
         directory: DirectoryHandler,
-        is_remapping: Callable[[GroupId], bool],
+        is_remapping: Callable[[GroupId, float], bool],
     ) -> None:
         """`is_remapping` returns True if a group's slot mapping is about to change."""
         self._core = core
@@ -63,7 +63,7 @@ class GuardedHandler:
         elif not self._core.directory.supports_guarded:
             self._directory.poll_replicas(OpenGuarded(GUARDED_VERSION))
             self._directory.ask_to_retry(message, sender)
-        elif (group := group_of_done_table(message.name)) and self._is_remapping(group):
+        elif (group := group_of_done_table(message.name)) and self._is_remapping(group, now):
             # The table fixes the group's mapping, so a pending change comes first.
             self._core.reject(message.request, sender, Rejection.BUSY, "the slots are changing")
         elif message.request not in self._creating:
