@@ -172,7 +172,8 @@ class _Scan:
         self._rules = rules
         self._accepted = EVERY_START if rules.accepts_starts else 0
         self._page_bytes = _FIRST_PAGE_BYTES
-        self._harmless_drop = 0 if rules.tombstones is TombstoneCheck.ALL else None
+        checks_all = rules.tombstones is TombstoneCheck.ALL
+        self._harmless_drop = rules.harmless_drop if checks_all else None
         """The `EntryPage.dropped_in` of the tombstones that were dropped before any was needed."""
 
     async def run(self, units: ScanUnits) -> Values:
@@ -190,7 +191,8 @@ class _Scan:
                         if kept:
                             self._at = Offset(kept[-1].offset + 1)
                             self._accepted = 0 if self._accepted == EVERY_START else self._accepted
-                            self._harmless_drop = self._harmless_drop or 0
+                            # A unit may still have a record that the archive has dropped.
+                            self._harmless_drop = self._rules.harmless_drop
                         yield kept
                         if kept is not values:
                             break

@@ -12,11 +12,13 @@ from typing import Any
 
 from .explorer import Explorer
 from .fan_out.planted import FAN_OUT_BUGS
+from .mirrors import MIRROR_BUGS
 from .model import Model, Report
 from .models import models
 from .planted_chain import CHAIN_BUGS
 from .planted_paxos import PAXOS_BUGS
 from .planting import Patch
+from .tables import TABLE_BUGS
 from .transactions import TRANSACTION_BUGS
 
 STATES_MAX = 150_000
@@ -64,6 +66,6 @@ def _planted(patch: Patch) -> Iterator[None]:
 PLANTED = {
     name: Planted(name, model, patches)
     for name, (model, patches) in (
-        PAXOS_BUGS | CHAIN_BUGS | FAN_OUT_BUGS | TRANSACTION_BUGS
+        PAXOS_BUGS | CHAIN_BUGS | FAN_OUT_BUGS | TRANSACTION_BUGS | TABLE_BUGS | MIRROR_BUGS
     ).items()
 }

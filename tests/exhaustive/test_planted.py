@@ -7,15 +7,15 @@ import pytest
 from tests.size import sized
 
 from .explorer import Explorer
-from .fan_out.planted import FAN_OUT_BUGS
 from .planted import PLANTED, STATES_MAX
-from .transactions import TRANSACTION_BUGS
+from .planted_chain import CHAIN_BUGS
+from .planted_paxos import PAXOS_BUGS
 
 SOON = 20_000
 """All of them are found within so many states."""
 
 
-IN_CORES = [name for name in PLANTED if name not in FAN_OUT_BUGS | TRANSACTION_BUGS]
+IN_CORES = list(PAXOS_BUGS | CHAIN_BUGS)
 """The others have tests of their own."""
 
 

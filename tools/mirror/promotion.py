@@ -121,7 +121,8 @@ class Promotion:
         if not has_same_slots:
             cursors, done = ((0, GROUP_SLOTS, lowest),), {}
             problem = "it may repeat records, because its keys have other slots here"
-        elif done and state.is_in_history:
+        elif state.is_in_history:
+            # Also without done rows: compaction may have removed all that were due.
             problem = "it may repeat records, because the mirror was reading the source's archive"
         if group.is_translated:
             return PromotedGroup(name, True, problem)
