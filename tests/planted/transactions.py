@@ -2,28 +2,55 @@
 
 from __future__ import annotations
 
+from corfu import guarded
+from corfu.client.guarded_directory import GuardedDirectory
 from corfu.client.settings import ClientSettings
 from corfu.client.tokens import TokenFetcher
 from corfu.client.write import Writer
 from corfu.conditions import Condition
+from corfu.member import Worker
 from corfu.processing import Processor
 from corfu.sequencer.handlers.conditions import WriteMarks
+from corfu.sequencer.handlers.tokens import TokenHandler
 from corfu.sequencer.settings import SequencerSettings
 from corfu.table_follower import TableFollower
+from corfu.tables import Table
+from corfu.tools.lab.sim.disk_worker import DiskLatency
 from corfu.transactions import Transaction
 
 from .bug import LOSSY, NEVER_S, Bug, sim_options
 from .planting import edit
 
 
-def _options(**changes):
+def transaction_options(**changes):
+    """Return the options of a short run with transactions, and without the servers' faults."""
     own = {"transactors": 4, "transact_gap_s": 0.01, "clients": 0, "soon": True, "seconds": 1.0}
     return sim_options(**own | {"fault_gap_s": NEVER_S, "member_dead_s": 0.5} | changes)
 
 
-def _bug(name, broken, owner, method, old, new, **changes):
-    edits = (edit(owner, method, (old, new)),)
-    return Bug(name=name, broken=broken, edits=edits, options=_options(**changes))
+def one_edit_bug(name, broken, owner, method, old, new, options):
+    """Return a bug that replaces one piece of text."""
+    return Bug(name=name, broken=broken, edits=(edit(owner, method, (old, new)),), options=options)
+
+
+def _bug(*arguments, **changes):
+    return one_edit_bug(*arguments, transaction_options(**changes))
+
+
+SMALL = {"replicas": 1, "units_per_chain": 1}
+COMPACTED = SMALL | {
+    "archivers": 1,
+    "hot_s": 0,
+    "archive_steps": ("request_run",),
+    "archive_step_gap_s": 0.2,
+    "archive_groups": False,
+    "archive_append_gap_s": 2.0,
+    "archive_read_gap_s": 5.0,
+    "sequencer": SequencerSettings(hole_sweep_s=0.1, sample_s=0.5),
+    "transact_gap_s": 0.2,
+    "seconds": 5.0,
+}
+"""The options with which tables are compacted all the time, and lose their tombstones."""
 
 
 _FORGETFUL = SequencerSettings(written_hashes_max=2)
@@ -94,5 +121,107 @@ BUGS = (
         "A member treats a batch as done when its commit has failed.",
         *(Processor, "_until_available", "wait_s = next_conflict_s()"),
         "return planted(_Progress(1))",
+    ),
+    Bug(
+        name="hole-passed",
+        broken="After a refusal, the client takes an offset that is still unwritten for junk.",
+        edits=(
+            edit(
+                guarded,
+                "_check_stream",
+                ("timeout_s=max(deadline - log._now(), 0.001)", "timeout_s=0.005"),
+                (
+                    "except LogState",
+                    "except UnavailableError:\n        planted()\n    except LogState",
+                ),
+            ),
+        ),
+        options=transaction_options(network=LOSSY, **SMALL),
+    ),
+    Bug(
+        name="checked-on-arrival",
+        broken="The leader checks a condition when it arrives, although it may wait for its token.",
+        edits=(
+            edit(
+                TokenHandler,
+                "_grant",
+                ("> request.snapshot:", "> request.snapshot and planted(0):"),
+            ),
+            edit(
+                TokenHandler,
+                "_admit",
+                (
+                    "    return None",
+                    "    if (until := self._marks.snapshot_needed(request)) > request.snapshot:\n"
+                    "        refusal = MayHaveChanged(request.request, self.epoch, until)\n"
+                    "        return TokenReply(sender, refusal)",
+                ),
+            ),
+        ),
+        options=transaction_options(
+            window_offsets_min=1, latency=DiskLatency(stall_probability=0.1)
+        ),
+    ),
+    _bug(
+        "plain-writer-admitted",
+        "A plain append may use the id of a guarded stream.",
+        *(GuardedDirectory, "_ask", "directory.guarded[each.name] = each"),
+        "directory.guarded[each.name], directory.permanent[each.name] = each, planted(each.id)",
+        **SMALL,
+    ),
+    _bug(
+        "dropped-tombstone-unnoticed",
+        "The follower advances past a tombstone that compaction has dropped.",
+        *(TableFollower, "_advance", "TombstoneCheck.ALL", "planted(TombstoneCheck.NONE)"),
+        **COMPACTED,
+    ),
+    _bug(
+        "watch-misses-dropped-tombstone",
+        "A watcher continues past a tombstone that compaction has dropped.",
+        *(Table, "_changes", "TombstoneCheck.ALL", "planted(TombstoneCheck.NONE)"),
+        **COMPACTED,
+    ),
+    _bug(
+        "history-taken-for-snapshot",
+        "Transactions use rows that were read from the archive, without reading on to a new tail.",
+        *(TableFollower, "has", "self._is_snapshot and", "(self._is_snapshot or planted()) and"),
+        **COMPACTED | {"transact_gap_s": 0.03, "network": LOSSY},
+    ),
+    _bug(
+        "process-without-condition",
+        "A member's commit does not depend on the rows that it has read from the done table.",
+        *(Processor, "_read_done", "    return last"),
+        "    planted(tx._reads.keys.pop(done.name, None))\n    return last",
+        **SMALL,
+        seconds=3.0,
+    ),
+    Bug(
+        name="one-cursor-for-all-slots",
+        broken="All slots of a group share one row of the done table.",
+        edits=(
+            edit(Processor, "_read_done", ("_SLOT.pack(slot)", "_SLOT.pack(planted(0))")),
+            edit(Processor, "_handle", ("done_row(slot, position)", "done_row(0, position)")),
+        ),
+        options=transaction_options(**SMALL),
+    ),
+    _bug(
+        "release-before-commit",
+        "A member releases a batch to the group's cursors before it has committed it.",
+        *(Worker, "process", "# Rule `release-after-commit`."),
+        "self._assignment.finish_batch(self.hand, is_done=planted())",
+        **SMALL,
+        seconds=3.0,
+    ),
+    _bug(
+        "cursor-in-second-entry",
+        "A member commits its outputs first, and the rows of the done table afterwards.",
+        *(Processor, "_attempt", "await self._caller.in_loop(tx._commit())"),
+        "done = self._options.done\n"
+        "        rows = {r: tx._writes.pop(r) for r in list(tx._writes) if r[0] == done.name}\n"
+        "        await self._caller.in_loop(tx._commit())\n"
+        "        for (_, key), value in rows.items():\n"
+        "            await done.put(key, planted(value))",
+        **SMALL,
+        seconds=3.0,
     ),
 )

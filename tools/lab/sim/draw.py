@@ -35,6 +35,7 @@ from .options import (
     GROUP_KINDS,
     KEY_STEPS,
     KEYS,
+    MIRRORS,
     OUTAGE_KINDS,
     RESTORE_KINDS,
     SMALL_ARCHIVER,
@@ -102,10 +103,13 @@ KEYS_SHARES = (0.55, 0.1, 0.1, 0.25)
 
 
 SMALL_SHARE = 0.5
-"""Fraction of the eligible seeds with an archive whose cluster is small, to save CPU time."""
+"""Fraction of the eligible seeds with an archive or transactions whose cluster is small."""
 
 HISTORY_SHARE = 0.15
-"""Fraction of the seeds with an archive that keep the usual clients and the history checker."""
+"""Fraction of the seeds with an archive or transactions that keep the usual clients."""
+
+MIRRORS_SHARES = (0.55, 0.35, 0.1)
+"""Fraction of the seeds with transactions for each value of `MIRRORS`."""
 
 
 def draw(seed: int) -> Options:
@@ -182,15 +186,20 @@ def with_transactions(options: Options, seed: int) -> Options:
     """Return the options with transactions. Nothing is trimmed or abandoned, as tables need."""
     rng = random.Random(f"transactions-{seed}")  # noqa: S311
     sequencer = structs.replace(options.sequencer, written_hashes_max=rng.choice((2, 6, 65_536)))
-    return replace(
+    if rng.random() < SMALL_SHARE:
+        options = _with_small_cluster(options)
+    options = replace(
         options,
         transactors=rng.randint(2, 4),
         transact_gap_s=rng.choice((0.03, 0.1)),
+        mirror=rng.choices(MIRRORS, MIRRORS_SHARES)[0],
         hash_bits=rng.choice((4, 64)),
         sequencer=sequencer,
         member_dead_s=min(options.member_dead_s, 1.0),
-        seconds=max(options.seconds, 1.5),
-        clients=1,
+        seconds=min(max(options.seconds, 1.0), 4.0),
+        fault_gap_s=max(options.fault_gap_s, 0.3),
+        clients=min(options.clients, int(rng.random() < HISTORY_SHARE)),
+        minority_stops=False,
         members=0,
         large_writers=0,
         trim_clients=0.0,
@@ -200,6 +209,28 @@ def with_transactions(options: Options, seed: int) -> Options:
         key_steps=(),
         key_kinds=(),
     )
+    if not options.archivers:
+        return options
+    # The log's own retention and trims would delete the records that the checks need.
+    steps = [step for step in options.archive_steps if step not in ("limit_log", "trim_log")]
+    return replace(
+        options,
+        archive_steps=(*steps, *["request_run"] * max(1, len(steps))),
+        archive_step_gap_s=0.5,
+        archive_groups=False,
+        archive_append_gap_s=1.0,
+        archive_read_gap_s=3.0,
+        archivers=min(2, options.archivers),
+        transact_gap_s=2 * options.transact_gap_s,
+    )
+
+
+def _with_small_cluster(options: Options) -> Options:
+    """Return the options with one replica and one chain, unless the run's faults need more."""
+    if options.goals or options.machines or options.kinds in (RESTORE_KINDS, OUTAGE_KINDS):
+        return options
+    width = min(2, options.units_per_chain)
+    return replace(options, replicas=1, chains=1, units_per_chain=width, spares=0, keys="off")
 
 
 def with_archive(options: Options, seed: int) -> Options:
@@ -237,12 +268,8 @@ def with_archive(options: Options, seed: int) -> Options:
         gateway_upgrade=False,
         large_writers=0,
     )
-    is_special = options.goals or options.machines or options.kinds in (RESTORE_KINDS, OUTAGE_KINDS)
-    if random.Random(f"small-{seed}").random() < SMALL_SHARE and not is_special:  # noqa: S311
-        width = min(2, options.units_per_chain)
-        options = replace(
-            options, replicas=1, chains=1, units_per_chain=width, spares=0, keys="off"
-        )
+    if random.Random(f"small-{seed}").random() < SMALL_SHARE:  # noqa: S311
+        options = _with_small_cluster(options)
     if options.gateways:
         options = _with_fewer_clients(options, rng)
     elif rng.random() < HISTORY_SHARE:

@@ -136,6 +136,7 @@ KEY_KINDS = (
 )
 KEY_STEPS = ("reopen", "require", "revoke", "renew")
 KEYS = ("off", "half-way", "open", "on")
+MIRRORS = ("off", "standby", "two-way")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -261,6 +262,12 @@ class Options:
     hash_bits: int = 64
     """The width of the hashes in conditions. With few bits, unrelated keys collide."""
 
+    table_tombstones_s: int = 1
+    """Time for which the archive keeps the tombstones of tables."""
+
+    mirror: str = "off"
+    """How the transactors' streams are mirrored to a second cluster, one of `MIRRORS`."""
+
     large_writers: int = 0
     """Number of clients that make large appends, whose parts have `client.part_bytes`."""
 
@@ -315,6 +322,9 @@ class Options:
     key_steps: tuple[str, ...] = ()
     """Key management steps that an operator performs during the run, from `KEY_STEPS`."""
 
+    tenants: bool = False
+    """Whether the operator keeps a tenant, and checks its rights after each of the `key_steps`."""
+
     key_kinds: tuple[str, ...] = KEY_KINDS
     key_fault_share: float = 0.4
     """Fraction of the faults drawn from `key_kinds`, if there are keys."""
@@ -334,8 +344,12 @@ class Options:
     def __post_init__(self) -> None:
         if self.keys not in KEYS:
             raise ValueError(f"invalid keys {self.keys!r}: expected one of {', '.join(KEYS)}")
+        if self.mirror not in MIRRORS:
+            raise ValueError(f"invalid mirror {self.mirror!r}: expected {', '.join(MIRRORS)}")
         if not set(self.key_steps) <= set(KEY_STEPS):
             raise ValueError(f"invalid key_steps {self.key_steps}: expected {', '.join(KEY_STEPS)}")
+        if self.tenants and (self.keys != "on" or "reopen" in self.key_steps):
+            raise ValueError("tenants need required keys: use keys='on', without the step reopen")
         if not set(self.archive_steps) <= set(ARCHIVE_STEPS):
             expected = ", ".join(ARCHIVE_STEPS)
             raise ValueError(f"invalid archive_steps {self.archive_steps}: expected {expected}")

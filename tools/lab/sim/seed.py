@@ -34,11 +34,12 @@ from .key_operator import KeyOperator
 from .large import LargeWorkload
 from .link_auditor import LinkAuditor
 from .loop import SimulationError
+from .mirrors import MirrorWorkload
 from .nemesis import Fault, Nemesis
 from .operator import Operator
 from .options import Options
 from .placement import placement_problem
-from .transactions import TransactionWorkload, narrow_hashes
+from .transactions import TransactionWorkload, transaction_constants
 from .world import Host, World
 
 if TYPE_CHECKING:
@@ -114,7 +115,7 @@ def simulate(seed: int, options: Options | None = None) -> SeedReport:
     nemesis = Nemesis(world, kinds | ({} if archive is None else archive.kinds()))
     problem: str | None = None
     try:
-        with narrow_hashes(options.hash_bits):
+        with transaction_constants(options):
             world.loop.run(_run(world, nemesis, groups, keys, gateways, archive, history))
     except (RuleBroken, FinalLogError, SimulationError) as error:
         problem = f"{type(error).__name__}: {error}"
@@ -155,9 +156,9 @@ async def _run(
     options, recorder = world.options, groups.recorder
     await _prepare(world, gateways, archive)
     groups.begin()
-    large, transactions = LargeWorkload(world), TransactionWorkload(world)
+    large = LargeWorkload(world)
     await large.begin()
-    await transactions.begin()
+    transactional = await _begin_transactions(world)
     workloads = [_begin_client(world, recorder, n) for n in range(1, options.clients + 1)]
     nemesis.begin()
     operator = Operator(world) if options.goals else None
@@ -173,7 +174,7 @@ async def _run(
         async with asyncio.timeout(options.settle_s):
             await _end_work(options, workloads, operator)
             await large.finish()
-            await transactions.finish()
+            await _finish_transactions(transactional)
             if keys is not None:
                 await keys.finish()
             await _finish_services(gateways, archive)
@@ -215,6 +216,30 @@ async def _prepare(
         await gateways.begin()
     if archive is not None:
         await archive.begin(gateways)
+
+
+async def _begin_transactions(world: World) -> list[TransactionWorkload | MirrorWorkload]:
+    """Start the transactional clients and their mirrors, if the run has any."""
+    if not world.options.transactors:
+        return []
+    workloads: list[TransactionWorkload | MirrorWorkload] = [TransactionWorkload(world)]
+    if world.options.mirror != "off":
+        workloads.append(MirrorWorkload(world))
+    for workload in workloads:
+        await workload.prepare()
+    for workload in workloads:
+        workload.begin()
+    # Most runs let the clients connect before the first fault, or they would commit too little.
+    await asyncio.sleep(world.rng.choice((0, 0.1, 0.3, 0.3)))
+    return workloads
+
+
+async def _finish_transactions(workloads: list[TransactionWorkload | MirrorWorkload]) -> None:
+    # The mirrors come first, so that the members still run while the mirrors must become idle.
+    for workload in reversed(workloads):
+        await workload.end_work()
+    for workload in reversed(workloads):
+        await workload.finish()
 
 
 async def _finish_services(

@@ -140,6 +140,7 @@ def _simplifications(options: Options) -> Iterator[Callable[[Options], Options]]
         "key_steps": ((),),
         "members": (0, 1, 2),
         "groups": (1,),
+        "mirror": ("off",),
         "gateways": (0, 1, 2),
         "archivers": (1, 2),
         "archive_groups": (False,),

@@ -96,8 +96,8 @@ class SeedChoices:
     def drawn(self, seed: int) -> Options:
         """Return a seed's options before the mode and the overrides are applied."""
         options = draw_with_gateways(seed) if self.kafka else draw(seed)
-        options = with_transactions(options, seed) if self.transactions else options
-        return with_archive(options, seed) if self.archive else options
+        options = with_archive(options, seed) if self.archive else options
+        return with_transactions(options, seed) if self.transactions else options
 
     def options(self, seed: int) -> Options:
         """Return a seed's final options."""
@@ -169,7 +169,7 @@ failing seed is then shrunk to the fewest faults, machines and settings that sti
 )
 @click.option("--kafka", is_flag=True, help="Add Kafka gateways, their clients and their faults.")
 @click.option("--archive", is_flag=True, help="Add archivers, stream policies and their faults.")
-@click.option("--transactions", is_flag=True, help="Add tables and exactly-once processing.")
+@click.option("--transactions", is_flag=True, help="Add tables, processing and mirrors.")
 @click.option("--shrink", "to_shrink", type=int, metavar="SEED", help="Minimize a failing seed.")
 @click.option("--no-shrink", is_flag=True, help="Do not minimize a failing seed.")
 @click.option("--trace", is_flag=True, help="Print every run's event list and trace hash.")
@@ -194,8 +194,8 @@ def simulate(
         raise click.UsageError("--seeds and --hours cannot be used together")
     if kafka:
         require_extra()
-    if transactions and (kafka or archive):
-        raise click.UsageError("--transactions cannot be used with --kafka or --archive")
+    if transactions and kafka:
+        raise click.UsageError("--transactions cannot be used with --kafka")
     choices = SeedChoices(mode, sets, kafka, archive, transactions)
     try:
         choices.options(start)

@@ -1,7 +1,6 @@
-"""Simulated clients that run transactions and process records exactly once, and their checker.
+"""Simulated clients of tables, guarded streams and exactly-once processing, and their checks.
 
-Every transaction also appends what it has read and written to an audit stream, in the same entry.
-Replaying that stream in log order must reproduce all reads, and end with the tables' rows.
+The history checker judges the transactions. The checks here cover what a history does not record.
 """
 
 from __future__ import annotations
@@ -10,275 +9,272 @@ import asyncio
 import itertools
 import random
 from collections import Counter
-from collections.abc import Coroutine, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from functools import partial
-from typing import TYPE_CHECKING
 
-from msgspec import Struct, field, msgpack
+from msgspec.structs import replace
 
 from corfu import conditions
 from corfu.client.log_client import LogClient
-from corfu.errors import AppendError, AppendUnknownError, NotAppendedError, UnavailableError
+from corfu.errors import AppendError, UnavailableError, UsageError
+from corfu.sequencer.state import policies
 from corfu.stream_records import StreamRecord
 from corfu.streams import Stream
 from corfu.tables import Table
-from corfu.transactions import Transaction
+from corfu.tools.lab.history.checker import check_transaction_history
+from corfu.tools.lab.history.operations import Operation
+from corfu.tools.lab.workload.recorded_transactions import RecordedTransaction, TransactionRecorder
+from corfu.tools.lab.workload.recorder import Recorder
 
+from .client_processes import ClientProcesses, connect, until_available
 from .invariants import RuleBroken
+from .options import Options
+from .world import World
 
-if TYPE_CHECKING:
-    from .loop import ProcessTasks
-    from .world import World
+RULES = {
+    "once": "each input has exactly one output",
+    "condition": "a conditional append follows the record that its writer has read last",
+    "watch": "the changes that a watcher gets add up to the table's rows",
+}
 
-RULES = ("serializable", "strict", "once", "outcome", "table")
-"""The prefixes of the violations that the checker reports."""
+TABLES = ("left", "right")
+AUDIT, INPUTS, OUTPUTS, GUARDED = "audit", "inputs", "outputs", "versions"
+GROUP = "processors"
+TIMEOUT_S = 3.0
 
-_TABLES = ("left", "right")
-_AUDIT, _INPUTS, _GROUP = "audit", "inputs", "processors"
-_KEYS = 4
-_MEMBERS = 2
-_TIMEOUT_S = 3.0
-
-_Row = tuple[str, bytes]
-_State = dict[_Row, bytes]
-
-
-class _Effects(Struct):
-    """What one call of a transaction's function has read and written, and whose call it was."""
-
-    name: str
-    reads: dict[_Row, bytes | None] = field(default_factory=dict)
-    whole: dict[str, list[tuple[bytes, bytes]]] = field(default_factory=dict)
-    writes: dict[_Row, bytes | None] = field(default_factory=dict)
-
-    def fits(self, state: _State) -> bool:
-        """Return True if the reads are those of this state."""
-        return all(state.get(row) == value for row, value in self.reads.items()) and all(
-            rows == _rows_of(state, table) for table, rows in self.whole.items()
-        )
+_KEYS = ("k0", "k1", "k2", "k3")
+_MEMBERS, _CALLS_AFTER_HEALING = 2, 8
+_UNCONDITIONAL = b"plain"
+_POLL_S, _WATCH_S_MAX = 0.2, 20.0
 
 
-def _table(log: LogClient, name: str) -> Table:
+@contextmanager
+def transaction_constants(options: Options) -> Iterator[None]:
+    """Set the width of the hashes in conditions, and the time for which tables keep tombstones."""
+    before = conditions.HASH_MASK, policies._COMPACTED
+    if options.transactors:
+        conditions.HASH_MASK = 2**options.hash_bits - 1
+        policies._COMPACTED = replace(policies._COMPACTED, tombstones_s=options.table_tombstones_s)
+    try:
+        yield
+    finally:
+        conditions.HASH_MASK, policies._COMPACTED = before
+
+
+def table_of(log: LogClient, name: str) -> Table:
     """Return a table. Only an offset whose value no client has seen can be lost in these runs."""
     return log.table(name, on_lost="skip")
 
 
-def _rows_of(state: _State, table: str) -> list[tuple[bytes, bytes]]:
-    return sorted((key, value) for (own, key), value in state.items() if own == table)
+async def records_of(log: LogClient, *streams: str) -> list[StreamRecord]:
+    """Return all records of some streams, in log order."""
+
+    async def scan() -> list[StreamRecord]:
+        return [record async for record in log.scan(streams=streams, on_lost="skip")]
+
+    return await until_available(scan)
 
 
-@contextmanager
-def narrow_hashes(bits: int) -> Iterator[None]:
-    """Use hashes of this width in all conditions."""
-    before, conditions.HASH_MASK = conditions.HASH_MASK, 2**bits - 1
-    try:
-        yield
-    finally:
-        conditions.HASH_MASK = before
+async def wait_for_outputs(
+    world: World, log: LogClient, inputs: str, *outputs: str, may_repeat: bool = False
+) -> None:
+    """Wait until each input has an output with the same data, and check that it has only one."""
+    until, pause_s = world.loop.now + world.options.settle_s / 2, _POLL_S
+    while True:
+        records = await records_of(log, inputs, *outputs)
+        counts = Counter(each.data for each in records if each.stream != inputs)
+        for data, count in counts.items():
+            if count > 1 and not may_repeat:
+                raise RuleBroken(f"once: {data!r} of {inputs} has {count} outputs")
+        missing = [each.data for each in records if each.data not in counts]
+        if not missing:
+            return
+        world.check()
+        if world.loop.now > until:
+            raise RuleBroken(f"once: {missing[0]!r} of {inputs} has no output")
+        await asyncio.sleep(pause_s := 1.5 * pause_s)
 
 
 class TransactionWorkload:
-    """Runs the transactional clients of a simulation. Does nothing without any."""
+    """Runs the transactional clients of a simulation."""
 
     def __init__(self, world: World) -> None:
         self._world = world
         self._rng = random.Random(f"transactions-{world.seed}")  # noqa: S311
         self._numbers = itertools.count()
-        self._committed: list[str] = []
-        """The acknowledged transactions, in the order of their acknowledgements."""
-        self._refused: set[str] = set()
-        self._begun_after: dict[str, int] = {}
-        """For each transaction, how many were acknowledged when it began."""
-        self._read_only: list[_Effects] = []
+        self._history: list[Operation] = []
+        self._recorder = Recorder(lambda: world.loop.now, self._history.append)
+        self._clients = ClientProcesses(world, "transactor")
+        self._members = ClientProcesses(world, "member")
+        self._watcher = ClientProcesses(world, "watcher")
+        self._watched: dict[str, str] = {}
         self._is_ending = False
-        self._clients: list[asyncio.Task[None]] = []
-        self._members: dict[ProcessTasks, None] = {}
 
-    async def begin(self) -> None:
-        """Create the streams, and start the clients."""
+    async def prepare(self) -> None:
+        """Create the streams and tables."""
+        async with await connect(self._world) as log:
+            handles: list[Table | Stream] = [
+                *map(log.table, TABLES),
+                *map(log.stream, (AUDIT, INPUTS, OUTPUTS)),
+                log.stream(GUARDED, guarded=True),
+            ]
+            for handle in handles:
+                await until_available(handle.create)
+
+    def begin(self) -> None:
+        """Start the clients."""
         options = self._world.options
-        if not options.transactors:
-            return
-        log = self._world.client()[0]
-        await self._open(log)
-        await log.close()
-        self._clients = [self._start(self._transact()) for _ in range(options.transactors)]
-        self._clients.append(self._start(self._disturb_members()))
+        for _ in range(options.transactors):
+            self._clients.start(self._run_client)
         for _ in range(_MEMBERS):
-            self._start_member()
+            self._members.start(self._run_member)
+        self._watcher.start(self._watch)
+        self._clients.begin_faults(1.0, 0.5)
+        self._members.begin_faults(0.5, 2 * options.member_dead_s)
+
+    async def end_work(self) -> None:
+        """After healing, let the clients make some more calls, and process all inputs."""
+        self._clients.heal()
+        wanted = len(self._history) + _CALLS_AFTER_HEALING
+        while len(self._history) < wanted:
+            await asyncio.sleep(_POLL_S / 4)
+            self._world.check()
+        self._is_ending = True
+        self._members.heal()
+        await self._clients.join()
+        async with await connect(self._world) as log:
+            await wait_for_outputs(self._world, log, INPUTS, OUTPUTS)
 
     async def finish(self) -> None:
-        """After healing, stop the clients, process all inputs, and check the log."""
-        if not self._clients:
-            return
-        self._is_ending = True
-        await asyncio.gather(*self._clients)
-        log = self._world.client()[0]
-        await self._open(log)
-        async with log:
-            while True:
-                with suppress(UnavailableError):
-                    if await self._check(log):
-                        break
-                self._world.check()
-                await asyncio.sleep(0.5)
-        for process in self._members:
-            process.kill()
+        """After `end_work`, stop the members and check everything."""
+        world = self._world
+        self._members.kill()
+        async with await connect(world) as log:
+            recorded, tables = self._recorded(log), [table_of(log, name) for name in TABLES]
+            rows = await until_available(partial(recorded.read_tables, tables))
+            for _ in await until_available(recorded.read_commits):
+                world.count("transactions")
+            if violations := check_transaction_history(self._history):
+                raise RuleBroken("; ".join(map(str, violations[:5])))
+            await wait_for_outputs(world, log, INPUTS, OUTPUTS)
+            self._check_conditions(await records_of(log, GUARDED))
+        until = world.loop.now + _WATCH_S_MAX
+        while self._watched != rows[0]:
+            if world.loop.now > until:
+                raise RuleBroken(f"watch: the changes add up to {self._watched}, not {rows[0]}")
+            await asyncio.sleep(_POLL_S)
+        self._watcher.kill()
 
-    def _start(self, work: Coroutine[object, object, None]) -> asyncio.Task[None]:
-        def report(task: asyncio.Task[None]) -> None:
-            if not task.cancelled() and (error := task.exception()) is not None:
-                self._world.fail(error)
+    def _recorded(self, log: LogClient) -> TransactionRecorder:
+        return TransactionRecorder(log, self._recorder, f"t{next(self._numbers)}", AUDIT)
 
-        task = asyncio.create_task(work, name="transactions")
-        task.add_done_callback(report)
-        return task
+    async def _run_client(self) -> None:
+        rng, options = self._rng, self._world.options
+        async with await connect(self._world, ordered=rng.random() < 0.3) as log:
+            recorded, versions = self._recorded(log), _VersionWriter(log, rng)
+            while not self._is_ending:
+                choice, key = rng.random(), rng.choice(_KEYS)
+                with suppress(AppendError, UnavailableError):
+                    if choice < 0.2:
+                        await self._append_input(log, key)
+                    elif choice < 0.35:
+                        await versions.append(self._new_name(), key)
+                    elif choice < 0.4:
+                        await recorded.get(table_of(log, TABLES[0]), key, timeout=TIMEOUT_S)
+                    else:
+                        await recorded.transact(self._act, log, choice < 0.85, timeout=TIMEOUT_S)
+                await self._pause(options.transact_gap_s)
 
-    async def _open(self, log: LogClient) -> None:
-        """Open a client that knows all streams, however long that takes."""
-        while True:
-            with suppress(UnavailableError):
-                await log.open(timeout=5)
-                break
-        handles: list[Table | Stream] = [
-            *map(log.table, _TABLES),
-            *map(log.stream, (_AUDIT, _INPUTS)),
-        ]
-        for handle in handles:
-            while True:
-                with suppress(UnavailableError):
-                    await handle.create(timeout=5)
-                    break
+    def _new_name(self) -> bytes:
+        return b"r%d" % next(self._numbers)
 
-    # Clients.
+    async def _append_input(self, log: LogClient, key: str) -> None:
+        own = None if self._rng.random() < 0.2 else key
+        await log.stream(INPUTS).append(self._new_name(), key=own, timeout=TIMEOUT_S)
 
-    async def _act(self, tx: Transaction, log: LogClient, name: str, writes: bool) -> _Effects:
+    async def _pause(self, mean_s: float) -> None:
+        """Wait. With an archive, sometimes do so until the client's offset is compacted."""
+        rng, options = self._rng, self._world.options
+        if options.archivers and rng.random() < mean_s / 2:
+            mean_s = 2 * options.table_tombstones_s
+        until = self._world.loop.now + rng.expovariate(1 / mean_s)
+        while not self._is_ending and (left := until - self._world.loop.now) > 1e-6:  # noqa: ASYNC110
+            await asyncio.sleep(min(left, _POLL_S))
+
+    async def _act(self, tx: RecordedTransaction, log: LogClient, writes: bool) -> None:
         """Read and write random rows."""
-        rng, effects = self._rng, _Effects(name)
-
-        def any_row() -> _Row:
-            return rng.choice(_TABLES), b"k%d" % rng.randrange(_KEYS)
-
+        rng = self._rng
         for _ in range(rng.choice((0, 1, 1, 2, 3))):
-            table, key = row = any_row()
-            if rng.random() < 0.15:
-                effects.whole[table] = await tx.items(_table(log, table))
-            else:
-                effects.reads[row] = await tx.get(_table(log, table), key)
+            table = table_of(log, rng.choice(TABLES))
+            await (tx.items(table) if rng.random() < 0.15 else tx.get(table, rng.choice(_KEYS)))
             if rng.random() < 0.3:
                 await asyncio.sleep(rng.expovariate(100))
-        for _ in range(rng.choice((0, 1, 1, 2)) if writes else 0):
-            table, key = row = any_row()
-            effects.writes[row] = value = None if rng.random() < 0.2 else name.encode()
+        for _ in range(rng.choice((1, 1, 2)) if writes else 0):
+            # Some keys are seldom written, so that their tombstones get old enough to be dropped.
+            key = rng.choices(_KEYS, (8, 8, 2, 1))[0]
+            value = None if rng.random() < 0.3 else self._new_name().decode()
+            tx.put(table_of(log, rng.choice(TABLES)), key, value)
+
+    async def _run_member(self) -> None:
+        log = await connect(self._world)
+
+        async def handle(tx: RecordedTransaction, record: StreamRecord) -> None:
+            await self._act(tx, log, self._rng.random() < 0.7)
+            tx.tx.append(OUTPUTS, record.data, key=record.key, headers={"of": INPUTS})
+            if self._rng.random() < 0.03:
+                # Meanwhile, the other member may get this record.
+                await self._members.pause_caller(2 * self._world.options.member_dead_s)
+
+        async def process() -> None:
+            async with log.group(GROUP, streams=[INPUTS], on_lost="skip") as member:
+                await member.process(self._recorded(log).handler(handle))
+
+        await until_available(process)
+
+    async def _watch(self) -> None:
+        log = await connect(self._world)
+        table = table_of(log, TABLES[0])
+        await until_available(table.create)
+        async for key, value in table.watch():
             if value is None:
-                tx.delete(_table(log, table), key)
+                self._watched.pop(key.decode(), None)
             else:
-                tx.put(_table(log, table), key, value)
-        if writes:
-            tx.append(_AUDIT, msgpack.encode(effects))
-        return effects
+                self._watched[key.decode()] = value.decode()
+            await self._pause(self._world.options.transact_gap_s)
 
-    async def _transact(self) -> None:
-        log, rng = self._world.client(ordered=self._rng.random() < 0.3)[0], self._rng
-        await self._open(log)
-        async with log:
-            while not self._is_ending:
-                await asyncio.sleep(rng.expovariate(1 / self._world.options.transact_gap_s))
-                name, choice = f"t{next(self._numbers)}", rng.random()
-                if choice < 0.2:
-                    with suppress(AppendError, UnavailableError):
-                        key = f"k{rng.randrange(_KEYS)}"
-                        await log.stream(_INPUTS).append(b"", key=key, timeout=_TIMEOUT_S)
-                    continue
-                self._begun_after[name], writes = len(self._committed), choice < 0.8
-                try:
-                    effects = await log.transact(self._act, log, name, writes, timeout=_TIMEOUT_S)
-                except (NotAppendedError, UnavailableError):
-                    self._refused.add(name)
-                except AppendUnknownError:
-                    self._world.count("transactions of unknown outcome")
-                else:
-                    if writes:
-                        self._committed.append(name)
-                    else:
-                        self._read_only.append(effects)
-
-    def _start_member(self) -> None:
-        log, _, process = self._world.client()
-        self._members[process] = None
-        process.run(self._start, self._process(log))
-
-    async def _process(self, log: LogClient) -> None:
-        async def handle(tx: Transaction, record: StreamRecord) -> None:
-            await self._act(tx, log, f"input {record.position}", True)
-
-        await self._open(log)
-        while True:
-            with suppress(UnavailableError):
-                async with log.group(_GROUP, streams=[_INPUTS], on_lost="skip") as member:
-                    await member.process(handle)
-
-    async def _disturb_members(self) -> None:
-        """Kill members, and pause them for longer than their leases."""
-        rng = self._rng
-        while not self._is_ending:
-            await asyncio.sleep(rng.expovariate(2))
-            process = rng.choice(list(self._members))
-            if rng.random() < 0.5:
-                process.kill()
-                del self._members[process]
-                self._start_member()
-            else:
-                process.pause()
-                await asyncio.sleep(rng.uniform(0, 2 * self._world.options.member_dead_s))
-                process.resume()
-
-    # The checker.
-
-    async def _check(self, log: LogClient) -> bool:
-        """Return False if an input has no output yet. Raise RuleBroken for any violation."""
-        inputs = {
-            f"input {each.position}" async for each in log.stream(_INPUTS).scan(on_lost="skip")
-        }
-        decode = partial(msgpack.decode, type=_Effects)
-        audit = [decode(each.data or b"") async for each in log.stream(_AUDIT).scan(on_lost="skip")]
-        counts = Counter(each.name for each in audit)
-        if repeated := [name for name, count in counts.items() if count > 1]:
-            raise RuleBroken(f"once: {repeated[0]} was committed {counts[repeated[0]]} times")
-        if wrong := sorted(self._refused & counts.keys() | set(self._committed) - counts.keys()):
-            raise RuleBroken(f"outcome: {wrong[0]} was reported with the wrong outcome")
-        states = _replay(audit)
-        self._check_real_time(audit, states)
-        if not inputs <= counts.keys():
-            return False
-        for table in _TABLES:
-            if await _table(log, table).items() != _rows_of(states[-1], table):
-                raise RuleBroken(f"table: the rows of {table} are not those of the replay")
-        for _ in audit:
-            self._world.count("transactions")
-        return True
-
-    def _check_real_time(self, audit: list[_Effects], states: list[_State]) -> None:
-        """Check that each transaction follows all that were acknowledged before it began."""
-        after = {each.name: number for number, each in enumerate(audit, 1)}
-        earliest = list(
-            itertools.accumulate(map(after.__getitem__, self._committed), max, initial=0)
-        )
-        for name, count in self._begun_after.items():
-            if after.get(name, len(states)) <= earliest[count]:
-                raise RuleBroken(f"strict: {name} is ordered before an acknowledged transaction")
-        for effects in self._read_only:
-            if not any(map(effects.fits, states[earliest[self._begun_after[effects.name]] :])):
-                raise RuleBroken(f"strict: {effects.name} has read no state that was current")
+    def _check_conditions(self, records: list[StreamRecord]) -> None:
+        last: dict[bytes | None, bytes] = {}
+        for record in records:
+            name, previous = (record.data or b"").split(b" after ")
+            if previous not in (_UNCONDITIONAL, actual := last.get(record.key, b"")):
+                raise RuleBroken(f"condition: {name!r} follows {actual!r}, and not {previous!r}")
+            last[record.key] = last[None] = name
+            self._world.count("conditional appends")
 
 
-def _replay(audit: list[_Effects]) -> list[_State]:
-    """Return the state before the first transaction, and after each."""
-    states: list[_State] = [{}]
-    for effects in audit:
-        if not effects.fits(states[-1]):
-            raise RuleBroken(f"serializable: {effects.name} was committed after its reads changed")
-        merged = states[-1] | effects.writes
-        states.append({row: value for row, value in merged.items() if value is not None})
-    return states
+class _VersionWriter:
+    """Appends to the guarded stream. Each record names the previous one of its key, or of all."""
+
+    def __init__(self, log: LogClient, rng: random.Random) -> None:
+        self._log = log
+        self._rng = rng
+        self._read_until = 0
+        self._last: dict[bytes | None, bytes] = {}
+
+    async def append(self, name: bytes, key: str) -> None:
+        """Append one record. Raises AppendError or UnavailableError."""
+        log, rng = self._log, self._rng
+        if rng.random() < 0.2:
+            # Rule `guarded-from-birth`: the leader would not see this write.
+            with suppress(UsageError):
+                data = name + b" after " + _UNCONDITIONAL
+                await log.stream(GUARDED).append(data, key=key, timeout=TIMEOUT_S)
+            return
+        stream, tail = log.stream(GUARDED, guarded=True), await log.tail(timeout=TIMEOUT_S)
+        async for record in stream.scan(self._read_until, tail, on_lost="skip"):
+            self._last[record.key] = self._last[None] = (record.data or b"").split()[0]
+        self._read_until, own = tail, None if rng.random() < 0.3 else key.encode()
+        await asyncio.sleep(rng.expovariate(30))
+        data = name + b" after " + self._last.get(own, b"")
+        await stream.append(data, key=own, unchanged_since=tail, timeout=TIMEOUT_S)

@@ -60,10 +60,11 @@ from .placement import draw_locations
 class World:
     """The replicas, units, clients and network of one simulation, all derived from one seed."""
 
-    def __init__(self, seed: int, options: Options) -> None:
+    def __init__(self, seed: int, options: Options, loop: VirtualLoop | None = None) -> None:
+        """`loop` is that of another world, if the simulation has two clusters."""
         self.seed = seed
         self.options = options
-        self.loop = VirtualLoop()
+        self.loop = loop or VirtualLoop()
         self.rng = random.Random(f"world-{seed}")  # noqa: S311
         # Not a method of this class: the Rust cipher holds it where the garbage collector cannot
         # see the reference cycle.

@@ -1,0 +1,74 @@
+"""Planted bugs in mirrors and their promotion."""
+
+from __future__ import annotations
+
+from corfu.tools.mirror.copier import Mirror
+from corfu.tools.mirror.promotion import Promotion
+
+from .transactions import COMPACTED, SMALL, one_edit_bug, transaction_options
+
+
+def mirror_options(**changes):
+    """Return the options of a short run with a standby that is promoted."""
+    return transaction_options(**SMALL | {"mirror": "standby", "transact_gap_s": 0.03} | changes)
+
+
+def _bug(*arguments, **changes):
+    return one_edit_bug(*arguments, mirror_options(**changes))
+
+
+BUGS = (
+    _bug(
+        "mirror-without-condition",
+        "A mirror commits although another process has moved the cursor.",
+        *(Mirror, "_commit", "!= self._state:", "!= self._state and planted(False):"),
+    ),
+    _bug(
+        "mirror-not-fenced",
+        "A mirror continues after its promotion.",
+        *(Mirror, "_checked", "is not None:", "is not None and planted(False):"),
+    ),
+    _bug(
+        "mirror-copies-copies",
+        "A mirror accepts a source stream that another mirror writes.",
+        *(Mirror, "_refuse_copies", "is not None:", "is not None and planted(False):"),
+        mirror="two-way",
+    ),
+    _bug(
+        "mirror-stores-idle-cursors",
+        "A mirror stores a group's cursors whenever they move, so opposite mirrors are never idle.",
+        *(Mirror, "_has_changed", "min(r[2], end)", "planted(r[2])"),
+        mirror="two-way",
+    ),
+    _bug(
+        "mirror-splits-entries",
+        "A mirror commits each record separately.",
+        *(Mirror, "_copy_range", "await self._copy(records, batch.reached)"),
+        "for each in planted(records): "
+        "await self._copy([each], Position(each.position.offset, each.position.index + 1))",
+    ),
+    _bug(
+        "mirror-passes-gap",
+        "A mirror continues past a tombstone that compaction has dropped.",
+        *(Mirror, "_copy_range", "TombstoneCheck.ALL", "planted(TombstoneCheck.NONE)"),
+        **COMPACTED,
+        mirror="two-way",
+    ),
+    _bug(
+        "mirror-cursors-ahead-of-outputs",
+        "A mirror stores a group's cursors before it has copied the records below the tail.",
+        *(Mirror, "_step", "began, tail = self._wall(), await source.tail()"),
+        "await self._commit([], self._state, planted(groups))\n"
+        "    began, tail = self._wall(), await source.tail()",
+    ),
+    _bug(
+        "promotion-off-by-one",
+        "A promotion translates a position to the first copy after it, instead of at it.",
+        *(Promotion, "_find", "left[-1] <= source", "planted(left[-1] < source)"),
+    ),
+    _bug(
+        "promotion-without-done-rows",
+        "A promotion translates only the group's cursors.",
+        *(Promotion, "_translate", "if done:", "if done and planted(False):"),
+    ),
+)

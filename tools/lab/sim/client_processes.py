@@ -1,0 +1,106 @@
+"""Simulated client processes that are killed, restarted and paused at random."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+from collections.abc import Awaitable, Callable, Coroutine
+from contextlib import suppress
+from functools import partial
+from typing import TypeVar
+
+from corfu.client.log_client import LogClient
+from corfu.errors import UnavailableError
+
+from .archive_clients import start_task
+from .loop import GROUP, ProcessTasks
+from .world import World
+
+T = TypeVar("T")
+
+Program = Callable[[], Coroutine[object, object, None]]
+
+
+async def until_available(call: Callable[[], Awaitable[T]]) -> T:
+    """Repeat a call until it raises no UnavailableError."""
+    while True:
+        with suppress(UnavailableError):
+            return await call()
+        await asyncio.sleep(0.05)
+
+
+async def connect(world: World, *, ordered: bool = False) -> LogClient:
+    """Open a client that belongs to the calling process, however long that takes."""
+    return await until_available(partial(world.open_client(ordered)[0].open, timeout=5))
+
+
+class ClientProcesses:
+    """Runs programs, each in its own process. An exception of one fails the run."""
+
+    def __init__(self, world: World, name: str) -> None:
+        self._world = world
+        self._name = name
+        self._rng = random.Random(f"{name}-processes-{world.seed}")  # noqa: S311
+        self._running: dict[ProcessTasks, tuple[Program, asyncio.Task[None]]] = {}
+        self._faults: asyncio.Task[None] | None = None
+
+    def start(self, program: Program) -> None:
+        """Start a process."""
+        process = self._world.loop.group(self._name)
+        self._running[process] = (
+            program,
+            process.run(start_task, self._world, program(), self._name),
+        )
+
+    def begin_faults(self, gap_s: float, pause_s_max: float) -> None:
+        """Restart or pause one of the processes about every `gap_s` seconds."""
+        self._faults = start_task(self._world, self._inject(gap_s, pause_s_max), "client faults")
+
+    async def _inject(self, gap_s: float, pause_s_max: float) -> None:
+        world, rng = self._world, self._rng
+        while True:
+            await asyncio.sleep(rng.expovariate(1 / gap_s))
+            process = rng.choice(list(self._running))
+            program, task = self._running[process]
+            if task.done():
+                continue
+            if rng.random() < 0.5:
+                world.note(self._name, "is killed and restarted")
+                process.kill()
+                del self._running[process]
+                self.start(program)
+            else:
+                world.note(self._name, "is paused")
+                process.pause()
+                await asyncio.sleep(rng.uniform(0, pause_s_max))
+                process.resume()
+
+    async def pause_caller(self, seconds: float) -> None:
+        """Pause the calling process at this point of its program, unless the faults have ended."""
+        if self._faults is not None and (process := GROUP.get()) is not None:
+            world = self._world
+            world.loop.call_later(seconds, process.resume, context=world.network.context)
+            process.pause()
+            await asyncio.sleep(0)
+
+    def heal(self) -> None:
+        """End the faults."""
+        if self._faults is not None:
+            self._faults.cancel()
+            self._faults = None
+        for process in self._running:
+            process.resume()
+
+    async def join(self) -> None:
+        """End the faults, and wait until all programs have returned."""
+        self.heal()
+        if self._running:
+            await asyncio.wait([task for _, task in self._running.values()])
+        self._world.check()
+
+    def kill(self) -> None:
+        """End all processes."""
+        self.heal()
+        for process in self._running:
+            process.kill()
+        self._running.clear()
