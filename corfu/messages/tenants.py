@@ -94,7 +94,7 @@ class RightsAre(SequencerMessage, frozen=True):
     """Reply to `ListRights`. A label's rules may continue on the next page.
 
     A page that has `more` holds `RIGHTS_PER_MESSAGE_MAX` rows. Pages fit together only if they have
-    the same `revision`.
+    the same `revision`: that of all rights, or for one label its `LoginsFound.rules_revision`.
     """
 
     revision: int

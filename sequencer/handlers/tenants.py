@@ -33,6 +33,7 @@ from corfu.sequencer.state.tenants import (
     is_marked,
     rights_page,
     rights_revision,
+    settings_of,
 )
 from corfu.types import Address, RequestId
 
@@ -128,7 +129,11 @@ class TenantHandler:
         def answer() -> RightsAre:
             directory = self._core.directory
             keys, more = rights_page(directory, message.label, message.skip)
-            return RightsAre(message.request, rights_revision(directory), keys, more)
+            revision = rights_revision(directory)
+            if message.label is not None:
+                # Changes for other keys must not make a gateway read a tenant's pages again.
+                revision = settings_of(directory, message.label).rules_revision
+            return RightsAre(message.request, revision, keys, more)
 
         self._directory.confirm_and_reply(message, sender, answer, now)
 

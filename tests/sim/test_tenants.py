@@ -19,9 +19,11 @@ from corfu.messages import (
     GetDirectory,
     GetLogins,
     ListKeys,
+    ListRights,
 )
 from corfu.rights import (
     DEFAULT_LABEL,
+    RULES_MAX,
     KeyRights,
     Operation,
     QuotaChange,
@@ -199,6 +201,37 @@ async def test_with_an_old_replica_logins_work_and_the_directory_stays_closed(wo
     with pytest.raises(OldReplicaError, match="without tenants"):
         await world.create("shop", Role.TENANT)
     assert not world.agreed().supports_tenants
+
+
+@pytest.mark.more
+@scenario_test(replicas=1)
+async def test_rules_are_limited_and_a_listing_restarts_only_if_its_rules_change(world):
+    await with_shop(world)
+    admin, reader = tenants(world), await marked_gateway(world)
+    many = [Rule(ResourceType.GROUP, f"g{n}", False, Operation.READ) for n in range(RULES_MAX - 1)]
+    await admin.change_in_parts(RightsChange("shop", tuple(many)), world.within())
+    with pytest.raises(UsageError, match="at most 10,000 rules"):
+        await admin.change([RightsChange("shop", (PRICES,))], world.within())
+    expect, skips = reader._directory.expect, []
+    between_pages = [
+        RightsChange("gateway", quotas=(PRODUCE,)),
+        RightsChange("shop", (PRICES,), (OWN,)),
+    ]
+
+    async def changing(kind, message, *arguments):
+        if isinstance(message, ListRights):
+            skips.append(message.skip)
+            if message.skip and between_pages:
+                await admin.change([between_pages.pop(0)], world.within())
+        return await expect(kind, message, *arguments)
+
+    reader._directory.expect = changing
+    assert (await reader.login("shop", SHA256, world.within())).rules.rules == (*many, PRICES)
+    assert skips[:4] == [0, 500, 1000, 0]
+    await reader.login("shop", SHA256, world.within())
+    skips.clear()
+    await reader.login("shop", SHA256, world.within())
+    assert not skips
 
 
 @pytest.mark.more

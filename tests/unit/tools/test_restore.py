@@ -73,12 +73,15 @@ def test_later_names_keep_their_ids_but_no_shape_is_from_beyond_the_end():
 def test_new_cluster_has_no_keys_no_old_ballot_and_no_sample_above_the_end():
     samples = (RecordTailSample(10 * n, 10 * n + 10, 20 * n + 20, 0) for n in range(4))
     directory = directory_with(*samples)
-    directory.put(Kind.KEY, b"name", b"a key")
+    for kind in (Kind.KEY, Kind.RULE, Kind.KEY_SETTINGS):
+        directory.put(kind, b"name", b"a key")
     directory.put(Kind.OWN, b"round", struct.pack("<Q", 900))
     drop_keys(directory)
     adapt_to_new_cluster(directory, 50)
     assert samples_of(directory) == [(10, 20), (20, 40), (30, 50)]
     assert (directory.entries(Kind.KEY), directory.get(Kind.OWN, b"round")) == ({}, None)
+    assert not directory.entries(Kind.RULE)
+    assert not directory.entries(Kind.KEY_SETTINGS)
     assert directory.opened_at == 1
 
 
