@@ -11,11 +11,13 @@ from . import (
     kafka,
     keys,
     large,
+    mirrors,
     parallel,
     paxos,
     placement,
     storage,
     streams,
+    tenants,
     transactions,
     trims,
 )
@@ -36,9 +38,11 @@ _MODULES = (
     streams,
     large,
     keys,
+    tenants,
     kafka,
     archive,
     transactions,
+    mirrors,
 )
 
 BUGS: dict[str, Bug] = {bug.name: bug for part in _MODULES for bug in part.BUGS}

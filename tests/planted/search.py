@@ -11,7 +11,9 @@ from corfu.tools.lab.sim.archive import RULES as ARCHIVE_RULES
 from corfu.tools.lab.sim.kafka import RULES as KAFKA_RULES
 from corfu.tools.lab.sim.large import RULES as LARGE_RULES
 from corfu.tools.lab.sim.link_auditor import RULES as KEY_RULES
+from corfu.tools.lab.sim.mirrors import RULES as MIRROR_RULES
 from corfu.tools.lab.sim.seed import simulate
+from corfu.tools.lab.sim.tenant_auditor import RULES as TENANT_RULES
 from corfu.tools.lab.sim.transactions import RULES as TRANSACTION_RULES
 
 from .bug import Bug
@@ -65,10 +67,12 @@ def violation_of(problem: str) -> str:
     simulated = (
         *PAXOS_RULES,
         *KEY_RULES,
+        *TENANT_RULES,
         *KAFKA_RULES,
         *LARGE_RULES,
         *ARCHIVE_RULES,
         *TRANSACTION_RULES,
+        *MIRROR_RULES,
     )
     if rule in (*RULES, *simulated, "liveness", "alarm"):
         return rule

@@ -9,6 +9,7 @@ import pytest
 from corfu.tools.lab.sim.draw import draw, draw_without_keys
 from corfu.tools.lab.sim.options import KEY_KINDS, KEY_STEPS, KEYS
 from corfu.tools.lab.sim.seed import simulate
+from tests.planted.bug import LOSSY
 from tests.planted.keys import key_options
 from tests.size import sized
 
@@ -51,3 +52,18 @@ def test_simulate_replies_to_unverified_addresses_amplify_at_most_threefold(keys
 def test_simulate_with_keys_twice_gives_the_same_trace():
     options = key_options(*KEY_KINDS, key_steps=KEY_STEPS, native_share=0.5)
     assert simulate(1, options).trace_hash == simulate(1, options).trace_hash
+
+
+@pytest.mark.more
+@pytest.mark.rule("rights-in-directory")
+@pytest.mark.parametrize("seed", range(sized(1, 2, 40)))
+def test_simulate_tenant_keeps_its_rights_through_failovers_snapshots_and_rotation(seed):
+    options = replace(
+        key_options("redirected", tenants=True, key_steps=("revoke", "renew", "revoke")),
+        replicas=3, snapshot_slots=4, network=LOSSY, key_fault_share=0.2,
+        kinds=("kill", "leader_blink"), seconds=3.0, fault_gap_s=0.4,
+        append_gap_s=0.2, read_gap_s=0.4,
+    )
+    report = simulate(seed, options)
+    assert report.problem is None
+    assert (report.faults["tenant audited"], report.faults["cluster key revoked"]) == (5, 1)

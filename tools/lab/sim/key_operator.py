@@ -16,6 +16,7 @@ from corfu.types import Address
 
 from .faults import restart_if_running
 from .link_auditor import PLAINTEXT, LinkAuditor
+from .tenant_auditor import TenantAuditor
 from .world import World
 
 T = TypeVar("T")
@@ -33,6 +34,7 @@ class KeyOperator:
         self._admin: KeyAdmin | None = None
         self._task: asyncio.Task[None] | None = None
         self._probes: list[asyncio.Task[None]] = []
+        self._tenants = TenantAuditor(world, self._command) if world.options.tenants else None
         if world.options.keys == "on":
             for host in world.hosts:
                 tap.expect_refusal(host, PLAINTEXT)
@@ -55,6 +57,7 @@ class KeyOperator:
             self._start_probe(old.key(Role.READER))
             await self._ban(old.id, partial(_revoke, old.id.hex()))
             world.count("cluster key revoked")
+        await self._audit_tenants()
         for probe in self._probes:
             probe.cancel()
 
@@ -68,11 +71,17 @@ class KeyOperator:
         }
         if options.keys == "half-way" and options.key_steps:
             await self._distribute()
+        await self._audit_tenants()
         for step in options.key_steps:
             await asyncio.sleep(self._rng.uniform(0, options.seconds / 3))
             if (options.keys, step) != ("half-way", "require"):
                 world.note("key operator", step)
                 await steps[step]()
+                await self._audit_tenants()
+
+    async def _audit_tenants(self) -> None:
+        if self._tenants is not None:
+            await self._tenants.audit()
 
     async def _require(self) -> None:
         self._start_probe(None)
