@@ -9,6 +9,7 @@ import asyncio
 import math
 from collections.abc import Collection, Coroutine, Iterable
 from contextlib import aclosing
+from copy import copy
 from typing import TYPE_CHECKING, NamedTuple
 
 from corfu.backend import ScanRules, TombstoneCheck
@@ -76,11 +77,18 @@ class TableFollower:
         self._is_snapshot = True
         """False from a read of the archive until a later tail (rule `history-is-no-snapshot`)."""
         self._wanted = Offset(0)
+        self._losses: dict[str, TrimmedError | LostError] = {}
+        """Why each loaded table that may lack rows does so. Only `on_lost="skip"` accepts it."""
         self._step: asyncio.Task[None] | None = None
 
     def has(self, tables: Iterable[TableSource]) -> bool:
         """Return True if the tables are loaded, and all rows are a state that really existed."""
-        return self._is_snapshot and all(each.stream.name in self.rows for each in tables)
+        return self._is_snapshot and all(
+            each.stream.name in self.rows and self._loss(each) is None for each in tables
+        )
+
+    def _loss(self, table: TableSource) -> TrimmedError | LostError | None:
+        return None if table.on_lost == "skip" else self._losses.get(table.stream.name)
 
     def on_written(self, offset: Offset) -> None:
         """Record that this client has committed at an offset."""
@@ -98,12 +106,14 @@ class TableFollower:
         The work continues in the background after a timeout or a cancellation.
 
         Raises:
-            TrimmedError, LostError: A table that is not loaded may lack rows.
+            TrimmedError, LostError: A table may lack rows, and its source does not accept that.
         """
         log = self._log
         self._wanted = max(self._wanted, until)
         while not (self.offset >= until and self.has(tables)):
             log._enter()
+            for loss in filter(None, map(self._loss, tables)):
+                raise copy(loss)
             is_own = self._step is None or self._step.done()
             if is_own:
                 missing = [each for each in tables if each.stream.name not in self.rows]
@@ -123,7 +133,22 @@ class TableFollower:
         self._step.add_done_callback(lambda step: step.cancelled() or step.exception())
 
     async def _load(self, table: TableSource) -> None:
-        log, (stream, on_lost) = self._log, table
+        stream = table.stream
+        try:
+            await self._read_rows(stream, "raise")
+        except (TrimmedError, LostError) as error:
+            error.args = (
+                f"{error}. The table {stream.name} may have had rows there: restore a backup, or "
+                'accept their loss with log.table(name, on_lost="skip")',
+            )
+            if table.on_lost != "skip":
+                raise
+            await self._read_rows(stream, "skip")
+            if stream.name in self.rows:
+                self._losses[stream.name] = error.with_traceback(None)
+
+    async def _read_rows(self, stream: GuardedInfo, on_lost: OnLost) -> None:
+        log = self._log
         wanted, skips = {stream.id: stream.name}, on_lost == "skip"
         rules = ScanRules(accepts_starts=True, tombstones=TombstoneCheck.SINCE_FIRST_PAGE)
         start = max(stream.start, log._backend.known.trim_mark) if skips else stream.start
@@ -139,12 +164,6 @@ class TableFollower:
                             apply_record(rows, record)
         except MissedTombstoneError:
             return
-        except (TrimmedError, LostError) as error:
-            error.args = (
-                f"{error}. The table {stream.name} may have had rows there: restore a backup, or "
-                'accept their loss with log.table(name, on_lost="skip")',
-            )
-            raise
         self.rows[stream.name] = rows
         self._is_snapshot = start >= log._backend.archived_until
 
@@ -183,7 +202,7 @@ class TableFollower:
                 reads.has_changed |= keys is None or not changed[name].isdisjoint(keys)
 
     def _unload(self) -> None:
-        self.rows = {}
+        self.rows, self._losses = {}, {}
         for reads in list(self.read_sets):
             reads.has_changed |= bool(reads.keys)
 

@@ -141,7 +141,8 @@ class Transaction:
     async def _rows(self, table: Table) -> Rows:
         follower, name, sources = self._follower, table._name, self._sources
         try:
-            if name not in sources or not follower.has(sources.values()):
+            is_new = name not in sources or sources[name].on_lost != table._on_lost
+            if is_new or not follower.has(sources.values()):
                 await self._load(table)
             self._check_unchanged()
         except (ChangedError, UnavailableError) as error:

@@ -1,0 +1,293 @@
+"""Tables and transactions on real clusters: errors, access keys, compression and old programs."""
+
+import asyncio
+import json
+import subprocess
+import sys
+
+import pytest
+
+import corfu
+from corfu.tools.cli.local_cluster import free_base_port
+from tests.integration.running import (
+    DEADLINE_S,
+    complaint,
+    dev,
+    environment,
+    remove_journals,
+    shape_options,
+)
+from tests.integration.running import corfu as run_corfu
+from tests.integration.test_released import unpacked
+
+pytestmark = [pytest.mark.processes, pytest.mark.timeout(200)]
+
+
+class Client:
+    """Makes the calls of one test through either the asynchronous or the blocking API."""
+
+    def __init__(self, runner, cluster):
+        self._runner = runner
+        self._cluster = cluster
+        self._logs = []
+
+    def wait(self, result):
+        async def awaited():
+            return await result
+
+        return result if self._runner is None else self._runner.run(awaited())
+
+    def connect(self, cluster=None, **options):
+        connect = corfu.sync.connect if self._runner is None else corfu.connect
+        self._logs.append(self.wait(connect(cluster or self._cluster, **options)))
+        return self._logs[-1]
+
+    def first(self, iterator):
+        return next(iterator) if self._runner is None else self.wait(anext(iterator))
+
+    def scan(self, stream):
+        async def scanned():
+            return [record.data async for record in stream.scan()]
+
+        return [r.data for r in stream.scan()] if self._runner is None else self.wait(scanned())
+
+    def copy(self, log, table, key, stream):
+        """Append a row's value to a stream, in a transaction."""
+
+        def blocking(tx):
+            tx.append(stream, tx.get(table, key))
+
+        async def asynchronous(tx):
+            tx.append(stream, await tx.get(table, key))
+
+        self.wait(log.transact(blocking if self._runner is None else asynchronous))
+
+    def process(self, log, group, stream, handle, **options):
+        """Process a stream until it is idle."""
+        member = log.group(group, streams=[stream], idle_timeout=0.5)
+
+        async def process():
+            async with member as joined:
+                await joined.process(handle, **options)
+
+        if self._runner is not None:
+            self.wait(process())
+            return
+        with member as joined:
+            joined.process(handle, **options)
+
+    def close(self):
+        for log in self._logs:
+            self.wait(log.close())
+
+
+def _cluster(tmp_path_factory, *options):
+    folder = tmp_path_factory.mktemp("transactions") / "log"
+    with dev(folder, *options, *shape_options(free_base_port(2))) as running:
+        yield running
+    remove_journals(folder)
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory):
+    yield from _cluster(tmp_path_factory)
+
+
+@pytest.fixture(scope="module")
+def keyed(tmp_path_factory):
+    for running in _cluster(tmp_path_factory, "--keys"):
+        for role in ("reader", "writer"):
+            files = "--file", f"{running.folder}/{role}.key", "--key", f"{running.folder}/admin.key"
+            made = run_corfu("key", "create", role, role, *files, cluster=running.cluster)
+            assert made.returncode == 0, made.stderr
+        yield running
+
+
+@pytest.fixture(params=["async", "sync"])
+def api(request):
+    """The kind of API, which also prefixes the names that a test uses in a shared cluster."""
+    return request.param
+
+
+@pytest.fixture
+def client(api, cluster):
+    with asyncio.Runner() as runner:
+        made = Client(runner if api == "async" else None, cluster.cluster)
+        yield made
+        made.close()
+
+
+def test_transaction_that_is_too_large_names_the_remedy_and_writes_nothing(client, api):
+    def write(tx, log, megabytes):
+        tx.put(log.table(f"{api}.sizes"), "megabytes", str(megabytes))
+        for _ in range(2 * megabytes):
+            tx.append(f"{api}.blobs", bytes(500_000))
+
+    log, large = client.connect(), client.connect(large=True)
+    client.wait(log.transact(write, log, 1))
+    tail = client.wait(log.tail())
+    with pytest.raises(corfu.TooLargeError, match="write less at a time, or connect with large"):
+        client.wait(log.transact(write, log, 2))
+    with pytest.raises(corfu.TooLargeError, match="append less at a time"):
+        client.wait(large.transact(write, large, 20))
+    with pytest.raises(corfu.TooLargeError, match="large=True"):
+        client.wait(log.table(f"{api}.sizes").put("megabytes", bytes(2_000_000)))
+    assert client.wait(log.tail()) == tail
+    assert client.wait(log.table(f"{api}.sizes").get("megabytes")) == b"1"
+
+    client.wait(large.transact(write, large, 2))
+    assert client.wait(log.table(f"{api}.sizes").get("megabytes")) == b"2"
+    assert len(client.scan(log.stream(f"{api}.blobs"))) == 6
+
+
+def test_result_that_is_too_large_becomes_a_dead_letter_without_its_writes(client, api):
+    log = client.connect()
+    seen = log.table(f"{api}.seen")
+    client.wait(log.stream(f"{api}.in").append_many([b"1", b"2000000", b"3"]))
+
+    def handle(tx, record):
+        tx.put(seen, record.data, b"")
+        tx.append(f"{api}.out", bytes(int(record.data)))
+
+    client.process(log, f"{api}.sizer", f"{api}.in", handle, dead=f"{api}.dead")
+    assert sorted(map(len, client.scan(log.stream(f"{api}.out")))) == [1, 3]
+    assert client.scan(log.stream(f"{api}.dead")) == [b"2000000"]
+    assert client.wait(seen.items()) == [(b"1", b""), (b"3", b"")]
+
+
+def test_trimmed_table_names_the_remedy_and_returns_no_rows(client, api, cluster):
+    name, writer, behind = f"{api}.trimmed", client.connect(), client.connect()
+    client.wait(writer.table(name).put("first", "1"))
+    assert client.wait(behind.table(name).get("first")) == b"1"
+    cut = client.wait(writer.table(name).put("second", "2"))
+    client.wait(writer.table(name).put("third", "3"))
+    client.wait(writer.trim(cut.offset + 1))
+
+    for log in (client.connect(), behind):
+        table = log.table(name)
+        for read in (
+            lambda table=table: client.wait(table.get("third")),
+            lambda table=table: client.wait(table.get("third", stale=True)),
+            lambda table=table: client.wait(table.items()),
+            lambda table=table: client.first(table.watch()),
+            lambda table=table, log=log: client.copy(log, table, "third", f"{api}.copies"),
+        ):
+            with pytest.raises(corfu.TrimmedError, match=r'restore a backup.*on_lost="skip"'):
+                read()
+    assert client.wait(writer.tail()) == cut.offset + 2
+    assert "restore a backup" in complaint(
+        run_corfu("table", "get", name, "third", cluster=cluster.cluster)
+    )
+    assert client.wait(behind.table(name, on_lost="skip").items()) == [(b"third", b"3")]
+    # The rows that one handle has accepted are still incomplete for the others.
+    with pytest.raises(corfu.TrimmedError, match="restore a backup"):
+        client.wait(behind.table(name).items())
+
+
+def test_tables_and_processing_work_with_keys_and_compression(client, api, keyed):
+    options = {"compression": "zstd", "key": keyed.folder / "writer.key"}
+    writer = client.connect(keyed.cluster, **options)
+    reader = client.connect(keyed.cluster, key=keyed.folder / "reader.key")
+    name, value = f"{api}.rows", b"compressible " * 20_000
+    client.wait(writer.table(name).put("key", value))
+    client.copy(writer, writer.table(name), "key", f"{api}.in")
+
+    def count(tx, record):
+        tx.put(writer.table(name), "length", str(len(record.data)))
+
+    client.process(writer, f"{api}.counter", f"{api}.in", count)
+    assert client.wait(reader.table(name).items()) == [(b"key", value), (b"length", b"260000")]
+    assert _uncompressed_copies(keyed, value) == 0
+
+    guarded = writer.stream(f"{api}.guarded", guarded=True)
+    seen = client.wait(guarded.append(value, key="key")).offset
+    with pytest.raises(corfu.ChangedError):
+        client.wait(guarded.append(value, key="key", unchanged_since=seen))
+    with pytest.raises(corfu.AccessError, match="writer"):
+        client.wait(reader.table(name).put("key", "other"))
+    with pytest.raises(corfu.AccessError, match="writer"):
+        client.copy(reader, reader.table(name), "key", f"{api}.in")
+    assert client.scan(reader.stream(f"{api}.in")) == [value]
+
+
+def _uncompressed_copies(running, value):
+    """Return how often the unit's journal has a part of `value` uncompressed."""
+    journals = list(running.folder.glob("storage-1/**/journal-*"))
+    assert journals
+    return sum(each.read_bytes().count(value[:1000]) for each in journals)
+
+
+def test_mirror_at_a_gap_names_the_remedy_and_copies_nothing_beyond_it(client, api, cluster, keyed):
+    name, key = f"{api}.mirrored", keyed.folder / "admin.key"
+    source, target = client.connect(), client.connect(keyed.cluster, key=key)
+    options = f"{api} --from {cluster.cluster} --streams {name} --cluster {keyed.cluster}".split()
+    argv = [sys.executable, "-m", "corfu.tools", "mirror", "run", *options, "--key", str(key)]
+    copy = target.stream(f"{api}.{name}")
+
+    def copy_until(offset, *more):
+        with subprocess.Popen([*argv, *more], stderr=subprocess.PIPE) as mirror:
+            try:
+                assert b" -> " in mirror.stderr.readline()
+                client.first(copy.follow(offset, idle_timeout=DEADLINE_S))
+            finally:
+                mirror.kill()
+
+    client.wait(source.stream(name).append(b"copied"))
+    copy_until(client.wait(target.tail()))
+    cut = client.wait(source.stream(name).append(b"trimmed"))
+    client.wait(source.stream(name).append(b"after the gap"))
+    client.wait(source.trim(cut.offset + 1))
+
+    stopped = subprocess.run(argv, capture_output=True, timeout=DEADLINE_S, check=False)
+    assert stopped.returncode == 1
+    assert b"Run it with --skip" in stopped.stderr
+    assert client.scan(copy) == [b"copied"]
+    copy_until(client.wait(target.tail()), "--skip")
+    assert client.scan(copy) == [b"copied", b"after the gap"]
+
+
+OLD_PROGRAM = """
+import asyncio, json, sys, corfu
+
+assert not hasattr(corfu.Log, "table")
+
+async def main():
+    async with corfu.connect(sys.argv[1], timeout=5) as log:
+        async def submit(stream):
+            await stream.submit(b"old")
+
+        outcomes = {}
+        for name in sys.argv[2:]:
+            stream = log.stream(name)
+            calls = (
+                stream.create(),
+                stream.append(b"old", key=b"key"),
+                stream.append_many([b"old"]),
+                submit(stream),
+                log.append_many([log.stream("old.plain").record(b"both"), stream.record(b"old")]),
+            )
+            results = await asyncio.gather(*calls, return_exceptions=True)
+            outcomes[name] = [str(e) if isinstance(e, corfu.CorfuError) else None for e in results]
+        print(json.dumps(outcomes))
+
+asyncio.run(main())
+"""
+
+
+def test_programs_of_038a95d_cannot_append_to_guarded_streams(cluster, tmp_path):
+    sources = unpacked("038a95d_gateway", tmp_path)
+    old = {**environment(cluster.cluster), "PYTHONPATH": str(sources), "PYTHONSAFEPATH": "1"}
+    with corfu.sync.connect(cluster.cluster) as log:
+        start = log.tail()
+        log.stream("old.guarded", guarded=True).append(b"new")
+        log.table("old.table").put("key", "new")
+        names = "old.guarded", "old.table", "old.plain"
+        argv = [sys.executable, "-c", OLD_PROGRAM, cluster.cluster, *names]
+        outcomes = json.loads(subprocess.check_output(argv, env=old, timeout=DEADLINE_S))
+        assert outcomes.pop("old.plain") == [None] * 5
+        for errors in outcomes.values():
+            assert all("guarded" in (error or "") for error in errors), errors
+
+        assert [each.data for each in log.stream("old.guarded").scan(start)] == [b"new"]
+        assert log.table("old.table").items() == [(b"key", b"new")]
+        assert [each.data for each in log.stream("old.plain").scan(start)].count(b"both") == 1
