@@ -10,8 +10,9 @@ from __future__ import annotations
 import asyncio
 import math
 from collections import deque
-from collections.abc import AsyncGenerator, Coroutine, Iterable
+from collections.abc import AsyncGenerator, Awaitable, Coroutine, Iterable
 from contextlib import suppress
+from typing import Any
 
 from msgspec import Struct, field
 
@@ -20,6 +21,7 @@ from corfu.client.cache import memory_cost
 from corfu.client.chain_reader import HoleTimeout, ReadResult, Retry
 from corfu.client.cluster import Backoff, Cluster, Spawn
 from corfu.client.fast_path import LongBursts
+from corfu.client.filtered_pipeline import Density, ReadPipeline, Reply
 from corfu.client.read import Reader, until_requests_sent
 from corfu.client.value import Value
 from corfu.config import ENTRY_BYTES_MAX, PART_BYTES_MAX
@@ -60,6 +62,7 @@ class FilteredReader:
         self._spawn = spawn
         self._features: dict[UnitId, _UnitFeatures] = {}
         self._bursts = LongBursts()
+        self._last_density: tuple[Filter, Density] | None = None
         # `ahead_bytes` is at most half of the socket's receive buffer.
         bursts_max = 2 * cluster.settings.ahead_bytes // ENTRY_BYTES_MAX
         self._burst_semaphore = asyncio.Semaphore(bursts_max) if bursts_max else None
@@ -117,6 +120,12 @@ class FilteredReader:
                 last_error = retry
                 await self.reader.pause(retry, backoff, deadline)
 
+    def density(self, only: Filter) -> Density:
+        """Return the estimate for a filter, which consecutive scans with that filter share."""
+        if self._last_density is None or self._last_density[0] != only:
+            self._last_density = only, Density()
+        return self._last_density[1]
+
     async def features(self, span: ChainSpan) -> int:
         """Return the known feature flags of a chain's tail unit, querying it if necessary."""
         if not span.units:
@@ -160,6 +169,7 @@ class _ChainScan(Struct):
     is_busy: bool = False
     in_flight: asyncio.Task[None] | None = None
     parked: asyncio.Task[None] | None = None
+    pipeline: ReadPipeline | None = None
 
 
 def _is_running(task: asyncio.Task[None] | None) -> bool:
@@ -195,6 +205,23 @@ class _SegmentScan:
         self._error: BaseException | None = None
         self._changed = asyncio.Event()
         self._tasks: list[asyncio.Task[None]] = []
+        if end is not None and only.whole is None and settings.stream_reads_max > 1:
+            self._add_pipelines()
+
+    def _add_pipelines(self) -> None:
+        settings, density = self._settings, self._filtered_reader.density(self._only)
+        # `ahead_bytes` is at most half of the socket's receive buffer.
+        fitting = 2 * settings.ahead_bytes // (max(1, len(self._chains)) * self._chain_bytes_max)
+        reads_max = min(settings.stream_reads_max, fitting)
+        chains = self._reader.chains
+        for chain in self._chains:
+
+            def read(
+                asked: Range, bytes_max: int, wait_s: float, span: ChainSpan = chain.span
+            ) -> Awaitable[Reply]:
+                return chains.read_filtered(span, asked, self._only, bytes_max, wait_s)
+
+            chain.pipeline = ReadPipeline(read, density, reads_max, chain.span.stride)
 
     async def next(self, deadline: float | None) -> list[Value]:
         """Return the next values, or an empty list at the end of the range or segment.
@@ -227,7 +254,9 @@ class _SegmentScan:
         """Cancel all requests in flight."""
         # An event loop that shuts down has already cancelled them, and awaiting is not allowed
         # then.
-        running = [task for task in self._tasks if task.cancel()]
+        running: list[asyncio.Future[Any]] = [task for task in self._tasks if task.cancel()]
+        for chain in self._chains:
+            running += chain.pipeline.cancel() if chain.pipeline is not None else ()
         if running:
             await asyncio.wait(running)
 
@@ -343,7 +372,11 @@ class _SegmentScan:
         span, chains, asked = chain.span, self._reader.chains, Range(chain.reached, end)
         bytes_max = min(chain.bytes_max, self._chain_bytes_max)
         features = await self._filtered_reader.features(span)
-        if features & FEATURE_FILTERS:
+        if features & FEATURE_FILTERS and chain.pipeline is not None:
+            # Growing from a small reply in every scan would cost several round trips.
+            bytes_max = min(chains.reply_limit.bytes, self._chain_bytes_max)
+            found, reached = await chain.pipeline.read(asked, bytes_max, wait_s)
+        elif features & FEATURE_FILTERS:
             only = self._only if features & FEATURE_HEADS else self._only._replace(whole=None)
             found, reached = await chains.read_filtered(span, asked, only, bytes_max, wait_s)
         else:

@@ -94,6 +94,12 @@ class ClientSettings(Struct, frozen=True, kw_only=True):
     The reply arrives in parts, each of which fits in one burst (`PART_BYTES_MAX`).
     """
 
+    stream_reads_max: int = 1
+    """Reads in flight per chain when streams are scanned up to an end, within 2 `ahead_bytes`.
+
+    One Read per round trip limits such a scan of a distant cluster, so a mirror uses more.
+    """
+
     part_gap_s: float = 0.1
     """Time to wait for the next part of such a reply before requesting the rest again."""
 
@@ -132,5 +138,7 @@ class ClientSettings(Struct, frozen=True, kw_only=True):
             raise ValueError("backoff_s_min must be above 0 and at most backoff_s_max")
         if self.timeout_s <= 0 or self.entries_in_flight_max < 1 or self.ahead_bytes < 1:
             raise ValueError("timeout_s, entries_in_flight_max and ahead_bytes must be above 0")
+        if self.stream_reads_max < 1:
+            raise ValueError(f"stream_reads_max must be 1 or more, not {self.stream_reads_max}")
         if self.cache_bytes < 0:
             raise ValueError(f"cache_bytes must be 0 or more, not {self.cache_bytes}")

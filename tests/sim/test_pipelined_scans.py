@@ -1,0 +1,24 @@
+"""Scans of streams with several Reads in flight, under the simulator's faults."""
+
+import pytest
+
+from corfu.client.filtered_pipeline import ReadPipeline
+from corfu.client.settings import ClientSettings
+from tests.planted.bug import LOSSY, sim_options
+from tests.sim.test_group_faults import passing_run
+from tests.size import sized
+
+
+@pytest.mark.more
+@pytest.mark.parametrize("seed", range(sized(1, 2, 40)))
+def test_pipelined_scans_break_no_rule(seed, monkeypatch):
+    request, in_flight = ReadPipeline._request, []
+
+    def counted(pipeline, *arguments):
+        request(pipeline, *arguments)
+        in_flight.append(len(pipeline._ahead))
+
+    monkeypatch.setattr(ReadPipeline, "_request", counted)
+    client = ClientSettings(stream_reads_max=4, read_bytes=1000)
+    passing_run(seed, sim_options(streams=True, network=LOSSY, client=client, read_gap_s=0.02))
+    assert max(in_flight) > 1
