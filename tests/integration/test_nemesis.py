@@ -16,7 +16,7 @@ from typing import Any
 import pytest
 
 from corfu.tools.lab.history.files import decode_history, encode_history
-from corfu.tools.lab.history.operations import Handling
+from corfu.tools.lab.history.operations import Commit, Handling
 from tests.integration.running import DEADLINE_S, alive, command, corfu, environment
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(300)]
@@ -171,3 +171,26 @@ def test_nemesis_with_keys_passes(tmp_path):
     assert popen.returncode == 0, (out + err).decode()
     assert json.loads(out)["records_found"] > 0
     assert len(list(folder.glob("*/keys"))) == 8, "every server has rules for keys"
+
+
+def test_nemesis_bank_keeps_its_total_while_clients_units_and_leaders_are_killed(
+    tmp_path: Path,
+) -> None:
+    kept, kinds = tmp_path / "kept.jsonl", ("kill-client", "kill-head", "kill-leader")
+    options = [f"--kind={kind}" for kind in kinds] + ["--history", str(kept), "-o", "json"]
+    with _running(tmp_path, "--transactions=16", "--members=0", "--cycles=3", *options) as popen:
+        out, err = popen.communicate(timeout=RUN_S)
+    assert popen.returncode == 0, out.decode() + err.decode()
+    report = json.loads(out)
+    assert sorted(fault["kind"] for fault in report["faults"]) == list(kinds)
+    assert report["commits"] > 50
+
+    history, final = decode_history(kept.read_text().splitlines())
+    commits = [each for each in history if isinstance(each, Commit)]
+    assert len({each.client for each in commits}) > 16, "the killed clients were replaced"
+    assert corfu("check", str(kept)).returncode == 0
+    history.remove(commits[0])
+    kept.write_text("".join(line + "\n" for line in encode_history(history, final)))
+    checked = corfu("nemesis", "--check", str(kept))
+    assert checked.returncode == 1
+    assert commits[0].name.encode() in checked.stdout

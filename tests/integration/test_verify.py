@@ -173,3 +173,19 @@ def test_verify_reports_an_unreachable_cluster() -> None:
     refused = corfu("verify", "--seconds", "1", cluster=f"127.0.0.1:{free_base_port(1)}")
     assert refused.returncode == 3
     assert "no sequencer replica" in complaint(refused)
+
+
+@pytest.mark.long
+def test_verify_with_transactions_passes_also_after_a_trim(tmp_path: Path) -> None:
+    with dev(tmp_path / "log", *shape_options(free_base_port(2))) as own:
+        options = "--seconds", "2", "--clients", "1", "--transactions", "4", "-o", "json"
+        for _ in range(2):
+            result = corfu("verify", *options, cluster=own.cluster)
+            assert result.returncode == 0, result.stdout + result.stderr
+            calls = {each["kind"]: each["calls"] for each in json.loads(result.stdout)["kinds"]}
+            assert calls["transaction"] > calls["commit"] > 0
+            tail = str(json.loads(result.stdout)["tail"])
+            assert corfu("trim", tail, "--yes", cluster=own.cluster).returncode == 0
+        assert "pass only one" in complaint(
+            corfu("verify", *options, "--trim", cluster=own.cluster)
+        )
