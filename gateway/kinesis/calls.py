@@ -64,6 +64,10 @@ class KinesisCall(Struct, frozen=True):
         self.caller.require(operation, name)
         return name
 
+    def authorized_arn(self, arn: str | None, operation: Operation) -> str:
+        """Like `authorized_name`, for a request that has only an ARN."""
+        return self.authorized_name(StreamRequest(stream_arn=arn), operation)
+
     def check_quota(self, kind: QuotaKind) -> None:
         """Raise KinesisError if the caller has exceeded a quota."""
         if delay_s := self.caller.delay_s(kind):

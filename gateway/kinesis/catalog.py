@@ -42,7 +42,7 @@ class StreamCatalog:
         self._log = log
         self._on_lost: OnLost = on_lost
         self._rows: dict[str, tuple[Offset, StreamRow | None]] = {}
-        self._without_rows: set[Offset] = set()
+        self._own_offsets: set[Offset] = set()
         self._reading: asyncio.Task[None] | None = None
 
     def row(self, name: str) -> StreamRow | None:
@@ -71,12 +71,12 @@ class StreamCatalog:
         if start <= self.offset:
             self.offset = max(self.offset, end)
 
-    def on_put(self, offset: Offset) -> None:
-        """Record that this gateway has appended records at an offset, which then has no row.
+    def on_appended(self, offset: Offset) -> None:
+        """Record that this gateway has written an offset, which therefore has no unknown row.
 
         A gateway that is the log's only writer thus answers puts without reading.
         """
-        self._without_rows.add(offset)
+        self._own_offsets.add(offset)
 
     async def catch_up(self, deadline: float) -> Offset:
         """Reach a tail that is confirmed during this call, and return it. See `reach`."""
@@ -92,7 +92,7 @@ class StreamCatalog:
             TrimmedError, LostError: Rows may be missing.
         """
         self._wanted = max(self._wanted, until)
-        while self._skip_puts() < until:
+        while self._skip_own_offsets() < until:
             if self._reading is None or self._reading.done():
                 self._reading = background_task(asyncio.get_running_loop(), self._read())
                 # If all callers have left, the next one repeats the read and gets its error.
@@ -141,11 +141,12 @@ class StreamCatalog:
                 await self._log.endpoint.sleep(next_pause_s())
             else:
                 self.apply(StreamRecord(TABLE, position, data, record.key))
+                self.on_appended(position.offset)
                 return decode_row(data, position.offset) or new
 
-    def _skip_puts(self) -> Offset:
-        while self.offset in self._without_rows:
-            self._without_rows.remove(self.offset)
+    def _skip_own_offsets(self) -> Offset:
+        while self.offset in self._own_offsets:
+            self._own_offsets.remove(self.offset)
             self.offset = Offset(self.offset + 1)
         return self.offset
 
@@ -160,7 +161,7 @@ class StreamCatalog:
                 # passed a tail that is confirmed now.
                 end = (await backend.edges(log._deadline(None))).tail
         self.offset = max(self.offset, end)
-        self._without_rows = {each for each in self._without_rows if each >= self.offset}
+        self._own_offsets = {each for each in self._own_offsets if each >= self.offset}
 
     async def _apply_range(self, start: Offset, end: Offset) -> None:
         log, skips = self._log, self._on_lost == "skip"

@@ -113,8 +113,9 @@ class DecreaseStreamRetentionPeriodInput(StreamRequest, frozen=True):
     retention_period_hours: int
 
 
-class UpdateMaxRecordSizeInput(StreamRequest, frozen=True):
+class UpdateMaxRecordSizeInput(KinesisRequest, frozen=True):
     max_record_size_in_kib: _RecordKib
+    stream_arn: _Arn | None = None
 
 
 class UpdateStreamModeInput(KinesisRequest, frozen=True):

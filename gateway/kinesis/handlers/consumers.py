@@ -50,7 +50,7 @@ async def register_consumer(
     service: KinesisService, call: KinesisCall, request: r.RegisterStreamConsumerInput
 ) -> KinesisReply:
     """Serve RegisterStreamConsumer. The consumer is active when the request returns."""
-    name = call.authorized_name(r.StreamRequest(stream_arn=request.stream_arn), Operation.READ)
+    name = call.authorized_arn(request.stream_arn, Operation.READ)
     stream, _ = await service.find(name, call.deadline)
     consumer = request.consumer_name
     new = ConsumerRow(service.wall_ms(), with_tags({}, request.tags or {}))
@@ -96,7 +96,7 @@ async def list_consumers(
     service: KinesisService, call: KinesisCall, request: r.ListStreamConsumersInput
 ) -> KinesisReply:
     """Serve ListStreamConsumers."""
-    name = call.authorized_name(r.StreamRequest(stream_arn=request.stream_arn), Operation.DESCRIBE)
+    name = call.authorized_arn(request.stream_arn, Operation.DESCRIBE)
     token, cluster = request.next_token, service.log.cluster
     after = "" if token is None else decode_token(token, str, cluster, "NextToken")
     stream, _ = await service.find(name, call.deadline)

@@ -74,7 +74,8 @@ async def _put(
     if not positions:
         return [], error
     # A resharding just below these offsets decides their shards, whichever gateway has written it.
-    await service.catalog.reach(positions[-1].offset, call.deadline)
+    # A failed append may have used up the request's time.
+    await service.catalog.reach(positions[-1].offset, service.log._deadline(None))
     row = service.current(stream)
     placed, mapped = [], positions[0].offset
     shards = service.shard_map(name, row, mapped)
@@ -148,5 +149,5 @@ async def _append(
             positions += await service.log._backend.append(part, deadline)
         except CorfuError as error:
             return positions, error
-        service.catalog.on_put(positions[-1].offset)
+        service.catalog.on_appended(positions[-1].offset)
     return positions, None

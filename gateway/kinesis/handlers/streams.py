@@ -211,10 +211,8 @@ async def update_max_record_size(
     service: KinesisService, call: KinesisCall, request: r.UpdateMaxRecordSizeInput
 ) -> KinesisReply:
     """Serve UpdateMaxRecordSize."""
-    name, kib = (
-        call.authorized_name(request, Operation.ALTER_CONFIGS),
-        request.max_record_size_in_kib,
-    )
+    name = call.authorized_arn(request.stream_arn, Operation.ALTER_CONFIGS)
+    kib = request.max_record_size_in_kib
     stream, _ = await service.find(name, call.deadline)
     await service.update(stream, lambda row: replace(row, record_kib_max=kib), call.deadline)
     return {}
@@ -225,8 +223,7 @@ async def update_stream_mode(
 ) -> KinesisReply:
     """Serve UpdateStreamMode."""
     mode = request.stream_mode_details.stream_mode
-    by_arn = r.StreamRequest(stream_arn=request.stream_arn)
-    name = call.authorized_name(by_arn, Operation.ALTER_CONFIGS)
+    name = call.authorized_arn(request.stream_arn, Operation.ALTER_CONFIGS)
     stream, _ = await service.find(name, call.deadline)
     await service.update(stream, lambda row: replace(row, mode=mode), call.deadline)
     return {}
