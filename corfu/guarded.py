@@ -165,10 +165,10 @@ def check_one_append(records: tuple[NewRecord, ...], *, large: bool) -> None:
     if not EntrySize(records).is_large:
         return
     if not large:
+        what = f"these {len(records):,} records must be appended atomically, but exceed"
         raise TooLargeError(
-            f"these {len(records):,} records must be appended atomically, but exceed one entry "
-            "(1 MiB, and 64 KB of keys and headers): write less at a time, or connect with "
-            "large=True"
+            f"{what if len(records) > 1 else 'the record exceeds'} one entry (1 MiB, and 64 KB of "
+            "keys and headers): write less at a time, or connect with large=True"
         )
     try:
         check_large(records)

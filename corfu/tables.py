@@ -179,13 +179,17 @@ def checked_key(key: bytes | str) -> bytes:
     """Return a row's key as bytes. Raises UsageError."""
     if type(key) is bytes:
         return key
-    if (found := checked_bytes(key, "a key")) is None:
-        raise UsageError("the key of a row must be bytes or str, not None")
-    return found
+    return _row_bytes(key, "the key of a row")
 
 
 def checked_value(value: bytes | str) -> bytes:
     """Return a row's value as bytes. Raises UsageError."""
-    if (found := checked_bytes(value, "a value")) is None:
-        raise UsageError("the value of a row must be bytes or str: use delete to remove a row")
-    return found
+    return _row_bytes(value, "the value of a row", ": use delete to remove a row")
+
+
+def _row_bytes(given: bytes | str | None, what: str, advice_for_none: str = "") -> bytes:
+    if given is None:
+        raise UsageError(f"{what} must be bytes or str, not None{advice_for_none}")
+    if not isinstance(given, bytes | str | bytearray | memoryview):
+        raise UsageError(f"{what} must be bytes or str, not {type(given).__name__}")
+    return checked_bytes(given, what) or b""

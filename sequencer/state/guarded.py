@@ -19,8 +19,8 @@ from .policies import set_guarded_policies
 from .retention import retention_of
 
 _RETENTION_IS_SET = (
-    "the log's retention would delete rows of a table, or of a group that processes exactly once: "
-    "turn the archive on (corfu archive on), or the retention off"
+    "the log's retention would delete rows of a table, a mirror or a group that processes exactly "
+    "once: turn the archive on (corfu archive on), or the retention off"
 )
 
 

@@ -3,7 +3,6 @@
 import json
 import subprocess
 import sys
-import time
 
 import pytest
 
@@ -39,9 +38,10 @@ def test_mirror_is_promoted_after_its_source_has_stopped(tmp_path):
             with subprocess.Popen(argv, stderr=subprocess.PIPE) as mirror:
                 try:
                     assert b"carts -> east.carts" in mirror.stderr.readline()
-                    deadline = time.monotonic() + DEADLINE_S
-                    while shown(west.cluster)["lag_s"] is None:
-                        assert time.monotonic() < deadline
+                    assert any(b"caught up; following" in line for line in mirror.stderr)
+                    status = command("status", "-o", "json", cluster=west.cluster)
+                    (own,) = json.loads(status.stdout)["mirrors"]
+                    assert (own["phase"], own["lag_s"] < DEADLINE_S) == ("following", True)
                 finally:
                     mirror.terminate()
         promoted = command("mirror", "promote", "east", cluster=west.cluster)

@@ -115,6 +115,9 @@ async def test_opposite_mirrors_copy_only_originals(east, west):
         await opened(west, east, MirrorSpec(("east.a",), (), ""), "back")
     with pytest.raises(UsageError, match="cannot be changed"):
         await opened(east, west, MirrorSpec(("a",), (), "other."))
+    with pytest.raises(UsageError, match="a group cannot be named"):
+        await opened(east, west, MirrorSpec(("a",), ("a b",), "other."), "other")
+    assert await logs[1].streams() == ["a", "east.a"]
     with pytest.raises(MirrorStoppedError, match="copies the cluster"):
         await opened(west, west, None)
 

@@ -85,7 +85,8 @@ async def _read(log: LogClient) -> _Overview | tuple[ArchiverInfo, ...]:
     states, usage = await read_states(log), await measure(log)
     ids = await log.stream_ids(request_deadline(log))
     names = {id_: name for name, id_ in ids.items()}
-    sizes = None if usage is None else sizes_of(usage, names)
+    guarded = {each.id: name for name, each in log.directory.guarded.items()}
+    sizes = None if usage is None else sizes_of(usage, names | guarded)
     listed: dict[StreamId, StreamSize] = {e.id: e for e in (sizes.streams if sizes else ())}
     for name, id_ in sorted(ids.items()):
         state = states.get(id_)

@@ -2,13 +2,18 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 import os
 import time
+from contextlib import AsyncExitStack
 
 import click
 
 import corfu
+from corfu.errors import AccessError
+from corfu.gateway.core.tasks import run_until_first
+from corfu.keys import Role
 from corfu.runtime.key_files import CREDENTIALS_VARIABLE, KEY_VARIABLE, find_credential_key
 from corfu.tools.mirror.copier import Mirror
 from corfu.tools.mirror.promotion import PromotedGroup, Promotion
@@ -22,10 +27,13 @@ from corfu.tools.mirror.status import MirrorMonitor, MirrorStatus
 
 from .compression_options import dictionary_option
 from .failure import CommandError, SilentExit, Status
-from .options import cluster_option, output_option, timeout_option, warn
+from .options import cluster_option, output_option, own_key, timeout_option, warn
+from .prompts import confirm_or_fail, on_terminal
 from .runner import run
 
 SOURCE_CREDENTIAL = "source.key"
+
+_PROGRESS_S = 5.0
 
 
 @click.group(
@@ -92,23 +100,50 @@ def run_mirror(
     own_prefix = f"{checked_mirror_name(name)}." if prefix is None else prefix
     spec = MirrorSpec(_names(streams), _names(groups), own_prefix) if streams else None
 
+    _require_role(Role.WRITER, "running a mirror")
+
     async def copy() -> None:
-        async with corfu.connect(cluster, timeout=timeout) as target:
+        async with AsyncExitStack() as logs:
+            target = await logs.enter_async_context(corfu.connect(cluster, timeout=timeout))
             key = from_key or find_credential_key(SOURCE_CREDENTIAL)
             # This cluster's key is not valid in the source.
             for variable in (KEY_VARIABLE, CREDENTIALS_VARIABLE):
                 os.environ.pop(variable, None)
             opening = corfu.connect(source, key=key, timeout=timeout, dictionary=dictionaries)
-            async with opening as other:
-                own = Mirror(checked_mirror_name(name), other, target, wall=time.time, warn=warn)
-                state = await own.open(spec)
-                click.echo(_status_text(MirrorStatus(name, state, time.time())), err=True)
-                await own.run(skips=skip)
+            try:
+                other = await logs.enter_async_context(opening)
+            except AccessError as error:
+                why = str(error).rpartition(": ")[0] or error
+                advice = (
+                    "give --from-key a reader key of the source, or omit it if that has no keys"
+                )
+                raise CommandError(f"the source: {why}: {advice}", Status.USAGE) from error
+            own = Mirror(checked_mirror_name(name), other, target, wall=time.time, warn=warn)
+            state = await own.open(spec)
+            click.echo(_status_text(MirrorStatus(name, state, time.time())), err=True)
+            await run_until_first(own.run(skips=skip), _report_progress(own))
 
     try:
         run(copy())
     except MirrorStoppedError as error:
         raise CommandError(str(error), Status.NO) from None
+
+
+def _require_role(role: Role, doing: str) -> None:
+    if (key := own_key()) is not None and key.role < role:
+        text = f"{doing} needs a key of the role {role}, not {key.role}: see corfu key create"
+        raise CommandError(text, Status.USAGE)
+
+
+async def _report_progress(own: Mirror) -> None:
+    """Print the progress until the mirror has caught up, and then wait until cancelled."""
+    while not own.caught_up.is_set():
+        try:
+            await asyncio.wait_for(own.caught_up.wait(), _PROGRESS_S)
+        except TimeoutError:
+            click.echo("copied {:,} of {:,} offsets".format(*own.progress), err=True)
+    click.echo("caught up; following the source until Ctrl-C", err=True)
+    await asyncio.Event().wait()
 
 
 @mirror.command(epilog="\b\nExamples:\n  corfu mirror show\n  corfu mirror show east -o json")
@@ -135,15 +170,19 @@ def show(name: str | None, cluster: str, timeout: float, output: str) -> None:
 
 @mirror.command(epilog="\b\nExamples:\n  corfu mirror promote east")
 @click.argument("name")
+@click.option("--yes", is_flag=True, help="Skip the confirmation prompt.")
 @cluster_option
 @timeout_option
 @output_option
-def promote(name: str, cluster: str, timeout: float, output: str) -> None:
+def promote(name: str, yes: bool, cluster: str, timeout: float, output: str) -> None:
     """End a mirror permanently, and create its groups here, at their copied cursors.
 
     This needs an admin key, but not the source. Records that were not copied yet are missing
     here. Start the groups' members afterwards. It exits with 1 if a group could not be created.
     """
+    _require_role(Role.ADMIN, "a promotion")
+    if not yes and on_terminal():
+        confirm_or_fail(f"End the mirror {name} permanently?", "nothing was changed")
 
     async def promoted() -> tuple[MirrorState, list[PromotedGroup]]:
         async with corfu.connect(cluster, timeout=timeout) as log:

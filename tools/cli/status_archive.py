@@ -18,8 +18,10 @@ from corfu.messages import (
     ArchiveIs,
     ArchiverInfo,
     ArchiveStatus,
+    FindGuarded,
     GetArchive,
     GetArchiveUsage,
+    GuardedAre,
     ReadArchive,
 )
 from corfu.ports import UnansweredError
@@ -222,7 +224,17 @@ async def read_sizes(
     usage = await query_archivers(client, archive, GetArchiveUsage)
     if not isinstance(usage, ArchiveUsage) or (streams := await client.streams(leader)) is None:
         return None
-    return sizes_of(usage, {each.id: each.name for each in streams})
+    names = {each.id: each.name for each in streams}
+    after, more = StreamId(0), any(each.stream not in names for each in usage.streams)
+    while more:
+        page = await client.ask(
+            leader, FindGuarded(client.new_request(), (), after), SERVER_TIMEOUT_S
+        )
+        if not isinstance(page, GuardedAre):
+            return None
+        names |= {each.id: each.name for each in page.streams}
+        after, more = page.streams[-1].id if page.streams else after, page.more
+    return sizes_of(usage, names)
 
 
 def sizes_of(usage: ArchiveUsage, names: Mapping[StreamId, str]) -> ArchiveSizes:

@@ -54,26 +54,37 @@ stream.add_command(trim)
 stream.add_command(rm)
 
 
-@stream.command(epilog="\b\nExamples:\n  corfu stream create clicks orders")
+@stream.command(
+    epilog="\b\nExamples:\n  corfu stream create clicks orders\n  corfu stream create --guarded pay"
+)
 @click.argument("names", nargs=-1, required=True)
+@click.option("--guarded", is_flag=True, help="Allow conditional appends. This is permanent.")
 @cluster_option
 @timeout_option
 @output_option
-def create(names: tuple[str, ...], cluster: str, timeout: float, output: str) -> None:
+def create(
+    names: tuple[str, ...], guarded: bool, cluster: str, timeout: float, output: str
+) -> None:
     """Create streams, so that they can be read before their first append.
 
     An existing stream is left unchanged. A name has up to 249 letters, digits, '.', '_' or '-'.
     Streams cannot be renamed.
     """
-    made = run(_create([checked_name(name) for name in dict.fromkeys(names)], cluster, timeout))
+    checked = [checked_name(name) for name in dict.fromkeys(names)]
+    made = run(_create(checked, cluster, timeout, guarded=guarded))
     lines = (f"stream {each['name']} {'created' if each['created'] else 'exists'}" for each in made)
     click.echo(json.dumps(made) if output == "json" else "\n".join(lines))
 
 
-async def _create(names: Sequence[str], cluster: str, timeout_s: float) -> list[dict[str, object]]:
+async def _create(
+    names: Sequence[str], cluster: str, timeout_s: float, *, guarded: bool
+) -> list[dict[str, object]]:
     async with corfu.connect(cluster, timeout=timeout_s) as log:
         before = set(await log.streams())
-        ids = await log.directory.stream_ids(names, log.endpoint.now() + timeout_s, create=True)
+        for name in names if guarded else ():
+            await log.stream(name, guarded=True).create()
+        deadline = log.endpoint.now() + timeout_s
+        ids = await log.directory.stream_ids(names, deadline, create=not guarded)
     return [
         {"name": name, "id": id_, "created": name not in before}
         for name, id_ in zip(names, ids, strict=True)

@@ -14,6 +14,7 @@ import click
 import corfu
 from corfu.client.directory import nearest
 from corfu.client.log_client import LogClient
+from corfu.errors import TooLargeError
 from corfu.escaping import escape_bytes
 from corfu.messages import GuardedInfo, GuardedKind
 from corfu.tables import Change, Table
@@ -111,13 +112,28 @@ def get(
 @click.argument("name")
 @click.argument("row", metavar="KEY")
 @click.argument("value")
+@click.option("--large", is_flag=True, help="Allow a value of up to 16 MiB.")
 @cluster_option
 @timeout_option
 @output_option
-def put(name: str, row: str, value: str, cluster: str, timeout: float, output: str) -> None:
+def put(
+    name: str, row: str, value: str, large: bool, cluster: str, timeout: float, output: str
+) -> None:
     """Set a row, and create the table if necessary. A VALUE of - is read from stdin."""
     data = sys.stdin.buffer.read() if value == "-" else os.fsencode(value)
-    _write(lambda log: log.table(name).put(os.fsencode(row), data), cluster, timeout, output)
+    try:
+        _write(
+            lambda log: log.table(name).put(os.fsencode(row), data),
+            cluster,
+            timeout,
+            output,
+            large=large,
+        )
+    except TooLargeError as error:
+        if large:
+            raise
+        text = "the row exceeds one entry (1 MiB, and 64 KB for the key): use --large for its value"
+        raise CommandError(text, Status.USAGE) from error
 
 
 @table.command(epilog="\b\nExamples:\n  corfu table rm stock mug")
@@ -194,10 +210,15 @@ async def _existing(log: LogClient, name: str, *, skip_lost: bool = False) -> Ta
 
 
 def _write(
-    change: Callable[[LogClient], Awaitable[Position]], cluster: str, timeout_s: float, output: str
+    change: Callable[[LogClient], Awaitable[Position]],
+    cluster: str,
+    timeout_s: float,
+    output: str,
+    *,
+    large: bool = False,
 ) -> None:
     async def write() -> Position:
-        async with corfu.connect(cluster, timeout=timeout_s) as log:
+        async with corfu.connect(cluster, timeout=timeout_s, large=large) as log:
             return await change(log)
 
     position = run(write())

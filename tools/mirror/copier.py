@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import aclosing
 
@@ -62,6 +63,12 @@ _BUSY_HEARTBEAT_S = 1.0
 _POLL_S, _RETRY_S, _GROUPS_S = 0.1, 1.0, 2.0
 
 
+def _check_names(spec: MirrorSpec) -> None:
+    for what, names in (("stream", spec.streams), ("group", spec.groups)):
+        for name in names:
+            checked_name(spec.prefix + checked_name(name, what), what)
+
+
 class Mirror:
     """Copies streams from `source` to `target`."""
 
@@ -90,6 +97,13 @@ class Mirror:
         self._partitions: dict[str, int] = {}
         """The partition counts of the source's topics that the target was given."""
         self._skips = False
+        self.caught_up = asyncio.Event()
+        """Set once this process has reached a tail of the source."""
+
+    @property
+    def progress(self) -> tuple[Offset, Offset]:
+        """The offset below which the source is copied, and its last known tail. Needs `open`."""
+        return self._state.cursor.offset, self._source._backend.known.tail
 
     async def open(self, spec: MirrorSpec | None) -> MirrorState:
         """Create the mirror, or check that it has this spec, and create the target's streams."""
@@ -98,12 +112,17 @@ class Mirror:
         if spec is None and row is None:
             raise UsageError(f"there is no mirror {self._name} yet: name the streams to copy")
         spec = spec or decode_state(row or b"").spec
+        # Streams cannot be renamed, and tables not removed, so check before anything is created.
+        _check_names(spec)
+        if row is not None:
+            self._check_spec(decode_state(row), spec)
         ids = await source.directory.stream_ids(spec.streams, source._deadline(None), create=False)
         self._streams = dict(zip(ids, spec.streams, strict=True))
         await self._refuse_copies(spec)
-        await self._read_groups(spec)
+        for name in sorted(set(spec.groups) - (await self._read_groups(spec)).keys()):
+            self._warn(f"the source has no group {name}: it is copied once it exists")
         for name in spec.streams:
-            await self._create_stream(name, checked_name(spec.prefix + name), is_new=row is None)
+            await self._create_stream(name, spec.prefix + name, is_new=row is None)
         positions = positions_stream(self._name)
         await open_guarded(target._backend, positions, GuardedKind.STREAM, target._deadline(None))
         new = MirrorState(source.cluster, spec, await source.tail(), Position(Offset(0), 0))
@@ -111,10 +130,10 @@ class Mirror:
             # From here on, the client also reads no evicted offset from a unit that still has it.
             status = await source.archive.status(source._deadline(None))
             new = replace(new, first_manifest=status.number)
-        state: MirrorState = await target.transact(self._register, new)
+        self._state = await target.transact(self._register, new)
         # Of two mirrors that register at once, at least one sees the other's targets now.
         await self._refuse_copies(spec)
-        return state
+        return self._state
 
     async def _create_stream(self, name: str, own: str, *, is_new: bool) -> None:
         """Open the stream `own` in the target, which is created like the source's stream `name`."""
@@ -143,12 +162,7 @@ class Mirror:
 
     async def _register(self, tx: Transaction, new: MirrorState) -> MirrorState:
         if (row := await tx.get(self._table, STATE_KEY)) is not None:
-            state = self._checked(decode_state(row))
-            if state.spec != new.spec:
-                raise UsageError(
-                    f"mirror {self._name} copies other streams or groups, which cannot be changed: "
-                    "see corfu mirror show, or use another name"
-                )
+            self._check_spec(state := decode_state(row), new.spec)
             return state
         registry = internal_table(self._target, REGISTRY)
         for own in (new.spec.prefix + name for name in new.spec.streams):
@@ -157,6 +171,13 @@ class Mirror:
             tx.put(registry, own, self._name)
         tx.put(self._table, STATE_KEY, msgpack.encode(new))
         return new
+
+    def _check_spec(self, state: MirrorState, spec: MirrorSpec) -> None:
+        if self._checked(state).spec != spec:
+            raise UsageError(
+                f"mirror {self._name} has other streams, groups or another prefix, which cannot be "
+                "changed: see corfu mirror show, or use another name"
+            )
 
     async def _refuse_copies(self, spec: MirrorSpec) -> None:
         """Rule `copies-are-not-copied`."""
@@ -195,6 +216,7 @@ class Mirror:
                 reached = self._state.cursor
                 while True:
                     before, reached = reached, await self._step(reached)
+                    self.caught_up.set()
                     await sleep(_POLL_S if reached == before else 0)
             except ChangedError:
                 # Another process of this mirror has committed, or it was promoted.
@@ -224,7 +246,7 @@ class Mirror:
             await self._copy_range(start, tail, {known[n].id: n for n in names if n in known})
         self._skips = False
         state = self._state
-        changed = {name: each for name, each in groups.items() if self._groups.get(name) != each}
+        changed = {name: each for name, each in groups.items() if self._has_changed(name, each)}
         is_due = began - state.caught_up_at >= (
             HEARTBEAT_S if state is before else _BUSY_HEARTBEAT_S
         )
@@ -234,6 +256,19 @@ class Mirror:
             await self._commit([], new, changed)
             self._groups = self._groups | changed
         return end
+
+    def _has_changed(self, name: str, group: MirroredGroup) -> bool:
+        """Return True unless a group differs from its stored row only beyond the last copy.
+
+        Idle members move their cursors along with the tail. Storing that would move the target's
+        tail, so opposite mirrors with groups would never become idle.
+        """
+
+        def limited(own: MirroredGroup) -> MirroredGroup:
+            end = self._state.listed_until
+            return replace(own, cursors=tuple((*r[:2], min(r[2], end)) for r in own.cursors))
+
+        return name not in self._groups or limited(self._groups[name]) != limited(group)
 
     async def _read_groups(self, spec: MirrorSpec) -> dict[str, MirroredGroup]:
         source, found = self._source, {}

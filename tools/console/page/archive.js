@@ -36,7 +36,7 @@ function showStreams(sizes) {
   const streams = sizes?.streams ?? [];
   $("archived-streams").hidden = !streams.length;
   put($("archived-streams").tBodies[0], ...streams.map((each) => row(
-    el("td", { className: "wraps" }, each.name === null ? each.label : link(each.name, href("records", { stream: each.name }))),
+    el("td", { className: "wraps" }, each.name === null || each.name.includes(":") ? each.label : link(each.name, href("records", { stream: each.name }))),
     cell(size(each.bytes), "count"),
     el("td", {}, el("progress", { max: streams[0].bytes, value: each.bytes, ariaHidden: "true" })))));
   $("archive-unlisted").textContent = sizes?.stream_count > streams.length
