@@ -16,6 +16,8 @@ from pathlib import Path
 import pytest
 
 import corfu
+from corfu.keys import Role, number_of, parse_key
+from corfu.runtime.key_files import find_cluster_keys
 from corfu.tools.cli.local_cluster import free_base_port
 from tests.integration.running import DEADLINE_S, command, dev, environment, shape_options
 from tests.integration.running import corfu as run_corfu
@@ -348,3 +350,22 @@ def test_folders_with_guarded_streams_open_with_their_tables_and_mirror(commit, 
     assert output.startswith(expected)
     assert "group east.seller is ready" in output
     assert "a trim cuts tables" in output
+
+
+@pytest.mark.more
+@pytest.mark.parametrize("commit", ["ede47e7"])
+def test_folder_with_a_tenant_opens_with_its_rules_quotas_and_marks(commit, tmp_path):
+    folder = unpacked(commit, tmp_path) / "cluster"
+    ads, gateway = json.loads(run_dev(folder, "--", "corfu", "key", "show", "-o", "json"))["keys"]
+    assert (ads["role"], gateway["name"], gateway["gateway"]) == ("tenant", "gateway", True)
+    assert list(ads["quotas"].values()) == [10_000_000, 2_000_000, 1000]
+    assert [tuple(rule.values()) for rule in ads["rules"]] == [
+        ("topic", "ads.", True, "all"),
+        ("topic", "prices", False, "read"),
+        ("group", "ads.", True, "all"),
+        ("transactional-id", "ads.", True, "all"),
+    ]
+    # The tenant's password must still be the one that the leader derives.
+    (root,) = find_cluster_keys(folder / "cluster.key")
+    password = parse_key((folder / "ads.key").read_text())
+    assert root.key(Role.TENANT, number_of(password.name)) == password
