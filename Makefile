@@ -14,7 +14,7 @@ SPREAD := -q -rfEs --dist loadgroup
 .DEFAULT_GOAL := help
 # The tests start hundreds of processes, which should share cached bytecode instead of recompiling the sources.
 unexport PYTHONDONTWRITEBYTECODE
-.PHONY: help setup wheel image test test-more test-all check check-python check-fastpath check-lane rules demo recommender kafka-example clean
+.PHONY: help setup wheel image test test-more test-all check check-python check-fastpath check-lane rules demo recommender kafka-example kinesis-example clean
 
 help: ## Show this list
 	@sed -n 's/^\([a-z-]*\):.*## /  make \1\t/p' $(MAKEFILE_LIST)
@@ -96,6 +96,10 @@ recommender: $(INSTALLED) ## Run the example shop with live recommendations (doc
 kafka-example: $(INSTALLED) ## Run Kafka's Python client, its console tools and Spark, unmodified, against this log
 	@data=$$(mktemp -d) && trap 'rm -rf "$$data"' EXIT && trap : INT TERM HUP && \
 		PYTHON="$(CURDIR)/$(BIN)/python" $(BIN)/corfu dev --kafka --data "$$data" $(DEV) -- sh examples/kafka/run.sh
+
+kinesis-example: $(INSTALLED) ## Run boto3 and the AWS CLI, unmodified, against this log
+	@data=$$(mktemp -d) && trap 'rm -rf "$$data"' EXIT && trap : INT TERM HUP && \
+		PYTHON="$(CURDIR)/$(BIN)/python" $(BIN)/corfu dev --kinesis-port 0 --data "$$data" $(DEV) -- sh examples/kinesis/run.sh
 
 clean: ## Remove .venv and everything else that was built
 	rm -rf $(VENV) build dist corfu/fastpath/target corfu/fastpath/*.so *.egg-info .mypy_cache .ruff_cache .pytest_cache .hypothesis

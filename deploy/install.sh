@@ -49,6 +49,8 @@ fi
 command -v systemctl > /dev/null || refuse "systemctl not found: start the servers with another service manager"
 [ ! -e services/corfu-gateway@.service ] || "$corfu/bin/python" -c 'import kio' 2> /dev/null ||
     refuse "a gateway needs the kafka extra: run $corfu/bin/pip install 'WHEEL[kafka]'"
+[ ! -e services/corfu-kinesis@.service ] || "$corfu/bin/python" -c 'import granian' 2> /dev/null ||
+    refuse "a Kinesis gateway needs the kinesis extra: run $corfu/bin/pip install 'WHEEL[kinesis]'"
 [ "${RESTORE_S3:-${S3:-false}}" = false ] || "$corfu/bin/python" -c 'import obstore' 2> /dev/null ||
     refuse "S3 needs the s3 extra: run $corfu/bin/pip install 'WHEEL[s3]'"
 
@@ -132,10 +134,11 @@ for server in $SERVERS; do
     [ -e "/etc/corfu/$name.env" ] || install -m 644 "etc/$name.env" /etc/corfu/
     cmp -s "etc/$name.env" "/etc/corfu/$name.env" || echo "kept /etc/corfu/$name.env, which differs from etc/$name.env"
     role=${name%%-*} needs_key=false needs_source_key=false
-    case $role in gateway | mirror) needs_key=$KEYS ;; esac
+    case $role in kinesis) key=gateway ;; *) key=$role ;; esac
+    case $key in gateway | mirror) needs_key=$KEYS ;; esac
     case " ${SOURCE_KEYS:-} " in *" $name.key "*) needs_source_key=true ;; esac
-    if [ "$needs_key" = true ] && [ ! -e "/etc/corfu/$role.key" ]; then
-        echo "$name needs a key: once the cluster runs, run corfu key create writer $role --file $role.key,"
+    if [ "$needs_key" = true ] && [ ! -e "/etc/corfu/$key.key" ]; then
+        echo "$name needs a key: once the cluster runs, run corfu key create writer $key --file $key.key,"
         echo "copy that file into $PWD, and run this script again"
     elif [ $needs_source_key = true ] && [ ! -e "/etc/corfu/$name.key" ]; then
         echo "$name needs a reader key of its source: copy it to $PWD/$name.key, and run this script again"

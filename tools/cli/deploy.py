@@ -48,6 +48,7 @@ def _as_json(plan: ClusterPlan, placement: Placement, folder: Path | None) -> di
         "chains": placement.chains,
         "spares": placement.spares,
         "gateways": [{"id": id_, "address": str(at)} for id_, at in placement.gateways.items()],
+        "kinesis": [{"id": id_, "address": str(at)} for id_, at in placement.kinesis.items()],
         "archivers": [{"id": id_, "address": str(at)} for id_, at in placement.archivers.items()],
         "mirrors": [{"name": name, "hosts": plan.hosts_of(name)} for name in plan.mirrors],
         "zones": placement.zones,
@@ -91,7 +92,8 @@ cluster.toml:
   "10.0.0.3" = {replica = true, units = 2, zone = "c"}
 
 Hosts are names or IP addresses that all other machines can reach. Units that are in no chain are
-spares. Zones, Kafka gateways and archivers (archiver = true) are optional.
+spares. Zones, Kafka gateways, Kinesis gateways (kinesis = true) and archivers (archiver = true) are
+optional.
 
 \b
 Other settings, above [machines]:
@@ -104,6 +106,7 @@ Above [machines], or for one machine:
   replica_port = 9700   # UDP
   unit_port = 9710      # UDP; a machine's further units use 9711 and up
   gateway_port = 9092   # TCP
+  kinesis_port = 4567   # TCP
   archiver_port = 9900  # UDP
   data = "/srv/corfu"   # holds a data folder for each server
 For one machine:
@@ -213,7 +216,9 @@ def _load(file: Path, how: str, name: str) -> tuple[ClusterPlan, Placement]:
         check_hosts(
             host
             for host, each in plan.machines.items()
-            if each.replica or each.units or each.gateway or each.archiver or each.mirrors
+            if any(
+                (each.replica, each.units, each.gateway, each.kinesis, each.archiver, each.mirrors)
+            )
         )
         if how == "systemd":
             check_for_systemd(plan)

@@ -37,6 +37,7 @@ _UNUSED = (
     "unit_port",
     "gateway_port",
     "gateway_advertise",
+    "kinesis_port",
     "archiver_port",
     "archiver_data",
 )
@@ -92,7 +93,12 @@ def pods(plan: ClusterPlan, name: str) -> Placement:
         plan, f"{name}-archiver", sum(e.archiver for e in machines), plan.archiver_port
     )
     chain_ids = tuple(map(tuple, chains))
-    return Placement(found["sequencer"], found["storage"], chain_ids, gateways, zones, archivers)
+    # All Kinesis gateways are behind one service.
+    service = Address(_domain(plan, f"{name}-kinesis"), plan.kinesis_port)
+    kinesis = dict.fromkeys(range(1, 1 + sum(each.kinesis for each in machines)), service)
+    return Placement(
+        found["sequencer"], found["storage"], chain_ids, gateways, zones, archivers, kinesis
+    )
 
 
 def _numbered(plan: ClusterPlan, name: str, count: int, port: int) -> dict[int, Address]:
@@ -157,6 +163,10 @@ def write_for_kubernetes(
     if placement.gateways:
         text += template("kubernetes/gateways").substitute(
             values, count=len(placement.gateways), port=plan.gateway_port
+        )
+    if placement.kinesis:
+        text += template("kubernetes/kinesis").substitute(
+            values, count=len(placement.kinesis), port=plan.kinesis_port
         )
     if placement.archivers:
         own = _archiver_values(plan, placement, folder.name)

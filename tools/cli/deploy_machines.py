@@ -31,6 +31,9 @@ S3_ENVIRONMENT_FILE = "s3.env"
 FIRST_START_FOLDER = "first-start"
 """Holds an empty file for each server that has not been formatted. Formatting deletes the file."""
 
+_GATEWAY_COMMANDS = {"gateway": "kafka", "kinesis": "kinesis"}
+"""The subcommand of `corfu gateway` for each role."""
+
 _FILES = resources.files("corfu.deploy")
 _SYSTEMD_DATA = "/var/lib/corfu"
 _HIDDEN_BY_SYSTEMD = ("/home", "/root", "/run/user", "/tmp", "/var/tmp", "/dev")  # noqa: S108
@@ -55,7 +58,7 @@ class _Server(NamedTuple):
     @property
     def has_folder(self) -> bool:
         """Whether it has a data folder. Gateways and mirrors keep their state in the log."""
-        return self.role not in ("gateway", "mirror")
+        return self.role not in (*_GATEWAY_COMMANDS, "mirror")
 
     @property
     def command(self) -> tuple[str, ...]:
@@ -112,7 +115,7 @@ def write_for_systemd(
         for server in servers:
             _copy(_FILES / "systemd" / f"corfu-{server.role}@.service", services)
             options = f"CORFU_OPTIONS={' '.join(server.options)}\n"
-            if server.role in ("gateway", "archiver", "mirror"):
+            if server.role in (*_GATEWAY_COMMANDS, "archiver", "mirror"):
                 options = f"CORFU_CLUSTER={placement.cluster}\n{options}"
             (machine / "etc" / f"{server.name}.env").write_text(options)
             data = server.folder(_SYSTEMD_DATA) if server.has_folder else ""
@@ -154,7 +157,7 @@ def write_for_compose(
         _copy(_FILES / "sysctl.d" / "60-corfu.conf", machine)
         # Compose has no optional secrets, so the files must exist even without keys.
         secrets = {"corfu.key": CLUSTER_KEY_FILE}
-        if any(server.role == "gateway" for server in servers):
+        if any(server.role in _GATEWAY_COMMANDS for server in servers):
             secrets[GATEWAY_KEY_FILE] = GATEWAY_KEY_FILE
         for mirror in plan.machines[machine.name].mirrors:
             secrets |= {name: name for name in (MIRROR_KEY_FILE, source_key_file(mirror))}
@@ -189,10 +192,12 @@ def _compose_service(plan: ClusterPlan, server: _Server) -> str:
     if server.local is None:
         command = json.dumps(["corfu", "mirror", "run", *server.options])
         return template("compose/mirror").substitute(server=server.name, command=command)
-    if server.role == "gateway":
+    if server.role in _GATEWAY_COMMANDS:
         return template("compose/gateway").substitute(
             server=server.name,
-            command=json.dumps(["corfu", "gateway", "kafka", *server.options]),
+            command=json.dumps(
+                ["corfu", "gateway", _GATEWAY_COMMANDS[server.role], *server.options]
+            ),
             host=server.local.host,
             port=server.local.port,
         )
@@ -276,6 +281,9 @@ def _gateways(plan: ClusterPlan, placement: Placement, host: str) -> Iterator[_S
         id_ = hosts.index(host) + 1
         address = address_of(host, plan.machines[host].gateway_port or plan.gateway_port)
         yield _Server("gateway", f"gateway-{id_}", *_listen(plan, address, placement.gateways[id_]))
+    for id_, address in placement.kinesis.items():
+        if address.host == address_of(host, 1).host:
+            yield _Server("kinesis", f"kinesis-{id_}", *_listen(plan, address, address))
 
 
 def _mirrors(plan: ClusterPlan, host: str) -> Iterator[_Server]:

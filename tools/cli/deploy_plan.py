@@ -41,6 +41,8 @@ class Machine(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     archiver_port: int | None = None
     archiver_data: str | None = None
     mirrors: tuple[str, ...] = ()
+    kinesis: bool = False
+    kinesis_port: int | None = None
 
 
 class MirrorPlan(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -105,6 +107,7 @@ class ClusterPlan(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     archiver_port: int = 9900
     archive_store: str | None = None
     mirrors: dict[str, MirrorPlan] = {}
+    kinesis_port: int = 4567
 
     def needs_source_key(self, mirror: str) -> bool:
         """Return True if a mirror's source requires keys."""
@@ -123,6 +126,7 @@ class Placement:
     Attributes:
         gateways: The addresses that Kafka clients connect to.
         zones: The zone of each host that has one.
+        kinesis: The addresses that Kinesis clients connect to.
     """
 
     replicas: Mapping[int, Address]
@@ -131,6 +135,7 @@ class Placement:
     gateways: Mapping[int, Address] = field(default_factory=dict)
     zones: Mapping[str, str] = field(default_factory=dict)
     archivers: Mapping[int, Address] = field(default_factory=dict)
+    kinesis: Mapping[int, Address] = field(default_factory=dict)
 
     @property
     def cluster(self) -> str:
@@ -214,6 +219,14 @@ def _check_ports(plan: ClusterPlan, host: str) -> None:
             "archiver_port",
             ("machines", host, "archiver_port"),
         )
+    kinesis = machine.kinesis_port or plan.kinesis_port
+    if (
+        machine.kinesis
+        and machine.gateway
+        and kinesis == (machine.gateway_port or plan.gateway_port)
+    ):
+        text = f"both gateways of {host} would use port {kinesis}: change kinesis_port"
+        raise PlanError(text, ("machines", host, "kinesis_port"))
 
 
 def _check_machine(plan: ClusterPlan, host: str) -> None:
@@ -225,7 +238,13 @@ def _check_machine(plan: ClusterPlan, host: str) -> None:
             f"{counted(len(machine.unit_data), 'folder')}: list one folder for each unit",
             (*path, "unit_data"),
         )
-    for name in ("gateway_port", "gateway_advertise", "archiver_port", "archiver_data"):
+    for name in (
+        "gateway_port",
+        "gateway_advertise",
+        "kinesis_port",
+        "archiver_port",
+        "archiver_data",
+    ):
         role = name.partition("_")[0]
         if getattr(machine, name) and not getattr(machine, role):
             text = f"{host} has {name} but no {role}: add {role} = true, or remove {name}"
@@ -282,7 +301,18 @@ def place(plan: ClusterPlan) -> Placement:
             "so that a failure loses only one copy: add machines, or set together = true",
             ("machines",),
         )
-    return Placement(replicas, units, chains, _gateways(plan), zones, _archivers(plan))
+    return Placement(
+        replicas, units, chains, _gateways(plan), zones, _archivers(plan), _kinesis(plan)
+    )
+
+
+def _kinesis(plan: ClusterPlan) -> dict[int, Address]:
+    ports = [
+        (host, e.kinesis_port or plan.kinesis_port)
+        for host, e in plan.machines.items()
+        if e.kinesis
+    ]
+    return {id_: address_of(*each) for id_, each in enumerate(ports, 1)}
 
 
 def _archivers(plan: ClusterPlan) -> dict[int, Address]:
@@ -400,4 +430,7 @@ def placement_lines(placement: Placement) -> list[str]:
         found.append(f"spares: {', '.join(map(str, placement.spares))}")
     if placement.gateways:
         found.append(f"Kafka bootstrap.servers: {','.join(map(str, placement.gateways.values()))}")
+    if placement.kinesis:
+        endpoints = dict.fromkeys(f"http://{each}" for each in placement.kinesis.values())
+        found.append(f"Kinesis endpoints: {', '.join(endpoints)}")
     return found

@@ -93,6 +93,7 @@ _DEFAULTS = {
     "replica_port": _PORT,
     "unit_port": _PORT,
     "gateway_port": _PORT,
+    "kinesis_port": _PORT,
     "archiver_port": _PORT,
     "data": _FOLDER,
 }
@@ -125,6 +126,7 @@ _MACHINE = {
     "replica": _BOOLEAN,
     "units": _integer(0, _UNITS_MAX),
     "gateway": _BOOLEAN,
+    "kinesis": _BOOLEAN,
     "archiver": _BOOLEAN,
     "zone": _text(
         r"[A-Za-z0-9]([A-Za-z0-9_.-]{0,61}[A-Za-z0-9])?",
@@ -141,6 +143,8 @@ _MACHINE = {
     ),
     "mirrors": _Rule(_are_names, 'a list of the names of mirrors, such as ["east"]'),
 }
+
+_SERVERS = {"replica", "units", "gateway", "kinesis", "archiver"}
 
 _MIRROR = {
     "from": _Rule(
@@ -272,7 +276,7 @@ def _unknown(name: str, value: object, rules: Mapping[str, _Rule]) -> str:
     similar = [_SYNONYMS.get(name.lower(), ""), *get_close_matches(name.lower(), rules, cutoff=0.7)]
     if choices := [each for each in similar if each in rules]:
         return f"unknown setting {name!r}: did you mean {' or '.join(dict.fromkeys(choices))}?"
-    if isinstance(value, dict) and value.keys() & {"replica", "units", "gateway", "archiver"}:
+    if isinstance(value, dict) and value.keys() & _SERVERS:
         return f"machine {name} is outside [machines]: move it under the line [machines]"
     return f"unknown setting {name!r}: remove it, or use one of {', '.join(rules)}"
 

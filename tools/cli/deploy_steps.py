@@ -133,8 +133,8 @@ def files_to_delete(folder: Path) -> list[Path]:
 
 def _machine_steps(plan: ClusterPlan, placement: Placement, how: str, folder: Path) -> list[str]:
     lines = [f"written to {folder}: copy each folder to its machine, and run {_START[how]} there"]
-    if plan.keys and placement.gateways:
-        hosts = ", ".join(host for host, machine in plan.machines.items() if machine.gateway)
+    if plan.keys and (placement.gateways or placement.kinesis):
+        hosts = ", ".join(host for host, e in plan.machines.items() if e.gateway or e.kinesis)
         lines += [
             *_gateway_key_steps(plan, placement, how),
             f"  copy it into the folder on {hosts}, run {_START[how]} again, and delete your copy",
@@ -165,7 +165,7 @@ def _kubernetes_steps(plan: ClusterPlan, placement: Placement, folder: Path) -> 
     secret = f"{kubectl} create secret generic"
     if plan.keys:
         lines.append(f"its pods wait for: {secret} {name}-key --from-file=corfu.key={key}")
-    if plan.keys and placement.gateways:
+    if plan.keys and (placement.gateways or placement.kinesis):
         lines += [
             *_gateway_key_steps(plan, placement, "kubernetes"),
             f"  {secret} {name}-gateway-key --from-file=corfu.key={GATEWAY_KEY_FILE} "

@@ -23,7 +23,15 @@ from corfu.health import (
     with_socket_buffers,
 )
 from corfu.keys import AccessKey
-from corfu.messages import CountsAre, GetCounts, GetHoles, GetTail, HolesAre, TailIs
+from corfu.messages import (
+    CountsAre,
+    GetCounts,
+    GetHoles,
+    GetTail,
+    HolesAre,
+    KinesisGatewayStatus,
+    TailIs,
+)
 from corfu.types import Address, ClusterId, Offset, Range
 
 from .admin_client import COMMIT_US, SERVER_TIMEOUT_S, AdminClient, connect_admin
@@ -40,6 +48,7 @@ from .status_archive import (
     read_loss,
     with_archive,
 )
+from .status_kinesis import read_kinesis_gateways
 
 if TYPE_CHECKING:
     from corfu.gateway.core.monitor import GatewayMonitor, GatewaySnapshot
@@ -106,6 +115,7 @@ class ClusterSnapshot:
         holes: The first offsets that should be fully replicated by now but are not.
         left: Units that left the layout without being drained.
         archive: The state of the archive; None if it is off or unknown.
+        kinesis: The live Kinesis gateways.
     """
 
     at: float
@@ -115,6 +125,7 @@ class ClusterSnapshot:
     holes: tuple[HoleRun, ...] = ()
     left: tuple[DepartedUnit, ...] = ()
     archive: ArchiveReport | None = None
+    kinesis: tuple[KinesisGatewayStatus, ...] = ()
 
     @property
     def backup(self) -> LastBackup | None:
@@ -299,7 +310,10 @@ async def _take_snapshot(
     archive = await read_archive(client, health, counts)
     archive = await read_loss(client, archive, None if before is None else before.archive)
     health = with_archive(health, archive)
-    return ClusterSnapshot(time.monotonic(), health, tail_reply, tuple(found), holes, left, archive)
+    kinesis = await read_kinesis_gateways(client, health, counts)
+    return ClusterSnapshot(
+        time.monotonic(), health, tail_reply, tuple(found), holes, left, archive, kinesis
+    )
 
 
 async def _holes(

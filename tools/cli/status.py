@@ -24,7 +24,7 @@ from corfu.health import (
     with_slow,
     with_socket_buffers,
 )
-from corfu.messages import KeysAre, MemberStatus
+from corfu.messages import KeysAre, KinesisGatewayStatus, MemberStatus
 from corfu.placement import UnitLocation
 from corfu.types import Address, UnitId
 
@@ -50,6 +50,7 @@ from .status_archive import (
     read_sizes,
     with_archive,
 )
+from .status_kinesis import kinesis_json, kinesis_line, read_kinesis_gateways
 from .status_mirrors import read_mirrors
 from .tables import gigabytes, name_cell, place_text, plain_table, table_console
 from .version_status import Versions, find_versions, version_lines
@@ -88,6 +89,7 @@ class StatusReport:
     archive_sizes: ArchiveSizes | None = None
     backup: LastBackup | None = None
     mirrors: tuple[MirrorStatus, ...] = ()
+    kinesis: tuple[KinesisGatewayStatus, ...] = ()
 
 
 @click.command(
@@ -150,6 +152,7 @@ async def _collect(client: AdminClient, cluster: str, budget_s: float) -> Status
     return StatusReport(
         health, compiled, answer_s, commit_s, left, keys, versions, level, gateways,
         archive, sizes, last_backup(counts), mirrors,
+        await read_kinesis_gateways(client, health, counts),
     )  # fmt: skip
 
 
@@ -234,6 +237,7 @@ def as_json(report: StatusReport) -> dict[str, object]:
         "keys": None if report.keys is None else keys_json(report.keys),
         "gateway_level": report.gateway_level,
         "gateways": gateways_json(report.gateways, report.versions.gateways),
+        "kinesis_gateways": list(map(kinesis_json, report.kinesis)),
         "archive": report.archive and archive_json(report.archive, report.archive_sizes),
         "backup": report.backup and asdict(report.backup),
         "mirrors": [each.as_json() for each in report.mirrors],
@@ -284,7 +288,7 @@ def _print(report: StatusReport) -> None:
         console.print(f"keys: {line}", soft_wrap=True, emoji=False)
     if report.gateway_level is not None:
         console.print(f"gateway level: {report.gateway_level}")
-    for line in gateway_lines(report.gateways):
+    for line in (*gateway_lines(report.gateways), *map(kinesis_line, report.kinesis)):
         console.print(line, soft_wrap=True, emoji=False, markup=False)
     for record in best.goals:
         if record.status is GoalStatus.ACTIVE:

@@ -51,6 +51,7 @@ function show(state) {
   showArchive(state);
   showMirrors(state.mirrors);
   showKafka(state.kafka);
+  showKinesis(state.kinesis);
   showKeys(state.keys);
   showServers(state);
   if (layout !== `${state.cluster} ${state.epoch}`) {
@@ -165,6 +166,14 @@ function showMirrors(mirrors) {
     (each.streams ?? []).join(", "), each.is_promoted ? "" : each.progress,
     each.streams && `${counted(each.streams.length, "stream")} and ${counted(each.groups.length, "group")}`,
     each.source && `from cluster ${each.source.slice(0, 8)}`)));
+}
+
+function showKinesis(gateways) {
+  $("kinesis").hidden = !gateways.length;
+  put($("kinesis-boxes"), ...gateways.map(({ url, version, subscriptions, counters }) => box(
+    "", url, "up", `version ${version}`, counted(subscriptions, "subscription"),
+    `${number(counters.records_put)} records put, ${number(counters.records_read)} read`,
+    `${counted(counters.requests, "request")}: ${number(counters.refused)} refused, ${number(counters.failed)} failed`)));
 }
 
 function showKeys(keys) {
