@@ -76,8 +76,8 @@ LAYERS = {
         "core",
         "kafka.messages kafka.wire kafka.connection",
         "kafka.rebalance",
-        "kafka.handlers",
-        "kafka.router",
+        "kafka.handlers kafka.authorization",
+        "kafka.required_rights kafka.router",
         "server kinesis",
     ),
 }

@@ -16,7 +16,7 @@ from typing import Any
 from msgspec import Struct
 
 from corfu.gateway.core.access import Principal
-from corfu.gateway.kafka.handlers.config_defs import ResourceType as ConfigResource
+from corfu.gateway.kafka.handlers.config_defs import ConfigResourceType
 from corfu.gateway.state.errors import Code, RefusedError
 from corfu.rights import CLUSTER_NAME, Operation, ResourceType
 
@@ -195,9 +195,9 @@ class ConfigResources(EachItem, frozen=True):
 
     def resource_of(self, request: Any, item: Any) -> tuple[ResourceType, str]:
         """See `EachItem`."""
-        if item.resource_type == ConfigResource.TOPIC:
+        if item.resource_type == ConfigResourceType.TOPIC:
             return ResourceType.TOPIC, item.resource_name
-        if item.resource_type == ConfigResource.GROUP:
+        if item.resource_type == ConfigResourceType.GROUP:
             return ResourceType.GROUP, item.resource_name
         return ResourceType.CLUSTER, CLUSTER_NAME
 

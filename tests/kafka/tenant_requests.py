@@ -106,7 +106,7 @@ def _config_samples():
     for number, kind, name, key in (
         (2, TOPIC, lambda n: n.topic, "max.message.bytes"),
         (32, GROUP, lambda n: n.group, "consumer.session.timeout.ms"),
-        (4, CLUSTER, lambda n: "", "log.cleaner.threads"),
+        (4, CLUSTER, lambda n: "", "log.cleaner.backoff.ms"),
     ):
         describe, alter = m.DescribeConfigsRequest, m.AlterConfigsRequest
         change = m.IncrementalAlterConfigsRequest
@@ -172,7 +172,7 @@ SAMPLES = [
     Sample(
         lambda n: m.JoinGroupRequest(n.group, 6000, 6000, "m", None, "c", _PROTOCOLS), _READ_GROUP
     ),
-    Sample(lambda n: m.SyncGroupRequest(n.group, 1, "m"), _READ_GROUP),
+    Sample(lambda n: m.SyncGroupRequest(n.group, 1, "m", None, "c", "range"), _READ_GROUP),
     Sample(lambda n: m.HeartbeatRequest(n.group, 1, "m"), _READ_GROUP),
     Sample(lambda n: m.LeaveGroupRequest(n.group, member_id="m"), _READ_GROUP),
     Sample(commit, {GROUP: Op.READ, TOPIC: Op.READ}),
@@ -224,7 +224,7 @@ SAMPLES = [
     Sample(lambda n: m.DeleteAclsRequest([m.AclFilter()]), {CLUSTER: Op.ALTER}),
     Sample(lambda n: m.DescribeClientQuotasRequest(), {CLUSTER: Op.DESCRIBE_CONFIGS}),
     Sample(lambda n: set_quota("probe", "producer_byte_rate", 1e9), {CLUSTER: Op.ALTER_CONFIGS}),
-    Sample(lambda n: m.DescribeUserScramCredentialsRequest(), {CLUSTER: Op.DESCRIBE}),
+    Sample(lambda n: m.DescribeUserScramCredentialsRequest([]), {CLUSTER: Op.DESCRIBE}),
     # The samples that delete resources come last.
     Sample(lambda n: m.DeleteGroupsRequest([n.group]), {GROUP: Op.DELETE}),
     Sample(

@@ -17,7 +17,7 @@ BUGS = {
         edit(
             metadata.MetadataHandler,
             "_describe_key",
-            ("else topic and topic.name", "else planted(None)"),
+            ("else name_of_id", "else planted(None)"),
         ),
         _TOPIC_IDS,
     ),

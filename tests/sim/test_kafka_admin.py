@@ -8,7 +8,7 @@ from aiokafka.partitioner import murmur2
 
 from corfu.batches import make_batch, open_batch
 from corfu.gateway.kafka import messages as m
-from corfu.gateway.kafka.handlers.config_defs import ResourceType, TopicDefaults
+from corfu.gateway.kafka.handlers.config_defs import ConfigResourceType, TopicDefaults
 from corfu.gateway.state.errors import Code
 from corfu.keys import Role
 from tests.sim.forced_trim import release_and_trim
@@ -30,13 +30,13 @@ async def names(line):
     return sorted(topic.name for topic in (await line.ask(m.MetadataRequest())).topics)
 
 
-async def configs(line, name, kind=ResourceType.TOPIC):
+async def configs(line, name, kind=ConfigResourceType.TOPIC):
     resource = m.DescribeConfigsRequest.Resource(kind, name)
     (result,) = (await line.ask(m.DescribeConfigsRequest([resource], True))).results
     return result.error_code or {each.name: each for each in result.configs}
 
 
-async def alter(line, name, *changes, dry=False, kind=ResourceType.TOPIC):
+async def alter(line, name, *changes, dry=False, kind=ConfigResourceType.TOPIC):
     request = m.IncrementalAlterConfigsRequest
     resource = request.Resource(kind, name, [request.Config(*each) for each in changes])
     return (await line.ask(request([resource], dry))).responses[0].error_code
@@ -88,9 +88,9 @@ async def test_defaults_are_used_and_reported(scenario):
     ]
     await scenario.create("t", -1)
     assert len((await scenario.ask(about("t"))).topics[0].partitions) == 7
-    own = await configs(scenario, "1", ResourceType.BROKER)
+    own = await configs(scenario, "1", ConfigResourceType.BROKER)
     assert (own["num.partitions"].value, own["auto.create.topics.enable"].value) == ("7", "false")
-    assert await configs(scenario, "2", ResourceType.BROKER) is Code.INVALID_REQUEST
+    assert await configs(scenario, "2", ConfigResourceType.BROKER) is Code.INVALID_REQUEST
 
 
 @scenario_test()
@@ -190,7 +190,7 @@ async def test_unreachable_cluster_never_makes_a_topic_unknown(scenario):
 
 @scenario_test()
 async def test_broker_configs_read_back_as_set_or_are_refused(scenario):
-    broker = ResourceType.BROKER
+    broker = ConfigResourceType.BROKER
     for name in ("log.retention.ms", "log.retention.hours", "num.partitions", "message.max.bytes"):
         for node in ("1", ""):
             assert await alter(scenario, node, (name, SET, "5"), kind=broker) is Code.INVALID_CONFIG

@@ -4,7 +4,7 @@ import pytest
 
 from corfu.gateway.core.topics import RESERVED_TOPICS
 from corfu.gateway.kafka import messages as m
-from corfu.gateway.kafka.handlers.config_defs import TOPIC_DEFS, ConfigSource, ResourceType
+from corfu.gateway.kafka.handlers.config_defs import TOPIC_DEFS, ConfigResourceType, ConfigSource
 from corfu.gateway.state.commands import ConfigureTopic
 from corfu.gateway.state.errors import Code
 from corfu.large import LARGE_BYTES_MAX
@@ -12,7 +12,7 @@ from tests.sim.gateways import scenario_test
 from tests.sim.test_kafka_admin import SET, New, about, alter, codes, configs, names
 
 
-async def values(scenario, name, kind=ResourceType.TOPIC):
+async def values(scenario, name, kind=ConfigResourceType.TOPIC):
     return {key: each.value for key, each in (await configs(scenario, name, kind)).items()}
 
 
@@ -21,7 +21,7 @@ async def own_values(scenario, name):
     return {e.name: e.value for e in described if e.config_source == ConfigSource.TOPIC}
 
 
-async def replace_all(scenario, name, given, kind=ResourceType.TOPIC):
+async def replace_all(scenario, name, given, kind=ConfigResourceType.TOPIC):
     request = m.AlterConfigsRequest
     resource = request.Resource(kind, name, [request.Config(*each) for each in given.items()])
     assert codes((await scenario.ask(request([resource]))).responses) == [Code.NONE]
@@ -90,7 +90,7 @@ async def test_oversized_limit_of_an_earlier_version_is_described_as_it_applies(
 
 @scenario_test()
 async def test_described_broker_and_group_configs_are_accepted_back(scenario):
-    for kind, name in ((ResourceType.BROKER, "1"), (ResourceType.GROUP, "g")):
+    for kind, name in ((ConfigResourceType.BROKER, "1"), (ConfigResourceType.GROUP, "g")):
         before = await values(scenario, name, kind)
         await replace_all(scenario, name, before, kind)
         assert await values(scenario, name, kind) == before

@@ -98,6 +98,21 @@ async def test_reconnecting_without_acks_gains_nothing_and_holds_no_shared_memor
 
 @pytest.mark.more
 @scenario_test(replicas=1)
+async def test_lost_connections_that_wait_for_a_quota_are_bounded(world):
+    site, shop = await with_topic(world, produce=RATE)
+    lines = [await site.log_in("shop") for _ in range(5)]
+    await shop.ask(r.produce("shop.t", bytes(2 * RATE)))
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr("corfu.gateway.kafka.connection._THROTTLED_MAX", 2)
+        for line in lines:
+            line.ask(r.produce("shop.t", acks=0))
+            line.close()
+        await asyncio.sleep(3)
+    assert site.state.topic("shop.t").partitions[0].end == 1 + 2
+
+
+@pytest.mark.more
+@scenario_test(replicas=1)
 async def test_small_requests_and_highly_compressed_batches_are_charged_for_their_work(world):
     site, shop = await with_topic(world, produce=RATE, fetch=5 * REQUEST_BYTES_MIN)
     for request, rate in ((r.fetch(), 5), (r.produce("other"), RATE / REQUEST_BYTES_MIN)):

@@ -58,6 +58,10 @@ class _Acl(NamedTuple):
         """The principal, host, operation and permission type."""
         return _USER + self.label, _ANY_HOST, self.rule.operation, _ALLOW
 
+    def as_deleted(self) -> DeleteAclsResponse.Acl:
+        kind, name, pattern = self.resource
+        return DeleteAclsResponse.Acl(Code.NONE, None, kind, name, pattern, *self.entry)
+
 
 def require_admin(context: RequestContext) -> str:
     """Return the name of the admin who has logged in, or raise RefusedError."""
@@ -102,15 +106,15 @@ class AclHandler:
         found.sort(key=lambda acl: acl.resource)
         return response(
             resources=[
-                response.Resource(*resource, [response.Acl(*each.entry) for each in acls])
-                for resource, acls in groupby(found, lambda acl: acl.resource)
+                response.Resource(kind, name, pattern, [response.Acl(*each.entry) for each in acls])
+                for (kind, name, pattern), acls in groupby(found, lambda acl: acl.resource)
             ]
         )
 
     async def create(
         self, request: CreateAclsRequest, context: RequestContext
     ) -> CreateAclsResponse:
-        """Handle CreateAcls. Each ACL succeeds or fails with those next to it for the same user."""
+        """Handle CreateAcls. An unsupported ACL does not prevent the others."""
         await self._require_tenants()
         admin = require_admin(context)
         if len(request.creations) > RULES_MAX:
@@ -141,9 +145,7 @@ class AclHandler:
                 found = await context.budget.run(_matching(each, stored))
                 if len(matches) + len(found) > 2 * RULES_MAX:
                     raise RefusedError(Code.INVALID_REQUEST, "the filters match too many ACLs")
-                result.matching_acls = [
-                    response.Acl(Code.NONE, None, *e.resource, *e.entry) for e in found
-                ]
+                result.matching_acls = [acl.as_deleted() for acl in found]
                 matches += zip(found, result.matching_acls, strict=True)
         failed = await self._change([acl for acl, _ in matches], admin, is_removal=True)
         for acl, shown in matches:

@@ -43,7 +43,7 @@ class TopicDefaults(Struct, frozen=True):
     auto_create: bool = True
 
 
-class ResourceType(enum.IntEnum):
+class ConfigResourceType(enum.IntEnum):
     """The kinds of resource that have configs. This enum and those below use Kafka's numbers."""
 
     TOPIC = 2

@@ -41,9 +41,9 @@ from .config_defs import (
     Change,
     Config,
     ConfigOperation,
+    ConfigResourceType,
     ConfigSource,
     ConfigType,
-    ResourceType,
     TopicDefaults,
     apply_change,
     broker_config_def,
@@ -77,7 +77,9 @@ class ConfigHandler:
             (each.resource_type, each.resource_name): each
             async for each in context.budget.paced(request.resources, 1)
         }
-        topics = (self._broker.state.topic(n) for kind, n in distinct if kind == ResourceType.TOPIC)
+        topics = (
+            self._broker.state.topic(n) for kind, n in distinct if kind == ConfigResourceType.TOPIC
+        )
         with report_errors():
             states = await stream_states(self._broker.log, [each.stream for each in topics if each])
         for (kind, name), requested in distinct.items():
@@ -100,16 +102,16 @@ class ConfigHandler:
         self, kind: int, name: str, retention: Retention, states: dict[StreamId, StreamState]
     ) -> list[Config]:
         match kind:
-            case ResourceType.TOPIC:
+            case ConfigResourceType.TOPIC:
                 check_topic_name(name)
                 topic = require_topic(self._broker, name)
                 configs = configs_in_force(topic, states.get(topic.stream))
                 return describe_topic_configs(configs, topic.hash, retention)
-            case ResourceType.GROUP:
+            case ConfigResourceType.GROUP:
                 return self._group_configs(name)
-            case ResourceType.BROKER:
+            case ConfigResourceType.BROKER:
                 return self._broker_configs(name, retention)
-            case _ if kind in list(ResourceType):
+            case _ if kind in list(ConfigResourceType):
                 return []
             case _:
                 raise RefusedError(Code.INVALID_REQUEST, f"unknown type of resource: {kind}")
@@ -197,16 +199,16 @@ class ConfigHandler:
         self, request: ListConfigResourcesRequest, context: RequestContext
     ) -> ListConfigResourcesResponse:
         """Handle ListConfigResources. Version 0 lists only client metrics; there are none."""
-        kinds = set(request.resource_types or (ResourceType if context.version else ()))
-        if not kinds <= set(ResourceType):
+        kinds = set(request.resource_types or (ConfigResourceType if context.version else ()))
+        if not kinds <= set(ConfigResourceType):
             raise RefusedError(Code.UNSUPPORTED_VERSION)
         with report_errors():
             await discover_topics(self._broker)
         state, described = self._broker.state, ListConfigResourcesResponse.Resource
         found = [
-            *(described(topic.name, ResourceType.TOPIC) for topic in state.topics.values()),
-            *(described(str(node.id), ResourceType.BROKER) for node in state.live_nodes()),
-            *(described(group, ResourceType.GROUP) for group in state.groups.configs),
+            *(described(topic.name, ConfigResourceType.TOPIC) for topic in state.topics.values()),
+            *(described(str(node.id), ConfigResourceType.BROKER) for node in state.live_nodes()),
+            *(described(group, ConfigResourceType.GROUP) for group in state.groups.configs),
         ]
         return ListConfigResourcesResponse(
             config_resources=[each for each in found if each.resource_type in kinds]
@@ -288,7 +290,7 @@ class ConfigHandler:
     ) -> None:
         broker = self._broker
         match kind:
-            case ResourceType.TOPIC:
+            case ConfigResourceType.TOPIC:
                 topic = require_topic(broker, name)
                 values = topic_config_changes(topic.configs, topic.hash, changes, retention)
                 if validate_only:
@@ -297,14 +299,14 @@ class ConfigHandler:
                     await check_configs(broker, topic, after)
                 else:
                     await configure_topic(broker, topic, values, replace=replace)
-            case ResourceType.GROUP if name:
+            case ConfigResourceType.GROUP if name:
                 numbers: dict[str, int | None] = dict.fromkeys(CONFIGS if replace else ())
                 for each in changes:
                     value = apply_change(GROUP_DEFS, {}, each)
                     numbers[each.name] = None if value is None else int(value)
                 if not validate_only:
                     await broker.write(ConfigureGroup(name, numbers))
-            case ResourceType.BROKER:
+            case ConfigResourceType.BROKER:
                 values = self._broker_changes(name, changes, retention)
                 if not replace and any(value is not None for value in values.values()):
                     _check_count(len(self._configured(name).keys() | values.keys()))

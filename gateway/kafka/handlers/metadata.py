@@ -122,11 +122,10 @@ class MetadataHandler:
             _TOPIC_OPERATIONS, context, request.include_topic_authorized_operations
         )
         for topic in topics:
-            if tenant is None or tenant.rules is None or allowed == OPERATIONS_OMITTED:
-                topic.topic_authorized_operations = allowed
-            elif topic.name is not None and topic.error_code is not Code.TOPIC_AUTHORIZATION_FAILED:
-                bits = tenant.rules.operation_bits(ResourceType.TOPIC, topic.name)
-                topic.topic_authorized_operations = bits & sum(_TOPIC_OPERATIONS.values())
+            topic.topic_authorized_operations = allowed
+        if tenant is not None and request.include_topic_authorized_operations:
+            async for topic in context.budget.paced(topics, _PARTITION_US):
+                topic.topic_authorized_operations = _tenant_operations(tenant, topic.name)
         nodes = self._brokers(context)
         return MetadataResponse(
             brokers=[MetadataResponse.Broker(node.id, node.host, node.port) for node in nodes],
@@ -171,7 +170,8 @@ class MetadataHandler:
     ) -> MetadataResponse.Topic:
         """Describe the topic with a name or an id. A denied id does not reveal the name."""
         topic, tenant = self._find(key), context.session.tenant
-        name = key if isinstance(key, str) else topic and topic.name
+        name_of_id = None if topic is None else topic.name
+        name = key if isinstance(key, str) else name_of_id
         if (
             tenant is not None
             and name is not None
@@ -483,6 +483,12 @@ class MetadataHandler:
 
 def _may_describe(tenant: Principal | None, name: str) -> bool:
     return tenant is None or tenant.allows(Operation.DESCRIBE, ResourceType.TOPIC, name)
+
+
+def _tenant_operations(tenant: Principal, name: str | None) -> int:
+    if tenant.rules is None or name is None or not _may_describe(tenant, name):
+        return OPERATIONS_OMITTED
+    return tenant.rules.operation_bits(ResourceType.TOPIC, name) & sum(_TOPIC_OPERATIONS.values())
 
 
 def _authorize_deletion(

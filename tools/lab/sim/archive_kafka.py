@@ -23,7 +23,7 @@ from corfu.client.log_client import LogClient
 from corfu.errors import AppendError, UnavailableError, UsageError
 from corfu.gateway.core.topic_policies import policy_of
 from corfu.gateway.kafka import messages as m
-from corfu.gateway.kafka.handlers.config_defs import ResourceType
+from corfu.gateway.kafka.handlers.config_defs import ConfigResourceType
 from corfu.gateway.state.errors import Code
 from corfu.messages import KEEP_FOREVER, PolicyOwner, StreamChange
 from corfu.types import StreamId
@@ -208,7 +208,7 @@ class ArchivedTopic:
     ) -> None:
         kind = m.AlterConfigsRequest
         listed = [kind.Config(name, value) for name, value in configs.items()]
-        request = kind([kind.Resource(ResourceType.TOPIC, TOPIC, listed)])
+        request = kind([kind.Resource(ConfigResourceType.TOPIC, TOPIC, listed)])
         was_managed = self._auditor.state_of(self._stream).owner is PolicyOwner.TOPIC
         # Without an archive, a config that keeps more than the log does is refused.
         allowed = Code.POLICY_VIOLATION, Code.INVALID_CONFIG, Code.UNKNOWN_TOPIC_OR_PARTITION

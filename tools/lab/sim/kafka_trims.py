@@ -16,7 +16,7 @@ from corfu.client.log_client import LogClient
 from corfu.client.trim_holds import release_trim_limit
 from corfu.errors import UnavailableError, UsageError
 from corfu.gateway.kafka import messages as m
-from corfu.gateway.kafka.handlers.config_defs import ConfigOperation, ResourceType
+from corfu.gateway.kafka.handlers.config_defs import ConfigOperation, ConfigResourceType
 from corfu.gateway.state.errors import Code
 from corfu.tools.lab.history.operations import Trim
 from corfu.tools.lab.workload.recorder import Recorder
@@ -156,7 +156,7 @@ class TopicChanges:
         kind = m.IncrementalAlterConfigsRequest
         while not client.ends:
             change = kind.Config(_CONFIG, ConfigOperation.SET, str(self._acknowledged + 1))
-            request = kind([kind.Resource(ResourceType.TOPIC, CONFIGURED, [change])])
+            request = kind([kind.Resource(ConfigResourceType.TOPIC, CONFIGURED, [change])])
             try:
                 await client.ask(None, [request], lambda r: r.responses[0], wait_s=5)
             except RetriableError:
@@ -184,7 +184,7 @@ class TopicChanges:
 async def _describe(client: Client, topic: str) -> int | None:
     """Return the counting config of a topic; None if the topic does not exist."""
     kind = m.DescribeConfigsRequest
-    request = kind([kind.Resource(ResourceType.TOPIC, topic, [_CONFIG])])
+    request = kind([kind.Resource(ConfigResourceType.TOPIC, topic, [_CONFIG])])
     (result,) = await client.ask(
         None, [request], lambda r: r.results[0], allowed=[Code.UNKNOWN_TOPIC_OR_PARTITION], wait_s=5
     )
