@@ -369,3 +369,25 @@ def test_folder_with_a_tenant_opens_with_its_rules_quotas_and_marks(commit, tmp_
     (root,) = find_cluster_keys(folder / "cluster.key")
     password = parse_key((folder / "ads.key").read_text())
     assert root.key(Role.TENANT, number_of(password.name)) == password
+
+
+WITH_USAGE = """
+import asyncio, corfu, msgspec
+from corfu.gateway.core.monitor import GatewayMonitor
+
+async def main():
+    async with corfu.connect() as log:
+        monitor = GatewayMonitor(log)
+        print(msgspec.json.encode((await monitor.poll(20)).usage).decode())
+        await monitor.close()
+
+asyncio.run(main())
+"""
+
+
+@pytest.mark.more
+@pytest.mark.parametrize("commit", ["f09119e"])
+def test_folder_of_gateway_level_3_opens_with_the_counters_of_its_keys(commit, tmp_path):
+    """The first counter is in the checkpoint, and the others are in a command after it."""
+    folder = unpacked(commit, tmp_path) / "cluster"
+    assert run_dev(folder, "--", sys.executable, "-c", WITH_USAGE) == '{"shop":[111,2,3,4,5]}\n'
