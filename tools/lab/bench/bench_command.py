@@ -54,6 +54,7 @@ COMMANDS: dict[str, str] = {
     "compare": "corfu.tools.lab.bench.commands.compare:compare_command",
     "kafka": "corfu.tools.lab.bench.commands.kafka:kafka",
     "tenants": "corfu.tools.lab.bench.commands.tenants:tenants",
+    "kinesis": "corfu.tools.lab.bench.commands.kinesis:kinesis",
     "network": "corfu.tools.lab.bench.commands.network:network",
     "scale": "corfu.tools.lab.bench.commands.scale:scale",
 }
