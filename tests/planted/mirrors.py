@@ -52,7 +52,6 @@ BUGS = (
         "A mirror continues past a tombstone that compaction has dropped.",
         *(Mirror, "_copy_range", "TombstoneCheck.ALL", "planted(TombstoneCheck.NONE)"),
         **COMPACTED,
-        mirror="two-way",
     ),
     _bug(
         "mirror-cursors-ahead-of-outputs",
@@ -62,9 +61,9 @@ BUGS = (
         "    began, tail = self._wall(), await source.tail()",
     ),
     _bug(
-        "promotion-off-by-one",
-        "A promotion translates a position to the first copy after it, instead of at it.",
-        *(Promotion, "_find", "left[-1] <= source", "planted(left[-1] < source)"),
+        "promotion-rounds-up",
+        "A promotion translates a position to the end of the commit that has copied it.",
+        *(Promotion, "_find", "pop()] = target", "pop()] = planted(position)"),
     ),
     _bug(
         "promotion-without-done-rows",

@@ -24,7 +24,7 @@ from .planting import edit
 
 def transaction_options(**changes):
     """Return the options of a short run with transactions, and without the servers' faults."""
-    own = {"transactors": 4, "transact_gap_s": 0.01, "clients": 0, "soon": True, "seconds": 1.0}
+    own = {"transactors": 4, "transact_gap_s": 0.01, "clients": 0, "soon": True, "seconds": 0.3}
     return sim_options(**own | {"fault_gap_s": NEVER_S, "member_dead_s": 0.5} | changes)
 
 
@@ -185,7 +185,7 @@ BUGS = (
         "history-taken-for-snapshot",
         "Transactions use rows that were read from the archive, without reading on to a new tail.",
         *(TableFollower, "has", "self._is_snapshot and", "(self._is_snapshot or planted()) and"),
-        **COMPACTED | {"transact_gap_s": 0.03, "network": LOSSY},
+        **COMPACTED,
     ),
     _bug(
         "process-without-condition",
@@ -193,7 +193,7 @@ BUGS = (
         *(Processor, "_read_done", "    return last"),
         "    planted(tx._reads.keys.pop(done.name, None))\n    return last",
         **SMALL,
-        seconds=3.0,
+        seconds=1.5,
     ),
     Bug(
         name="one-cursor-for-all-slots",
@@ -210,7 +210,7 @@ BUGS = (
         *(Worker, "process", "# Rule `release-after-commit`."),
         "self._assignment.finish_batch(self.hand, is_done=planted())",
         **SMALL,
-        seconds=3.0,
+        seconds=1.5,
     ),
     _bug(
         "cursor-in-second-entry",
@@ -222,6 +222,6 @@ BUGS = (
         "        for (_, key), value in rows.items():\n"
         "            await done.put(key, planted(value))",
         **SMALL,
-        seconds=3.0,
+        seconds=1.5,
     ),
 )

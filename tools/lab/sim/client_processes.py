@@ -75,13 +75,12 @@ class ClientProcesses:
                 await asyncio.sleep(rng.uniform(0, pause_s_max))
                 process.resume()
 
-    async def pause_caller(self, seconds: float) -> None:
-        """Pause the calling process at this point of its program, unless the faults have ended."""
+    def pause_caller(self, after_s: float, seconds: float) -> None:
+        """Pause the calling process a little later in its program, unless the faults have ended."""
         if self._faults is not None and (process := GROUP.get()) is not None:
-            world = self._world
-            world.loop.call_later(seconds, process.resume, context=world.network.context)
-            process.pause()
-            await asyncio.sleep(0)
+            loop, outside = self._world.loop, self._world.network.context
+            loop.call_later(after_s, process.pause, context=outside)
+            loop.call_later(after_s + seconds, process.resume, context=outside)
 
     def heal(self) -> None:
         """End the faults."""

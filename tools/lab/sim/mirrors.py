@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import itertools
+import math
 import random
+from collections import deque
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
@@ -13,7 +15,7 @@ from typing import NamedTuple
 from corfu.client.log_client import LogClient
 from corfu.errors import AppendError, LostError, MissedTombstoneError, UnavailableError, UsageError
 from corfu.stream_records import StreamRecord
-from corfu.tools.lab.history.operations import Put
+from corfu.tools.lab.history.operations import Commit, Put
 from corfu.tools.lab.workload.recorded_transactions import TransactionRecorder
 from corfu.tools.lab.workload.recorder import Recorder
 from corfu.tools.mirror.copier import Mirror
@@ -28,7 +30,7 @@ from corfu.tools.mirror.state import (
     state_table,
 )
 from corfu.transactions import Transaction
-from corfu.types import SyncMode
+from corfu.types import Offset, SyncMode
 
 from .client_processes import ClientProcesses, connect, until_available
 from .invariants import RuleBroken
@@ -48,6 +50,7 @@ from .world import World
 
 RULES = {
     "prefix": "a mirror's streams and tables are those of its source, up to the end of an entry",
+    "cursors": "a group's copied cursors pass only inputs whose outputs were copied",
     "fenced": "a mirror copies nothing after its promotion",
     "idle": "opposite mirrors stop appending when their clients do, and copy no copies",
 }
@@ -276,20 +279,56 @@ class MirrorWorkload:
     async def _check_promoted(self, east: LogClient, west: LogClient, state: MirrorState) -> None:
         prefix = self._prefix
         copies = await records_of(west, *(prefix + name for name in _STREAMS))
-        _check_prefix(await records_of(east, *_STREAMS), copies, prefix)
+        _check_prefix(originals := await records_of(east, *_STREAMS), copies, prefix)
         if copies and copies[-1].position.offset >= (state.promoted_at or 0):
             raise RuleBroken(f"fenced: {copies[-1]} follows the promotion at {state.promoted_at}")
         for _ in copies:
             self._world.count("records mirrored")
-        if state.is_in_history or (self._has_skipped and self._world.options.archivers):
-            return
-        audit = TransactionRecorder(west, Recorder(float, lambda _: None), "", prefix + AUDIT)
-        steps = [step for each in await until_available(audit.read_commits) for step in each.steps]
-        for name in TABLES:
-            last = {s.key: s.value for s in steps if isinstance(s, Put) and s.table == name}
-            wanted = sorted((k.encode(), v.encode()) for k, v in last.items() if v is not None)
-            if (rows := await until_available(west.table(prefix + name).items)) != wanted:
-                raise RuleBroken(f"prefix: the copy of {name} has {rows}, and not {wanted}")
+        own = await until_available(partial(self._rows_in_order, west))
+        _check_cursors(originals, copies, own, prefix)
+        if not (self._has_skipped and self._world.options.archivers):
+            audit = TransactionRecorder(west, Recorder(float, lambda _: None), "", prefix + AUDIT)
+            _check_tables(await until_available(audit.read_commits), own, prefix)
+
+    async def _rows_in_order(self, west: LogClient) -> list[StreamRecord]:
+        """Return every write of the copied tables and of the mirror's own table."""
+        names = [state_table(west, self._route.name).name, *(self._prefix + t for t in TABLES)]
+        await west.guarded.find(names, west._deadline(None))
+        wanted = {west.directory.guarded[name].id: name for name in names}
+        batches = west._select_streams(wanted, Offset(0), await west.tail())
+        return [record async for batch in batches for record in batch.records]
+
+
+def _check_cursors(
+    originals: list[StreamRecord], copies: list[StreamRecord], rows: list[StreamRecord], prefix: str
+) -> None:
+    """Check every stored version of the group's cursors, since any could have been promoted."""
+    copied_at = {c.data: c.position.offset for c in copies if c.stream == prefix + OUTPUTS}
+    inputs = [each for each in originals if each.stream == INPUTS]
+    for row in rows:
+        for group in decode_groups([(row.key or b"", row.data or b"")]).values():
+            for (first, end, cursor), each in itertools.product(group.cursors, inputs):
+                is_done = first <= each.slot < end and each.position < cursor
+                if is_done and copied_at.get(each.data, math.inf) > row.position.offset:
+                    raise RuleBroken(f"cursors: at {row.position}, {each.data!r} has no output")
+
+
+def _check_tables(commits: list[Commit], rows: list[StreamRecord], prefix: str) -> None:
+    """Compare the tables with the copied commits, whenever the mirror is not in the history."""
+    wanted: dict[tuple[str, bytes | None], bytes | None] = {}
+    found, left, is_in_history = wanted.copy(), deque(commits), False
+    for offset, entry in itertools.groupby(rows, lambda row: row.position.offset):
+        for row in entry:
+            if row.stream.removeprefix(prefix) in TABLES:
+                found[row.stream.removeprefix(prefix), row.key] = row.data
+            elif row.key == STATE_KEY:
+                is_in_history = decode_state(row.data or b"").is_in_history
+        while left and left[0].place[0] <= offset:
+            for put in (step for step in left.popleft().steps if isinstance(step, Put)):
+                wanted[put.table, put.key.encode()] = put.value.encode() if put.value else None
+        for name in () if is_in_history else wanted | found:
+            if (value := found.get(name)) != wanted.get(name):
+                raise RuleBroken(f"prefix: at {offset}, {name} is {value!r}, not as committed")
 
 
 def _check_prefix(originals: list[StreamRecord], copies: list[StreamRecord], prefix: str) -> None:

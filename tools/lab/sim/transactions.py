@@ -109,6 +109,7 @@ class TransactionWorkload:
         self._members = ClientProcesses(world, "member")
         self._watcher = ClientProcesses(world, "watcher")
         self._watched: dict[str, str] = {}
+        self._short_lived: list[str] = []
         self._is_ending = False
 
     async def prepare(self) -> None:
@@ -131,6 +132,7 @@ class TransactionWorkload:
             self._members.start(self._run_member)
         self._watcher.start(self._watch)
         self._clients.begin_faults(1.0, 0.5)
+        self._watcher.begin_faults(1.5, 4 * options.table_tombstones_s)
         self._members.begin_faults(0.5, 2 * options.member_dead_s)
 
     async def end_work(self) -> None:
@@ -142,6 +144,7 @@ class TransactionWorkload:
             self._world.check()
         self._is_ending = True
         self._members.heal()
+        self._watcher.heal()
         await self._clients.join()
         async with await connect(self._world) as log:
             await wait_for_outputs(self._world, log, INPUTS, OUTPUTS)
@@ -176,7 +179,11 @@ class TransactionWorkload:
             while not self._is_ending:
                 choice, key = rng.random(), rng.choice(_KEYS)
                 with suppress(AppendError, UnavailableError):
-                    if choice < 0.2:
+                    if options.archivers and rng.random() < options.transact_gap_s / 2:
+                        # Compaction may pass the call's tail before the call reads up to it.
+                        self._clients.pause_caller(options.network.delay_s_min, 1.5)
+                        await recorded.read_tables([table_of(log, name) for name in TABLES])
+                    elif choice < 0.2:
                         await self._append_input(log, key)
                     elif choice < 0.35:
                         await versions.append(self._new_name(), key)
@@ -211,20 +218,26 @@ class TransactionWorkload:
             if rng.random() < 0.3:
                 await asyncio.sleep(rng.expovariate(100))
         for _ in range(rng.choice((1, 1, 2)) if writes else 0):
-            # Some keys are seldom written, so that their tombstones get old enough to be dropped.
-            key = rng.choices(_KEYS, (8, 8, 2, 1))[0]
-            value = None if rng.random() < 0.3 else self._new_name().decode()
-            tx.put(table_of(log, rng.choice(TABLES)), key, value)
+            value = None if rng.random() < 0.2 else self._new_name().decode()
+            tx.put(table_of(log, rng.choice(TABLES)), rng.choice(_KEYS), value)
+        if writes and self._world.options.archivers and rng.random() < 0.5:
+            # These keys are never written again, so a reader that misses a tombstone stays wrong.
+            if len(self._short_lived) > 2:
+                tx.put(table_of(log, TABLES[0]), self._short_lived.pop(0), None)
+            self._short_lived.append(key := self._new_name().decode())
+            tx.put(table_of(log, TABLES[0]), key, key)
 
     async def _run_member(self) -> None:
         log = await connect(self._world)
 
         async def handle(tx: RecordedTransaction, record: StreamRecord) -> None:
-            await self._act(tx, log, self._rng.random() < 0.7)
             tx.tx.append(OUTPUTS, record.data, key=record.key, headers={"of": INPUTS})
-            if self._rng.random() < 0.03:
-                # Meanwhile, the other member may get this record.
-                await self._members.pause_caller(2 * self._world.options.member_dead_s)
+            if self._rng.random() < 0.6:
+                await self._act(tx, log, self._rng.random() < 0.7)
+            elif self._rng.random() < 0.15:
+                # The other member may get this record, and then only the done table conflicts.
+                self._members.pause_caller(0, 2 * self._world.options.member_dead_s)
+                await asyncio.sleep(0.001)
 
         async def process() -> None:
             async with log.group(GROUP, streams=[INPUTS], on_lost="skip") as member:
@@ -233,6 +246,7 @@ class TransactionWorkload:
         await until_available(process)
 
     async def _watch(self) -> None:
+        self._watched.clear()
         log = await connect(self._world)
         table = table_of(log, TABLES[0])
         await until_available(table.create)
@@ -241,7 +255,6 @@ class TransactionWorkload:
                 self._watched.pop(key.decode(), None)
             else:
                 self._watched[key.decode()] = value.decode()
-            await self._pause(self._world.options.transact_gap_s)
 
     def _check_conditions(self, records: list[StreamRecord]) -> None:
         last: dict[bytes | None, bytes] = {}
