@@ -8,7 +8,11 @@ from click.testing import CliRunner
 from msgspec import msgpack
 from msgspec.structs import replace
 
-from corfu.messages import DONE_PREFIX, OpenGroup
+from corfu.backend import ScanRules, TombstoneCheck
+from corfu.client.chain_reader import EvictedError
+from corfu.client.value import Value
+from corfu.errors import MissedTombstoneError
+from corfu.messages import DONE_PREFIX, CreateGuarded, GuardedKind, OpenGroup
 from corfu.sequencer.state import policies
 from corfu.tools.lab.sim.options import Options
 from corfu.tools.lab.sim.simulate_command import SeedChoices, simulate
@@ -22,13 +26,12 @@ from corfu.tools.mirror.state import (
     internal_table,
     state_table,
 )
-from corfu.types import Position
+from corfu.types import Position, State
 from tests.planted.mirrors import mirror_options
 from tests.sim.archive import archive_test
 from tests.sim.gateways import OPTIONS
 from tests.sim.test_group_faults import passing_run
 from tests.sim.test_mirror import SHOP, opened, running, sell_all
-from tests.sim.test_transactions import restart_leader
 from tests.size import sized
 
 
@@ -60,19 +63,56 @@ async def run_until_killed(mirror, commits):
         await mirror.run()
 
 
+async def drop_tombstones(scenario, log):
+    for _ in range(2):
+        await scenario.run_archive(log)
+        await asyncio.sleep(2)
+
+
 async def create_group(scenario, log, name, stream):
     await log.stream(stream).create()
     message = OpenGroup(log.endpoint.new_request(), name, (stream,), Position(0, 0))
     return (await log.directory.ask(message, scenario.deadline(), "create a group")).group
 
 
-@archive_test(archivers=0)
-async def test_new_leader_creates_a_done_table_before_any_request_of_a_group(scenario):
+@archive_test(archivers=0, replicas=3)
+async def test_new_leader_creates_a_done_table_before_its_first_heartbeat_round(scenario):
     log = await scenario.log()
     await log.table("any").create()
-    group = await create_group(scenario, log, "seller", "carts")
-    await restart_leader(scenario)
-    await internal_table(log, f"{DONE_PREFIX}{group}").create()
+    name = f"{DONE_PREFIX}{await create_group(scenario, log, 'seller', 'carts')}"
+    scenario.leaders()[0].kill()
+    while not scenario.leaders():  # noqa: ASYNC110
+        await asyncio.sleep(20e-6)
+    request = CreateGuarded(log.endpoint.new_request(), name, GuardedKind.TABLE)
+    reply = await log.endpoint.ask(scenario.leaders()[0].address, request, 5)
+    assert [stream.name for stream in reply.streams] == [name]
+
+
+@pytest.mark.more
+@pytest.mark.rule("dropped-tombstone-is-loud")
+@archive_test()
+async def test_load_fails_if_a_unit_has_served_a_row_that_the_archive_has_dropped(
+    scenario, monkeypatch
+):
+    monkeypatch.setattr(policies, "_COMPACTED", replace(policies._COMPACTED, tombstones_s=2))
+    log = await scenario.archive_on()
+    await log.table("t").put("kept", "1")
+    put = await log.table("t").put("k", "1")
+    await log.table("t").delete("k")
+    await drop_tombstones(scenario, log)
+    tail = await log.tail()
+
+    async def lagging_unit(start, _end):
+        yield [Value(start, State.JUNK)]
+        log.archive.prefer_archive_below(tail)
+        raise EvictedError
+
+    # The client has heard only of an earlier eviction.
+    log._backend.cluster.archived_until = put.offset
+    rules = ScanRules(tombstones=TombstoneCheck.SINCE_FIRST_PAGE)
+    with pytest.raises(MissedTombstoneError):
+        async for _ in log._backend._tiers.scan(0, tail, lagging_unit, 10, None, rules):
+            pass
 
 
 @pytest.mark.more
@@ -82,18 +122,13 @@ async def test_tombstone_dropped_during_the_first_copy_stops_a_restarted_mirror(
     monkeypatch.setattr(policies, "_COMPACTED", replace(policies._COMPACTED, tombstones_s=2))
     log, west, spec = await east.archive_on(), Target(east), MirrorSpec(("t",), (), "")
 
-    async def drop_tombstones():
-        for _ in range(2):
-            await east.run_archive(log)
-            await asyncio.sleep(2)
-
     await log.table("t").put("k", "1")
     await log.table("t").delete("dropped before the mirror exists")
-    await drop_tombstones()
+    await drop_tombstones(east, log)
     await log.table("t").delete("k")
     await run_until_killed(await opened(east, west, spec), 1)
     assert await (await west.log()).table("t").items() == [(b"k", b"1")]
-    await drop_tombstones()
+    await drop_tombstones(east, log)
     with pytest.raises(MirrorStoppedError, match="removed a tombstone"):
         await asyncio.wait_for((await opened(east, west, spec)).run(), 10)
 
