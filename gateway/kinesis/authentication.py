@@ -7,6 +7,7 @@ that text: the sequencer's leader derives the signing key of one day and region.
 from __future__ import annotations
 
 import asyncio
+from contextlib import AbstractAsyncContextManager, nullcontext
 from typing import NamedTuple
 
 from corfu.client.log_client import LogClient
@@ -48,6 +49,10 @@ class KeyCaller(KinesisCaller):
     def shards_max(self) -> int | None:
         """See `KinesisCaller`."""
         return self._principal.quotas.partitions
+
+    def adding_shards(self) -> AbstractAsyncContextManager[None]:
+        """See `KinesisCaller`."""
+        return nullcontext() if self.shards_max is None else self._principal.creation_lock
 
     def allows(self, operation: Operation, stream: str) -> bool:
         """See `KinesisCaller`."""
@@ -123,11 +128,9 @@ class Authenticator:
         """Return the caller who has signed a request. Raises KinesisError."""
         signed = signature.string_to_sign(body)
         for is_retry in (False, True):
-            for name, key in (
-                (e.name, e.key) for e in await self._keys(signature, is_retry=is_retry)
-            ):
-                if signature.matches(key, signed):
-                    return await self._caller(signature, name)
+            for each in await self._keys(signature, is_retry=is_retry):
+                if signature.matches(each.key, signed):
+                    return await self._caller(signature, each.name)
         raise KinesisError(
             ErrorType.INVALID_SIGNATURE,
             f"the signature does not match: the secret access key must be the text of the key "

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from contextlib import AbstractAsyncContextManager, nullcontext
+
 from msgspec import Struct
 
 from corfu.rights import Operation, QuotaKind
@@ -23,6 +25,10 @@ class KinesisCaller:
     def shards_max(self) -> int | None:
         """The limit on the open shards of all streams that the caller may create."""
         return None
+
+    def adding_shards(self) -> AbstractAsyncContextManager[None]:
+        """Return a lock that keeps concurrent requests from together exceeding `shards_max`."""
+        return nullcontext()
 
     def allows(self, operation: Operation, stream: str) -> bool:
         """Return True if the caller may perform an operation on a stream."""

@@ -67,6 +67,7 @@ class HttpExchange:
         self._requests, self._responses = budgets
         self._held_bytes = 0
         self._has_more = True
+        self._is_http1 = scope.get("http_version") == "1.1"
         length = headers.get("content-length", "")
         self._announced_bytes = int(length) if length.isdecimal() and len(length) < 30 else 0
 
@@ -80,6 +81,9 @@ class HttpExchange:
             pieces.append(await self._next_piece(deadline))
             self._requests.take(len(pieces[-1]))
             self._held_bytes += len(pieces[-1])
+            if self._is_http1 and self._held_bytes == self._announced_bytes > 0:
+                # Asking the server for the empty last piece would cost a switch of threads.
+                self._has_more = False
         text = f"the body exceeds {bytes_max:,} bytes, the limit for this operation"
         raise KinesisError(ErrorType.VALIDATION, text)
 

@@ -8,6 +8,7 @@ import gc
 import logging
 import signal
 import socket
+import ssl
 import time
 from dataclasses import dataclass
 from pathlib import Path
@@ -15,7 +16,7 @@ from pathlib import Path
 from granian.constants import Interfaces, SSLProtocols
 from granian.http import HTTP1Settings, HTTP2Settings
 from granian.log import LogLevels
-from granian.net import SocketSpec
+from granian.net import SocketSpec  # type: ignore[attr-defined]
 from granian.server.embed import Server
 
 import corfu
@@ -73,6 +74,10 @@ class _HttpServer(Server):
     def __init__(self, options: KinesisOptions, address: Address) -> None:
         self.listening = asyncio.Event()
         try:
+            if options.tls_cert is not None:
+                # In Granian's own check, OpenSSL would prompt for the password of an encrypted key.
+                context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+                context.load_cert_chain(options.tls_cert, options.tls_key, password="")
             super().__init__(
                 None,
                 *address,
@@ -99,10 +104,10 @@ class _HttpServer(Server):
     def _init_shared_socket(self) -> None:
         # On Linux, Granian would bind later in another thread, and nobody would learn when.
         try:
-            self._shd = SocketSpec(self.bind_addr, self.bind_port, self.backlog).build()
+            bound = SocketSpec(self.bind_addr, self.bind_port, self.backlog).build()
         except RuntimeError as error:
             raise HttpServerError(f"cannot listen at port {self.bind_port}: {error}") from error
-        self._ssp = None
+        self._shd, self._ssp = bound, None  # type: ignore[assignment]
         self.listening.set()
 
 
@@ -198,7 +203,7 @@ class _Process:
 
     async def _serve(self, app: KinesisApp) -> None:
         http = self._http
-        http.target = app
+        http.target = app  # type: ignore[assignment]
         serving = asyncio.create_task(http.serve())
         try:
             await run_until_first(
@@ -209,7 +214,7 @@ class _Process:
                 raise HttpServerError("the HTTP server has stopped: see the lines above")
         finally:
             app.end_subscriptions()
-            http.stop()
+            http.stop()  # type: ignore[no-untyped-call]
             await asyncio.wait([serving], timeout=_STOP_S)
         # Without this report, the leader forgets the gateway a few seconds later.
         with contextlib.suppress(UnavailableError):

@@ -22,7 +22,7 @@ from .rows import DEFAULT_ROW, TABLE, StreamRow
 from .shards import ShardMap
 
 _READS_MAX = 16
-"""Limits the concurrent reads, each of which collects up to 10 MiB."""
+"""Limits the concurrent GetRecords, each of which collects up to 10 MiB."""
 
 
 class KinesisStream(NamedTuple):
@@ -90,8 +90,9 @@ class KinesisService:
     def cached(self, name: str) -> KinesisStream | None:
         """Return a stream as of the catalog's offset; None if it is not known to exist."""
         row, id_ = self.catalog.row(name) or DEFAULT_ROW, self.log.directory.known.get(name)
-        is_visible = id_ is not None and not row.is_deleted and not name_problem(name)
-        return KinesisStream(NamedStream(name, id_), row) if id_ and is_visible else None
+        if id_ is None or row.is_deleted or name_problem(name):
+            return None
+        return KinesisStream(NamedStream(name, id_), row)
 
     def current(self, stream: KinesisStream) -> StreamRow:
         """Return a stream's newest known row. Raises KinesisError if it was deleted meanwhile."""

@@ -69,8 +69,9 @@ def hash_key(partition_key: bytes) -> int:
 
 def parse_hash_key(text: bytes | None) -> int | None:
     """Return the value of an explicit hash key; None if it is invalid."""
-    is_valid = text is not None and text.isdigit() and len(text) < 40 and int(text) < HASH_KEYS
-    return int(text) if text and is_valid else None
+    if text is None or not text.isdigit() or len(text) > len(str(HASH_KEYS)):
+        return None
+    return value if (value := int(text)) < HASH_KEYS else None
 
 
 def find_shard(shards: Iterable[Shard], id_: str) -> Shard:

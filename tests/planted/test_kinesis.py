@@ -51,7 +51,8 @@ BUGS = {
                 "get_records",
                 (
                     "if iterator.offset > tail:",
-                    "iterator = replace(iterator, offset=min(iterator.offset, tail))\n    if False:",
+                    "iterator = replace(iterator, offset=min(iterator.offset, tail))\n"
+                    "    if False:",
                 ),
             ),
         ],

@@ -187,7 +187,8 @@ async def test_quotas_refuse_puts_and_reads_delay_events_and_limit_shards(scenar
     limits = (QuotaKind.PRODUCE, 5000), (QuotaKind.FETCH, 5000), (QuotaKind.PARTITIONS, 3)
     await site.change("shop", (OWN,), (), tuple(QuotaChange(*each) for each in limits))
     await shop.create(name, 1)
-    await shop.create("shop.other", 2)
+    racing = [shop.error("CreateStream", StreamName=f"shop.{n}", ShardCount=2) for n in range(4)]
+    assert (await asyncio.gather(*racing)).count("LimitExceededException") == 3
     assert (
         await shop.error("CreateStream", StreamName="shop.x", ShardCount=1)
         == "LimitExceededException"

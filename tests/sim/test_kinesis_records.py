@@ -6,8 +6,10 @@ import hashlib
 import cbor2
 import pytest
 
+from corfu.client.value import Value
 from corfu.errors import TrimmedError
 from corfu.gateway.kinesis.chunks import CACHE_S
+from corfu.types import State
 from tests.sim.kinesis import CBOR, HALF, JSON, Client, arn, data_of, kinesis_test, shard
 from tests.unit.gateway.test_kinesis_values import aggregate
 
@@ -42,6 +44,7 @@ async def test_records_are_read_from_the_shard_and_with_the_number_of_their_put(
     )
 
 
+@pytest.mark.more
 @kinesis_test()
 async def test_each_iterator_type_starts_at_its_position(scenario):
     client = await scenario.kinesis()
@@ -88,6 +91,7 @@ async def test_limit_pages_within_an_entry_and_each_iterator_works_at_any_gatewa
     assert pages == [(b"02", True), (b"46", True), (b"8", False), (b"", False)]
 
 
+@pytest.mark.more
 @kinesis_test()
 async def test_foreign_sequence_numbers_and_iterators_are_refused(scenario):
     client = await scenario.kinesis()
@@ -175,6 +179,7 @@ async def test_aggregate_is_unpacked_and_its_records_follow_their_own_keys(scena
     assert [record.key async for record in log.stream("s").scan()] == [b"a", b"b", b"a", b"a"]
 
 
+@pytest.mark.more
 @kinesis_test()
 async def test_put_records_fails_from_the_first_failed_entry_on(scenario):
     client = Client((await scenario.kinesis()).host, CBOR)
@@ -197,6 +202,7 @@ async def test_put_records_fails_from_the_first_failed_entry_on(scenario):
     assert error == "InternalFailureException"
 
 
+@pytest.mark.more
 @kinesis_test()
 async def test_dry_run_validates_and_writes_nothing(scenario):
     client = await scenario.kinesis()
@@ -210,6 +216,7 @@ async def test_dry_run_validates_and_writes_nothing(scenario):
     assert await client.data() == []
 
 
+@pytest.mark.more
 @kinesis_test()
 async def test_readers_of_all_shards_share_one_read_and_the_cache_is_freed(scenario):
     client = await scenario.kinesis()
@@ -226,6 +233,7 @@ async def test_readers_of_all_shards_share_one_read_and_the_cache_is_freed(scena
     assert service.cache.size_bytes == 0
 
 
+@pytest.mark.more
 @kinesis_test()
 async def test_trimmed_position_continues_at_the_trim_mark(scenario):
     client, log = await scenario.kinesis(), await scenario.log()
@@ -238,6 +246,7 @@ async def test_trimmed_position_continues_at_the_trim_mark(scenario):
     assert data_of(await client.read(iterator)) == [b"kept"]
 
 
+@pytest.mark.more
 @kinesis_test()
 async def test_gateway_starts_after_a_trim_of_its_table_only_if_told_to_skip(scenario):
     client, log = await scenario.kinesis(), await scenario.log()
@@ -248,3 +257,22 @@ async def test_gateway_starts_after_a_trim_of_its_table_only_if_told_to_skip(sce
         await scenario.kinesis("strict")
     lenient = await scenario.kinesis("lenient", on_lost="skip")
     assert (len(await lenient.shards()), await lenient.data()) == (4, [b"kept"])
+
+
+@pytest.mark.more
+@kinesis_test()
+async def test_lost_entry_is_skipped_and_counted(scenario):
+    client = await scenario.kinesis()
+    log = client.host.app.service.log
+    await client.create()
+    for data in (b"1", b"lost", b"2"):
+        await client.put(data)
+    scan = log._joined_scan
+
+    async def scan_with_loss(*arguments):
+        async for values in scan(*arguments):
+            yield [Value(e.offset, State.LOST) if b"lost" in list(e.records) else e for e in values]
+
+    log._joined_scan = scan_with_loss
+    assert await client.data() == [b"1", b"2"]
+    assert client.host.app.counters().lost_entries == 1

@@ -7,6 +7,7 @@ from contextlib import suppress
 
 import pytest
 
+from corfu.gateway.kinesis.catalog import StreamCatalog
 from corfu.gateway.kinesis.handlers import subscriptions
 from tests.sim.kinesis import (
     CBOR,
@@ -54,6 +55,7 @@ async def test_reader_at_a_gateway_that_has_not_seen_a_split_stops_at_the_bounda
     assert data_of(await other.read(iterator)) == [b"before"] * 3
 
 
+@pytest.mark.more
 @kinesis_test()
 async def test_invalid_splits_and_merges_change_nothing(scenario):
     client = await scenario.kinesis()
@@ -84,6 +86,7 @@ async def test_boundaries_survive_the_compaction_of_the_table(scenario):
     await client.put(b"parent")
     await client.split(0)
     await client.put(b"child")
+    between = await log.tail()
     await client("AddTagsToStream", StreamName="s", Tags={"later": "version"})
     before = await client.shards()
     await scenario.run_archive(log)
@@ -91,7 +94,14 @@ async def test_boundaries_survive_the_compaction_of_the_table(scenario):
     assert await late.shards() == before
     assert (await late.data(0), await late.data(2)) == ([b"parent"], [b"child"])
 
+    # The only version of the row that is left lies beyond the offset that this catalog needs.
+    service = late.host.app.service
+    lagging = StreamCatalog(service.log, service.catalog.table, "raise")
+    await late.host.spawn(lagging.reach(between, scenario.deadline()))
+    assert lagging.row("s") == service.catalog.row("s")
 
+
+@pytest.mark.more
 @kinesis_test()
 async def test_consumers_are_registered_listed_and_block_deletion(scenario):
     client = await scenario.kinesis()
@@ -139,6 +149,7 @@ async def test_subscription_pushes_records_at_once_and_ends_with_its_children(sc
     assert client.host.app.service.followers.subscriptions == 0
 
 
+@pytest.mark.more
 @kinesis_test()
 async def test_idle_subscription_has_heartbeats_whose_numbers_skip_no_record(scenario):
     client = await scenario.kinesis()
@@ -160,6 +171,7 @@ async def test_idle_subscription_has_heartbeats_whose_numbers_skip_no_record(sce
     assert client.host.app.service.followers.subscriptions == 0
 
 
+@pytest.mark.more
 @kinesis_test()
 async def test_subscription_fails_while_the_cluster_is_down(scenario):
     client = await scenario.kinesis()

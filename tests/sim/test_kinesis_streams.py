@@ -8,7 +8,17 @@ from corfu.gateway.kinesis.exchange import BODY_S, STALL_S
 from corfu.gateway.kinesis.rows import TABLE
 from corfu.messages import KINESIS_REPORT_VALID_S, GetKinesisGateways, StreamPolicy
 from corfu.tables import Table
-from tests.sim.kinesis import CBOR, JSON, Client, Exchange, arn, error_of, kinesis_test, shard
+from tests.sim.kinesis import (
+    CBOR,
+    JSON,
+    Client,
+    Exchange,
+    RefusedError,
+    arn,
+    error_of,
+    kinesis_test,
+    shard,
+)
 
 INVALID, NOT_FOUND = "InvalidArgumentException", "ResourceNotFoundException"
 IN_USE, THROTTLED = "ResourceInUseException", "ProvisionedThroughputExceededException"
@@ -57,6 +67,7 @@ async def test_streams_are_created_once_listed_in_pages_and_deleted(scenario):
     assert [record.data async for record in log.stream("a").scan()] == [b"native"]
 
 
+@pytest.mark.more
 @kinesis_test()
 async def test_stream_whose_gateway_died_after_writing_its_row_is_completed_by_another(scenario):
     client, other = await scenario.kinesis(), await scenario.kinesis("other")
@@ -75,6 +86,7 @@ async def test_stream_whose_gateway_died_after_writing_its_row_is_completed_by_a
     assert (await other.put(b"x"))["ShardId"] == shard(1)
 
 
+@pytest.mark.more
 @kinesis_test()
 async def test_each_shard_filter_selects_its_shards(scenario):
     async def numbers(type_, **more):
@@ -120,6 +132,7 @@ async def test_each_shard_filter_selects_its_shards(scenario):
     ]
 
 
+@pytest.mark.more
 @kinesis_test()
 async def test_concurrent_tag_changes_at_two_gateways_all_count(scenario):
     clients = [await scenario.kinesis("a"), await scenario.kinesis("b")]
@@ -149,6 +162,7 @@ async def set_retention(client, direction, hours, name="s"):
     return await client.error(operation, StreamName=name, RetentionPeriodHours=hours)
 
 
+@pytest.mark.more
 @kinesis_test()
 async def test_retention_period_is_validated_and_reported_without_the_archive(scenario):
     client = await scenario.kinesis()
@@ -200,6 +214,7 @@ async def test_retention_and_deletion_remove_only_records_of_streams_from_create
     assert [record.stream async for record in scan] == ["native", "special"]
 
 
+@pytest.mark.more
 @kinesis_test()
 async def test_unreadable_row_fails_only_its_stream(scenario):
     client, log = await scenario.kinesis(), await scenario.log()
@@ -213,7 +228,9 @@ async def test_unreadable_row_fails_only_its_stream(scenario):
 @kinesis_test()
 async def test_unsupported_and_malformed_requests_are_refused_by_name(scenario):
     client = await scenario.kinesis()
-    with pytest.raises(Exception, match="400 UnknownOperationException: .* StartStreamEncryption"):
+    with pytest.raises(
+        RefusedError, match=r"400 UnknownOperationException: .* StartStreamEncryption"
+    ):
         await Client(client.host, CBOR)("StartStreamEncryption", StreamName="s")
     headers, body = client.prepare("ListStreams")
     for changed, method, expected in (
@@ -225,6 +242,7 @@ async def test_unsupported_and_malformed_requests_are_refused_by_name(scenario):
         assert await error_of(Exchange(client.host, headers | changed, [body], method)) == expected
 
 
+@pytest.mark.more
 @kinesis_test()
 async def test_oversized_and_slow_bodies_are_refused_and_their_memory_is_returned(scenario):
     client = await scenario.kinesis(buffer_bytes_max=3 << 20)
@@ -264,6 +282,7 @@ async def test_readers_that_stall_hold_bounded_memory_and_are_dropped(scenario):
     assert len(await client.read(iterator)) == 2
 
 
+@pytest.mark.more
 @kinesis_test()
 async def test_leader_lists_a_gateway_with_its_counters_until_it_dies(scenario):
     async def listed():

@@ -128,7 +128,8 @@ async def get_records(
         raise invalid_argument("invalid ShardIterator: it is beyond the end of the log")
     end_dry_run(request.dry_run)
     page = ShardPage(iterator, request.limit or PAGE_RECORDS_MAX, _PAGE_BYTES_MAX)
-    await read_page(service, call, stream, page, tail)
+    async with service.read_semaphore:
+        await read_page(service, call, stream, page, tail)
     if page.children is not None:
         return page.reply()
     return page.reply() | {"NextShardIterator": encode_token(page.iterator, cluster)}
@@ -144,18 +145,17 @@ async def read_page(
     start = max(page.iterator.position, (shard.start, 0), (log._backend.known.trim_mark, 0))
     offset, index = Offset(start[0]), start[1]
     examined_ms, full_at = service.wall_ms(), None
-    async with service.read_semaphore:
-        until = log._now() + _PAGE_S
-        while offset < end and full_at is None and log._now() < until:
-            chunk = await service.cache.chunk_at(stream.in_log, offset, end)
-            for entry in chunk.entries_from(offset):
-                if entry.offset >= end:
-                    break
-                examined_ms = entry.time_ms
-                first = index if entry.offset == offset else 0
-                if (full_at := _add_records(page, call, shard, entry, first)) is not None:
-                    break
-            offset, index = full_at or (min(chunk.end, end), 0)
+    until = log._now() + _PAGE_S
+    while offset < end and full_at is None and log._now() < until:
+        chunk = await service.cache.chunk_at(stream.in_log, offset, end)
+        for entry in chunk.entries_from(offset):
+            if entry.offset >= end:
+                break
+            examined_ms = entry.time_ms
+            first = index if entry.offset == offset else 0
+            if (full_at := _add_records(page, call, shard, entry, first)) is not None:
+                break
+        offset, index = full_at or (min(chunk.end, end), 0)
     page.iterator = replace(page.iterator, offset=offset, index=index)
     page.behind_ms = 0 if offset >= end else max(1, service.wall_ms() - examined_ms)
     if shard.ends_by(offset):

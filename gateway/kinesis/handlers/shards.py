@@ -195,5 +195,6 @@ async def _reshard(
             check_shard_quota(service, call, stream.name, new.open_shards)
         return new
 
-    await service.update(stream, change, call.deadline)
+    async with call.caller.adding_shards():
+        await service.update(stream, change, call.deadline)
     return stream.name, before

@@ -43,7 +43,8 @@ async def create_stream(
         return replace(new, is_managed=found is None or (old is not None and old.is_managed))
 
     # The row comes first. Without it, the stream would appear with the default shards.
-    row = await service.catalog.update(name, create, deadline)
+    async with call.caller.adding_shards():
+        row = await service.catalog.update(name, create, deadline)
     directory = service.log.directory
     try:
         if name not in directory.guarded:

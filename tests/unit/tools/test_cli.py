@@ -200,6 +200,7 @@ PRINTS_NO_RESULT = {
     "console",
     "alive",
     "gateway kafka",
+    "gateway kinesis",
     "completion",
 }
 """They run until they are ended, answer with the exit status, or print a script."""

@@ -39,13 +39,20 @@ GOALS = (
 _SHARDS, _BATCH, _RECORD_BYTES = 4, 500, 1000
 _WARM_UP_CALLS = 100
 
-_HEAD = (
-    "POST / HTTP/1.1\r\nhost: bench\r\ncontent-type: application/x-amz-json-1.1\r\n"
-    "x-amz-date: 20200101T000000Z\r\nauthorization: AWS4-HMAC-SHA256 "
-    "Credential=bench/20200101/us-east-1/kinesis/aws4_request, SignedHeaders=host, Signature=0\r\n"
-    "x-amz-target: Kinesis_20131202.{}\r\ncontent-length: {}\r\n\r\n"
-)
+REQUEST_HEADERS = {
+    "host": "bench",
+    "content-type": "application/x-amz-json-1.1",
+    "x-amz-date": "20200101T000000Z",
+    "authorization": "AWS4-HMAC-SHA256 Credential=bench/20200101/us-east-1/kinesis/aws4_request, "
+    "SignedHeaders=host, Signature=0",
+}
 """kinesalite demands the form of a signature. Neither server verifies it."""
+
+_HEAD = (
+    "POST / HTTP/1.1\r\n"
+    + "".join(f"{name}: {value}\r\n" for name, value in REQUEST_HEADERS.items())
+    + "x-amz-target: Kinesis_20131202.{}\r\ncontent-length: {}\r\n\r\n"
+)
 
 _KINESALITE = "require(process.argv[1])({createStreamMs: 0, shardLimit: 100}).listen(%d, '%s')"
 
