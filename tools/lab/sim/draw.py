@@ -217,6 +217,8 @@ def with_transactions(options: Options, seed: int) -> Options:
         options,
         archive_steps=(*steps, *["request_run"] * max(1, len(steps))),
         archive_step_gap_s=0.5,
+        # The usual clients read the whole log, and their checker knows no compaction.
+        clients=0,
         archive_groups=False,
         archive_append_gap_s=1.0,
         archive_read_gap_s=3.0,
