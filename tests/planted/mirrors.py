@@ -43,9 +43,11 @@ BUGS = (
     _bug(
         "mirror-splits-entries",
         "A mirror commits each record separately.",
-        *(Mirror, "_copy_range", "await self._copy(records, batch.reached)"),
+        *(Mirror, "_copy_range"),
+        "await self._commits.put(partial(self._copy, records, batch.reached))",
         "for each in planted(records): "
-        "await self._copy([each], Position(each.position.offset, each.position.index + 1))",
+        "await self._commits.put(partial("
+        "self._copy, [each], Position(each.position.offset, each.position.index + 1)))",
     ),
     _bug(
         "mirror-passes-gap",
@@ -57,7 +59,7 @@ BUGS = (
         "mirror-cursors-ahead-of-outputs",
         "A mirror stores a group's cursors before it has copied the records below the tail.",
         *(Mirror, "_step", "began, tail = self._wall(), await source.tail()"),
-        "await self._commit([], self._state, planted(groups))\n"
+        "await self._commits.put(lambda: self._commit([], self._state, planted(groups)))\n"
         "    began, tail = self._wall(), await source.tail()",
     ),
     _bug(

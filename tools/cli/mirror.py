@@ -15,7 +15,7 @@ from corfu.errors import AccessError
 from corfu.gateway.core.tasks import run_until_first
 from corfu.keys import Role
 from corfu.runtime.key_files import CREDENTIALS_VARIABLE, KEY_VARIABLE, find_credential_key
-from corfu.tools.mirror.copier import Mirror
+from corfu.tools.mirror.copier import SOURCE_SETTINGS, Mirror
 from corfu.tools.mirror.promotion import PromotedGroup, Promotion
 from corfu.tools.mirror.state import (
     MirrorSpec,
@@ -109,7 +109,9 @@ def run_mirror(
             # This cluster's key is not valid in the source.
             for variable in (KEY_VARIABLE, CREDENTIALS_VARIABLE):
                 os.environ.pop(variable, None)
-            opening = corfu.connect(source, key=key, timeout=timeout, dictionary=dictionaries)
+            opening = corfu.connect(
+                source, key=key, timeout=timeout, dictionary=dictionaries, settings=SOURCE_SETTINGS
+            )
             try:
                 other = await logs.enter_async_context(opening)
             except AccessError as error:

@@ -5,6 +5,8 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import aclosing
+from functools import partial
+from typing import NoReturn
 
 from msgspec import msgpack
 from msgspec.structs import replace
@@ -12,6 +14,8 @@ from msgspec.structs import replace
 from corfu.backend import ScanRules, TombstoneCheck
 from corfu.client.directory import checked_name
 from corfu.client.log_client import LogClient
+from corfu.client.settings import ClientSettings
+from corfu.config import ENTRY_BYTES_MAX
 from corfu.copy_transaction import CopyTransaction
 from corfu.errors import (
     AppendError,
@@ -38,6 +42,7 @@ from corfu.table_follower import GAP_ERRORS
 from corfu.transactions import Transaction
 from corfu.types import Offset, Position, StreamId
 
+from .commit_queue import CommitQueue
 from .state import (
     GROUP_PREFIX,
     HEARTBEAT_S,
@@ -61,6 +66,9 @@ _BUSY_HEARTBEAT_S = 1.0
 """While records arrive, the time at which the mirror last caught up is stored this often."""
 
 _POLL_S, _RETRY_S, _GROUPS_S = 0.1, 1.0, 2.0
+
+SOURCE_SETTINGS = ClientSettings(stream_reads_max=8)
+"""The settings of the source's client, whose round trips may be long."""
 
 
 def _check_names(spec: MirrorSpec) -> None:
@@ -93,6 +101,9 @@ class Mirror:
         self._streams: dict[StreamId, str] = {}
         self._groups: dict[str, MirroredGroup] = {}
         """The groups as they are stored in the target."""
+        self._source_groups: dict[str, MirroredGroup] = {}
+        """The groups as they were last read for a commit, which may still be queued."""
+        self._commits = CommitQueue()
         self._groups_s, self._groups_due = groups_s, 0.0
         self._partitions: dict[str, int] = {}
         """The partition counts of the source's topics that the target was given."""
@@ -212,12 +223,9 @@ class Mirror:
             try:
                 rows = await self._table.items()
                 self._state = self._checked(decode_state(dict(rows)[STATE_KEY]))
-                self._groups = decode_groups(rows)
-                reached = self._state.cursor
-                while True:
-                    before, reached = reached, await self._step(reached)
-                    self.caught_up.set()
-                    await sleep(_POLL_S if reached == before else 0)
+                self._groups = self._source_groups = decode_groups(rows)
+                self._commits = CommitQueue()
+                await self._commits.run(self._read_source)
             except ChangedError:
                 # Another process of this mirror has committed, or it was promoted.
                 await sleep(_RETRY_S)
@@ -227,35 +235,54 @@ class Mirror:
                 self._warn(str(error))
                 await sleep(_RETRY_S)
 
+    async def _read_source(self) -> NoReturn:
+        reached = self._state.cursor
+        while True:
+            before, reached = reached, await self._step(reached)
+            await self._target.endpoint.sleep(_POLL_S if reached == before else 0)
+
     async def _step(self, start: Position) -> Position:
-        """Copy everything from `start` up to the source's tail, and return that."""
-        source, spec, groups = self._source, self._state.spec, self._groups
+        """Queue the commits of everything from `start` up to the source's tail, and return that."""
+        source, spec, groups = self._source, self._state.spec, {}
         if source.endpoint.now() >= self._groups_due:
             # Rule `cursors-behind-outputs`: these are read before the tail, and stored after it.
-            groups = await self._read_groups(spec)
+            groups = self._source_groups = await self._read_groups(spec)
             self._groups_due = source.endpoint.now() + self._groups_s
         await self._copy_partition_counts()
         began, tail = self._wall(), await source.tail()
-        end, before = max(start, Position(tail, 0)), self._state
+        end, is_busy = max(start, Position(tail, 0)), False
         if start < end:
             # A group or done table that does not exist now has no record below the tail.
             present = await self._read_groups(spec)
             names = [f"{DONE_PREFIX}{group.id}" for group in present.values()]
             await source.guarded.find(names, source._deadline(None))
             known = source.directory.guarded
-            await self._copy_range(start, tail, {known[n].id: n for n in names if n in known})
-        self._skips = False
+            done = {known[n].id: n for n in names if n in known}
+            is_busy = await self._copy_range(start, tail, done)
+        if self._skips:
+            await self._commits.drain()
+            self._skips = False
+        await self._commits.put(partial(self._end_step, start, end, began, groups, is_busy))
+        return end
+
+    async def _end_step(
+        self,
+        start: Position,
+        end: Position,
+        began: float,
+        groups: Mapping[str, MirroredGroup],
+        is_busy: bool,
+    ) -> None:
+        """After a step's records, store its groups and its time if that is due."""
         state = self._state
         changed = {name: each for name, each in groups.items() if self._has_changed(name, each)}
-        is_due = began - state.caught_up_at >= (
-            HEARTBEAT_S if state is before else _BUSY_HEARTBEAT_S
-        )
-        is_in_history = start < end and start.offset < source._backend.archived_until
+        is_due = began - state.caught_up_at >= (_BUSY_HEARTBEAT_S if is_busy else HEARTBEAT_S)
+        is_in_history = start < end and start.offset < self._source._backend.archived_until
         if changed or is_due or state.is_in_history != is_in_history:
             new = replace(state, cursor=end, caught_up_at=began, is_in_history=is_in_history)
             await self._commit([], new, changed)
             self._groups = self._groups | changed
-        return end
+        self.caught_up.set()
 
     def _has_changed(self, name: str, group: MirroredGroup) -> bool:
         """Return True unless a group differs from its stored row only beyond the last copy.
@@ -291,10 +318,11 @@ class Mirror:
                 has_same_slots = by_key is SlotMapping.KEY
             cursors = tuple((r.slots.first, r.slots.end, r.slots.cursor) for r in group.ranges)
             found[name] = MirroredGroup(group.summary.group, streams, cursors, has_same_slots)
-        return self._groups | found
+        return self._source_groups | found
 
-    async def _copy_range(self, start: Position, end: Offset, done: Mapping[StreamId, str]) -> None:
-        source, skips = self._source, self._skips
+    async def _copy_range(self, start: Position, end: Offset, done: Mapping[StreamId, str]) -> bool:
+        """Queue the commits of a range's records. Return True if it has any."""
+        source, skips, has_records = self._source, self._skips, False
         # The first copy takes what the source still has.
         is_first = start.offset < self._state.since
         check = TombstoneCheck.NONE if skips else TombstoneCheck.ALL
@@ -316,9 +344,12 @@ class Mirror:
             async with aclosing(batches):
                 async for batch in batches:
                     if records := batch.records:
-                        await self._copy(records, batch.reached)
+                        await self._commits.put(partial(self._copy, records, batch.reached))
+                        has_records = True
         except GAP_ERRORS as error:
+            await self._commits.drain()
             raise self._gap(str(error)) from error
+        return has_records
 
     def _gap(self, why: str) -> MirrorStoppedError:
         """Rule `gaps-stop`."""
@@ -329,7 +360,10 @@ class Mirror:
 
     async def _copy(self, records: list[StreamRecord], reached: Position) -> None:
         """Commit records, in as few parts as necessary (rule `entries-stay-whole`)."""
-        first, middle = records[0].position.offset, records[len(records) // 2].position.offset
+        has_several_entries = records[0].position.offset < records[-1].position.offset
+        if has_several_entries and sum([len(r.data or b"") for r in records]) > ENTRY_BYTES_MAX:
+            await self._copy_halves(records, reached)
+            return
         # Compaction may have passed these records even if a unit has served them, so only the end
         # of a later step clears the flag.
         state, archived_until = self._state, self._source._backend.archived_until
@@ -343,12 +377,15 @@ class Mirror:
                     raise self._gap(f"the record at {records[0].position}: {error}") from error
                 self._warn(f"skipped the record at {records[0].position}: {error}")
                 return
-            later = (
-                n for n, r in enumerate(records) if r.position.offset >= max(middle, first + 1)
-            )
-            split = next(later, len(records) // 2)
-            await self._copy(records[:split], records[split].position)
-            await self._copy(records[split:], reached)
+            await self._copy_halves(records, reached)
+
+    async def _copy_halves(self, records: list[StreamRecord], reached: Position) -> None:
+        """Commit records in two parts, which end at an entry's boundary if they have one."""
+        first, middle = records[0].position.offset, records[len(records) // 2].position.offset
+        later = (n for n, r in enumerate(records) if r.position.offset >= max(middle, first + 1))
+        split = next(later, len(records) // 2)
+        await self._copy(records[:split], records[split].position)
+        await self._copy(records[split:], reached)
 
     async def _commit(
         self,
