@@ -26,6 +26,7 @@ from corfu.messages import (
     ArchiveRun,
     ArchiveStatus,
     CheckArchiveStore,
+    CreateKinesisStream,
     GetAges,
     GetArchive,
     GetArchiveUsage,
@@ -34,6 +35,7 @@ from corfu.messages import (
     Retention,
     RunArchive,
     SetArchive,
+    SetKinesisPolicy,
     SetStreamPolicy,
     SetTopicPolicies,
     StreamChange,
@@ -227,9 +229,17 @@ class ArchiveClient:
                 return list({each.stream: each for each in found}.values()), reply.revision
             after = reply.states[-1].revision
 
-    async def change_stream(self, change: StreamChange, deadline: float) -> StreamState:
-        """Apply an admin's change, and return the stream's new state."""
-        message = SetStreamPolicy(self._endpoint.new_request(), change)
+    async def create_kinesis_stream(self, name: str, deadline: float) -> None:
+        """Create a stream whose policy Kinesis gateways set, unless it exists or does not fit."""
+        message = CreateKinesisStream(self._endpoint.new_request(), name)
+        await self._states(message, deadline, "create a stream")
+
+    async def change_stream(
+        self, change: StreamChange, deadline: float, *, as_admin: bool = True
+    ) -> StreamState:
+        """Apply an admin's or a Kinesis gateway's change, and return the stream's new state."""
+        kind = SetStreamPolicy if as_admin else SetKinesisPolicy
+        message = kind(self._endpoint.new_request(), change)
         try:
             return (await self._states(message, deadline, "change a stream")).states[0]
         except UnavailableError as error:

@@ -23,7 +23,13 @@ async def set_policy(
 
 
 async def store_deletion(
-    archive: ArchiveClient, stream: StreamId, start: Offset, deadline: float, *, hides: bool
+    archive: ArchiveClient,
+    stream: StreamId,
+    start: Offset,
+    deadline: float,
+    *,
+    hides: bool,
+    as_admin: bool = True,
 ) -> StreamState:
     """Raise a stream's start, and return its new state. The units may still have the records.
 
@@ -34,8 +40,10 @@ async def store_deletion(
     owner, policy = old.owner, old.policy
     if hides and owner is PolicyOwner.ADMIN and not archive.is_topic(stream):
         owner, policy = PolicyOwner.NOBODY, StreamPolicy()
+    elif hides and owner is PolicyOwner.KINESIS:
+        policy = StreamPolicy()
     change = StreamChange(stream, old.version, owner, policy, start, hides)
-    return await archive.change_stream(change, deadline)
+    return await archive.change_stream(change, deadline, as_admin=as_admin)
 
 
 async def delete_below(

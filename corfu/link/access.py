@@ -124,6 +124,8 @@ _ACTIONS: dict[type[messages.Message], str] = {
     messages.SetArchive: "configuring the archive",
     messages.SetStreamPolicy: "changing what a stream keeps",
     messages.SetTopicPolicies: "setting what a topic keeps",
+    messages.CreateKinesisStream: "creating a Kinesis stream",
+    messages.SetKinesisPolicy: "changing what a Kinesis stream keeps",
     messages.RunArchive: "running the archive's policies",
     messages.AbandonArchiveFile: "abandoning an archive file",
     messages.CheckArchiveStore: "configuring the archive",

@@ -101,6 +101,8 @@ class PolicyOwner(enum.IntEnum):
     """The configs of the stream's Kafka topic."""
     UNADOPTED = 3
     """Configs that can only keep records longer than the log does, until an admin adopts them."""
+    KINESIS = 4
+    """The retention period of a stream that Kinesis's CreateStream has created."""
 
 
 class StreamState(Struct, frozen=True):
@@ -127,6 +129,12 @@ class StreamState(Struct, frozen=True):
     start_revision: int = 0
     topic_revision: int = 0
     is_hidden: bool = False
+
+    @property
+    def overrides_topic(self) -> bool:
+        """Whether the policy applies instead of the configs of the stream's Kafka topic."""
+        has_period = self.owner is PolicyOwner.KINESIS and not self.policy.inherits
+        return has_period or self.owner is PolicyOwner.ADMIN
 
     @property
     def is_new_topic(self) -> bool:
@@ -313,6 +321,23 @@ class SetTopicPolicies(SequencerMessage, frozen=True):
     """Gateway to leader: store the policies of topics. The reply is a `StreamStatesAre`."""
 
     topics: tuple[TopicPolicy, ...]
+
+
+@numbered(198, Role.WRITER)
+class CreateKinesisStream(SequencerMessage, frozen=True):
+    """Marked key to leader: create a stream with `PolicyOwner.KINESIS`, unless it exists.
+
+    The reply is a `StreamStatesAre` without states, also if the stream cannot be created.
+    """
+
+    name: str
+
+
+@numbered(199, Role.WRITER)
+class SetKinesisPolicy(SequencerMessage, frozen=True):
+    """Marked key to leader: `SetStreamPolicy` for a stream that keeps `PolicyOwner.KINESIS`."""
+
+    change: StreamChange
 
 
 @numbered(217, Role.SERVER)

@@ -72,8 +72,8 @@ def policy_of(configs: Mapping[str, str], partitions: int) -> StreamPolicy:
 
 
 def configs_in_force(topic: Topic, state: StreamState | None) -> Mapping[str, str]:
-    """Return a topic's configs, with the values of an admin's policy if its stream has one."""
-    if state is None or state.owner is not PolicyOwner.ADMIN:
+    """Return a topic's configs, with the values of its stream's policy if that overrides them."""
+    if state is None or not state.overrides_topic:
         return topic.configs
     policy = state.policy
     cleanups = ["compact"] * policy.compacts
@@ -104,10 +104,11 @@ async def check_policy_change(log: LogClient, topic: Topic, after: Mapping[str, 
         return False
     state = await log.archive.state_of(topic.stream, request_deadline(log))
     is_in_force = new == policy_of(configs_in_force(topic, state), partitions)
-    if state.owner is PolicyOwner.ADMIN and not is_in_force:
+    if state.overrides_topic and not is_in_force:
+        setter = "an admin" if state.owner is PolicyOwner.ADMIN else "a Kinesis client"
         raise RefusedError(
             Code.POLICY_VIOLATION,
-            f"an admin has set what {topic.name} keeps: change that with `corfu retention set "
+            f"{setter} has set what {topic.name} keeps: change that with `corfu retention set "
             "--stream`, or let the topic's configs decide with `corfu archive adopt`",
         )
     if state.owner is PolicyOwner.TOPIC:

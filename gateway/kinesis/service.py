@@ -43,7 +43,7 @@ class KinesisService:
     Attributes:
         log: A client that allows large appends.
         wall_ms: Returns the Unix time in milliseconds.
-        sets_policies: Whether the client's key may set the policies of streams, and delete records.
+        sets_policies: Whether the client's key may set the policy of any stream, as an admin's can.
         counts: Totals since the start, for metrics.
     """
 
@@ -121,6 +121,11 @@ class KinesisService:
             return None
         return NamedStream(name, id_)
 
+    async def create_managed(self, name: str, deadline: float) -> None:
+        """With the archive, create a missing stream so that a marked key can set its policy."""
+        if await self.log.archive.is_on(fresh=False):
+            await self.log.archive.create_kinesis_stream(name, deadline)
+
     async def policy_state(self, stream: NamedStream, deadline: float) -> StreamState | None:
         """Return a stream's policy and start in the archive; None if the archive is off."""
         if not await self.log.archive.is_on(fresh=False):
@@ -149,6 +154,7 @@ class KinesisService:
         found = await self.find_in_log(name, deadline)
         if found is None and row is not None and row.is_managed:
             # CreateStream writes the row first, and its gateway may have failed after that.
+            await self.create_managed(name, deadline)
             (id_,) = await self.log._backend.stream_ids((name,), deadline, create=True)
             found = NamedStream(name, id_)
         if found is None:

@@ -10,6 +10,7 @@ from corfu.messages import (
     NOT_MARKED,
     TENANTS_VERSION,
     ChangeRights,
+    CreateKinesisStream,
     GetRightsStatus,
     ListRights,
     MarkGateway,
@@ -17,6 +18,7 @@ from corfu.messages import (
     RemoveStreams,
     RightsAre,
     RightsStatusIs,
+    SetKinesisPolicy,
     SetTopicPolicies,
     StreamPolicy,
     TopicPolicy,
@@ -40,7 +42,14 @@ from corfu.types import Address, RequestId
 from .context import Handler, HandlerContext
 from .directory import DirectoryHandler
 
-MARKED_REQUESTS = (ListRights, ChangeRights, RemoveStreams, SetTopicPolicies)
+MARKED_REQUESTS = (
+    ListRights,
+    ChangeRights,
+    RemoveStreams,
+    SetTopicPolicies,
+    CreateKinesisStream,
+    SetKinesisPolicy,
+)
 """The requests that may need a marked key: rule `mark-is-checked`."""
 
 _NO_KEYS = "rights and quotas belong to keys, and this cluster has none: see `corfu key init`"

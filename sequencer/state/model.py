@@ -50,7 +50,13 @@ from .directory import CreateStreams, Directory, DirectoryCommand, OpenDirectory
 from .gateways import ChangeCell, ChangeShapes, OpenGateways
 from .groups import ChangeRanges, CreateGroup, DeleteGroup, ResetRanges, SwitchMapping
 from .guarded import AddGuarded, OpenGuarded
-from .policies import ChangeStarts, ChangeStream, ChangeTopicPolicies
+from .policies import (
+    AddKinesisStream,
+    ChangeKinesisStream,
+    ChangeStarts,
+    ChangeStream,
+    ChangeTopicPolicies,
+)
 from .removal import DeleteStreams, KeepStreams, OpenRemoval, StartRemoval
 from .retention import ChangeRetention, RecordTailSample
 from .tenants import ChangeKeyRights, ChangeMark, OpenTenants
@@ -457,6 +463,8 @@ KINDS: dict[int, type[Command]] = {
     57: ChangeKeyRights,
     58: ChangeMark,
     60: CommitCut,
+    61: AddKinesisStream,
+    62: ChangeKinesisStream,
 }
 KIND_OF: dict[type[Command], int] = {command: number for number, command in KINDS.items()}
 

@@ -28,7 +28,14 @@ from corfu.messages import (
 )
 from corfu.types import StreamId
 
-from .directory import HIDDEN_STREAMS, STREAMS_REVISION, Directory, DirectoryCommand, Kind
+from .directory import (
+    HIDDEN_STREAMS,
+    STREAMS_REVISION,
+    CreateStreams,
+    Directory,
+    DirectoryCommand,
+    Kind,
+)
 from .guarded_rows import all_tables
 from .marks import ARCHIVED, EVICT_UNTIL, mark_of, raise_mark
 from .retention import retention_of
@@ -114,7 +121,7 @@ def protect_compacted(directory: Directory, names: Iterable[bytes]) -> None:
     """Keep all records of compacted topics that have no policy."""
     for name in names:
         state = state_of(directory, StreamId(directory.number(Kind.STREAM, name)))
-        if state.owner is PolicyOwner.NOBODY:
+        if state.owner in (PolicyOwner.NOBODY, PolicyOwner.KINESIS) and not state.overrides_topic:
             store_state(directory, replace(state, owner=PolicyOwner.UNADOPTED, policy=_COMPACTED))
 
 
@@ -145,10 +152,12 @@ def is_hidden(directory: Directory, name: str) -> bool:
 
 
 def reveal(directory: Directory, names: Iterable[str]) -> None:
-    """Show the names of deleted streams again."""
+    """Show the names of deleted streams again. Such a stream no longer belongs to Kinesis."""
     for name in names:
         if is_hidden(directory, name) and (stream := directory.stream_id(name)) is not None:
-            store_state(directory, replace(state_of(directory, stream), is_hidden=False))
+            old = state_of(directory, stream)
+            owner = PolicyOwner.NOBODY if old.owner is PolicyOwner.KINESIS else old.owner
+            store_state(directory, replace(old, owner=owner, is_hidden=False))
 
 
 def _streams_of_groups(directory: Directory) -> dict[StreamId, str]:
@@ -191,20 +200,53 @@ class ChangeStream(DirectoryCommand, frozen=True):
         return None
 
 
+class AddKinesisStream(DirectoryCommand, frozen=True):
+    """Command for `CreateKinesisStream`."""
+
+    name: str
+
+    def apply(self, directory: Directory) -> str | None:
+        """Create the stream if possible. The gateway's next lookup reports why it is missing."""
+        if not directory.has_archive:
+            return ARCHIVE_IS_OFF
+        if directory.stream_id(self.name) is None:
+            CreateStreams((self.name,)).apply(directory)
+            if (stream := directory.stream_id(self.name)) is not None:
+                store_state(directory, StreamState(stream, owner=PolicyOwner.KINESIS))
+        return None
+
+
+class ChangeKinesisStream(DirectoryCommand, frozen=True):
+    """Command for `SetKinesisPolicy`."""
+
+    change: StreamChange
+
+    def apply(self, directory: Directory) -> str | None:
+        """Change the stream only if it belongs to Kinesis (rule `mark-is-checked`)."""
+        change = self.change
+        if {state_of(directory, change.stream).owner, change.owner} != {PolicyOwner.KINESIS}:
+            return "only an admin may change the stream: Kinesis requests do not set its policy"
+        if change.policy != StreamPolicy(change.policy.inherits, change.policy.time_s):
+            return "the policy of a Kinesis stream can only be a time limit"
+        return ChangeStream(change).apply(directory)
+
+
 class ChangeTopicPolicies(DirectoryCommand, frozen=True):
     """Command for `SetTopicPolicies`."""
 
     topics: tuple[TopicPolicy, ...]
 
     def apply(self, directory: Directory) -> str | None:
-        """Store each policy that is at least as new as the stored one, unless an admin set that."""
+        """Store each policy that is at least as new as the stored one, unless that overrides it."""
         if not directory.has_archive:
             return ARCHIVE_IS_OFF
         existing = set(directory.entries(Kind.STREAM).values())
         for topic in self.topics:
             old = state_of(directory, topic.stream)
             is_managed = old.owner is PolicyOwner.TOPIC
-            if old.owner is PolicyOwner.ADMIN or (is_managed and topic.protects_only):
+            if old.overrides_topic or (is_managed and topic.protects_only):
+                continue
+            if old.owner is PolicyOwner.KINESIS and topic.policy == StreamPolicy():
                 continue
             # A deleted topic's stream may already be removed, and its records must still go.
             if not (is_managed or _key(topic.stream) in existing):

@@ -5,9 +5,17 @@ import asyncio
 import pytest
 
 from corfu.client.keys import KeyAdmin
-from corfu.errors import NotMarkedError
+from corfu.errors import CorfuError, NotMarkedError
 from corfu.gateway.kinesis.router import ROUTES
 from corfu.keys import Role, parse_key
+from corfu.messages import (
+    KEEP_FOREVER,
+    ArchiveConfig,
+    PolicyOwner,
+    StreamChange,
+    StreamPolicy,
+    TopicPolicy,
+)
 from corfu.rights import Operation, QuotaChange, QuotaKind, ResourceType, RightsChange, Rule
 from tests.sim.kinesis import (
     HALF,
@@ -37,6 +45,7 @@ class Site:
         site.keys = KeyAdmin(site.log._backend.cluster)
         key = await site.key("gateway", Role.WRITER)
         await site.log.tenants.mark_gateway("gateway", scenario.deadline())
+        site.gateway_key = key
         site.host = (await scenario.kinesis("kinesis", key)).host
         site.admin = await site.client("boss", Role.ADMIN)
         return site
@@ -208,3 +217,99 @@ async def test_quotas_refuse_puts_and_reads_delay_events_and_limit_shards(scenar
     assert len(data_of((await subscription.event()).value["Records"])) == 2
     assert scenario.loop.now - began == pytest.approx(2, abs=0.1)
     await shop.put(b"the debt is paid", name=name)
+
+
+DAY = StreamPolicy(inherits=False, time_s=24 * 3600)
+
+
+class ArchivedSite(Site):
+    @classmethod
+    async def open(cls, scenario):
+        site = await super().open(scenario)
+        await site.admin.create("older")
+        await site.log.archive.configure(ArchiveConfig(1, "", 0, 0, 1), scenario.deadline())
+        await site.admin.put(b"kept", name="older")
+        await site.log.stream("native").append(b"kept")
+        site.marked = await scenario.gateway_log(site.gateway_key).open()
+        return site
+
+    async def state(self, name):
+        deadline = self.scenario.deadline()
+        (id_,) = await self.log._backend.stream_ids((name,), deadline, create=False)
+        return await self.log.archive.state_of(id_, deadline)
+
+    async def stored(self, *names):
+        await self.scenario.run_archive(self.log)
+        return [record.stream async for record in self.log.scan(streams=names)]
+
+
+@kinesis_test(archivers=1, keys="on")
+async def test_marked_gateway_expires_and_deletes_records_of_its_own_streams(scenario):
+    site = await ArchivedSite.open(scenario)
+    client, names = site.admin, ("older", "native", "s", "admins")
+    for name in names[2:]:
+        await client.create(name)
+        await client.put(b"record", name=name)
+    state = await site.state("s")
+    assert (state.owner, state.policy) == (PolicyOwner.KINESIS, DAY)
+    await site.log.stream("admins").retain(time=3600)
+    longer = "IncreaseStreamRetentionPeriod"
+    errors = [await client.error(longer, StreamName=n, RetentionPeriodHours=48) for n in names]
+    assert errors == [None, None, None, "InvalidArgumentException"]
+    assert [(await site.state(n)).policy.time_s for n in names] == [0, 0, 48 * 3600, 3600]
+
+    # Simulating a day would take too long, so this sends the gateway's message with 20 seconds.
+    state = await site.state("s")
+    change = StreamChange(state.stream, state.version, state.owner, StreamPolicy(False, 20))
+    await site.marked.archive.change_stream(change, scenario.deadline(), as_admin=False)
+    assert await site.stored(*names) == [*names]
+    await asyncio.sleep(30)
+    assert await site.stored(*names) == ["older", "native", "admins"]
+
+    for _ in range(2):
+        await client.put(b"deleted")
+        await client("DeleteStream", StreamName="s")
+        assert (await site.stored("s"), "s" in await site.log.streams()) == ([], False)
+        await client.create()
+        assert ((await site.state("s")).policy, "s" in await site.log.streams()) == (DAY, True)
+    for name in names:
+        await client("DeleteStream", StreamName=name)
+    assert await site.stored(*names) == ["older", "native", "admins"]
+
+    native = await scenario.gateway_log(await site.key("native", Role.WRITER)).open()
+    await native.stream("s").append(b"of a new native stream")
+    await client.create()
+    state = await site.state("s")
+    assert (state.owner, state.policy) == (PolicyOwner.NOBODY, StreamPolicy())
+
+
+@pytest.mark.rule("mark-is-checked")
+@kinesis_test(archivers=1, keys="on")
+async def test_leader_lets_only_marked_keys_change_only_kinesis_streams(scenario):
+    async def change(log, name, owner=PolicyOwner.KINESIS, policy=DAY):
+        old = await site.state(name)
+        deletion = StreamChange(old.stream, old.version, owner, policy, 1, hides=True)
+        await log.archive.change_stream(deletion, scenario.deadline(), as_admin=False)
+
+    site = await ArchivedSite.open(scenario)
+    names = "older", "native", "admins", "s"
+    for name in names[2:]:
+        await site.admin.create(name)
+    await site.log.stream("admins").retain(time=24 * 3600)
+    before = [await site.state(name) for name in names]
+    plain = await scenario.gateway_log(await site.key("plain", Role.WRITER)).open()
+    with pytest.raises(NotMarkedError):
+        await plain.archive.create_kinesis_stream("new", scenario.deadline())
+    with pytest.raises(NotMarkedError):
+        await change(plain, "s")
+    for name in names[:3]:
+        await site.marked.archive.create_kinesis_stream(name, scenario.deadline())
+        with pytest.raises(CorfuError, match="only an admin"):
+            await change(site.marked, name)
+    with pytest.raises(CorfuError, match="only an admin"):
+        await change(site.marked, "s", PolicyOwner.ADMIN)
+    with pytest.raises(CorfuError, match="only be a time limit"):
+        await change(site.marked, "s", policy=StreamPolicy(False, compacts=True))
+    topic = TopicPolicy(before[-1].stream, 1, KEEP_FOREVER)
+    await site.marked.archive.set_topic_policies([topic], scenario.deadline())
+    assert [await site.state(name) for name in names] == before

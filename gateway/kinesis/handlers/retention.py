@@ -1,7 +1,8 @@
 """Retention periods, which are the policies of streams in the archive.
 
-Kinesis requests delete records only in a stream that CreateStream has created, and only through a
-gateway with an admin's key. Otherwise the period is stored in the row, and has no effect.
+Kinesis requests delete records only in a stream that CreateStream has created. For a marked key,
+the leader checks that the stream has `PolicyOwner.KINESIS`. For any other stream, the period is
+stored in the row, and has no effect.
 """
 
 from __future__ import annotations
@@ -15,7 +16,7 @@ from corfu.gateway.kinesis.requests import (
     DecreaseStreamRetentionPeriodInput,
     IncreaseStreamRetentionPeriodInput,
 )
-from corfu.gateway.kinesis.rows import RETENTION_HOURS_MAX, RETENTION_HOURS_MIN
+from corfu.gateway.kinesis.rows import RETENTION_HOURS_MAX, RETENTION_HOURS_MIN, StreamRow
 from corfu.gateway.kinesis.service import KinesisService, KinesisStream
 from corfu.messages import PolicyOwner, StreamChange, StreamPolicy, StreamState
 from corfu.rights import Operation
@@ -43,10 +44,15 @@ async def retention_hours(service: KinesisService, stream: KinesisStream, deadli
     return _hours(stream, await service.policy_state(stream.in_log, deadline))
 
 
-async def start_retention(service: KinesisService, stream: KinesisStream, deadline: float) -> None:
-    """Give a new stream the default period, unless it already has a policy."""
-    state = await service.policy_state(stream.in_log, deadline)
-    if state and _may_delete(service, stream) and state.owner is PolicyOwner.NOBODY:
+async def start_retention(
+    service: KinesisService, name: str, row: StreamRow, deadline: float
+) -> None:
+    """With the archive, create a stream and give it the default period, unless it has a policy."""
+    await service.create_managed(name, deadline)
+    if (found := await service.find_in_log(name, deadline)) is None:
+        return
+    state = await service.policy_state(found, deadline)
+    if state and state.policy.inherits and _may_change(service, row, state):
         await _store_policy(service, state, RETENTION_HOURS_MIN, deadline)
 
 
@@ -55,8 +61,9 @@ async def delete_records(
 ) -> None:
     """Delete the records below `end` of a stream that is being deleted, if that is allowed."""
     state = await service.policy_state(stream.in_log, deadline)
-    if state and _may_delete(service, stream) and _is_period(state):
-        await store_deletion(service.log.archive, state.stream, end, deadline, hides=True)
+    if state and _may_change(service, stream.row, state):
+        archive, as_admin = service.log.archive, state.owner is not PolicyOwner.KINESIS
+        await store_deletion(archive, state.stream, end, deadline, hides=True, as_admin=as_admin)
 
 
 async def _change(
@@ -81,7 +88,7 @@ async def _change(
         raise invalid_argument(
             f"stream {name} retains {old} hours: use {other}StreamRetentionPeriod for {hours}"
         )
-    if state and _may_delete(service, stream) and _is_period(state):
+    if state and _may_change(service, stream.row, state):
         await _store_policy(service, state, hours, call.deadline)
     elif state and not state.policy.inherits and (hours != old or not _is_period(state)):
         # Success would promise a period that the policy does not keep.
@@ -99,19 +106,26 @@ def _hours(stream: KinesisStream, state: StreamState | None) -> int:
     return min(-(-state.policy.time_s // _HOUR_S) or RETENTION_HOURS_MAX, RETENTION_HOURS_MAX)
 
 
-def _may_delete(service: KinesisService, stream: KinesisStream) -> bool:
-    return service.sets_policies and stream.row.is_managed
+def _may_change(service: KinesisService, row: StreamRow, state: StreamState) -> bool:
+    """An admin's key also changes streams that are older than the archive, or have a time limit."""
+    is_allowed = state.owner is PolicyOwner.KINESIS or (service.sets_policies and row.is_managed)
+    return is_allowed and _is_period(state)
 
 
 def _is_period(state: StreamState) -> bool:
     """Return False for a policy that Kinesis cannot express, or that a Kafka topic decides."""
     is_time_limit = state.policy == StreamPolicy(inherits=False, time_s=state.policy.time_s or -1)
-    return state.owner is PolicyOwner.NOBODY or (state.owner is PolicyOwner.ADMIN and is_time_limit)
+    if state.owner is PolicyOwner.ADMIN:
+        return is_time_limit
+    return state.owner in (PolicyOwner.NOBODY, PolicyOwner.KINESIS)
 
 
 async def _store_policy(
     service: KinesisService, old: StreamState, hours: int, deadline: float
 ) -> None:
     policy = StreamPolicy(inherits=False, time_s=hours * _HOUR_S)
-    change = StreamChange(old.stream, old.version, PolicyOwner.ADMIN, policy)
-    await service.log.archive.change_stream(change, deadline)
+    owner = PolicyOwner.KINESIS if old.owner is PolicyOwner.NOBODY else old.owner
+    change = StreamChange(old.stream, old.version, owner, policy)
+    await service.log.archive.change_stream(
+        change, deadline, as_admin=old.owner is not PolicyOwner.KINESIS
+    )

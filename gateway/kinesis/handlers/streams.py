@@ -45,6 +45,8 @@ async def create_stream(
     # The row comes first. Without it, the stream would appear with the default shards.
     async with call.caller.adding_shards():
         row = await service.catalog.update(name, create, deadline)
+    if row.is_managed:
+        await start_retention(service, name, row, deadline)
     directory = service.log.directory
     try:
         if name not in directory.guarded:
@@ -58,8 +60,6 @@ async def create_stream(
 
         await service.catalog.update(name, delete, deadline)
         raise KinesisError(ErrorType.LIMIT_EXCEEDED, str(error)) from error
-    stream = KinesisStream(NamedStream(name, directory.known[name]), row)
-    await start_retention(service, stream, deadline)
     return {}
 
 
