@@ -15,6 +15,9 @@ KINESIS_GATEWAYS_MAX = 64
 KINESIS_TEXT_BYTES_MAX = 300
 """The limit on a gateway's URL and version together. All reports then fit in one burst."""
 
+KINESIS_KEYS_MAX = 128
+"""A gateway reports the counters of this many keys, which fit in one burst."""
+
 KINESIS_REPORT_S = 2.0
 KINESIS_REPORT_VALID_S = 10.0
 """The leader forgets a gateway that has not reported for this long."""
@@ -75,6 +78,17 @@ class KinesisCounters(Struct, frozen=True):
     lost_entries: int = 0
 
 
+class KinesisKeyCounters(Struct, frozen=True):
+    """The totals of a tenant, or of a key with a quota, at one gateway."""
+
+    label: str
+    produced_bytes: int
+    fetched_bytes: int
+    produce_throttled_ms: int
+    fetch_throttled_ms: int
+    denials: int
+
+
 class KinesisGatewayStatus(Struct, frozen=True):
     """What a Kinesis gateway reports about itself. Its `url` identifies it."""
 
@@ -82,6 +96,7 @@ class KinesisGatewayStatus(Struct, frozen=True):
     version: str
     subscriptions: int
     counters: KinesisCounters
+    keys: tuple[KinesisKeyCounters, ...] = ()
 
 
 @numbered(207, Role.WRITER)
@@ -97,7 +112,12 @@ class ReportKinesisGateway(SequencerMessage, frozen=True):
 
 @numbered(208, Role.READER)
 class GetKinesisGateways(SequencerMessage, frozen=True):
-    """Tool to leader: list the Kinesis gateways that have reported recently."""
+    """Tool to leader: list the Kinesis gateways that have reported recently.
+
+    The counters of keys are large, so they are sent only if `url` selects one gateway.
+    """
+
+    url: str = ""
 
 
 @numbered(209, reply=True)

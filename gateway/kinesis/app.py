@@ -6,9 +6,12 @@ import asyncio
 import itertools
 from contextlib import aclosing, suppress
 
+from msgspec.structs import astuple
+
 from corfu.errors import CorfuError
 from corfu.gateway.core.tasks import LOG, run_until_first
-from corfu.messages import KinesisCounters
+from corfu.gateway.state.usage import KeyUsage, add_usage
+from corfu.messages import KINESIS_KEYS_MAX, KinesisCounters, KinesisKeyCounters
 
 from .authentication import Authenticator
 from .calls import ACCOUNT, KinesisCall, KinesisCaller, KinesisReply
@@ -57,10 +60,18 @@ class KinesisApp:
         self._request_numbers = itertools.count(1)
         self._stopping = asyncio.Event()
         self._logs_failure_at = 0.0
+        self._usage: dict[str, KeyUsage] = {}
 
     def counters(self) -> KinesisCounters:
         """Return the totals since the start."""
         return KinesisCounters(**self.service.counts, lost_entries=self.service.cache.lost_entries)
+
+    def key_counters(self) -> tuple[KinesisKeyCounters, ...]:
+        """Return the totals of the metered keys that were active most recently."""
+        if self._authenticator is not None:
+            add_usage(self._usage, self._authenticator.access.take_usage())
+        recent = list(self._usage.items())[-KINESIS_KEYS_MAX:]
+        return tuple(KinesisKeyCounters(label, *astuple(usage)) for label, usage in recent)
 
     def end_subscriptions(self) -> None:
         """End all subscriptions, so that their clients continue at another gateway."""

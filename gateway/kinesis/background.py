@@ -21,7 +21,8 @@ async def report_status(
 ) -> None:
     """Send the leader one heartbeat. Raises the errors of `DirectoryClient.ask`."""
     log = app.service.log
-    status = KinesisGatewayStatus(url, version, app.service.followers.subscriptions, app.counters())
+    subscriptions = app.service.followers.subscriptions
+    status = KinesisGatewayStatus(url, version, subscriptions, app.counters(), app.key_counters())
     message = ReportKinesisGateway(log.endpoint.new_request(), status, is_stopping)
     deadline = log._deadline(KINESIS_REPORT_S)
     await log.directory.expect(KinesisGatewaysAre, message, deadline, "report to the leader")

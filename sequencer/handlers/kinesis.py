@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from msgspec.structs import replace
+
 from corfu.messages import (
     KINESIS_GATEWAYS_MAX,
     KINESIS_REPORT_VALID_S,
@@ -54,4 +56,8 @@ class KinesisGatewayHandler:
 
     def _on_get(self, message: GetKinesisGateways, sender: Address, now: float) -> None:
         if self._directory.admits(message, sender, changes=False):
-            self._directory.send(sender, KinesisGatewaysAre(message.request, self.live(now)))
+            if message.url:
+                found = tuple(each for each in self.live(now) if each.url == message.url)
+            else:
+                found = tuple(replace(each, keys=()) for each in self.live(now))
+            self._directory.send(sender, KinesisGatewaysAre(message.request, found))

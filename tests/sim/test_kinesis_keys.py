@@ -7,16 +7,21 @@ import pytest
 from corfu.client.keys import KeyAdmin
 from corfu.errors import CorfuError, NotMarkedError
 from corfu.gateway.kinesis.router import ROUTES
+from corfu.gateway.state.usage import KeyUsage
 from corfu.keys import Role, parse_key
 from corfu.messages import (
     KEEP_FOREVER,
+    KINESIS_KEYS_MAX,
     ArchiveConfig,
+    GetKinesisGateways,
+    KinesisGatewaysAre,
     PolicyOwner,
     StreamChange,
     StreamPolicy,
     TopicPolicy,
 )
 from corfu.rights import Operation, QuotaChange, QuotaKind, ResourceType, RightsChange, Rule
+from corfu.tools.console.kinesis_metrics import kinesis_counters
 from tests.sim.kinesis import (
     HALF,
     Client,
@@ -217,6 +222,37 @@ async def test_quotas_refuse_puts_and_reads_delay_events_and_limit_shards(scenar
     assert len(data_of((await subscription.event()).value["Records"])) == 2
     assert scenario.loop.now - began == pytest.approx(2, abs=0.1)
     await shop.put(b"the debt is paid", name=name)
+
+
+@kinesis_test(keys="on")
+async def test_metrics_have_the_bytes_throttling_and_denials_of_recently_active_keys(scenario):
+    async def reported(url):
+        request = GetKinesisGateways(site.log.endpoint.new_request(), url)
+        reply = await site.log.directory.expect(
+            KinesisGatewaysAre, request, scenario.deadline(), "list"
+        )
+        return reply.gateways
+
+    site = await Site.open(scenario)
+    site.host.app._usage.update({f"{n:0249}": KeyUsage(*[2**62] * 5) for n in range(200)})
+    shop = await site.client("shop")
+    await site.change("shop", (OWN,), (), (QuotaChange(QuotaKind.PRODUCE, 5000),))
+    await shop.create("shop.s", 1)
+    await shop.put(bytes(15_000), name="shop.s")
+    await shop.read(await shop.iterator(name="shop.s"))
+    assert await shop.error("ListShards", StreamName="bank") == DENIED
+    await asyncio.sleep(5)
+    (listed,), (gateway,) = await reported(""), await reported("http://kinesis")
+    assert (listed.keys, len(gateway.keys)) == ((), KINESIS_KEYS_MAX)
+    values = {
+        (name.split("_")[3], labels.get("direction")): value
+        for name, _, samples in kinesis_counters([gateway])
+        for labels, value in samples
+        if labels.get("key") == "shop"
+    }
+    sizes = {("bytes", "produce"): 15_000, ("bytes", "fetch"): 15_000}
+    others = {("throttled", "produce"): 2, ("throttled", "fetch"): 0, ("denials", None): 1}
+    assert values == pytest.approx(sizes | others, rel=0.02)
 
 
 DAY = StreamPolicy(inherits=False, time_s=24 * 3600)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Mapping
 
 from msgspec.structs import asdict
@@ -21,13 +22,21 @@ async def read_kinesis_gateways(
     leader = health.leader_address
     if leader is None or not counts.get(leader, {}).get("kinesis_gateways"):
         return ()
-    reply = await client.ask(leader, GetKinesisGateways(client.new_request()), SERVER_TIMEOUT_S)
-    return reply.gateways if isinstance(reply, KinesisGatewaysAre) else ()
+
+    async def ask(url: str) -> tuple[KinesisGatewayStatus, ...]:
+        request = GetKinesisGateways(client.new_request(), url)
+        reply = await client.ask(leader, request, SERVER_TIMEOUT_S)
+        return reply.gateways if isinstance(reply, KinesisGatewaysAre) else ()
+
+    listed = await ask("")
+    with_keys = await asyncio.gather(*(ask(each.url) for each in listed))
+    return tuple(new[0] if new else old for old, new in zip(listed, with_keys, strict=True))
 
 
 def kinesis_json(gateway: KinesisGatewayStatus) -> dict[str, object]:
-    """Return a gateway's URL, version, subscriptions and counters."""
-    return asdict(gateway) | {"counters": asdict(gateway.counters)}
+    """Return a gateway's URL, version, subscriptions, counters, and counters by key."""
+    keys = list(map(asdict, gateway.keys))
+    return asdict(gateway) | {"counters": asdict(gateway.counters), "keys": keys}
 
 
 def kinesis_line(gateway: KinesisGatewayStatus) -> str:

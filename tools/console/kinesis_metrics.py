@@ -40,11 +40,38 @@ def kinesis_gauges(gateways: Sequence[KinesisGatewayStatus]) -> list[Gauge]:
 
 def kinesis_counters(gateways: Sequence[KinesisGatewayStatus]) -> list[Gauge]:
     """Return the totals of each gateway since its start."""
-    return [
+    return _key_counters(gateways) + [
         (
             f"corfu_kinesis_{name}_total",
             help_text,
             [({"gateway": each.url}, getattr(each.counters, name)) for each in gateways],
         )
         for name, help_text in _COUNTERS.items()
+    ]
+
+
+def _key_counters(gateways: Sequence[KinesisGatewayStatus]) -> list[Gauge]:
+    keys = [
+        ({"gateway": each.url, "key": key.label}, key) for each in gateways for key in each.keys
+    ]
+    produced = [(labels | {"direction": "produce"}, key) for labels, key in keys]
+    fetched = [(labels | {"direction": "fetch"}, key) for labels, key in keys]
+    return [
+        (
+            "corfu_kinesis_key_bytes_total",
+            "Bytes that a tenant, or a key with a quota, has put or read at a Kinesis gateway.",
+            [(labels, key.produced_bytes) for labels, key in produced]
+            + [(labels, key.fetched_bytes) for labels, key in fetched],
+        ),
+        (
+            "corfu_kinesis_key_throttled_seconds_total",
+            "Time for which a key has exceeded its quota at a Kinesis gateway.",
+            [(labels, key.produce_throttled_ms / 1000) for labels, key in produced]
+            + [(labels, key.fetch_throttled_ms / 1000) for labels, key in fetched],
+        ),
+        (
+            "corfu_kinesis_key_denials_total",
+            "Operations that a Kinesis gateway has denied to a key.",
+            [(labels, key.denials) for labels, key in keys],
+        ),
     ]
