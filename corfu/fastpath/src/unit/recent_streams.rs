@@ -1,7 +1,7 @@
 //! An index of recent entries by stream, and of the filtered reads that wait for new ones. Mirrors
 //! `RecentStreams` in `storage_units/recent_streams.py` and `streams_in` in `corfu/filters.py`.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use crate::link::frame::{Fields, Request};
 
@@ -100,15 +100,20 @@ impl Filter {
 /// Finds the entries that match a filter, and the reads that match an entry, without a scan.
 ///
 /// It records what was stored, but not later changes: an entry may be tentative, damaged or gone.
+///
+/// The index consists of sorted queues, because entries arrive almost in order. Trees would
+/// allocate for each entry, and those small blocks would fragment the heap of the entry cache.
 #[derive(Debug, Default)]
 pub struct RecentStreams {
     /// The index is complete at and above this offset.
     pub start: u64,
     keys_max: usize,
-    /// The index keys and slots of each offset.
-    entries: BTreeMap<u64, (Vec<u64>, u64)>,
-    /// Pairs of index key and offset.
-    offsets: BTreeSet<(u64, u64)>,
+    /// Pairs of offset and slots.
+    entries: VecDeque<(u64, u64)>,
+    /// Pairs of offset and index key.
+    keys: VecDeque<(u64, u64)>,
+    /// The offsets of each index key.
+    offsets: BTreeMap<u64, VecDeque<u64>>,
     watches: BTreeMap<Request, (Filter, Option<u64>)>,
     by_key: BTreeMap<(u64, Request), u64>,
     by_offset: BTreeSet<(u64, Request)>,
@@ -129,10 +134,17 @@ impl RecentStreams {
             return;
         }
         // An entry that replaces another is found under both, since false positives are harmless.
-        let (keys, slots) = self.entries.entry(offset).or_default();
-        *slots |= summary.slots;
-        keys.extend(summary.entry_keys().filter(|key| self.offsets.insert((*key, offset))));
-        while self.offsets.len() > self.keys_max {
+        let place = self.place_of(offset);
+        match self.entries.get_mut(place) {
+            Some((at, slots)) if *at == offset => *slots |= summary.slots,
+            _ => self.entries.insert(place, (offset, summary.slots)),
+        }
+        for key in summary.entry_keys() {
+            if insert_sorted(&mut self.keys, (offset, key)) {
+                insert_sorted(self.offsets.entry(key).or_default(), offset);
+            }
+        }
+        while self.keys.len() > self.keys_max {
             self.forget_oldest();
         }
     }
@@ -140,9 +152,10 @@ impl RecentStreams {
     /// Returns the first `most` offsets in `[start, end)` whose entries match a filter.
     pub fn matching(&self, only: &Filter, start: u64, end: u64, most: usize) -> Vec<u64> {
         let mut found = BTreeSet::new();
-        for key in only.reader_keys() {
-            let under = self.offsets.range((key, start)..(key, end.max(start))).map(|each| each.1);
-            found.extend(under.filter(|at| self.entries[at].1 & only.slots != 0).take(most));
+        for offsets in only.reader_keys().filter_map(|key| self.offsets.get(&key)) {
+            let later = offsets.range(offsets.partition_point(|at| *at < start)..).copied();
+            let inside = later.take_while(|at| *at < end);
+            found.extend(inside.filter(|at| self.slots_of(*at) & only.slots != 0).take(most));
         }
         found.into_iter().take(most).collect()
     }
@@ -175,12 +188,12 @@ impl RecentStreams {
         }
         let least = Request::default();
         self.woken.extend(self.by_offset.range((start, least)..(end, least)).map(|each| each.1));
-        for (_, (keys, slots)) in self.entries.range(start..end) {
-            for &key in keys {
-                let readers = self.by_key.range((key, least)..(key + 1, least));
-                let concerned = readers.filter(|(_, wanted)| *wanted & slots != 0);
-                self.woken.extend(concerned.map(|((_, request), _)| *request));
-            }
+        let later = self.keys.range(self.keys.partition_point(|each| each.0 < start)..);
+        for &(offset, key) in later.take_while(|each| each.0 < end) {
+            let slots = self.slots_of(offset);
+            let readers = self.by_key.range((key, least)..(key + 1, least));
+            let concerned = readers.filter(|(_, wanted)| *wanted & slots != 0);
+            self.woken.extend(concerned.map(|((_, request), _)| *request));
         }
     }
 
@@ -194,14 +207,37 @@ impl RecentStreams {
         std::mem::take(&mut self.woken).into_iter().collect()
     }
 
+    fn place_of(&self, offset: u64) -> usize {
+        self.entries.partition_point(|each| each.0 < offset)
+    }
+
+    /// Returns the slots of an offset that is in the index.
+    fn slots_of(&self, offset: u64) -> u64 {
+        self.entries[self.place_of(offset)].1
+    }
+
     fn forget_oldest(&mut self) {
-        for _ in 0..=self.entries.len() / FORGET_SHARE {
-            let (offset, (keys, _)) =
-                self.entries.pop_first().expect("an overfull table is not empty");
-            self.start = offset + 1;
-            for key in keys {
-                self.offsets.remove(&(key, offset));
+        let last = self.entries.len() / FORGET_SHARE;
+        self.start = self.entries[last].0 + 1;
+        self.entries.drain(..=last);
+        let count = self.keys.partition_point(|each| each.0 < self.start);
+        for (_, key) in self.keys.drain(..count) {
+            let offsets = self.offsets.get_mut(&key).expect("an indexed key has offsets");
+            offsets.pop_front();
+            if offsets.is_empty() {
+                self.offsets.remove(&key);
+            } else if offsets.len() < offsets.capacity() / 4 {
+                offsets.shrink_to(2 * offsets.len());
             }
         }
     }
+}
+
+/// Inserts an item into a sorted queue. Returns false if it is there already.
+fn insert_sorted<T: Ord>(queue: &mut VecDeque<T>, item: T) -> bool {
+    if queue.back().is_none_or(|last| *last < item) {
+        queue.push_back(item);
+        return true;
+    }
+    queue.binary_search(&item).map_err(|place| queue.insert(place, item)).is_err()
 }
