@@ -16,7 +16,13 @@ from corfu.errors import AppendUnknownError, NotAppendedError, UsageError
 from corfu.log import Log
 from corfu.tools.lab.history.operations import Append, Fill, Operation, Outcome, Scan, Trim
 from corfu.tools.lab.sim import transactions
-from corfu.tools.lab.workload import final_log, members, recorded_log, workload
+from corfu.tools.lab.workload import (
+    final_log,
+    members,
+    recorded_log,
+    recorded_transactions,
+    workload,
+)
 from corfu.tools.lab.workload import records as record_helpers
 from corfu.tools.lab.workload.options import WorkloadOptions
 from corfu.tools.lab.workload.recorded_log import RecordedLog
@@ -78,10 +84,11 @@ def test_workload_uses_every_operation_that_a_log_has() -> None:
     public = {name for name, _ in inspect.getmembers(Log, callable) if not name.startswith("_")}
     used: set[str] = set()
     modules = (workload, recorded_log, record_helpers, final_log, members, transactions)
+    modules += (recorded_transactions,)
     for node in ast.walk(ast.parse("".join(map(inspect.getsource, modules)))):
         if isinstance(node, ast.Call) and isinstance(node.func, ast.Attribute):
             owner = ast.unparse(node.func.value)
-            if owner in ("self.log", "log"):
+            if owner in ("self.log", "self._log", "log"):
                 used.add(node.func.attr)
     # The simulator does not depend on pyarrow, and a listing is no operation on the log's contents.
     # tests/sim/test_arrow.py and tests/unit/corfu/test_api_arguments.py cover these.
