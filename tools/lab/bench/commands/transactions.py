@@ -67,7 +67,7 @@ async def _measure(
 
 @click.command(epilog=EPILOG)
 @click.option("--work", metavar="NAME,...", help="Run only these workloads.  [default: all]")
-@option("--rounds", default=5, help="plain, latency: Alternate the compared cases N times.")
+@option("--rounds", default=3, help="plain, latency: Alternate the compared cases N times.")
 @option(
     "--seconds",
     type=click.FloatRange(min=0.1),
