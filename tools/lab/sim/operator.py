@@ -155,7 +155,7 @@ class Operator:
 
     async def _replace(self) -> None:
         state = self._state()
-        if state.registered:
+        if state.registered and state.active.units:
             old = self._rng.choice(state.active.units).id
             new = self._rng.choice(state.registered).id
             if old != new:

@@ -394,9 +394,8 @@ def _minority(world: World) -> list[Host]:
     """Draw a set of servers whose failure the cluster must tolerate."""
     replicas = list(world.replicas)
     stopped = world.rng.sample(replicas, (len(replicas) - 1) // 2)
-    layout = _newest_state(world).active
-    # After the only chain was abandoned, the next one may not exist yet.
-    if world.options.units_per_chain > 1 and layout.open_segment.chains:
+    if world.options.units_per_chain > 1:
+        layout = _newest_state(world).active
         chain = world.rng.choice(layout.open_segment.chains)
         # The chain must keep at least `min_replicas` units.
         if len(chain) > layout.min_replicas:
