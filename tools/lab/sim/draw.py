@@ -224,6 +224,8 @@ def with_transactions(options: Options, seed: int) -> Options:
         archive_read_gap_s=3.0,
         archivers=min(2, options.archivers),
         transact_gap_s=2 * options.transact_gap_s,
+        # The checks scan the archive many times, and a scan may need a request for each record.
+        settle_s=max(options.settle_s, 360.0),
     )
 
 
