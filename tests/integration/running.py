@@ -172,6 +172,7 @@ async def local_cluster(
     keys: bool = False,
     gateways: int = 0,
     gateway_options: tuple[str, ...] = (),
+    kinesis_gateways: int = 0,
     sync: SyncMode = SyncMode.ALWAYS,
     settings: tuple[str, ...] = ("change_gap_s=1",),
     alter: Callable[[Program], Program] = lambda program: program,
@@ -195,6 +196,8 @@ async def local_cluster(
     cluster = _Altered(open_cluster(folder, lambda known: known or shape, settings), alter)
     try:
         cluster.add_gateways(gateways, more=gateway_options)
+        for _ in range(kinesis_gateways):
+            cluster.add_kinesis_gateway()
         await cluster.start()
         await cluster.serving()
         yield cluster

@@ -3,6 +3,7 @@
 import fcntl
 import json
 import os
+import shlex
 import shutil
 import subprocess
 import sys
@@ -42,6 +43,23 @@ def jars(name, *artifacts):
         )
         _run(folder, "mvn -q dependency:copy-dependencies -DoutputDirectory=new && mv new lib")
     return f"{folder}/lib/*"
+
+
+def python_packages(name, *requirements):
+    """Return a folder for `PYTHONPATH` with these packages and all they need."""
+    folder = FOLDER / name
+    if not (folder / "lib").exists():
+        install = [sys.executable, "-m", "pip", "install", "-q", "--target", "new", *requirements]
+        _run(folder, f"{shlex.join(install)} && mv new lib")
+    return folder / "lib"
+
+
+def node_modules(name, *packages):
+    """Return a `node_modules` folder with these packages and all they need."""
+    folder = FOLDER / name
+    if not (folder / "package-lock.json").exists():
+        _run(folder, f"npm install --prefix . --ignore-scripts {shlex.join(packages)}")
+    return folder / "node_modules"
 
 
 def kafka_jars():

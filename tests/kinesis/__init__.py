@@ -1,0 +1,1 @@
+"""Programs that others wrote for Kinesis, run against the gateway."""
