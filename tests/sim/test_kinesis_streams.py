@@ -215,6 +215,17 @@ async def test_retention_and_deletion_remove_only_records_of_streams_from_create
 
 
 @pytest.mark.more
+@kinesis_test(archivers=1)
+async def test_stream_that_a_native_group_reads_is_in_use_and_is_not_deleted(scenario):
+    log, client = await scenario.archive_on(), await scenario.kinesis()
+    await client.create()
+    async with log.group("readers", streams=["s"]):
+        with pytest.raises(RefusedError, match=r"400 ResourceInUseException: .* readers"):
+            await client("DeleteStream", StreamName="s")
+    assert (await summary(client))["StreamStatus"] == "ACTIVE"
+
+
+@pytest.mark.more
 @kinesis_test()
 async def test_unreadable_row_fails_only_its_stream(scenario):
     client, log = await scenario.kinesis(), await scenario.log()

@@ -40,7 +40,7 @@ def kinesis_gauges(gateways: Sequence[KinesisGatewayStatus]) -> list[Gauge]:
 
 def kinesis_counters(gateways: Sequence[KinesisGatewayStatus]) -> list[Gauge]:
     """Return the totals of each gateway since its start."""
-    return _key_counters(gateways) + [
+    totals: list[Gauge] = [
         (
             f"corfu_kinesis_{name}_total",
             help_text,
@@ -48,6 +48,7 @@ def kinesis_counters(gateways: Sequence[KinesisGatewayStatus]) -> list[Gauge]:
         )
         for name, help_text in _COUNTERS.items()
     ]
+    return totals + _key_counters(gateways)
 
 
 def _key_counters(gateways: Sequence[KinesisGatewayStatus]) -> list[Gauge]:

@@ -10,8 +10,9 @@ from __future__ import annotations
 from msgspec.structs import replace
 
 from corfu.client.stream_policies import store_deletion
+from corfu.errors import AccessError, UsageError
 from corfu.gateway.kinesis.calls import KinesisCall, KinesisReply
-from corfu.gateway.kinesis.errors import invalid_argument
+from corfu.gateway.kinesis.errors import ErrorType, KinesisError, invalid_argument
 from corfu.gateway.kinesis.requests import (
     DecreaseStreamRetentionPeriodInput,
     IncreaseStreamRetentionPeriodInput,
@@ -63,7 +64,15 @@ async def delete_records(
     state = await service.policy_state(stream.in_log, deadline)
     if state and _may_change(service, stream.row, state):
         archive, as_admin = service.log.archive, state.owner is not PolicyOwner.KINESIS
-        await store_deletion(archive, state.stream, end, deadline, hides=True, as_admin=as_admin)
+        try:
+            await store_deletion(
+                archive, state.stream, end, deadline, hides=True, as_admin=as_admin
+            )
+        except AccessError:
+            raise
+        except UsageError as error:
+            # A native group reads the stream, or its policy has just changed.
+            raise KinesisError(ErrorType.IN_USE, str(error)) from error
 
 
 async def _change(
