@@ -300,6 +300,11 @@ def test_cluster_with_keys_needs_a_marked_gateway_and_signed_requests(tmp_path):
                 shop.list_shards(StreamName="bank")
             with pytest.raises(ClientError, match="InvalidSignatureException"):
                 stranger.list_streams()
+            give_up, keys = time.monotonic() + DEADLINE_S, []
+            while [(each["label"], each["denials"]) for each in keys] != [("shop", 1)]:
+                assert time.monotonic() < give_up, keys
+                listed = json.loads(run("status", "-ojson").stdout)["kinesis_gateways"]
+                keys = [key for each in listed for key in each["keys"]]
 
 
 @pytest.mark.skipif(shutil.which("aws") is None, reason="needs the AWS CLI")

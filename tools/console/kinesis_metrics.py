@@ -61,8 +61,10 @@ def _key_counters(gateways: Sequence[KinesisGatewayStatus]) -> list[Gauge]:
         (
             "corfu_kinesis_key_bytes_total",
             "Bytes that a tenant, or a key with a quota, has put or read at a Kinesis gateway.",
-            [(labels, key.produced_bytes) for labels, key in produced]
-            + [(labels, key.fetched_bytes) for labels, key in fetched],
+            [
+                *((labels, key.produced_bytes) for labels, key in produced),
+                *((labels, key.fetched_bytes) for labels, key in fetched),
+            ],
         ),
         (
             "corfu_kinesis_key_throttled_seconds_total",
