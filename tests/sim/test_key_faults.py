@@ -60,9 +60,15 @@ def test_simulate_with_keys_twice_gives_the_same_trace():
 def test_simulate_tenant_keeps_its_rights_through_failovers_snapshots_and_rotation(seed):
     options = replace(
         key_options("redirected", tenants=True, key_steps=("revoke", "renew", "revoke")),
-        replicas=3, snapshot_slots=4, network=LOSSY, key_fault_share=0.2,
-        kinds=("kill", "leader_blink"), seconds=3.0, fault_gap_s=0.4,
-        append_gap_s=0.2, read_gap_s=0.4,
+        replicas=3,
+        snapshot_slots=4,
+        network=LOSSY,
+        key_fault_share=0.2,
+        kinds=("kill", "leader_blink"),
+        seconds=3.0,
+        fault_gap_s=0.4,
+        append_gap_s=0.2,
+        read_gap_s=0.4,
     )
     report = simulate(seed, options)
     assert report.problem is None
