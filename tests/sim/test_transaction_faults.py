@@ -14,7 +14,6 @@ from corfu.client.value import Value
 from corfu.errors import MissedTombstoneError
 from corfu.messages import DONE_PREFIX, CreateGuarded, GuardedKind, OpenGroup
 from corfu.sequencer.state import policies
-from corfu.tools.lab.sim.options import Options
 from corfu.tools.lab.sim.simulate_command import SeedChoices, simulate
 from corfu.tools.lab.sim.world import World
 from corfu.tools.mirror.promotion import Promotion
@@ -178,8 +177,9 @@ async def test_slow_promotion_does_not_lower_the_done_rows_of_running_members(ea
 
 
 def test_options_with_an_unknown_mirror_are_refused():
-    with pytest.raises(ValueError, match="expected off, standby, two-way"):
-        Options(mirror="on")
+    result = CliRunner().invoke(simulate, ["--transactions", "--set", "mirror=on"])
+    assert result.exit_code == 2
+    assert "expected off, standby, two-way" in result.output
 
 
 @pytest.mark.more

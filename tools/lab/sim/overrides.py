@@ -17,7 +17,7 @@ class OverrideError(ValueError):
 
 
 def parse_overrides(texts: Iterable[str]) -> dict[str, object]:
-    """Parse `name=value` overrides. Each value is JSON or the word `default`."""
+    """Parse `name=value` overrides. Each value is JSON, unquoted text, or the word `default`."""
     found: dict[str, object] = {}
     for text in texts:
         name, sign, value = text.partition("=")
@@ -58,6 +58,8 @@ def _value(name: str, text: str) -> object:
     default = _DEFAULTS[name]
     if text == DEFAULT:
         return default
+    if type(default) is str and not text.startswith('"'):
+        return text
     if name == "keys" and text in KEYS:
         return text
     try:
