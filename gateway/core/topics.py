@@ -71,9 +71,8 @@ class StateWriter(StreamRemover, Protocol):
 async def discover_topics(broker: StateWriter) -> None:
     """Catch up, and create a topic for each native stream that does not have one yet."""
     directory = broker.log.directory
-    await asyncio.gather(
-        directory.learn_new_streams(request_deadline(broker.log)), _discover_guarded(broker)
-    )
+    await asyncio.gather(_learn_streams(broker), broker.catch_up())
+    await _name_guarded_streams(broker)
     # A stream with a shape needs a name only if it has native records. Otherwise the gateway that
     # created it will write its command. The cached name may be that of a removed stream.
     names = (directory.names.get(stream, "") for stream in broker.state.unnamed)
@@ -92,10 +91,16 @@ async def discover_topics(broker: StateWriter) -> None:
     await asyncio.gather(*map(broker.write, commands))
 
 
-async def _discover_guarded(broker: StateWriter) -> None:
-    """Catch up, and create a read-only topic for each guarded stream, if the level allows that."""
+async def _learn_streams(broker: StateWriter) -> None:
+    # One request at a time, so that `shape_requests` limits the load on the directory.
     log = broker.log
-    await asyncio.gather(log.guarded.learn_new(request_deadline(log)), broker.catch_up())
+    await log.directory.learn_new_streams(request_deadline(log))
+    await log.guarded.learn_new(request_deadline(log))
+
+
+async def _name_guarded_streams(broker: StateWriter) -> None:
+    """Create a read-only topic for each known guarded stream, if the level allows that."""
+    log = broker.log
     if broker.state.level >= COMMAND_LEVELS[CreateReadOnlyTopic]:
         commands = [
             CreateReadOnlyTopic(name, each.id)
@@ -134,7 +139,8 @@ async def create_topic(
         _check_partition_limit(broker, partitions)
         await check_retention(broker.log, name, {}, configs)
         if policy_of(configs, partitions) != StreamPolicy() and await broker.log.archive.is_on():
-            await require_mark(broker.log, f"set what the topic {name} keeps")
+            async with broker.shape_requests:
+                await require_mark(broker.log, f"set what the topic {name} keeps")
         shape = Shape(partitions, hash, is_compacted(configs), broker.state.at)
         if topic := await _try_create(broker, name, shape, configs):
             await _publish(broker, topic.stream, {}, configs)
