@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import enum
 
+from corfu.errors import PortableError
+
 
 class ErrorType(enum.StrEnum):
     """The `__type` of an error response, from which an SDK chooses its exception class."""
@@ -30,7 +32,7 @@ class ErrorType(enum.StrEnum):
         return 500 if self is ErrorType.INTERNAL_FAILURE else 400
 
 
-class KinesisError(Exception):
+class KinesisError(PortableError):
     """A refused or failed request. Its text is sent to the client."""
 
     def __init__(self, type_: ErrorType, message: str) -> None:

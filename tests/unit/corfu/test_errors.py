@@ -14,6 +14,7 @@ from typing import get_type_hints
 import corfu
 from corfu.batches import BatchErrorCode
 from corfu.errors import Outcome, PortableError, UnavailableError
+from corfu.gateway.kinesis.errors import ErrorType
 from corfu.gateway.state.errors import Code
 from corfu.journal.format import RecordHeader
 from corfu.tools.cli.failure import Status
@@ -36,6 +37,7 @@ SAMPLES: dict[object, object] = {
     Status: Status.LOCAL,
     BatchErrorCode: BatchErrorCode.INVALID_RECORD,
     Code: Code.INVALID_RECORD,
+    ErrorType: ErrorType.NOT_FOUND,
     list[int]: [1, 2],
 }
 """A sample value for each parameter type of an exception's `__init__`. Add new types here."""
