@@ -285,7 +285,9 @@ class GroupReader:
 
     async def finish(self, log: LogClient, kept: set[Written]) -> None:
         """Read until every kept record was delivered, and check the others."""
-        wanted = {each for each in kept if each.stream in GROUP_STREAMS}
+        # A unit that has not learnt the trim mark yet still serves what compaction has removed.
+        compacted = self._model.compacted()
+        wanted = {e for e in kept if e.stream in GROUP_STREAMS and e.position not in compacted}
         for idle_s in (0.3, 1, 2, 4, 8, 16):
             await self._consume(log, len(self._model.written), idle_s)
             if wanted <= self._delivered:
