@@ -48,7 +48,7 @@ BUGS = {
     ),
     "a new topic is not noticed": (
         *("changes", STUCK),
-        edit(ConsumerProtocol, "_assign", (" and self._assigned_from is self._catalog.topics", "")),
+        edit(ConsumerProtocol, "_assign", ("and self._assigned_from is catalog.topics", "")),
     ),
     "a static member's last process stays": (
         *("static", STUCK),

@@ -10,8 +10,7 @@ from tests.size import sized
 
 
 @pytest.mark.more
-@pytest.mark.parametrize("seed", range(sized(1, 2, 40)))
-def test_pipelined_scans_break_no_rule(seed, monkeypatch):
+def test_pipelined_scans_break_no_rule(monkeypatch):
     request, in_flight = ReadPipeline._request, []
 
     def counted(pipeline, *arguments):
@@ -20,5 +19,10 @@ def test_pipelined_scans_break_no_rule(seed, monkeypatch):
 
     monkeypatch.setattr(ReadPipeline, "_request", counted)
     client = ClientSettings(stream_reads_max=4, read_bytes=1000)
-    passing_run(seed, sim_options(streams=True, network=LOSSY, client=client, read_gap_s=0.02))
-    assert max(in_flight) > 1
+    options = sim_options(streams=True, network=LOSSY, client=client, read_gap_s=0.02)
+    seed = 0
+    # Whether a scan is long enough for several Reads depends on the timing of the whole cluster.
+    while seed < sized(1, 2, 40) or max(in_flight, default=0) <= 1:
+        assert seed < 50
+        passing_run(seed, options)
+        seed += 1
