@@ -255,6 +255,8 @@ def with_archive(options: Options, seed: int) -> Options:
         archive_kinds=rng.choice((kinds, tuple(rng.sample(kinds, rng.randint(1, 3))))),
         archive_fault_share=rng.choice((0.3, 0.7, 1.0)),
         seconds=rng.uniform(3, 7),
+        # With four keys per pass and a slow store, the last compaction takes minutes.
+        settle_s=max(options.settle_s, 360.0),
         fault_gap_s=rng.choice((0.5, 1.0, 2.0)),
         client=structs.replace(options.client, part_bytes=1024, compression=_compression(rng)),
         # The archive ends at `closed_until`, and ages come from the samples.
