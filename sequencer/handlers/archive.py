@@ -5,7 +5,7 @@ No I/O. The handler is part of `ReplicaCore` and puts its effects into the core'
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from typing import Protocol
 
 from corfu.messages import (
@@ -157,23 +157,12 @@ class ArchiveHandler:
 
     # Reads.
 
-    def _confirm(
-        self, message: Message, sender: Address, answer: Callable[[], Message], now: float
-    ) -> None:
-        def proceed(leads: bool) -> None:
-            if leads:
-                self._directory.send(sender, answer())
-            else:
-                self._directory.ask_to_retry(message, sender)
-
-        self._directory.confirm(proceed, now)
-
     def _on_get_archive(self, message: GetArchive, sender: Address, now: float) -> None:
         def answer() -> Message:
             return self.report(message.request, now, message.group)
 
         if message.confirmed:
-            self._confirm(message, sender, answer, now)
+            self._directory.confirm_and_reply(message, sender, answer, now)
         else:
             self._directory.send(sender, answer())
 
@@ -211,7 +200,7 @@ class ArchiveHandler:
             return StreamStatesAre(message.request, revision, states)
 
         if self._fits(message, sender, message.streams):
-            self._confirm(message, sender, answer, now)
+            self._directory.confirm_and_reply(message, sender, answer, now)
 
     def _states(self, message: Message, streams: Sequence[StreamId]) -> StreamStatesAre:
         directory = self._core.directory
@@ -228,7 +217,7 @@ class ArchiveHandler:
                 message.request, ages.now_ms, tuple(samples), retention, topics.longest_s
             )
 
-        self._confirm(message, sender, answer, now)
+        self._directory.confirm_and_reply(message, sender, answer, now)
 
     # Changes.
 
