@@ -14,6 +14,7 @@ from corfu.messages.directory import NamedStream, name_problem
 from corfu.messages.groups import GROUP_SLOTS
 from corfu.messages.kinds import numbered
 from corfu.messages.sequencer import SequencerMessage
+from corfu.messages.transactions import PULSAR_PREFIX
 
 GATEWAYS_VERSION = 3
 """The version of the directory commands that added gateway support."""
@@ -32,7 +33,7 @@ PULSAR_GROUP = "pulsar:gateways"
 GATEWAY_GROUPS = (GATEWAYS_GROUP, PULSAR_GROUP)
 """The groups through which gateways share hash slots. They consume nothing."""
 
-PULSAR_CATALOG = "pulsar:topics"
+PULSAR_CATALOG = f"{PULSAR_PREFIX}topics"
 """The table of Pulsar's topics. Creating it also creates `PULSAR_GROUP`."""
 
 PARTITIONS_MAX = GROUP_SLOTS

@@ -13,13 +13,14 @@ import msgspec
 from msgspec import Meta, Struct, field
 from msgspec.structs import replace
 
+from corfu.messages.transactions import KINESIS_PREFIX
 from corfu.types import Offset
 
 from .errors import invalid_argument
 from .requests import RECORD_KIB_MIN, StreamMode
 from .shards import THIS_ENTRY, Shard, uniform_shards
 
-TABLE = "kinesis:streams"
+TABLE = f"{KINESIS_PREFIX}streams"
 
 DEFAULT_SHARDS = 4
 TAGS_MAX = 50

@@ -25,6 +25,7 @@ from avro.schema import RecordSchema
 from msgspec import Struct, field
 
 from corfu.log import Log
+from corfu.messages.transactions import PULSAR_PREFIX
 from corfu.places import OnLost
 from corfu.tables import Table
 from corfu.transactions import Transaction
@@ -32,7 +33,7 @@ from corfu.transactions import Transaction
 from .errors import PulsarError, ServerError
 from .wire import Proto
 
-TABLE = "pulsar:schemas"
+TABLE = f"{PULSAR_PREFIX}schemas"
 
 SCHEMA_BYTES_MAX = 256 << 10
 """The limit on one definition."""

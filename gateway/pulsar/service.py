@@ -19,6 +19,7 @@ from corfu.gateway.core.reachability import ReachabilityMonitor
 from corfu.gateway.core.tasks import run_periodically, run_until_first
 from corfu.guarded import open_guarded
 from corfu.messages import PULSAR_CATALOG, GuardedKind, PulsarCounters
+from corfu.messages.transactions import PULSAR_PREFIX
 from corfu.places import OnLost
 from corfu.table_follower import TableSource
 from corfu.types import Offset
@@ -258,7 +259,7 @@ class PulsarService:
     async def _load(self, name: TopicName, found: TopicRow) -> LoadedTopic:
         log, catalog = self.log, self.catalog
         stream = await catalog.open_stream(name.stream)
-        table_name, deadline = f"pulsar:state.{stream.id}", log._deadline(None)
+        table_name, deadline = f"{PULSAR_PREFIX}state.{stream.id}", log._deadline(None)
         table = await open_guarded(log._backend, table_name, GuardedKind.TABLE, deadline)
         # The fence comes first: rows that are read before it may miss the last owner's last append.
         fence = await self._take_fence(name, found)
