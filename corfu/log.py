@@ -960,7 +960,10 @@ class Log(abc.ABC):
 
         def scan(start: Offset, has_data: bool) -> AsyncGenerator[list[Value], None]:
             own = rules._replace(accepts_starts=False) if has_data else rules
-            values = backend.scan(start, stop, timeout_s, only, own)
+            # A restart can be beyond `stop` if compaction has extended the end. It then needs one
+            # page of the archive, which extends the end again.
+            end = Offset(start + 1) if stop is not None and begin < stop <= start else stop
+            values = backend.scan(start, end, timeout_s, only, own)
             return backend.without_internal(values) if only is None else values
 
         async def retried(read: Callable[[Offset, float], Awaitable[T]], offset: Offset) -> T:

@@ -61,6 +61,34 @@ def test_scan_turns_to_the_archive_when_the_parts_of_a_large_append_are_evicted(
     play()
 
 
+@archive_test(client=ClientSettings(large=True))
+async def test_scan_keeps_its_extended_end_when_it_turns_to_the_archive_again(scenario):
+    log = await scenario.archive_on(hot_s=3600)
+    stream = log.stream("s")
+    for n in range(1500):
+        await stream.append(b"." * 1000, key=f"k{n}")
+    await stream.retain(compact=True)
+    await scenario.run_archive(log)
+    async with aclosing((await scenario.log()).scan(streams=["s"])) as scan:
+        await anext(scan)
+        await stream.append(b"before", key="other")
+        await stream.append(b"large", key=LONG_KEY)
+        await stream.append(b"newer", key="k1499")
+        await asyncio.sleep(20)
+        # The units miss the eviction, so the scan gets the main entry from them.
+        replicas, units = (
+            [h.address for h in each] for each in (scenario.replicas, scenario.units)
+        )
+        scenario.network.block(replicas, units)
+        await log.archive.request_run(scenario.deadline(), purges=True)
+        await asyncio.sleep(20)
+        while (await anext(scan)).data != b"before":
+            pass
+        scenario.network.heal()
+        await asyncio.sleep(20)
+        assert [record.data async for record in scan] == [b"large", b"newer"]
+
+
 @archive_test(archiver={"keys_max": 4})
 async def test_compaction_advances_although_old_tombstones_fill_its_memory(scenario):
     log = await scenario.archive_on()
