@@ -589,9 +589,18 @@ def _abandon_refusal(state: ReplicaState, survey: UnitSurvey, goal: Goal) -> str
     for id_ in goal.units:
         if id_ in survey.answering:
             return f"unit {id_} answers: nothing to abandon"
+    # No unit can join a chain before these are abandoned, since no epoch can seal them.
+    blocking = {
+        id_
+        for segment in state.active.segments
+        if segment.end is None or segment.end > state.closed_until
+        for chain in segment.chains
+        if {*chain} <= {*goal.units}
+        for id_ in chain
+    }
     for segment in state.active.segments:
         for index, chain in enumerate(segment.chains):
-            if segment.end is None or not chain or not {*chain} <= {*goal.units}:
+            if {*chain} <= blocking or not {*chain} <= {*goal.units}:
                 continue
             for unit in state.active.units:
                 key = (unit.id, unit.incarnation)

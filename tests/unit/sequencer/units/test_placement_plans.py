@@ -20,9 +20,10 @@ from corfu.sequencer.state.model import (
     ReplicaState,
 )
 from corfu.sequencer.units.pins import pinned_units
-from corfu.sequencer.units.planner import UnitSurvey, changes, plan, rebuilds
+from corfu.sequencer.units.planner import UnitSurvey, changes, plan, preview_goal, rebuilds
 from corfu.types import Incarnation, Offset
 from tests.size import some
+from tests.unit.sequencer.state.test_goals import goal
 from tests.unit.sequencer.state.test_machine import LEADER, activated, chains, fresh, good
 from tests.unit.sequencer.units.test_planner import (
     chains_of,
@@ -69,6 +70,17 @@ def test_exchange_changes_old_segment_only_after_both_rebuilds():
     assert not changes(state, plan(state, survey(), LEADER))
     state = step(rebuilt(state, second), survey())
     assert chains_of(state.active) == [chains((1, 2, 6), (4, 5, 3))]
+
+
+@pytest.mark.rule("abandoned-by-name")
+def test_open_chain_can_be_abandoned_although_a_rebuilt_unit_waits_to_join_its_old_chain():
+    state = rebuild_all(step(moved(activated(fresh()), EXCHANGE), survey(dead=(3, 4, 5))))
+    assert chains_of(state.active) == [chains((1, 2), (6,)), chains((1, 2, 6), (4, 5, 3))]
+    # Unit 3 can join the old chain only in a new epoch, which must seal unit 1, 2 or 6.
+    gone = survey(dead=(1, 2, 6), keep=(1, 2, 6))
+    preview = preview_goal(state, gone, goal(9, GoalKind.ABANDON_CHAIN, 1, 2, 6), LEADER)
+    assert preview.refusal is None
+    assert "LOST: all entries of chain 6 at offsets 0 to 99" in preview.steps
 
 
 def test_exchange_waits_while_a_head_is_in_doubt():
