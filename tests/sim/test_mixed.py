@@ -18,6 +18,7 @@ from tests.sim.harness import passing_run
 from tests.size import sized
 
 MIXED = SeedChoices("both", (), mixed=True)
+FAILED_ONCE = (5000238, 5000264, 5001844, 5001987, 5002270)
 
 
 def features_in(options):
@@ -78,6 +79,6 @@ def test_cluster_with_all_features_serves_the_clients_of_each():
 
 @pytest.mark.long
 @pytest.mark.timeout(600)
-@pytest.mark.parametrize("seed", range(sized(5, 5, 100)))
+@pytest.mark.parametrize("seed", [*range(sized(5, 5, 100)), *FAILED_ONCE])
 def test_mixed_seed_breaks_no_rule(seed):
     passing_run(seed, MIXED.options(seed))

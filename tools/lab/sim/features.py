@@ -193,6 +193,8 @@ def _with_transactions(options: Options, seed: int) -> Options:
         archive_append_gap_s=1.0,
         archive_read_gap_s=3.0,
         archivers=min(2, options.archivers),
+        # Tables have hundreds of keys. With four per pass, the final purge would take minutes.
+        archiver=structs.replace(options.archiver, keys_max=max(50, options.archiver.keys_max)),
         transact_gap_s=2 * options.transact_gap_s,
         # The checks scan the archive many times, and a scan may need a request for each record.
         settle_s=max(options.settle_s, 360.0),

@@ -11,6 +11,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
+from corfu.client.gateway_level import LARGE_LEVEL
 from corfu.gateway.pulsar.errors import PulsarError, ServerError
 from corfu.gateway.pulsar.wire import (
     ACK_CUMULATIVE,
@@ -216,7 +217,9 @@ class SimProducer(PulsarClient):
         for sequence_id in itertools.islice(self._sequence_ids, self._rng.randint(1, 3)):
             messages.append(Sent(self.name, sequence_id, self._last_of_key.get(key, -1)))
             self._last_of_key[key] = sequence_id
-        return messages, batch_body(messages, key, is_large=self._rng.random() < _LARGE_SHARE)
+        allows_large = self._world.options.gateway_level >= LARGE_LEVEL
+        is_large = self._rng.random() < _LARGE_SHARE and allows_large
+        return messages, batch_body(messages, key, is_large=is_large)
 
     def _send(self, connection: PulsarTransport, messages: list[Sent], body: bytes) -> None:
         first, count = messages[0].sequence_id, len(messages)
