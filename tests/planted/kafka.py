@@ -234,7 +234,10 @@ BUGS = (
         broken="Retention ignores the gateways' trim limit.",
         edits=(
             edit(
-                RetentionManager, "_trim", ("current_holds(context).allowed(mark)", "planted(mark)")
+                RetentionManager,
+                "_trim",
+                ("current_holds(context).allowed(mark)", "planted(mark)"),
+                ("current_holds(context).allowed(min(", "planted(min("),
             ),
         ),
         options=gateway_options("short_retention"),
