@@ -86,7 +86,7 @@ def test_chains_are_alike_where_no_bug_is_planted(planted: ModuleType) -> None:
     [
         "another-id-confirmed",
         "answered-before-the-commit",
-        "offered-entry-held",
+        "offered-entry-stored",
         "shown-before-the-commit",
         "shown-below-a-mark",
         "stored-below-a-mark",
