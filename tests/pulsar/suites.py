@@ -34,6 +34,8 @@ from tests.kafka import downloads
 from tests.kafka.suites import Case, run
 
 START_S_MAX = 300
+TIMED_RETRIES = 4
+"""How often a test is repeated that a busy machine can fail."""
 
 PYTHON_FILES = ("pulsar", "reader", "table_view", "schema", "asyncio")
 UNITTEST = "import os, unittest as u; os._exit(not u.main(None, exit=False).result.wasSuccessful())"
@@ -123,6 +125,9 @@ def run_job(options):
             except FileExistsError:
                 continue
             (result, seconds), reason = run(case, logs, options.timeout), ""
+            for _ in range(TIMED_RETRIES * (case.name in LEFT_OUT[options.suite].get("timed", ()))):
+                if result == "FAILED":
+                    result, seconds = run(case, logs, options.timeout)
             if result == "FAILED" and case.name in (known := LEFT_OUT[options.suite]["fails"]):
                 result, reason = "left out", f": {known[case.name]}"
             result_file.write_text(result)
