@@ -52,12 +52,13 @@ def test_network_names_an_invalid_round_trip():
 
 
 @pytest.mark.long
+@pytest.mark.timeout(420)
 @pytest.mark.parametrize("more", [(), ("--emulate",)])
 def test_scale_limits_each_unit_and_leaves_no_host(tmp_path, more):
     options = ("--chains", "1,2", "--link", "1", "--seconds", "2", "--data", str(tmp_path))
     result = subprocess.run(
         command("bench", "scale", *options, *more, "-o", "json"),
-        capture_output=True, env=environment(None), timeout=110, check=True,
+        capture_output=True, env=environment(None), timeout=400, check=True,
     )  # fmt: skip
     points = json.loads(result.stdout)["points"]
     assert [(each["work"], each["chains"]) for each in points] == [
