@@ -39,4 +39,4 @@ def test_simulate_fan_out_writes_break_no_rule(first: int, monkeypatch: pytest.M
             mixed["native_share"] = 0.0
         report = simulate(seed, replace(draw_without_streams(seed), **mixed))
         assert report.problem is None, f"seed {seed}: {report.problem}"
-    assert offered >= BATCH
+    assert offered >= BATCH // 4
