@@ -39,6 +39,9 @@ _READ_WAIT_MS = 100
 
 _GROUPS_PER_SCAN_MAX = 128
 
+_ADVANCE_ROUNDS_MAX = 16
+"""Bounded, because a directory at its limit of ranges may drop the same update each time."""
+
 _RECENT_S, _RECENT_OFFSETS = 60.0, 1 << 18
 """How far back the reader of a member that keeps up can be."""
 
@@ -143,9 +146,17 @@ def _batches(context: TermContext, names: Iterable[str]) -> Iterator[list[GroupS
 
 
 async def _advance_cursors(context: TermContext, groups: Sequence[GroupSessions]) -> None:
-    """Replicate the result of the scans, so that it survives a failover."""
-    for command in context.core.group_handler.cursor_advances(groups):
-        await context.decide(command)
+    """Replicate the result of the scans, so that it survives a failover.
+
+    A command does not apply to slots whose owner has changed meanwhile, so they need another.
+    """
+    for _ in range(_ADVANCE_ROUNDS_MAX):
+        is_complete = True
+        for command in context.core.group_handler.cursor_advances(groups):
+            is_complete = False
+            await context.decide(command)
+        if is_complete:
+            return
 
 
 async def _scan_forward(context: TermContext, groups: Sequence[GroupSessions], end: Offset) -> bool:

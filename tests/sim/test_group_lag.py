@@ -8,6 +8,7 @@ import pytest
 import corfu
 from corfu.messages import Read, ReadFiltered
 from corfu.sequencer.leader.context import TermContext
+from corfu.sequencer.state.groups import ChangeRanges
 from corfu.tools.cli.group_client import GroupClient
 from tests.sim.test_member import join, produce, rest, simulated
 from tests.size import sized
@@ -83,6 +84,33 @@ def test_trim_waits_for_a_scan_that_units_answer_late_and_without_filters(monkey
         assert await rest(log) == [1]
 
     monkeypatch.setattr(TermContext, "ask", ask_unless_ignored)
+    run()
+
+
+@pytest.mark.rule("scan-before-trim")
+def test_group_survives_a_trim_whose_scan_ends_while_its_slots_change_owners(monkeypatch):
+    decide, scanned, changed = TermContext.decide, asyncio.Event(), asyncio.Event()
+
+    async def decide_late(context, command):
+        if isinstance(command, ChangeRanges):
+            scanned.set()
+            await changed.wait()
+        return await decide(context, command)
+
+    @simulated
+    async def run(log, world):
+        assert await rest(log) == []
+        await write_other(log)
+        monkeypatch.setattr(TermContext, "decide", decide_late)
+        trim = asyncio.create_task(log.trim(corfu.LATEST))
+        await scanned.wait()
+        async with join(log):
+            pass
+        changed.set()
+        assert await trim == 20
+        await produce(log, [1])
+        assert await rest(log) == [1]
+
     run()
 
 
