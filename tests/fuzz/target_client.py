@@ -179,8 +179,7 @@ class ClientTarget:
         if waiting and self._draw() < 0.8:
             datagram = self._addressed(datagram, list(waiting))
         asks, whole, refused = len(waiting), self.link.counters.messages_in, drops["body"]
-        assert self.datagrams.receive is not None
-        self.datagrams.receive(datagram, REPLICAS[int(self._draw() * len(REPLICAS))])
+        self._receive(datagram, REPLICAS[int(self._draw() * len(REPLICAS))])
         stages.refused(kind, drops["body"] - refused)
         stages.datagrams += 1
         stages.decoded += self.link.counters.messages_in - whole
@@ -195,6 +194,15 @@ class ClientTarget:
             check_link(self.link)
             if len(self._loop.pending()) > TASKS_MAX:
                 raise BrokenRuleError(f"{len(self._loop.pending())} tasks")
+
+    def _receive(self, datagram: bytes, sender: Address) -> None:
+        """Deliver as a callback of the loop would, since a reply may start a task."""
+        assert self.datagrams.receive is not None
+        asyncio.events._set_running_loop(self._loop)
+        try:
+            self.datagrams.receive(datagram, sender)
+        finally:
+            asyncio.events._set_running_loop(None)
 
     def _pass(self, wait: Coroutine[object, object, None]) -> None:
         # Not `run`, which would immediately raise a task's exception that another task is about to
