@@ -6,6 +6,7 @@ from dataclasses import replace
 
 import pytest
 
+from corfu.storage_units import writes
 from corfu.tools.lab.sim.draw import draw, draw_without_keys
 from corfu.tools.lab.sim.options import KEY_KINDS, KEY_STEPS, KEYS
 from corfu.tools.lab.sim.seed import simulate
@@ -46,6 +47,22 @@ def test_simulate_replies_to_unverified_addresses_amplify_at_most_threefold(keys
     report = simulate(seed, key_options("from_nowhere", keys=keys, native_share=0.5, **busy))
     assert report.problem is None
     assert report.faults["from_nowhere"]
+
+
+@pytest.mark.more
+@pytest.mark.rule("three-times-at-most")
+def test_duplicates_within_a_chain_count_as_amplification_only_if_a_unit_sends_them(monkeypatch):
+    options = key_options("from_nowhere", keys="half-way", units_per_chain=3, native_share=0.0)
+    duplicating = replace(options, network=replace(options.network, duplicate=0.9))
+    assert simulate(0, duplicating).problem is None
+
+    forward = writes._forward_or_reply
+
+    def forward_repeatedly(message, position, client):
+        return forward(message, position, client) * (1 if position.next is None else 5)
+
+    monkeypatch.setattr(writes, "_forward_or_reply", forward_repeatedly)
+    assert "three-times" in simulate(0, options).problem
 
 
 @pytest.mark.more

@@ -7,10 +7,13 @@ which means that it accepted the datagram.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections import Counter
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
+from typing import get_args
 
-from corfu.codec import NO_CLUSTER, decode_untrusted
+from corfu.codec import HEADER_BYTES, NO_CLUSTER, decode_body, decode_untrusted
+from corfu.messages import KIND_OF, Deliver, FillList, Forward
 from corfu.runtime.driver import Driver
 from corfu.types import Address
 
@@ -32,6 +35,10 @@ _ENCRYPTED_MAGIC = b"\xc0\xf5"
 _TO_SERVER, _TO_CLIENT, _CONTROL = 0x10, 0x11, 0x12
 _PLAINTEXT_FRAMES = ((241, b"\xfe"), (242, b""))
 """The two frames that are never encrypted, as (kind, first byte of the payload)."""
+
+_Forwarded = Forward | Deliver | FillList
+"""Messages between servers whose reply goes to a client."""
+_FORWARDED_KINDS = frozenset(KIND_OF[each] for each in get_args(_Forwarded))
 
 
 def key_name_of(datagram: bytes) -> bytes:
@@ -81,6 +88,8 @@ class LinkAuditor:
         self._originals: dict[bytes, _Original] = {}
         self._refusing: dict[tuple[Address, bytes], SimDisk] = {}
         self._allowance: dict[Address, int] = {}
+        self._in_flight: Counter[tuple[Address, _Forwarded]] = Counter()
+        """Messages on behalf of silent addresses that have not yet reached their server."""
         self._translated: set[tuple[Address, Address]] = set()
         """Address pairs whose cookie may have been delivered over a rewritten path, as with NAT."""
 
@@ -117,6 +126,8 @@ class LinkAuditor:
                 self._fail(f"nonce: {source} encrypted two plaintexts with one key and nonce")
         elif self._requires_encryption(source) and not _may_be_plaintext(data):
             self._fail(f"plain: {source} sent a frame of kind {data[3]} to {target} unencrypted")
+        for message, _size in self._forwarded_for_silent_addresses(data):
+            self._in_flight[target, message] += 1
         if target in self._allowance:
             self._allowance[target] -= len(data)
             if self._allowance[target] < 0:
@@ -129,6 +140,7 @@ class LinkAuditor:
         """Deliver a datagram, and check that the receiver accepted it only if it was valid."""
         driver = getattr(receive, "__self__", None)
         assert isinstance(driver, Driver)
+        self._credit_duplicates(target, data)
         name = key_name_of(data)
         original = self._originals.get(_key_and_nonce(data))
         frames = _frames_in(driver)
@@ -154,6 +166,30 @@ class LinkAuditor:
             original.accepted = True
         elif self._requires_encryption(target):
             self._fail(f"plain: {target} accepted an unencrypted datagram from {source}")
+
+    def _credit_duplicates(self, target: Address, data: bytes) -> None:
+        """Count the network's copy of a forwarded request as bytes sent in its client's name.
+
+        Without encryption, a unit cannot tell it from a retransmission, which it must answer.
+        Messages that a server itself sends twice get no credit.
+        """
+        for message, size in self._forwarded_for_silent_addresses(data):
+            if self._in_flight[target, message]:
+                self._in_flight[target, message] -= 1
+            else:
+                self._allowance[message.client] += 3 * size
+
+    def _forwarded_for_silent_addresses(self, data: bytes) -> Iterator[tuple[_Forwarded, int]]:
+        """Yield a plaintext datagram's messages on behalf of silent addresses, with their sizes."""
+        if not self._allowance or key_name_of(data) != PLAINTEXT:
+            return
+        for frame in decode_untrusted(data).frames:
+            if frame.kind in _FORWARDED_KINDS and frame.fragments == 1:
+                body = frame.payload
+                message = decode_body(frame.kind, frame.request, frame.epoch, frame.offset, body)
+                assert isinstance(message, _Forwarded)
+                if message.client in self._allowance:
+                    yield message, HEADER_BYTES + len(body)
 
     def _find_violation(self, original: _Original, source: Address, target: Address) -> str | None:
         """Return the rule that forbids accepting an encrypted datagram, or None."""
