@@ -589,8 +589,8 @@ def _abandon_refusal(state: ReplicaState, survey: UnitSurvey, goal: Goal) -> str
     for id_ in goal.units:
         if id_ in survey.answering:
             return f"unit {id_} answers: nothing to abandon"
-    # No unit can join a chain before these are abandoned, since no epoch can seal them.
-    blocking = {
+    # A new epoch must seal each open chain, so no unit can join until these units are abandoned.
+    unsealable_units = {
         id_
         for segment in state.active.segments
         if segment.end is None or segment.end > state.closed_until
@@ -600,7 +600,7 @@ def _abandon_refusal(state: ReplicaState, survey: UnitSurvey, goal: Goal) -> str
     }
     for segment in state.active.segments:
         for index, chain in enumerate(segment.chains):
-            if {*chain} <= blocking or not {*chain} <= {*goal.units}:
+            if {*chain} <= unsealable_units or not {*chain} <= {*goal.units}:
                 continue
             for unit in state.active.units:
                 key = (unit.id, unit.incarnation)

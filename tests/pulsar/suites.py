@@ -125,9 +125,10 @@ def run_job(options):
             except FileExistsError:
                 continue
             (result, seconds), reason = run(case, logs, options.timeout), ""
-            for _ in range(TIMED_RETRIES * (case.name in LEFT_OUT[options.suite].get("timed", ()))):
-                if result == "FAILED":
-                    result, seconds = run(case, logs, options.timeout)
+            retries = TIMED_RETRIES if case.name in LEFT_OUT[options.suite].get("timed", ()) else 0
+            while result == "FAILED" and retries:
+                retries -= 1
+                result, seconds = run(case, logs, options.timeout)
             if result == "FAILED" and case.name in (known := LEFT_OUT[options.suite]["fails"]):
                 result, reason = "left out", f": {known[case.name]}"
             result_file.write_text(result)
