@@ -12,7 +12,7 @@ from contextlib import aclosing
 from typing import Any, NoReturn, TypeVar
 
 from corfu.errors import UsageError
-from corfu.runtime.event_loop import call_soon_if_open
+from corfu.runtime.event_loop import call_soon_if_open, retrieve_error
 
 T = TypeVar("T")
 
@@ -119,9 +119,8 @@ async def _step(chunks: AsyncGenerator[T, None], stepped: asyncio.Event) -> T | 
 
 def _on_done(step: asyncio.Task[T], stepped: asyncio.Event) -> None:
     stepped.set()
-    if not step.cancelled():
-        # The next call raises the error. If there is none, asyncio need not log it.
-        step.exception()
+    # The next call raises the error. If there is none, asyncio need not log it.
+    retrieve_error(step)
 
 
 async def _wait(event: asyncio.Event, seconds: float | None) -> None:

@@ -57,7 +57,7 @@ from corfu.entry_ids import EntryIds
 from corfu.errors import AppendError, AppendUnknownError, CorfuError, NotAppendedError, UsageError
 from corfu.labels import HEADERS_BYTES_MAX, encode_new_headers, slot_of
 from corfu.large import LargeAppend
-from corfu.runtime.event_loop import background_task
+from corfu.runtime.event_loop import background_task, shielded
 from corfu.runtime.loggers import LOG
 from corfu.stats import AppendStats, ThroughputCounter
 from corfu.types import EntryId, Offset, Position
@@ -434,7 +434,7 @@ class Appender:
         while self._unsettled_bytes >= self._settings.queue_bytes_max:
             if self._room is None:
                 self._room = asyncio.get_running_loop().create_future()
-            await asyncio.shield(self._room)
+            await shielded(self._room)
 
     async def close(self, timeout_s: float) -> None:
         """Wait up to `timeout_s` for queued and in-flight appends, then fail the rest.

@@ -28,6 +28,7 @@ from corfu.errors import (
     WireError,
 )
 from corfu.messages import EVERY_START, ReadArchive, SeekArchive
+from corfu.runtime.event_loop import retrieve_error
 from corfu.runtime.loggers import LOG
 from corfu.types import Offset, State, StreamId
 
@@ -299,6 +300,6 @@ class _Scan:
 
 
 def _discard(task: asyncio.Future[ArchiveResult]) -> None:
-    if not task.cancel() and not task.cancelled():
+    if not task.cancel():
         # The result is not needed, and neither is its error.
-        task.exception()
+        retrieve_error(task)

@@ -30,7 +30,7 @@ from corfu.messages import (
     TailIs,
 )
 from corfu.ports import Clock, DeniedError, Network, OtherClusterError, UnansweredError
-from corfu.runtime.event_loop import background_task
+from corfu.runtime.event_loop import background_task, shielded
 from corfu.runtime.loggers import LOG
 from corfu.types import Address, ClusterId, Epoch, Offset
 
@@ -106,7 +106,7 @@ class SharedRound(Generic[T]):
         if self._next is None:
             self._next = background_task(asyncio.get_running_loop(), self._begin())
         # Cancelling one caller must not cancel the others.
-        return await asyncio.shield(self._next)
+        return await shielded(self._next)
 
     def cancel(self) -> None:
         """Cancel the current and the next run, and with them all waiting callers."""

@@ -19,6 +19,7 @@ from corfu.client.write import Writer
 from corfu.entry_ids import EntryIds
 from corfu.errors import AppendError, NotAppendedError, UnavailableError
 from corfu.large import PART_HEADERS, LargeAppend
+from corfu.runtime.event_loop import shielded
 from corfu.types import Offset, Position
 
 _TRIES = 3
@@ -141,7 +142,7 @@ class LargeWriter:
 
 async def _offset_of(part: asyncio.Future[Position]) -> Offset:
     try:
-        return (part.result() if part.done() else await asyncio.shield(part)).offset
+        return (await shielded(part)).offset
     except AppendError as error:
         # Parts without a main entry are never delivered, whatever became of this one.
         raise NotAppendedError(f"a part of the large append failed: {error}") from error

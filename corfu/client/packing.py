@@ -33,6 +33,7 @@ from corfu.labels import (
 )
 from corfu.layout import Layout
 from corfu.messages import Shape
+from corfu.runtime.event_loop import retrieve_error, shielded
 from corfu.types import Digest, EntryId, Offset, Position, RequestId, StreamId, Token
 
 AnyRecord = bytes | NewRecord
@@ -279,24 +280,19 @@ def awaited(future: asyncio.Future[Position], number: int) -> Generator[object, 
     if not future.done():
         try:
             # Shield the future: the call's other records have their own waiters.
-            yield from asyncio.shield(future).__await__()
+            yield from shielded(future).__await__()
         except AppendError as error:
             # Each waiter gets its own exception below, so that they do not share a traceback.
             error.__traceback__ = None
         except asyncio.CancelledError:
             # The waiter cancelled, so do not log a later error as never retrieved.
-            future.add_done_callback(_retrieve)
+            future.add_done_callback(retrieve_error)
             raise
     failure = future.exception()
     if isinstance(failure, AppendError):
         raise type(failure)(str(failure))
     offset, index = future.result()
     return tuple.__new__(Position, (offset, index + number))
-
-
-def _retrieve(future: asyncio.Future[Position]) -> None:
-    if not future.cancelled():
-        future.exception()
 
 
 def data_of(calls: Sequence[Call]) -> list[bytes]:

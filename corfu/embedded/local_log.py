@@ -32,7 +32,7 @@ from corfu.log import Log
 from corfu.messages import GuardedInfo, GuardedKind, MemberId
 from corfu.ports import DiskWorker
 from corfu.runtime.committer import Committer
-from corfu.runtime.event_loop import background_task
+from corfu.runtime.event_loop import background_task, shielded
 from corfu.stats import AppendStats, ThroughputCounter
 from corfu.types import Offset, Position, State, StreamId
 
@@ -205,7 +205,7 @@ class LocalBackend(Backend):
                 # An earlier one that timed out or was cancelled may still be in this batch.
                 batch = self._batch
                 while batch and self._batch is batch and not self._stopped:
-                    await asyncio.shield(self._progress)
+                    await shielded(self._progress)
                 await condition.advance(self.known.tail, deadline)
             if self._stopped or self._closing:
                 raise NotAppendedError("the log was closed")
@@ -241,7 +241,7 @@ class LocalBackend(Backend):
     async def drain(self) -> None:
         """See `Backend`."""
         while self._queue.packed >= _QUEUE_BYTES_MAX:
-            await asyncio.shield(self._progress)
+            await shielded(self._progress)
 
     def _spawn(self, work: Coroutine[object, object, None]) -> None:
         task = background_task(self._loop, work)
@@ -440,7 +440,7 @@ class LocalBackend(Backend):
         while end is None or at < end:
             mark, tail = self.known
             if at >= tail:
-                await asyncio.shield(self._progress)
+                await shielded(self._progress)
                 yield []
                 continue
             if at < mark:

@@ -31,6 +31,7 @@ from corfu.messages import (
     not_guarded_refusal,
 )
 from corfu.ports import Disk, DiskWorker
+from corfu.runtime.event_loop import shielded
 from corfu.types import Offset, StreamId
 
 STREAMS_NAME = "streams"
@@ -146,7 +147,7 @@ class LocalNames:
             doing = f"creating the stream {new[0]!r}"
             try:
                 async with asyncio.timeout_at(deadline):
-                    error = await asyncio.shield(self._writing or self._write())
+                    error = await shielded(self._writing or self._write())
             except TimeoutError:
                 why = "the disk did not answer in time"
                 raise UnavailableError(f"{doing}: {why}", "unknown") from None

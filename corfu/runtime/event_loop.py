@@ -82,3 +82,25 @@ def retrieve_error(future: asyncio.Future[T]) -> None:
     """Done callback for a future whose waiters may all have left, so that asyncio logs nothing."""
     if not future.cancelled():
         future.exception()
+
+
+async def shielded(future: asyncio.Future[T]) -> T:
+    """Return the result of a future that must continue if the caller is cancelled.
+
+    Once a caller has been cancelled, Python 3.14's `asyncio.shield` logs the future's error even if
+    another caller handles it. Here, as with any future, only an unretrieved error is logged.
+    """
+    if not future.done():
+        waiter = future.get_loop().create_future()
+
+        def wake(_: asyncio.Future[T]) -> None:
+            retrieve_error(future)
+            if not waiter.done():
+                waiter.set_result(None)
+
+        future.add_done_callback(wake)
+        try:
+            await waiter
+        finally:
+            future.remove_done_callback(wake)
+    return future.result()

@@ -62,6 +62,7 @@ from corfu.labels import (
     encode_headers,
     first_slot,
 )
+from corfu.runtime.event_loop import shielded
 from corfu.types import Offset, State
 
 from .archive_watch import skip_uncounted, watch_archive
@@ -503,7 +504,7 @@ class Broker:
         for time_us in list(self._in_flight):
             if (sent := self._in_flight.get(time_us)) is not None:
                 sent.done = sent.done or asyncio.get_running_loop().create_future()
-                await asyncio.shield(sent.done)
+                await shielded(sent.done)
 
     def _on_applied(self, applied: AppliedEntry) -> None:
         value = applied.value

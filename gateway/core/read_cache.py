@@ -43,6 +43,7 @@ from corfu.gateway.state.partitions import (
 from corfu.gateway.state.topics import Topic
 from corfu.labels import Columns, decode_columns, summary_of
 from corfu.large import is_main
+from corfu.runtime.event_loop import shielded
 from corfu.types import Offset, State
 
 from .archived_partitions import ArchivedPartitions, PageRequest
@@ -395,7 +396,7 @@ class ReadCache:
 
     async def _load_one(self, led: LedPartition, extent: Extent) -> None:
         self.load([(led, extent)])
-        if not await asyncio.shield(self._pending_reads[_cache_key(led.key, extent)]):
+        if not await shielded(self._pending_reads[_cache_key(led.key, extent)]):
             raise RefusedError(Code.KAFKA_STORAGE_ERROR)
 
     async def _read_loop(self) -> None:

@@ -21,7 +21,7 @@ from corfu.client.log_client import LogClient
 from corfu.client.value import Value
 from corfu.gateway.core.chunks import CACHE_BYTES, CHUNK_BYTES, ChunkStore, scan_kept
 from corfu.messages import NamedStream
-from corfu.runtime.event_loop import background_task, retrieve_error
+from corfu.runtime.event_loop import background_task, retrieve_error, shielded
 from corfu.stream_records import RecordSelector, StreamRecord
 from corfu.types import Offset, State, StreamId
 
@@ -95,7 +95,7 @@ class ChunkCache(ChunkStore[Chunk]):
             load = self._loads[key] = background_task(asyncio.get_running_loop(), loading)
             # If all readers have left, the next one repeats the load and gets its error.
             load.add_done_callback(retrieve_error)
-        return await asyncio.shield(load)
+        return await shielded(load)
 
     async def follow(self, stream: NamedStream, start: Offset) -> AsyncGenerator[Offset, None]:
         """Cache a stream's entries as they are appended. Yield the end of each new chunk."""

@@ -20,7 +20,7 @@ from corfu.client.log_client import LogClient
 from corfu.client.value import Value
 from corfu.gateway.core.chunks import CACHE_BYTES, CHUNK_BYTES, ChunkStore, scan_kept
 from corfu.messages import NamedStream
-from corfu.runtime.event_loop import background_task, retrieve_error
+from corfu.runtime.event_loop import background_task, retrieve_error, shielded
 from corfu.types import Offset, Position, State
 
 from .batches import BatchDecoder, ForeignRecord, StoredBatch
@@ -106,7 +106,7 @@ class BatchCache(ChunkStore[BatchChunk]):
             load = self._loads[range_] = _Load(task)
         load.waiters += 1
         try:
-            return await asyncio.shield(load.task)
+            return await shielded(load.task)
         finally:
             load.waiters -= 1
             if not load.waiters:

@@ -14,7 +14,7 @@ from corfu.errors import UsageError
 from corfu.gateway.core.membership import GatewayMembership, live_gateways
 from corfu.labels import slot_of
 from corfu.messages import CUT_OFF_SUFFIX, MEMBER_LABEL_MAX, PULSAR_GROUP, MemberStatus
-from corfu.runtime.event_loop import background_task, retrieve_error
+from corfu.runtime.event_loop import background_task, retrieve_error, shielded
 
 from .errors import not_ready
 
@@ -85,7 +85,7 @@ class TopicOwnership:
             listing = live_gateways(self._log, self._log._deadline(_WAIT_S), PULSAR_GROUP)
             self._listing = background_task(asyncio.get_running_loop(), listing)
             self._listing.add_done_callback(retrieve_error)
-        return await asyncio.shield(self._listing)
+        return await shielded(self._listing)
 
     async def find(self, stream: str) -> GatewayUrls:
         """Return the URLs of a topic's owner, after waiting for a failover or handover to finish.

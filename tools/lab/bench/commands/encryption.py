@@ -19,6 +19,7 @@ from typing import Any
 
 import click
 
+from corfu.runtime.event_loop import shielded
 from corfu.runtime.serving import new_loop
 from corfu.tools.cli.failure import STATUS_HELP, CommandError, Status
 from corfu.tools.cli.options import own_key, use_key
@@ -132,7 +133,7 @@ async def _run_alternately(
     with first_interrupt() as stop:
         working = asyncio.get_running_loop().run_in_executor(None, work)
         try:
-            await asyncio.shield(working)
+            await shielded(working)
         finally:
             # Wait for the thread, because the clusters must outlive the last turn.
             interrupted = stop.is_set()
