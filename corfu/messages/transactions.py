@@ -38,6 +38,9 @@ MIRROR_REGISTRY = "mirror:.targets"
 QUEUE_PREFIX = "queue:"
 """With a work queue's name, the name of its table. A trim or a retention cannot make that wrong."""
 
+QUEUE_GROUP_SUFFIX = ".queue"
+"""With a work queue's name, the name of its group, whose slots are hashes of positions."""
+
 KINESIS_PREFIX, PULSAR_PREFIX = "kinesis:", "pulsar:"
 """The prefixes of the tables in which those gateways store their state."""
 

@@ -12,17 +12,18 @@ from typing import TYPE_CHECKING, NamedTuple
 from corfu.client.directory import checked_name
 from corfu.client.group_connection import GroupConnection
 from corfu.errors import ChangedError, UsageError
+from corfu.messages import QUEUE_GROUP_SUFFIX
 from corfu.places import Edge, OnLost, Place, checked_integer
 from corfu.queues.jobs import JobBuffer, Outcomes
 from corfu.queues.membership import QueueMembership
 from corfu.queues.reading import QueueReader
-from corfu.queues.table import GROUP_SUFFIX, QueueTable
+from corfu.queues.table import QueueTable
 from corfu.runtime.event_loop import call_soon_if_open
 
 if TYPE_CHECKING:
     from corfu.log import Log
 
-_NAME_MAX = 249 - len(GROUP_SUFFIX)
+_NAME_MAX = 249 - len(QUEUE_GROUP_SUFFIX)
 _TRIES_MAX = 1_000_000
 
 
@@ -53,7 +54,7 @@ def queue_group(name: object) -> str:
     """Return the name of a queue's consumer group. Raises UsageError if `name` is invalid."""
     if isinstance(name, str) and len(name) > _NAME_MAX:
         raise UsageError(f"a queue's name may have {_NAME_MAX} characters, not {len(name)}")
-    return checked_name(name, "queue") + GROUP_SUFFIX
+    return checked_name(name, "queue") + QUEUE_GROUP_SUFFIX
 
 
 class WorkerContext:

@@ -10,8 +10,9 @@ from typing import TYPE_CHECKING
 
 from corfu.backend import KEPT, ScanRules
 from corfu.errors import TrimmedError
+from corfu.messages import QUEUE_GROUP_SUFFIX
 from corfu.places import OnLost
-from corfu.queues.table import GROUP_SUFFIX, until_available
+from corfu.queues.table import until_available
 from corfu.runtime.loggers import LOG
 from corfu.stream_records import StreamBatch, StreamRecord
 from corfu.types import Offset, Position
@@ -38,7 +39,7 @@ class QueueReader:
         self, start: Position, expected: Position
     ) -> AsyncGenerator[StreamBatch, None]:
         """Yield the records from `start` on. Warn if some from `expected` on may be missing."""
-        log, rules = self._log, ScanRules(group=self._name + GROUP_SUFFIX)
+        log, rules = self._log, ScanRules(group=self._name + QUEUE_GROUP_SUFFIX)
         await until_available(log, self._name, partial(log._check_granted, start.offset))
         while True:
             batches = log._read_streams(

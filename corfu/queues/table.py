@@ -43,9 +43,6 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
-GROUP_SUFFIX = ".queue"
-"""With a queue's name, the name of the consumer group of its workers."""
-
 
 class SlotsLostError(Exception):
     """A worker no longer owns its slots, so its transaction was not committed."""

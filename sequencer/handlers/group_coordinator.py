@@ -430,7 +430,7 @@ class GroupCoordinator:
         )
         if heartbeat.number < EXTENDED_NUMBER_MIN:
             return GroupHeartbeatReply(*fields)
-        empty = group.gaps.trimmed_without(owned, group.mapping.current)
+        empty = group.gaps.trimmed_without(owned, group.uses_stored_slots)
         return ExtendedHeartbeatReply(*fields, group.mapping, group.crashes.suspects(owned), empty)
 
     def _gives_leases(self) -> bool:

@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 from corfu.filters import ALL_SLOTS
-from corfu.messages import GROUP_SLOTS, RangeCursor, SlotMapping
+from corfu.messages import GROUP_SLOTS, RangeCursor
 from corfu.sequencer.state.groups import OwnedRange
 from corfu.types import OFFSET_MAX, Offset, Range
 
@@ -18,9 +18,9 @@ SLOT_BITS = ALL_SLOTS.bit_length()
 _SLOTS_PER_BIT = GROUP_SLOTS // SLOT_BITS
 
 
-def bits_of(slots: RangeCursor | OwnedRange, mapping: SlotMapping) -> int:
+def bits_of(slots: RangeCursor | OwnedRange, uses_stored_slots: bool) -> int:
     """Return the filter bits of the entries that may have records of a slot range."""
-    if mapping is SlotMapping.KEY:
+    if not uses_stored_slots:
         return ALL_SLOTS
     return (2 << (slots.end - 1) // _SLOTS_PER_BIT) - (1 << slots.first // _SLOTS_PER_BIT)
 
@@ -53,18 +53,22 @@ class GroupGaps:
         self._scanned = [nothing] * SLOT_BITS
         self._match = (OFFSET_MAX, 0)
         """The offset and the bits of the entry at which the latest forward scan stopped."""
-        self._cached: tuple[object, SlotMapping, Frontier] | None = None
+        self._cached: tuple[object, bool, Frontier] | None = None
 
-    def frontier(self, ranges: Sequence[OwnedRange], mapping: SlotMapping) -> Frontier:
+    def frontier(self, ranges: Sequence[OwnedRange], uses_stored_slots: bool) -> Frontier:
         """Return the lowest offset that may have a pending record, given the group's cursors."""
-        if self._cached is None or self._cached[0] is not ranges or self._cached[1] is not mapping:
-            self._cached = ranges, mapping, self._find_frontier(ranges, mapping)
+        if (
+            self._cached is None
+            or self._cached[0] is not ranges
+            or self._cached[1] is not uses_stored_slots
+        ):
+            self._cached = ranges, uses_stored_slots, self._find_frontier(ranges, uses_stored_slots)
         return self._cached[2]
 
-    def _find_frontier(self, ranges: Sequence[OwnedRange], mapping: SlotMapping) -> Frontier:
+    def _find_frontier(self, ranges: Sequence[OwnedRange], uses_stored_slots: bool) -> Frontier:
         lowest: dict[int, Offset] = {}
         for slots in ranges:
-            bits = bits_of(slots, mapping)
+            bits = bits_of(slots, uses_stored_slots)
             lowest[bits] = min(lowest.get(bits, OFFSET_MAX), slots.cursor.offset)
         starts = [OFFSET_MAX] * SLOT_BITS
         for bits, cursor in lowest.items():
@@ -104,14 +108,16 @@ class GroupGaps:
                 is_joined = known.start <= start <= known.end
                 self._trimmed[bit] = Range(known.start if is_joined else start, mark)
 
-    def trimmed_without(self, owned: Sequence[RangeCursor], mapping: SlotMapping) -> Range | None:
+    def trimmed_without(
+        self, owned: Sequence[RangeCursor], uses_stored_slots: bool
+    ) -> Range | None:
         """Return a range up to a trim mark that has no record of these slots, if it is of use."""
         end = self._trimmed[0].end
         if all(slots.cursor.offset >= end for slots in owned):
             return None
         bits = 0
         for slots in owned:
-            bits |= bits_of(slots, mapping)
+            bits |= bits_of(slots, uses_stored_slots)
         return Range(max(self._trimmed[bit].start for bit in each_bit(bits)), end)
 
 

@@ -43,6 +43,8 @@ class GroupSessions:
         self.members: dict[MemberId, MemberSession] = {}
         self.streams: frozenset[StreamId] = frozenset()
         """Set by `ConsumerGroupHandler.sessions`, since streams are stored by group name."""
+        self.of_queue = False
+        """Whether the members are the workers of a queue. It is set together with `streams`."""
         self.crashes = CrashTracker()
         self.gaps = GroupGaps()
         self.is_paused = False
@@ -78,9 +80,14 @@ class GroupSessions:
         return any(each.last and each.last[0].in_progress for each in self.members.values())
 
     @property
+    def uses_stored_slots(self) -> bool:
+        """Whether the slots that are stored in an entry tell which members need it."""
+        return self.mapping.current is SlotMapping.STORED and not self.of_queue
+
+    @property
     def frontier(self) -> Frontier:
         """The lowest offset that may have a record which the group has not processed."""
-        return self.gaps.frontier(self.table.ranges, self.mapping.current)
+        return self.gaps.frontier(self.table.ranges, self.uses_stored_slots)
 
     def target_of(self, member: MemberId) -> SlotRange:
         """Return the slots that a member should own now."""

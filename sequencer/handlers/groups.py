@@ -15,6 +15,7 @@ from corfu.messages import (
     CUT_OFF_SUFFIX,
     GATEWAY_GROUPS,
     GROUP_STREAMS_MAX,
+    QUEUE_GROUP_SUFFIX,
     STANDBY_SUFFIX,
     GetGroup,
     GetGroupMapping,
@@ -152,6 +153,7 @@ class ConsumerGroupHandler:
         group = self._current_coordinator.group(found[0])
         if group is not None and not group.streams:
             group.streams = frozenset(found[1])
+            group.of_queue = name.endswith(QUEUE_GROUP_SUFFIX)
         return group
 
     def cursor_advances(self, groups: Iterable[GroupSessions]) -> Iterable[ChangeRanges]:

@@ -17,7 +17,7 @@ from typing import NamedTuple
 from corfu.chain_span import ChainSpan, spans_of
 from corfu.config import PART_BYTES_MAX
 from corfu.filters import ALL_SLOTS, Filter, streams_in
-from corfu.messages import FILTER_STREAMS_MAX, Entries, Read, ReadFiltered, SlotMapping
+from corfu.messages import FILTER_STREAMS_MAX, Entries, Read, ReadFiltered
 from corfu.sequencer.handlers.group_gaps import SLOT_BITS, each_bit
 from corfu.sequencer.handlers.group_sessions import GroupSessions
 from corfu.sequencer.handlers.groups import REPORT_WAIT_S
@@ -194,7 +194,7 @@ async def _scan_backward(context: TermContext, group: GroupSessions, mark: Offse
     """
     floor = Offset(max(context.state.trim_mark, group.frontier.offset, mark - _RECENT_OFFSETS))
     starts, end, width, bits = [mark] * SLOT_BITS, mark, _WINDOW_OFFSETS_MIN, ALL_SLOTS
-    by_key = group.mapping.current is SlotMapping.KEY
+    uses_stored_slots = group.uses_stored_slots
     while bits and end > floor:
         start = at = Offset(max(floor, end - width))
         window, unmatched = dict.fromkeys(each_bit(bits), start), bits
@@ -203,7 +203,7 @@ async def _scan_backward(context: TermContext, group: GroupSessions, mark: Offse
             if (found := await _read(context, Range(at, end), only, PART_BYTES_MAX)) is None:
                 return False
             for offset, entry in found.matches:
-                matched = bits if by_key else bits & entry.slots
+                matched = bits & entry.slots if uses_stored_slots else bits
                 window |= dict.fromkeys(each_bit(matched), Offset(offset + 1))
                 unmatched &= ~matched
             at = found.end

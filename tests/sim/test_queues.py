@@ -9,7 +9,7 @@ import corfu
 from corfu.messages import GROUP_SLOTS, SlotMapping
 from corfu.queues import session, state
 from corfu.queues.ranges import stored_ranges
-from corfu.queues.table import QueueTable
+from corfu.queues.table import QueueTable, SlotsLostError
 from corfu.tools.cli.group_client import GroupClient
 from corfu.tools.cli.queue_client import (
     find_queue,
@@ -44,6 +44,19 @@ def worker(log, **options):
 
 async def ack_all(queue):
     return [int(job.data) async for job in queue if job.ack() is None]
+
+
+async def ack_one_half(log):
+    """Finish the jobs of half the slots. The owner of the others leaves without claiming them."""
+
+    async def fail_to_claim(*_):
+        await asyncio.sleep(0.1)
+        raise SlotsLostError
+
+    other = worker(log)
+    other._context.table.claim = fail_to_claim
+    async with other, worker(log) as queue:
+        return await ack_all(queue)
 
 
 async def status_of(log):
@@ -190,6 +203,18 @@ async def test_rows_and_dead_letters_beyond_one_entry_take_several_writes(scenar
             job.reject("x" * 100)
     assert sorted(int(data) for data, _ in await letters_of(log)) == list(range(4000))
     assert len(await QueueTable(log, "q").rows()) == 2
+
+
+@pytest.mark.rule("scan-before-trim")
+@cluster_test
+async def test_leader_moves_no_cursor_past_jobs_whose_key_is_in_a_finished_slot(scenario):
+    log = await with_jobs(scenario, 20)
+    await log.stream("other").append(b"moves the tail")
+    first = await ack_one_half(log)
+    assert 0 < len(first) < 20
+    await asyncio.sleep(20)
+    async with worker(log) as queue:
+        assert sorted(first + await ack_all(queue)) == list(range(20))
 
 
 @cluster_test

@@ -8,11 +8,11 @@ from typing import NamedTuple
 
 from corfu.client.directory import nearest
 from corfu.client.log_client import LogClient
-from corfu.messages import QUEUE_PREFIX, GroupIs, GroupSummary
+from corfu.messages import QUEUE_GROUP_SUFFIX, QUEUE_PREFIX, GroupIs, GroupSummary
 from corfu.queues.context import queue_group
 from corfu.queues.ranges import UNSET, parked_records, stored_ranges
 from corfu.queues.state import Unfinished
-from corfu.queues.table import GROUP_SUFFIX, QueueTable
+from corfu.queues.table import QueueTable
 from corfu.types import Position
 
 from .failure import CommandError, Status
@@ -51,7 +51,7 @@ class QueueStatus(NamedTuple):
         ranges = stored_ranges(rows)
         parked, _ = parked_records(rows, ranges)
         return cls(
-            group.name.removesuffix(GROUP_SUFFIX),
+            group.name.removesuffix(QUEUE_GROUP_SUFFIX),
             group,
             len(parked),
             sum(each.due > now for each in parked.values()),
@@ -78,7 +78,7 @@ class QueueStatus(NamedTuple):
 
 async def queue_of_group(log: LogClient, group: str) -> str | None:
     """Return the name of the queue whose workers form a group; None for an ordinary group."""
-    if (name := group.removesuffix(GROUP_SUFFIX)) in (group, ""):
+    if (name := group.removesuffix(QUEUE_GROUP_SUFFIX)) in (group, ""):
         return None
     table = await log._backend.find_guarded(QUEUE_PREFIX + name, log._deadline(None))
     return None if table is None else name
@@ -92,7 +92,7 @@ async def queue_names(log: LogClient) -> list[str]:
 
 async def queue_status(log: LogClient, group: GroupSummary, jobs_max: int = 0) -> QueueStatus:
     """Return the status of the queue of a group. The log keeps the queue's rows in memory."""
-    rows = await QueueTable(log, group.name.removesuffix(GROUP_SUFFIX), "skip").rows()
+    rows = await QueueTable(log, group.name.removesuffix(QUEUE_GROUP_SUFFIX), "skip").rows()
     return QueueStatus.of(group, rows, log._wall_time(), jobs_max)
 
 
@@ -123,7 +123,7 @@ async def is_half_removed(groups: GroupClient, name: str) -> bool:
 
 async def reset_queue(groups: GroupClient, info: GroupIs, to: Position, progress: Progress) -> None:
     """Forget a queue's outcomes, and have it deliver all records from `to` on."""
-    table = QueueTable(groups.log, info.summary.name.removesuffix(GROUP_SUFFIX), "skip")
+    table = QueueTable(groups.log, info.summary.name.removesuffix(QUEUE_GROUP_SUFFIX), "skip")
     await table.reset(to)
     # The group's new fence makes idle workers claim their slots again, and so find the reset.
     await groups.reset(info, to)

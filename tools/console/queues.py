@@ -8,8 +8,7 @@ from collections.abc import Awaitable, Callable, Sequence
 
 from corfu.client.log_client import LogClient
 from corfu.errors import CorfuError
-from corfu.messages import GroupSummary
-from corfu.queues.table import GROUP_SUFFIX
+from corfu.messages import QUEUE_GROUP_SUFFIX, GroupSummary
 from corfu.tools.cli.failure import CommandError
 from corfu.tools.cli.queue_client import QueueStatus, list_queues
 
@@ -39,7 +38,7 @@ class QueueMonitor:
         async with self._lock:
             if groups is None:
                 self.problem = "no leader responds"
-            elif not any(each.name.endswith(GROUP_SUFFIX) for each in groups):
+            elif not any(each.name.endswith(QUEUE_GROUP_SUFFIX) for each in groups):
                 self._queues, self.problem = [], ""
             elif time.monotonic() >= self._fresh_until:
                 began_cpu_s = time.process_time()
