@@ -20,6 +20,7 @@ from corfu.tools.mirror.state import (
 from corfu.tools.mirror.status import MirrorMonitor
 from tests.sim.archive import ArchiveScenario
 from tests.sim.test_archive_rules import lose_the_chain
+from tests.sim.test_queues import ack_all, ack_one_half, with_jobs, worker
 
 SHOP = MirrorSpec(("carts", "sold", "stock"), ("seller",), "")
 
@@ -259,3 +260,17 @@ async def test_monitor_finds_the_last_commit_far_behind_the_tail(east, west):
     assert (await MirrorMonitor(copy, lambda: 0).poll())[0].state == stored
     await Promotion(copy, "east").run()
     assert await phases() == [("east", "promoted", False)]
+
+
+@pytest.mark.rule("translate-exactly")
+@two_clusters
+async def test_promoted_queue_skips_no_job_although_the_copies_have_other_slots(east, west):
+    first = await ack_one_half(await with_jobs(east, 50))
+    assert 0 < len(first) < 50
+    async with running(east, west, MirrorSpec(("jobs",), ("q.queue",), "")):
+        await asyncio.sleep(5)
+    copy = await west.log()
+    _, (group,) = await Promotion(copy, "east").run()
+    async with worker(copy) as queue:
+        assert {*first, *await ack_all(queue)} == set(range(50))
+    assert "may repeat records" in group.problem

@@ -16,6 +16,7 @@ from corfu.messages import (
     DONE_PREFIX,
     GROUP_SLOTS,
     MIRROR_REGISTRY,
+    QUEUE_GROUP_SUFFIX,
     GetGroup,
     GetGroupMapping,
     GroupDone,
@@ -118,14 +119,16 @@ class Promotion:
         found = {} if group.is_translated else await self._find(wanted, state)
         if found is None:
             return PromotedGroup(name, False, "it is too far behind: its positions were deleted")
-        has_same_slots = group.has_same_slots
+        # A job's slot is a hash of its position, which differs here. A queue has no done rows.
+        is_queue = name.endswith(QUEUE_GROUP_SUFFIX) and not done
+        has_same_slots = group.has_same_slots and not is_queue
         if has_same_slots and any(each in log.directory.shapes for each in streams):
             if not group.is_translated:
                 await self._switch_to_key_mapping(name, streams, found[lowest])
             has_same_slots = await self._has_key_mapping(name)
         if not has_same_slots:
             cursors, done = ((0, GROUP_SLOTS, lowest),), {}
-            problem = "it may repeat records, because its keys have other slots here"
+            problem = "it may repeat records, because they have other slots here"
         elif state.is_in_history:
             # Also without done rows: compaction may have removed all that were due.
             problem = "it may repeat records, because the mirror was reading the source's archive"
