@@ -149,8 +149,9 @@ Modes:
             finish within 10 virtual seconds.
   both      Let each seed choose one of the two.
 
-A seed always produces the same run. Exit status 1 means that a rule was violated. The first
-failing seed is then shrunk to the fewest faults, machines and settings that still fail.
+With the same version of Python, a seed always produces the same run. Exit status 1 means that a
+rule was violated. The first failing seed is then shrunk to the fewest faults, machines and
+settings that still fail.
 
 {STATUS_HELP}"""
 )
