@@ -12,7 +12,7 @@ from contextlib import aclosing
 from typing import Any, NoReturn, TypeVar
 
 from corfu.errors import UsageError
-from corfu.runtime.event_loop import call_soon_if_open, retrieve_error
+from corfu.runtime.event_loop import call_soon_if_open, retrieve_error, wait_until_done
 
 T = TypeVar("T")
 
@@ -27,7 +27,7 @@ class ResumableIterator(AsyncGenerator[T, None]):
     It also continues after the idle timeout has ended a loop over it.
     """
 
-    __slots__ = ("_chunks", "_items", "_step", "_stepped", "idle_timeout")
+    __slots__ = ("_chunks", "_items", "_step", "idle_timeout")
 
     def __init__(
         self, chunks: AsyncGenerator[Iterable[T], None], idle_timeout: float | None = None
@@ -38,7 +38,6 @@ class ResumableIterator(AsyncGenerator[T, None]):
         self._items: Iterator[T] = iter(())
         self._step: asyncio.Task[Iterable[T] | None] | None = None
         """The task that gets the next chunk, until its result has been taken."""
-        self._stepped = asyncio.Event()
 
     async def __anext__(self) -> T:
         while True:
@@ -59,11 +58,12 @@ class ResumableIterator(AsyncGenerator[T, None]):
     async def next_chunk(self) -> Iterable[T] | None:
         """Return the next chunk, or None at the end. Raises IdleTimeoutError."""
         if (step := self._step) is None:
-            stepped = self._stepped = asyncio.Event()
-            step = self._step = asyncio.create_task(_step(self._chunks, stepped))
-            step.add_done_callback(lambda task: _on_done(task, stepped))
+            step = self._step = asyncio.get_running_loop().create_task(_next(self._chunks))
+            # The next call raises the step's error. If there is none, asyncio need not log it.
+            step.add_done_callback(retrieve_error)
         try:
-            await _wait(self._stepped, self.idle_timeout)
+            if not await wait_until_done(step, self.idle_timeout):
+                raise IdleTimeoutError
         except asyncio.CancelledError:
             del self  # as in `__anext__`
             raise
@@ -109,27 +109,5 @@ def resumable(
     return ResumableIterator(chunks(), idle_timeout)
 
 
-async def _step(chunks: AsyncGenerator[T, None], stepped: asyncio.Event) -> T | None:
-    try:
-        return await anext(chunks, None)
-    finally:
-        # This wakes the caller one event loop iteration earlier than `_on_done`.
-        stepped.set()
-
-
-def _on_done(step: asyncio.Task[T], stepped: asyncio.Event) -> None:
-    stepped.set()
-    # The next call raises the error. If there is none, asyncio need not log it.
-    retrieve_error(step)
-
-
-async def _wait(event: asyncio.Event, seconds: float | None) -> None:
-    if seconds is None:
-        await event.wait()
-        return
-    try:
-        async with asyncio.timeout(seconds):
-            await event.wait()
-    except TimeoutError:
-        if not event.is_set():
-            raise IdleTimeoutError from None
+async def _next(chunks: AsyncGenerator[T, None]) -> T | None:
+    return await anext(chunks, None)

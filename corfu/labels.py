@@ -66,6 +66,7 @@ _FORM = 1
 _GROUP_SLOTS = SLOTS // 64
 _SUMMARY = struct.Struct(">BBHQ")
 _RUN = struct.Struct(">II")
+_ONE_RUN = struct.Struct(">BB10xI4x")
 _COLUMN = struct.Struct(">BI")
 _BATCH = struct.Struct(">IHIQHQIIqqhiBQ")
 _NULL = 2**32 - 1
@@ -526,6 +527,14 @@ def summary_of(headers: bytes) -> Summary:
     return Summary(_listed_runs(listed), slots)
 
 
+def only_stream_of(headers: bytes) -> StreamId:
+    """Return the stream of an entry that has one run, or NO_STREAM for any other headers."""
+    if len(headers) <= _ONE_RUN.size:
+        return NO_STREAM
+    form, runs, stream = _ONE_RUN.unpack_from(headers)
+    return stream if form == _FORM and runs == 1 else NO_STREAM
+
+
 @lru_cache(maxsize=1024)
 def _listed_runs(data: bytes) -> tuple[tuple[StreamId, int], ...]:
     """Decode the runs of a summary, which many entries have in common."""
@@ -575,6 +584,17 @@ def decode_columns(summary: Summary, columns: bytes, count: int) -> Columns:
         headers = [_headers(each) for each in _values(found[_Column.HEADERS], count)]
     times = _numbers("q", found[_Column.TIMES], count) if _Column.TIMES in found else None
     return Columns(runs, slots, keys, headers, times, nulls)
+
+
+def has_batch_column(headers: bytes) -> bool:
+    """Return True if `batch_labels` may find batches. This neither copies nor validates columns."""
+    at = int.from_bytes(headers[2:4]) + 1
+    while at + _COLUMN.size <= len(headers):
+        number, length = _COLUMN.unpack_from(headers, at)
+        if number == _Column.BATCHES:
+            return True
+        at += _COLUMN.size + length
+    return False
 
 
 def batch_labels(headers: bytes) -> list[BatchLabel]:

@@ -21,7 +21,7 @@ from corfu.errors import (
 )
 from corfu.messages import GuardedInfo
 from corfu.places import EARLIEST, OnLost
-from corfu.runtime.event_loop import background_task, retrieve_error
+from corfu.runtime.event_loop import background_task, retrieve_error, wait_until_done
 from corfu.stream_records import StreamRecord
 from corfu.types import Offset
 
@@ -121,8 +121,7 @@ class TableFollower:
                 self._start(self._load(missing[0]) if loads else self._advance())
             step = self._step
             assert step is not None
-            await asyncio.wait((step,), timeout=max(0.0, deadline - log._now()))
-            if not step.done():
+            if not await wait_until_done(step, max(0.0, deadline - log._now())):
                 raise UnavailableError("the tables were still loading or catching up: try again")
             if is_own:
                 step.result()

@@ -11,7 +11,7 @@ from corfu.client.value import Value
 from corfu.compression import EntryCodec
 from corfu.entry import ENTRY_HEAD_BYTES, RECORD_LENGTH_BYTES
 from corfu.errors import ConflictError, UsageError, WireError
-from corfu.labels import BatchLabel, batch_labels
+from corfu.labels import BatchLabel, batch_labels, has_batch_column
 from corfu.read_batch import Batch, EntrySlice
 from corfu.record_labels import DecodedLabels, EntryLabels, ShiftedLabels
 from corfu.stream_records import batches_in, expand_fields
@@ -46,8 +46,8 @@ class BatchBuilder:
         start = self._start
         is_first = start is not None and start.offset == value.offset
         first = value.own_index(start.index) if start is not None and is_first else 0
-        labels = None if self._raw or not value.headers else _readable_labels(value)
-        if labels:
+        may_expand = not self._raw and value.headers and has_batch_column(value.headers)
+        if may_expand and (labels := _readable_labels(value)):
             return self._add_batches(value, labels, first)
         self._slices += renumbered(slice_from(first, value, self._codec))
         self._bytes += value.size

@@ -9,7 +9,7 @@ from corfu.client.cluster import Cluster
 from corfu.client.directory import DirectoryClient
 from corfu.client.value import Value
 from corfu.errors import UnavailableError, WireError
-from corfu.labels import NO_STREAM, Label, counted_headers, encode_headers, summary_of
+from corfu.labels import NO_STREAM, Label, counted_headers, encode_headers, only_stream_of
 from corfu.large import is_part
 from corfu.messages import INTERNAL_STREAMS, FindStreams, StreamsAre
 from corfu.types import StreamId
@@ -49,14 +49,22 @@ class InternalEntryFilter:
         """
         async with aclosing(lists):
             async for values in lists:
-                if not any(value.headers for value in values):
+                if self._are_ordinary(values):
                     yield values
                     continue
-                streams = [_only_stream(value) for value in values]
+                streams = [only_stream_of(value.headers) for value in values]
                 if not self._classified.issuperset(streams):
                     await run(self._classify(streams))
                 pairs = zip(values, streams, strict=True)
                 yield [value for value, stream in pairs if not self._is_internal(value, stream)]
+
+    def _are_ordinary(self, values: list[Value]) -> bool:
+        for value in values:
+            if headers := value.headers:
+                stream = only_stream_of(headers)
+                if stream not in self._classified or stream in self._internal or is_part(headers):
+                    return False
+        return True
 
     def _is_internal(self, value: Value, stream: StreamId) -> bool:
         if stream in self._classified:
@@ -97,12 +105,3 @@ def has_gateway_format(value: Value, stream: StreamId) -> bool:
         return counted_headers(value.headers) == encode_headers([Label(stream)] * len(records))
     except WireError:
         return False
-
-
-def _only_stream(value: Value) -> StreamId:
-    """Return the stream of all the entry's records, or NO_STREAM if there is no such stream."""
-    try:
-        runs = summary_of(value.headers).runs if value.headers else None
-    except WireError:
-        return NO_STREAM
-    return runs[0][0] if runs is not None and len(runs) == 1 else NO_STREAM

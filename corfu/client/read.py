@@ -22,6 +22,7 @@ from corfu.client.value import Decode, Value, data_value, total_size
 from corfu.config import PART_BYTES_MAX
 from corfu.errors import UnavailableError, UnwrittenError
 from corfu.layout import Layout, Segment
+from corfu.runtime.event_loop import wait_until_done
 from corfu.types import Offset
 
 _NO_LIMIT = 1 << 62
@@ -233,8 +234,7 @@ class Reader:
                 math.inf if deadline is None else max(0.0, deadline - self._endpoint.now())
             )
             pause_s = min(remaining_s, self._settings.unit_budget_s)
-            done, _ = await asyncio.wait({window.task}, timeout=pause_s)
-            if done:
+            if await wait_until_done(window.task, pause_s):
                 return []
             if partial := window.take_partial():
                 return partial

@@ -59,6 +59,7 @@ from corfu.runtime.cores import (
     SchedulingCore,
 )
 from corfu.runtime.direct_udp import DirectDatagrams
+from corfu.runtime.event_loop import wait_until_done
 from corfu.runtime.load import GRACE_S, LoopDelay, TimeoutGrace
 from corfu.runtime.resolver import Resolver, system_resolver
 from corfu.runtime.sockets import family_of, granted_bytes
@@ -472,7 +473,7 @@ class Driver:
             grace = TimeoutGrace(self._datagrams.has_input)
             while not parts.ended.done():
                 received, due = parts.received, self._loop.time() + gap_s
-                await asyncio.wait({parts.ended}, timeout=gap_s)
+                await wait_until_done(parts.ended, gap_s)
                 silent = parts.received == received and not self._is_receiving_transfer(to, gap_s)
                 if silent and not grace.applies(self._loop.time() - due):
                     break

@@ -90,17 +90,33 @@ async def shielded(future: asyncio.Future[T]) -> T:
     Once a caller has been cancelled, Python 3.14's `asyncio.shield` logs the future's error even if
     another caller handles it. Here, as with any future, only an unretrieved error is logged.
     """
-    if not future.done():
-        waiter = future.get_loop().create_future()
-
-        def wake(_: asyncio.Future[T]) -> None:
-            retrieve_error(future)
-            if not waiter.done():
-                waiter.set_result(None)
-
-        future.add_done_callback(wake)
-        try:
-            await waiter
-        finally:
-            future.remove_done_callback(wake)
+    await wait_until_done(future)
     return future.result()
+
+
+async def wait_until_done(future: asyncio.Future[T], timeout_s: float | None = None) -> bool:
+    """Wait for a future without ever cancelling it, and return whether it is done.
+
+    This is `asyncio.wait` for one future, but cheaper, because readers wait for every entry.
+    """
+    if future.done():
+        return True
+    loop = future.get_loop()
+    waiter = loop.create_future()
+
+    def wake(_: object = None) -> None:
+        if future.done():
+            # The caller may be cancelled before it can look at the result.
+            retrieve_error(future)
+        if not waiter.done():
+            waiter.set_result(None)
+
+    timer = None if timeout_s is None else loop.call_later(timeout_s, wake)
+    future.add_done_callback(wake)
+    try:
+        await waiter
+    finally:
+        future.remove_done_callback(wake)
+        if timer is not None:
+            timer.cancel()
+    return future.done()

@@ -5,6 +5,7 @@ from __future__ import annotations
 import random
 import struct
 from collections.abc import Callable
+from contextlib import suppress
 from itertools import pairwise
 
 from xxhash import xxh3_64_intdigest
@@ -32,10 +33,14 @@ from corfu.journal.format import (
 from corfu.journal.scan import scan_file
 from corfu.labels import (
     HEADERS_BYTES_MAX,
+    NO_STREAM,
     Label,
     batch_labels,
     encode_batch_headers,
     encode_headers,
+    has_batch_column,
+    only_stream_of,
+    summary_of,
 )
 from corfu.layout import Layout, problems
 from corfu.link import Link
@@ -163,10 +168,15 @@ def check_kafka_batch(data: bytes) -> None:
 
 
 def check_batch_labels(data: bytes) -> None:
+    may_have_batches, stream = has_batch_column(data), only_stream_of(data)
+    with suppress(WireError):
+        runs = summary_of(data).runs or ()
+        assert stream == (runs[0][0] if len(runs) == 1 else NO_STREAM)
     try:
         labels = batch_labels(data)
     except WireError:
         return
+    assert may_have_batches or not labels
     assert not labels or batch_labels(encode_batch_headers(labels)) == labels
 
 

@@ -5,7 +5,7 @@ from contextlib import closing
 
 import pytest
 
-from corfu.runtime.event_loop import shielded
+from corfu.runtime.event_loop import shielded, wait_until_done
 from corfu.tools.lab.sim.loop import VirtualLoop
 
 
@@ -31,3 +31,13 @@ def test_cancelled_waiter_leaves_the_outcome_to_the_others(complete, expected, i
 
     with closing(VirtualLoop()) as loop:
         assert list(map(type, loop.run(main()))) == [asyncio.CancelledError, expected, expected]
+
+
+def test_timeout_leaves_the_future_pending():
+    async def main():
+        future, start = asyncio.Future(), loop.time()
+        loop.call_later(3, future.set_result, 7)
+        return [(await wait_until_done(future, 2), round(loop.time() - start)) for _ in range(3)]
+
+    with closing(VirtualLoop()) as loop:
+        assert loop.run(main()) == [(False, 2), (True, 3), (True, 3)]
