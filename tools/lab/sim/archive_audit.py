@@ -73,6 +73,7 @@ class ArchiveAuditor:
         records: The records in those files, including those below their stream's start.
         ever_stored: The records of all manifests so far.
         compacted_at: When compaction removed each record.
+        maybe_compacted_at: When each deleted record was removed that compaction could also remove.
     """
 
     def __init__(self, world: World, files: ArchiveFiles) -> None:
@@ -87,6 +88,7 @@ class ArchiveAuditor:
         self.records: dict[Position, StoredRecord] = {}
         self.ever_stored: dict[StoredRecord, None] = {}
         self.compacted_at: dict[StoredRecord, float] = {}
+        self.maybe_compacted_at: dict[StoredRecord, float] = {}
         self.log_start, self.trim_mark = Timeline(), Timeline()
         self.number = 0
         self._starts: defaultdict[StreamId, Timeline] = defaultdict(Timeline)
@@ -223,13 +225,18 @@ class ArchiveAuditor:
 
     def _check_removed(self, removed: list[StoredRecord]) -> None:
         """Check that compaction explains each removed record that is not below its start."""
-        compacted = [r for r in removed if r.position.offset >= self.start_of(r.stream) and r.views]
-        if not compacted:
+        if not (removed := [record for record in removed if record.views]):
             return
-        staying, going = self.by_key(list(self.records.values())), self.by_key(compacted)
-        for record in compacted:
+        staying, going = self.by_key(list(self.records.values())), self.by_key(removed)
+        for record in removed:
             state = self.state_of(record.stream)
             is_allowed = state.policy.compacts and state.owner is not PolicyOwner.UNADOPTED
+            if record.position.offset < self.start_of(record.stream):
+                # A compaction may have begun before the start rose.
+                is_replaced = all(staying[view, record.key] for view in record.views)
+                if is_allowed and (is_replaced or record.data is None):
+                    self.maybe_compacted_at[record] = self._world.loop.now
+                continue
             if not is_allowed or record.key is None:
                 raise RuleBroken(f"deletion: {record} was removed under {state}")
             for view in record.views:

@@ -343,8 +343,9 @@ class ArchivedTopic:
 
     def _check_missed(self, fetch: _Fetch, offset: int, record: StoredRecord | None) -> None:
         auditor = self._auditor
-        if record is not None and auditor.compacted_at.get(record, float("inf")) <= fetch.time:
-            return
+        for removed_at in (auditor.compacted_at, auditor.maybe_compacted_at):
+            if record is not None and removed_at.get(record, float("inf")) <= fetch.time:
+                return
         start = auditor.start_of(self._stream, fetch.time)
         is_deleted = start > 0 if record is None else record.position.offset < start
         if not (
