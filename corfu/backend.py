@@ -66,6 +66,12 @@ class ScanRules(NamedTuple):
     harmless_drop: int = 0
     """`TombstoneCheck.ALL` ignores what the manifests up to this number have dropped."""
 
+    def continued(self) -> ScanRules:
+        """Return the rules for a new scan that continues after this one has delivered entries."""
+        checks = self.tombstones is not TombstoneCheck.NONE
+        tombstones = TombstoneCheck.ALL if checks else TombstoneCheck.NONE
+        return self._replace(accepts_starts=False, tombstones=tombstones)
+
 
 STRICT = ScanRules()
 KEPT = ScanRules(accepts_starts=True)

@@ -956,10 +956,12 @@ class Log(abc.ABC):
         rules: ScanRules,
     ) -> AsyncGenerator[list[Value], None]:
         """Scan without internal entries, and join main entries. A follow waits for the cluster."""
-        backend, moved = self._backend, set[Offset]()
+        backend, archived_until = self._backend, Offset(0)
 
         def scan(start: Offset, has_data: bool) -> AsyncGenerator[list[Value], None]:
-            own = rules._replace(accepts_starts=False) if has_data else rules
+            nonlocal archived_until
+            archived_until = backend.archived_until
+            own = rules.continued() if has_data else rules
             # A restart can be beyond `stop` if compaction has extended the end. It then needs one
             # page of the archive, which extends the end again.
             end = Offset(start + 1) if stop is not None and begin < stop <= start else stop
@@ -973,12 +975,9 @@ class Log(abc.ABC):
         async def joined(main: Value) -> Value | None:
             value = await join(main, partial(retried, backend.read_stored))
             # The archive keeps a main entry as it is if nobody can join it.
-            if value.state is State.DATA or main.offset in moved:
+            if value.state is State.DATA or main.offset < archived_until:
                 return value
-            if await retried(backend.read_archived, main.offset) is None:
-                return value
-            moved.add(main.offset)
-            return None
+            return value if await retried(backend.read_archived, main.offset) is None else None
 
         return with_joined(scan, begin, joined)
 

@@ -10,6 +10,7 @@ from msgspec.structs import replace
 
 from corfu.backend import ScanRules, TombstoneCheck
 from corfu.client.chain_reader import EvictedError
+from corfu.client.settings import ClientSettings
 from corfu.client.value import Value
 from corfu.errors import MissedTombstoneError
 from corfu.messages import DONE_PREFIX, CreateGuarded, GuardedKind, OpenGroup
@@ -113,6 +114,32 @@ async def test_load_fails_if_a_unit_has_served_a_row_that_the_archive_has_droppe
     with pytest.raises(MissedTombstoneError):
         async for _ in log._backend._tiers.scan(0, tail, lagging_unit, 10, None, rules):
             pass
+
+
+@pytest.mark.more
+@pytest.mark.rule("dropped-tombstone-is-loud")
+@archive_test(client=ClientSettings(large=True))
+async def test_deleted_row_does_not_return_if_a_large_row_is_evicted_during_the_load(
+    scenario, monkeypatch
+):
+    monkeypatch.setattr(policies, "_COMPACTED", replace(policies._COMPACTED, tombstones_s=2))
+    log, reader = await scenario.archive_on(hot_s=3600), await scenario.log()
+    await log.table("t").put("deleted", "1")
+    await log.table("t").put("large", bytes(1_100_000))
+    await log.table("t").delete("deleted")
+    read, is_reading, is_evicted = reader._backend.read_stored, asyncio.Event(), asyncio.Event()
+
+    async def read_late(offset, _deadline):
+        is_reading.set()
+        await is_evicted.wait()
+        return await read(offset, scenario.deadline())
+
+    reader._backend.read_stored = read_late
+    rows = asyncio.ensure_future(reader.table("t").items(timeout=120))
+    await is_reading.wait()
+    await drop_tombstones(scenario, log)
+    is_evicted.set()
+    assert [key for key, _ in await rows] == [b"large"]
 
 
 @pytest.mark.more
