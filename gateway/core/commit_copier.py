@@ -111,10 +111,15 @@ class CommitCopier:
         if Code.KAFKA_STORAGE_ERROR in await broker.append(copies):
             await broker.log.endpoint.sleep(_FULL_DISK_S)
         if unreadable:
-            await broker.write(SkipCopies(tuple(unreadable)))
-            LOG.warning(
-                "no copy of %d committed batches: trimmed, lost or malformed", len(unreadable)
-            )
+            await self._skip(unreadable)
+
+    async def _skip(self, unreadable: list[tuple[PartitionKey, int]]) -> None:
+        """Give up batches, except those that were trimmed because another leader copied them."""
+        await self._broker.catch_up()
+        uncopied = self._broker.state.transactions.uncopied
+        if lost := tuple((key, at) for key, at in unreadable if at in uncopied.get(key, ())):
+            await self._broker.write(SkipCopies(lost))
+            LOG.warning("no copy of %d committed batches: trimmed, lost or malformed", len(lost))
 
     async def _read(self, offset: Offset) -> tuple[Sequence[BatchLabel], Sequence[bytes]]:
         """Return an entry's labels and batches; both are empty if its records are unreadable."""

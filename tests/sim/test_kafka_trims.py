@@ -9,7 +9,7 @@ import pytest
 from corfu.batches import make_batch
 from corfu.client.trim_holds import read_trim_holds, release_compacted_topics, release_trim_limit
 from corfu.errors import AppendError, NotAppendedError, TrimHeldError, UsageError
-from corfu.gateway.core.commit_copier import CommitCopier
+from corfu.gateway.core.commit_copier import CommitCopier, next_copies
 from corfu.gateway.core.trim_limit import TrimLimitPublisher
 from corfu.gateway.kafka import messages as m
 from corfu.gateway.state.commands import ConfigureTopic
@@ -17,6 +17,7 @@ from corfu.gateway.state.errors import Code
 from corfu.sequencer.settings import SequencerSettings
 from corfu.storage_units.full_chain import FullChainReporter
 from corfu.tools.lab.sim.kafka_transactions import TOPIC, stable_offset
+from corfu.types import State
 from tests.sim.forced_trim import release_and_trim
 from tests.sim.gateways import Scenario, scenario_test
 from tests.sim.test_kafka_admin import SET, alter, configs, names
@@ -142,6 +143,22 @@ async def test_trim_waits_for_a_transaction_until_it_is_copied(scenario, monkeyp
         await producer.end(commits=True)
     assert await log.trim(tail) == tail
     assert await native(scenario) == [b"pending"]
+
+
+@pytest.mark.more
+@scenario_test()
+async def test_late_copier_reports_no_loss_of_a_batch_that_was_copied_and_trimmed(scenario, caplog):
+    producer, log = await started(scenario), await scenario.log()
+    broker, selected = scenario.gateways[0].gateway.broker, []
+    broker.on_applied.append(lambda _: selected.extend(next_copies(broker.state, broker.fence)))
+    await producer.write(0, b"copied")
+    await producer.end(commits=True)
+    assert await native(scenario) == [b"copied"]
+    await log.trim(await log.tail())
+    await broker.catch_up()
+    assert (await broker.log.entry_at(selected[0][2].at.offset)).state is State.TRIMMED
+    await CommitCopier(broker)._copy(selected[:1])
+    assert "no copy" not in caplog.text
 
 
 @pytest.mark.more
