@@ -311,14 +311,21 @@ def test_client_that_dies_is_one_line_and_status_1(running: Dev, folder: Path) -
     ]
 
 
-def test_sigterm_stops_its_own_cluster_and_removes_it(folder: Path) -> None:
+@pytest.mark.parametrize(
+    ("arguments", "created"),
+    [
+        (("append", *SHAPE, "--seconds", "60"), "*/cluster.json"),
+        pytest.param(("restart",), "*/filled", marks=pytest.mark.more),
+    ],
+)
+def test_sigterm_stops_its_own_cluster_and_removes_it(folder, arguments, created):
     bench = subprocess.Popen(
-        command("bench", "append", *SHAPE, "--seconds", "60"),
+        command("bench", *arguments),
         stdout=subprocess.PIPE, stderr=subprocess.PIPE, stdin=subprocess.DEVNULL,
         env={**environment(None), "TMPDIR": str(folder)},
     )  # fmt: skip
     deadline = time.monotonic() + DEADLINE_S
-    while not list(folder.glob("*/cluster.json")):
+    while not list(folder.glob(created)):
         assert time.monotonic() < deadline
         time.sleep(0.05)
     time.sleep(1)

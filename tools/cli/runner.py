@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import signal
-from collections.abc import Callable, Coroutine
+import sys
+from collections.abc import Callable, Coroutine, Iterator
+from contextlib import contextmanager
 from typing import Any, TypeVar
 
 from .failure import SilentExit, Status
@@ -19,6 +21,19 @@ def run(
     """Run a command's coroutine. Ctrl-C and SIGTERM cancel it, and are raised after it ends."""
     with asyncio.Runner(loop_factory=loop_factory) as runner:
         return runner.run(_terminable(procedure))
+
+
+@contextmanager
+def exit_on_sigterm() -> Iterator[None]:
+    """Make an otherwise unhandled SIGTERM raise SystemExit, so that blocking code cleans up."""
+    if signal.getsignal(signal.SIGTERM) is not signal.SIG_DFL:
+        yield
+        return
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit(Status.TERMINATED))
+    try:
+        yield
+    finally:
+        signal.signal(signal.SIGTERM, signal.SIG_DFL)
 
 
 async def _terminable(procedure: Coroutine[Any, Any, Result]) -> Result:

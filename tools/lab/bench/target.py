@@ -17,6 +17,7 @@ from corfu.tools.cli.failure import CommandError, Status
 from corfu.tools.cli.local_cluster import LocalCluster, Shape, free_base_port, open_cluster
 from corfu.tools.cli.options import own_key, use_key
 from corfu.tools.cli.processes import Process
+from corfu.tools.cli.runner import exit_on_sigterm
 from corfu.types import Address, SyncMode
 
 from .stats.usage import ServerProcess, local_processes
@@ -97,7 +98,8 @@ def temporary_folder(parent: Path | None, bytes_needed: int = 0) -> Iterator[Pat
                 "are needed: choose another --data",
                 Status.LOCAL,
             )
-        yield folder
+        with exit_on_sigterm():
+            yield folder
     finally:
         shutil.rmtree(folder, ignore_errors=True)
 

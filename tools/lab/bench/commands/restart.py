@@ -19,6 +19,7 @@ import click
 from corfu.addresses import parse_addresses
 from corfu.tools.cli.failure import STATUS_HELP, CommandError, Status
 from corfu.tools.cli.options import output_option, use_key
+from corfu.tools.cli.progress import progress_line
 from corfu.tools.cli.tables import plain_table
 from corfu.tools.lab.bench.jobs.standalone_unit import StandaloneUnit
 from corfu.tools.lab.bench.options import data_option, number_option, option
@@ -142,7 +143,11 @@ def _fill(folder: Path, entries: int, size: int, chains: int) -> tuple[Standalon
     standalone = StandaloneUnit.make(_make_folder(folder), chains=chains)
     standalone.synced = False
     entry, part = os.urandom(size), entries // _FILL_PARTS
-    took = [_timed_fill(standalone, entry, part) for _ in range(_FILL_PARTS)]
+    took = []
+    with progress_line() as show:
+        for number in range(_FILL_PARTS):
+            show(f"filling the unit: {number * part:,} of {entries:,} entries")
+            took.append(_timed_fill(standalone, entry, part))
     standalone.write_many(entry, entries - part * _FILL_PARTS, _PER_COMMIT)
     standalone.disk.close()
     used = sum(each.stat().st_size for each in folder.iterdir())
