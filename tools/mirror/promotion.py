@@ -23,6 +23,7 @@ from corfu.messages import (
     GroupIs,
     GroupMapping,
     GroupMappingIs,
+    GroupRefusal,
     GroupRefused,
     Message,
     OpenGroup,
@@ -215,10 +216,13 @@ class Promotion:
         opened = await self._ask(OpenGroup(request(), name, streams, start), name)
         assert isinstance(opened, GroupDone)
         for first, end, cursor in cursors:
-            group = await self._ask(GetGroup(request(), name), name)
-            assert isinstance(group, GroupIs)
-            own = (r.slots for r in group.ranges if r.slots.first < end and first < r.slots.end)
-            if any(slots.cursor < cursor for slots in own):
+            # The reset is refused if another promotion or a member has raised the fence meanwhile.
+            while True:
+                group = await self._ask(GetGroup(request(), name), name)
+                assert isinstance(group, GroupIs)
+                own = (r.slots for r in group.ranges if r.slots.first < end and first < r.slots.end)
+                if all(slots.cursor >= cursor for slots in own):
+                    break
                 to, nonce = RangeCursor(first, end, group.fence, cursor), group.fence + 1
                 await self._ask(ResetGroup(request(), name, opened.group, to, False, nonce), name)
         return opened.group
@@ -228,6 +232,8 @@ class Promotion:
             message, self._log._deadline(None), f"create group {name}"
         )
         if isinstance(reply, GroupRefused):
+            if reply.reason is GroupRefusal.OLD_FENCE:
+                return reply
             raise UsageError(f"group {name} cannot be set up: {reply.detail}")
         if not isinstance(reply, GroupDone | GroupIs):
             raise UnavailableError(f"group {name}: the leader answered {type(reply).__name__}")
