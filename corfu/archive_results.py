@@ -6,12 +6,15 @@ A reader ignores trailing fields that it does not know, so later versions can ad
 from __future__ import annotations
 
 from msgspec import DecodeError, Struct, msgpack
+from xxhash import xxh3_64_digest
 
 from corfu.errors import WireError
 from corfu.types import Offset, StreamId
 
 RESULT_BYTES_MAX = 128 << 20
 """Upper bound on an encoded result. The largest is a Kafka batch that was expanded to 64 MiB."""
+
+_DIGEST_BYTES = 8
 
 
 class _Result(Struct, frozen=True, array_like=True):
@@ -123,13 +126,17 @@ _DECODER: msgpack.Decoder[ArchiveResult] = msgpack.Decoder(ArchiveResult)
 
 
 def encode_result(result: ArchiveResult) -> bytes:
-    """Encode a result."""
-    return msgpack.encode(result)
+    """Encode a result, followed by its digest (rule `result-has-digest`)."""
+    body = msgpack.encode(result)
+    return body + xxh3_64_digest(body)
 
 
 def decode_result(data: bytes) -> ArchiveResult:
     """Decode a result, whose memory views refer to `data`. Raises WireError."""
+    body = memoryview(data)[:-_DIGEST_BYTES]
+    if xxh3_64_digest(body) != data[-_DIGEST_BYTES:]:
+        raise WireError("an archiver's result fails its digest")
     try:
-        return _DECODER.decode(data)
+        return _DECODER.decode(body)
     except DecodeError as error:
         raise WireError(f"an archiver's result is malformed: {error}") from error

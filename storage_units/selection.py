@@ -30,6 +30,9 @@ LISTED_MAX = HELD_MAX // 4
 """Most offsets in a reply that Python builds, which takes a few milliseconds. The fast path lists
 up to `HELD_MAX`. The reader asks again for the rest."""
 
+_HOLE_ROWS_MAX = 16
+"""A reply that lists this many offsets ends at the next hole (rule `holes-in-first-fragment`)."""
+
 _ENTRY_US = 4
 _KILOBYTE_US = 2
 """Estimated cost of selecting or encoding one entry in Python, and of sending 1 KiB."""
@@ -179,6 +182,9 @@ class Selector:
         for number in offsets:
             offset = Offset(number)
             state = State.DATA if offset in tentative else state_of(offset)
+            if state is State.EMPTY and len(listed) >= _HOLE_ROWS_MAX:
+                end = offset
+                break
             if state in (State.EMPTY, State.TRIMMED):
                 continue
             size = _ENTRY_OVERHEAD_BYTES

@@ -72,10 +72,15 @@ class Sender:
 
     def send(self, to: Address, wire: Encoded, now: float, *, burst: bool = False) -> None:
         """Send a message once; see `Link.send`."""
-        if burst or wire.size <= BURST_BYTES_MAX:
-            self._outbox.put_burst(to, wire, self._outbox.burst(wire))
+        frames = self._outbox.burst(wire) if burst or wire.size <= BURST_BYTES_MAX else []
+        if len(frames) == 1:
+            self._outbox.put_burst(to, wire, frames)
             return
         key = MessageKey(to, wire.kind, wire.request, wire.epoch, wire.offset)
+        # Rule `changed-reply-is-transfer`.
+        if frames and not self._outbox.would_mix(key, frames):
+            self._outbox.put_burst(to, wire, frames)
+            return
         if key in self._transfers:
             return
         if self.quota.has_room(to, wire):

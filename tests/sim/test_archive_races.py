@@ -5,8 +5,9 @@ from contextlib import aclosing
 
 import pytest
 
+from corfu.archive_results import FileChunk, decode_result, encode_result
 from corfu.client.settings import ClientSettings
-from corfu.errors import TrimmedError
+from corfu.errors import TrimmedError, WireError
 from corfu.places import LATEST
 from corfu.sequencer.state.directory import Directory
 from corfu.sequencer.state.retention import OffsetAges
@@ -24,6 +25,14 @@ def test_cluster_clock_counts_no_time_twice_after_a_reading_at_an_earlier_time()
     for now in (0.5, 0.25, 0.5):
         ages.advance(directory, 0, now)
     assert ages.now_ms == 500
+
+
+@pytest.mark.rule("result-has-digest")
+def test_parts_of_two_results_are_not_accepted_as_one():
+    old, new = (encode_result(FileChunk(memoryview(each * 100))) for each in (b"x", b"y"))
+    assert decode_result(new).data == b"y" * 100
+    with pytest.raises(WireError, match="digest"):
+        decode_result(old[:50] + new[50:])
 
 
 @archive_test(chains=2, units_per_chain=2)

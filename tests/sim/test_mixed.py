@@ -18,7 +18,10 @@ from tests.sim.harness import passing_run
 from tests.size import sized
 
 MIXED = SeedChoices("both", (), mixed=True)
-FAILED_ONCE = (5000238, 5000264, 5001844, 5001987, 5002270, 7100238, 7400051, 7500085, 7500111)
+FAILED_ONCE = (
+    *(5000238, 5000264, 5001844, 5001987, 5002270, 7100238),
+    *(7400051, 7500085, 7500111, 7600134, 7600145),
+)
 
 
 def features_in(options):

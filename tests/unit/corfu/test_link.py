@@ -462,6 +462,20 @@ def test_fragments_of_two_attempts_at_different_offsets_never_mix() -> None:
     assert [b.link.receive(datagram, A, 0.0) for datagram in whole] == [[]] * len(whole)
 
 
+@pytest.mark.rule("changed-reply-is-transfer")
+@pytest.mark.parametrize("length", [3000, 3001])
+def test_changed_message_arrives_intact_after_a_part_of_its_predecessor(length):
+    world = World(25)
+    a, b = world.host(A), world.host(B)
+    head = a.link.new_request(), Epoch(1), Offset(1), ID, Offset(9)
+    a.link.send(B, Write(*head, b"x" * 3000), 0.0)
+    b.link.receive(a.link.outgoing()[0][0], A, 0.0)
+    a.send(B, changed := Write(*head, b"y" * length))
+    world.run_for(1)
+    assert changed in b.received
+    assert all(len(set(each.entry)) == 1 for each in b.received)
+
+
 def test_body_of_burst_size_is_no_transfer() -> None:
     world = World(26)
     a, b = world.host(A), world.host(B)

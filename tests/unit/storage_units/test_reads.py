@@ -56,6 +56,17 @@ def bench() -> Bench:
     return Bench.serving(1, ONE)
 
 
+@pytest.mark.rule("holes-in-first-fragment")
+@pytest.mark.parametrize(("hole", "end"), [(15, 20), (16, 16)])
+@pytest.mark.parametrize("settings", [replace(UNCACHED, cache_bytes_max=1 << 20), UNCACHED])
+def test_reply_ends_at_a_hole_that_follows_many_values(settings, hole, end):
+    bench = Bench.serving(1, ONE, settings=settings)
+    for offset in {*range(20)} - {hole}:
+        bench.give(write(offset, offset + 1))
+    reply = bench.give(read(0, 20))[0].message
+    assert (reply.end, {each.offset for each in reply.entries}) == (end, {*range(end)} - {hole})
+
+
 def test_read_lists_values_and_junk_and_leaves_empty_out(bench: Bench) -> None:
     first, second = write(1, 1), write(4, 2)
     bench.give(first)

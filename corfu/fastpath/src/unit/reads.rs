@@ -23,6 +23,9 @@ pub const ENTRY_OVERHEAD_BYTES: usize = 64;
 /// Maximum number of offsets listed in one reply.
 pub const LISTED_MAX: usize = 1024;
 
+/// A reply that lists this many offsets ends at the next hole: rule `holes-in-first-fragment`.
+pub const HOLE_ROWS_MAX: usize = 16;
+
 /// Among recent entries, a filtered read may scan this multiple of the usual number of offsets.
 const RECENT_REACH: u64 = 16;
 
@@ -173,7 +176,13 @@ impl Found {
         for offset in offsets {
             let stored = match index.get(offset) & STATE_MASK {
                 // Rule `tentative-hidden`.
-                0 | TENTATIVE if offset >= chain_position.closed_until => continue,
+                0 | TENTATIVE if offset >= chain_position.closed_until => {
+                    if self.listed.len() < HOLE_ROWS_MAX {
+                        continue;
+                    }
+                    self.end = offset;
+                    break;
+                }
                 DATA => Some(as_needed(memory.entry(offset)?.clone(), only)),
                 JUNK => None,
                 _ => return None,

@@ -7,7 +7,9 @@
 use bytes::Bytes;
 
 use super::index::{DATA, JUNK, Place, STATE_MASK, TENTATIVE, cell_place};
-use super::reads::{ENTRY_OVERHEAD_BYTES, Found, LISTED_MAX, Listed, Part, as_needed};
+use super::reads::{
+    ENTRY_OVERHEAD_BYTES, Found, HOLE_ROWS_MAX, LISTED_MAX, Listed, Part, as_needed,
+};
 use super::recent::{EntryName, StoredEntry};
 use super::recent_streams::Filter;
 use super::store::Store;
@@ -92,7 +94,13 @@ impl Selection {
                     let cell = index.get(offset);
                     let cached = match cell & STATE_MASK {
                         // Rule `tentative-hidden`.
-                        0 | TENTATIVE if offset >= empty_from => continue,
+                        0 | TENTATIVE if offset >= empty_from => {
+                            if selection.count() < HOLE_ROWS_MAX {
+                                continue;
+                            }
+                            selection.end = offset;
+                            break;
+                        }
                         JUNK if selection.filter.is_some() => continue,
                         JUNK => None,
                         DATA => memory.entry(offset),
