@@ -64,6 +64,7 @@ fcntl.F_FULLFSYNC, fcntl.fcntl = 51, control
 socket.TCP_KEEPALIVE = socket.TCP_KEEPIDLE
 socket.socket.setsockopt, socket.socket.getsockopt = setsockopt, getsockopt
 del os.fdatasync, os.posix_fadvise, os.posix_fallocate, os.sched_getaffinity
+os.process_cpu_count = os.cpu_count
 del socket.TCP_KEEPIDLE, select.poll, time.CLOCK_BOOTTIME
 # Changing `sys.platform` would break the standard library and other packages.
 portability.is_linux = lambda: False
