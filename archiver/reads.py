@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 from contextlib import aclosing
+from functools import cache
 
 from corfu.archive_results import EntryPage, FoundOffset, StartPassed
 from corfu.archived_entry import NO_DETAILS, Row
@@ -25,12 +26,19 @@ _OPENED_ROW_BYTES = 8192
 _PAGE_S = 0.5
 """A page ends after this long. A quiet stream may need a request to the store for each record."""
 
+_ROWS_S_MIN = 0.1
+"""Time for the rows of a page whose first blocks were slow to load. If those do not fit in the
+cache, each page loads them again, and would otherwise end after one row."""
+
 
 def page_timer() -> Callable[[], bool]:
-    """Return a function that tells whether a page that begins now must end, for its client."""
-    loop = asyncio.get_running_loop()
-    until = loop.time() + _PAGE_S
-    return lambda: loop.time() >= until
+    """Return a function that tells whether a page that begins now must end, for its client.
+
+    Call that function only once the page has a row.
+    """
+    now = asyncio.get_running_loop().time
+    until, first_row_at = now() + _PAGE_S, cache(now)
+    return lambda: now() >= max(until, first_row_at() + _ROWS_S_MIN)
 
 
 async def read_page(

@@ -146,3 +146,21 @@ def test_scan_of_many_small_files_in_a_slow_store_advances():
         assert [int(record.data) async for record in log.stream("quiet").scan()] == [*range(30)]
 
     play()
+
+
+@pytest.mark.more
+def test_page_whose_blocks_load_slowly_has_more_than_one_row():
+    stores = {STORE_URL: None}
+
+    @archive_test(stores=stores, archiver={"cache_bytes": 1})
+    async def play(scenario):
+        store = stores[STORE_URL] = SlowStore(scenario)
+        log = await scenario.archive_on(store=STORE_URL)
+        for number in range(60):
+            await log.stream("abc"[number % 3]).append(b"%d" % number)
+        await scenario.run_archive(log)
+        store.read_s = 0.3
+        async with asyncio.timeout(10):
+            assert [int(record.data) async for record in log.scan()] == [*range(60)]
+
+    play()
