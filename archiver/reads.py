@@ -34,7 +34,7 @@ cache, each page loads them again, and would otherwise end after one row."""
 def page_timer() -> Callable[[], bool]:
     """Return a function that tells whether a page that begins now must end, for its client.
 
-    Call that function only once the page has a row.
+    Its first call starts `_ROWS_S_MIN`, so do not call it before the page has a row.
     """
     now = asyncio.get_running_loop().time
     until, first_row_at = now() + _PAGE_S, cache(now)

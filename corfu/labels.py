@@ -67,6 +67,7 @@ _GROUP_SLOTS = SLOTS // 64
 _SUMMARY = struct.Struct(">BBHQ")
 _RUN = struct.Struct(">II")
 _ONE_RUN = struct.Struct(">BB10xI4x")
+"""A summary and its first run, reduced to the form, the run count and the stream."""
 _COLUMN = struct.Struct(">BI")
 _BATCH = struct.Struct(">IHIQHQIIqqhiBQ")
 _NULL = 2**32 - 1

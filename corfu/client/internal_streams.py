@@ -59,6 +59,7 @@ class InternalEntryFilter:
                 yield [value for value, stream in pairs if not self._is_internal(value, stream)]
 
     def _are_ordinary(self, values: list[Value]) -> bool:
+        """Return True if no entry must be removed or looked up, which is the common case."""
         for value in values:
             if headers := value.headers:
                 stream = only_stream_of(headers)

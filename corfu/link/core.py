@@ -165,7 +165,8 @@ class Link:
         without progress. While a message (identified by peer, kind, request id, epoch and offset)
         is being transferred, sending it again has no effect. A long reply is deferred until its
         destination is validated; see `corfu.link.address_validation`. With `burst`, a body of any
-        size is sent as one burst.
+        size is sent as one burst. A message whose fragments could be confused with those of a
+        recent burst always becomes a transfer.
 
         Raises:
             ValueError: The message exceeds the maximum message size.

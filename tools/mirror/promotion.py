@@ -228,6 +228,7 @@ class Promotion:
         return opened.group
 
     async def _ask(self, message: Message, name: str) -> Message:
+        """Return the leader's reply. Any refusal but OLD_FENCE raises UsageError."""
         reply = await self._log.directory.ask(
             message, self._log._deadline(None), f"create group {name}"
         )

@@ -73,7 +73,7 @@ class ArchiveAuditor:
         records: The records in those files, including those below their stream's start.
         ever_stored: The records of all manifests so far.
         compacted_at: When compaction removed each record.
-        maybe_compacted_at: When each deleted record was removed that compaction could also remove.
+        maybe_compacted_at: Removal times of records that both deletion and compaction explain.
     """
 
     def __init__(self, world: World, files: ArchiveFiles) -> None:
