@@ -168,12 +168,14 @@ class Maintenance:
                 await self._publisher.publish(edit)
 
     async def _compact(self, *, is_forced: bool) -> None:
-        log, covered = self._log, set[StreamId]()
+        """Compact up to the present trim mark, so that new records do not delay the other work."""
+        log, covered, ends = self._log, set[StreamId](), dict[StreamId, Offset]()
         while True:
             inventory, ages = await self._inventory(), await log.archive.ages(request_deadline(log))
             limits = await due_streams(inventory, ages, covered, is_forced=is_forced)
             if not limits:
                 return
+            ends = limits | ends
             compaction = Compaction(self._catalog, self._codec, inventory, limits, ages.now_ms)
             await compaction.find_latest(self._settings.keys_max)
             for file in compaction.files:
@@ -190,8 +192,8 @@ class Maintenance:
             await self._publisher.publish(ManifestEdit(compactions=progress))
             if compaction.unreadable:
                 self._warn(compaction.unreadable)
-            # A pass that ran out of room for keys is continued, but new records wait for retention.
-            covered |= {s for s, each in progress.items() if each.until >= limits[s]}
+            # A pass that ran out of room for keys is continued.
+            covered |= {s for s, each in progress.items() if each.until >= min(limits[s], ends[s])}
 
     async def _merge(self) -> None:
         settings, view = self._settings, await self._follower.current()

@@ -1,11 +1,14 @@
 """Directed tests of the races that `corfu simulate --archive` has found, or rarely reaches."""
 
 import asyncio
+import itertools
 from contextlib import aclosing
+from unittest.mock import patch
 
 import pytest
 
 from corfu.archive_results import FileChunk, decode_result, encode_result
+from corfu.archiver.compaction import Compaction
 from corfu.client.settings import ClientSettings
 from corfu.errors import TrimmedError, WireError
 from corfu.places import LATEST
@@ -109,6 +112,28 @@ async def test_compaction_advances_although_old_tombstones_fill_its_memory(scena
         await stream.append(data, key="k")
     await scenario.run_archive(log)
     assert [record.data async for record in stream.scan() if record.data] == [b"new"]
+
+
+@archive_test(archiver={"keys_max": 4})
+async def test_run_ends_although_keys_arrive_faster_than_compaction(scenario):
+    log = await scenario.archive_on()
+    stream, find_latest, passes = log.stream("s"), Compaction.find_latest, itertools.count()
+
+    async def append_and_evict():
+        for n in range(8):
+            last = await stream.append(b".", key=f"k{n}")
+        assert await log.archive.wait_for(lambda s: s.trim_mark > last.offset, scenario.deadline())
+
+    async def slow_pass(compaction, keys_max):
+        assert next(passes) < 30
+        await append_and_evict()
+        await find_latest(compaction, keys_max)
+
+    await append_and_evict()
+    with patch.object(Compaction, "find_latest", slow_pass):
+        await stream.retain(compact=True)
+        await scenario.run_archive(log)
+    assert next(passes) > 1
 
 
 @archive_test()
