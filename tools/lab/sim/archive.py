@@ -150,8 +150,11 @@ class SimulatedArchive:
             if record.position.offset < auditor.start_of(record.stream):
                 raise RuleBroken(f"garbage: a purge has left {record}")
         compacted = [each for each in records if auditor.state_of(each.stream).policy.compacts]
-        for (view, key), positions in auditor.by_key(compacted).items():
-            if len(positions) > 1 and isinstance(view, int):
+        by_key = auditor.by_key(compacted)
+        # A replaced record stays if it is the last of its key that has a Kafka offset.
+        latest = set(map(max, by_key.values()))
+        for (view, key), positions in by_key.items():
+            if not latest.issuperset(positions) and isinstance(view, int):
                 raise RuleBroken(f"garbage: a purge has left {key!r} at {positions}")
 
     async def finish(self) -> None:

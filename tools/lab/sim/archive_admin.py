@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from corfu.client.log_client import LogClient
 from corfu.errors import UnavailableError, UsageError
-from corfu.messages import ArchiveConfig, StreamPolicy
+from corfu.messages import ArchiveConfig, Retention, SetRetention, StreamPolicy
 from corfu.policy_arguments import checked_policy
 from corfu.types import StreamId
 
@@ -173,13 +173,22 @@ class ArchiveAdmin:
         """Remove all limits of time and size, so that the final reads have a fixed result."""
         deadline = log.endpoint.now() + self._world.options.settle_s
         if "limit_log" in self._world.options.archive_steps:
-            # Always use up a revision, so that no delayed request can set a retention again.
-            for limits in ((10**9, 0), (0, 0)):
-                await _repeat_if_overtaken(log.directory.set_retention, *limits, deadline)
+            await end_log_retention(log, deadline)
         for name in STREAMS if self._world.options.archive_steps else ():
             policy = self._auditor.state_of(self._model.ids[name]).policy
             policy = replace(policy, inherits=False, time_s=0, size_bytes=0)
             await _repeat_if_overtaken(log._backend.set_policy, name, policy, deadline)
+
+
+async def end_log_retention(log: LogClient, deadline: float) -> None:
+    """Turn retention off. This always uses a revision, so that no delayed request can undo it."""
+
+    async def turn_off() -> None:
+        revision = (await log.directory.retention(deadline)).retention.revision
+        request = SetRetention(log.endpoint.new_request(), Retention(revision + 1, 0, 0))
+        await log.directory.ask(request, deadline, "turn retention off")
+
+    await _repeat_if_overtaken(turn_off)
 
 
 async def _repeat_if_overtaken(call: Callable[[*Ts], Awaitable[object]], *arguments: *Ts) -> None:

@@ -183,6 +183,8 @@ def _with_transactions(options: Options, seed: int) -> Options:
         return options
     # The log's own retention and trims would delete the records that the checks need.
     steps = [step for step in options.archive_steps if step not in ("limit_log", "trim_log")]
+    # Tables have hundreds of keys. With fewer per pass, compaction cannot keep up with the writers.
+    keys_max = max(200 if options.object_store else 50, options.archiver.keys_max)
     return replace(
         options,
         archive_steps=(*steps, *["request_run"] * max(1, len(steps))),
@@ -193,8 +195,7 @@ def _with_transactions(options: Options, seed: int) -> Options:
         archive_append_gap_s=1.0,
         archive_read_gap_s=3.0,
         archivers=min(2, options.archivers),
-        # Tables have hundreds of keys. With four per pass, the final purge would take minutes.
-        archiver=structs.replace(options.archiver, keys_max=max(50, options.archiver.keys_max)),
+        archiver=structs.replace(options.archiver, keys_max=keys_max),
         transact_gap_s=2 * options.transact_gap_s,
         # The checks scan the archive many times, and a scan may need a request for each record.
         settle_s=max(options.settle_s, 360.0),

@@ -21,6 +21,7 @@ from corfu.gateway.state.errors import Code
 from corfu.tools.lab.history.operations import Trim
 from corfu.tools.lab.workload.recorder import Recorder
 
+from .archive_admin import end_log_retention
 from .faults import FaultFunction
 from .invariants import RuleBroken
 from .kafka_clients import Client, RetriableError, retry
@@ -99,10 +100,8 @@ class TrimFaults:
         if self._retention_since is None:
             return
         async with await self._world.client()[0].open() as log:
-            directory, settle_s = log.directory, self._world.options.settle_s
-            # Always use up a revision, so that no delayed request can set a retention again.
-            for limits in ((10**9, 0), (0, 0)):
-                await directory.set_retention(*limits, log.endpoint.now() + settle_s)
+            settle_s = self._world.options.settle_s
+            await end_log_retention(log, log.endpoint.now() + settle_s)
             mark = await log.tail(timeout=settle_s)
         self._recorder.save(Trim(self._retention_since, None, "retention", mark, None))
 
