@@ -16,7 +16,7 @@ from corfu.client.value import Value, data_value
 from corfu.compression import EntryCodec
 from corfu.entry import headers_of
 from corfu.errors import ConflictError, MissingCodecError, UnavailableError, WireError
-from corfu.gateway.state.model import GatewayState
+from corfu.gateway.kafka.state.model import GatewayState
 from corfu.labels import BatchLabel, batch_labels
 from corfu.large import is_main, is_part
 from corfu.messages import ArchiveStatus

@@ -38,8 +38,8 @@ from corfu.entry import (
     timestamp_us_of,
 )
 from corfu.errors import ConflictError, CorfuError, MissingCodecError, WireError
-from corfu.gateway.state.partitions import native_slices, time_ms_of
-from corfu.gateway.state.topics import stream_of
+from corfu.gateway.kafka.state.partitions import native_slices, time_ms_of
+from corfu.gateway.kafka.state.topics import stream_of
 from corfu.labels import (
     HEADERS_BYTES_MAX,
     NO_STREAM,

@@ -14,7 +14,7 @@ from operator import itemgetter
 
 from corfu.archive_results import ArchiveUsage, StreamUsage
 from corfu.compression import EntryCodec
-from corfu.gateway.state.topics import stream_of
+from corfu.gateway.kafka.state.topics import stream_of
 from corfu.messages import UNKNOWN_STREAM, AgesAre, PolicyOwner
 from corfu.types import OFFSET_MAX, Offset, StreamId
 

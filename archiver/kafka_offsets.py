@@ -15,10 +15,10 @@ from corfu.archived_entry import NATIVE_SPAN, KafkaSpan
 from corfu.client.log_client import LogClient
 from corfu.compression import EntryCodec
 from corfu.errors import UnavailableError
-from corfu.gateway.core.checkpoints import CheckpointPointer, CheckpointStore
-from corfu.gateway.core.index_pages import read_index_page
-from corfu.gateway.state.model import GatewayState
-from corfu.gateway.state.partitions import (
+from corfu.gateway.kafka.broker.checkpoints import CheckpointPointer, CheckpointStore
+from corfu.gateway.kafka.broker.index_pages import read_index_page
+from corfu.gateway.kafka.state.model import GatewayState
+from corfu.gateway.kafka.state.partitions import (
     NEVER,
     BatchExtent,
     Extent,
@@ -27,7 +27,7 @@ from corfu.gateway.state.partitions import (
     MarkerExtent,
     NativeExtent,
 )
-from corfu.gateway.state.topics import Topic
+from corfu.gateway.kafka.state.topics import Topic
 from corfu.labels import BATCH_TRANSACTIONAL, BatchLabel
 from corfu.messages import Cell
 from corfu.trim_holds import LIMIT_CELL, REQUEST_CELL, LimitReason, TrimLimit

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from corfu.client.log_client import LogClient
 from corfu.compression import EntryCodec
-from corfu.gateway.state.topics import Topic, stream_of
+from corfu.gateway.kafka.state.topics import Topic, stream_of
 from corfu.messages import (
     STATES_PER_MESSAGE_MAX,
     ArchiveRun,

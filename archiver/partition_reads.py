@@ -9,7 +9,7 @@ from corfu.archive_results import FoundOffset, PartitionPage
 from corfu.archived_entry import KafkaSpan, Row
 from corfu.batches import at_offset
 from corfu.compression import EntryCodec
-from corfu.gateway.state.topics import stream_of
+from corfu.gateway.kafka.state.topics import stream_of
 from corfu.messages import ReadPartition, SeekPartition
 from corfu.types import OFFSET_MAX, Offset
 

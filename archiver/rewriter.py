@@ -8,7 +8,7 @@ from contextlib import aclosing
 
 from corfu.archived_entry import NO_DETAILS, EntryDetails, Row
 from corfu.compression import EntryCodec
-from corfu.gateway.state.topics import stream_of
+from corfu.gateway.kafka.state.topics import stream_of
 from corfu.types import Offset
 
 from .catalog import Catalog

@@ -1,1 +1,1 @@
-"""The gateway server, which serves the log to Kafka clients (see docs/gateway.md)."""
+"""The gateways, which serve the log to Kafka, Kinesis and Pulsar clients."""

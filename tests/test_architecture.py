@@ -52,7 +52,7 @@ SHELLS = (
     "archiver/server.py",
     "gateway/hosting.py",
     "gateway/http_server.py",
-    "gateway/server.py",
+    "gateway/kafka/server.py",
     "gateway/pulsar/server.py",
     "gateway/kinesis/server.py",
     "sequencer/server.py",

@@ -1,1 +1,1 @@
-"""The protocol-independent part of a gateway: replay, checkpoints, leadership and caching."""
+"""The protocol-independent part of the gateways: access, quotas, membership and reading."""

@@ -14,7 +14,7 @@ from contextlib import suppress
 from corfu.client.log_client import LogClient
 from corfu.client.tenants import KeyLogins
 from corfu.errors import UnavailableError
-from corfu.gateway.state.usage import KeyUsage
+from corfu.gateway.core.usage import KeyUsage
 from corfu.keys import KeyName, Role, ScramHash, role_of
 from corfu.rights import Operation, Quotas, ResourceType, RuleSet
 

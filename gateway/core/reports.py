@@ -10,7 +10,7 @@ from msgspec.structs import astuple
 from corfu import messages
 from corfu.client.log_client import LogClient
 from corfu.errors import UnavailableError
-from corfu.gateway.state.usage import KeyUsage, add_usage
+from corfu.gateway.core.usage import KeyUsage, add_usage
 from corfu.messages import REPORT_INTERVAL_S, REPORT_KEYS_MAX, GatewayKeyCounters
 
 from .access import AccessControl

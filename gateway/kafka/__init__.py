@@ -1,1 +1,1 @@
-"""The Kafka protocol: messages, connections, and the routing of requests to handlers."""
+"""The Kafka gateway. Its `state` and `broker.monitor` import without the `kafka` extra."""

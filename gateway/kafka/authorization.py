@@ -17,7 +17,7 @@ from msgspec import Struct
 
 from corfu.gateway.core.access import Principal
 from corfu.gateway.kafka.handlers.config_defs import ConfigResourceType
-from corfu.gateway.state.errors import Code, RefusedError
+from corfu.gateway.kafka.state.errors import Code, RefusedError
 from corfu.rights import CLUSTER_NAME, Operation, ResourceType
 
 from . import messages as m

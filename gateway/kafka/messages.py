@@ -13,9 +13,9 @@ from typing import ClassVar, TypeVar
 from msgspec import Struct
 
 from corfu.gateway.core.access import Principal
-from corfu.gateway.core.scheduler import WorkBudget
-from corfu.gateway.state.errors import Code
-from corfu.gateway.state.listeners import Listener
+from corfu.gateway.kafka.broker.scheduler import WorkBudget
+from corfu.gateway.kafka.state.errors import Code
+from corfu.gateway.kafka.state.listeners import Listener
 from corfu.keys import Role
 
 T = TypeVar("T")

@@ -9,11 +9,11 @@ from collections.abc import Awaitable, Callable
 from typing import Any
 
 from corfu.gateway.core.access import AccessControl
-from corfu.gateway.core.broker import Broker
-from corfu.gateway.core.commit_copier import CommitCopier
-from corfu.gateway.core.read_cache import ReadCache
 from corfu.gateway.core.tasks import run_until_first
-from corfu.gateway.core.usage_report import report_usage
+from corfu.gateway.kafka.broker.broker import Broker
+from corfu.gateway.kafka.broker.commit_copier import CommitCopier
+from corfu.gateway.kafka.broker.read_cache import ReadCache
+from corfu.gateway.kafka.broker.usage_report import report_usage
 from corfu.gateway.kafka.handlers.acls import AclHandler
 from corfu.gateway.kafka.handlers.client_quotas import ClientQuotaHandler
 from corfu.gateway.kafka.handlers.config_defs import TopicDefaults
@@ -26,8 +26,8 @@ from corfu.gateway.kafka.handlers.offsets import OffsetHandler
 from corfu.gateway.kafka.handlers.produce import ProduceHandler
 from corfu.gateway.kafka.handlers.sasl import SaslHandler, SaslSettings
 from corfu.gateway.kafka.handlers.transactions import TransactionHandler, identify_client
-from corfu.gateway.state.errors import Code, RefusedError
-from corfu.gateway.state.listeners import Listener
+from corfu.gateway.kafka.state.errors import Code, RefusedError
+from corfu.gateway.kafka.state.listeners import Listener
 from corfu.keys import Role
 
 from . import messages as m

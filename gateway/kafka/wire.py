@@ -28,7 +28,7 @@ from kio.serial import entity_writer
 from kio.static.primitive import i16, i32Timedelta, i64
 from msgspec import Struct
 
-from corfu.gateway.state.errors import Code, RefusedError
+from corfu.gateway.kafka.state.errors import Code, RefusedError
 from corfu.steps import Steps, finish
 
 from .messages import (

@@ -19,7 +19,7 @@ from corfu.gateway.core.http_exchange import (
 )
 from corfu.gateway.core.reports import key_counters
 from corfu.gateway.core.tasks import LOG, run_until_first
-from corfu.gateway.state.usage import KeyUsage
+from corfu.gateway.core.usage import KeyUsage
 from corfu.messages import KinesisCounters, KinesisGatewayStatus
 
 from .authentication import Authenticator

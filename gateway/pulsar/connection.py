@@ -13,7 +13,7 @@ from typing import cast
 from corfu.gateway.core.connections import CONNECTIONS_MAX, SMALL_BYTES_MAX, ConnectionSet
 from corfu.gateway.core.quotas import EXPANSION_MAX, TokenBucket
 from corfu.gateway.core.reports import key_counters
-from corfu.gateway.state.usage import KeyUsage
+from corfu.gateway.core.usage import KeyUsage
 from corfu.messages import PulsarGatewayStatus
 
 from .dispatch import CommandDispatcher, lost_right

@@ -32,8 +32,8 @@ from corfu.gateway.kafka.rebalance.consumer import (
 )
 from corfu.gateway.kafka.rebalance.rebalancer import GroupRebalancer
 from corfu.gateway.kafka.rebalance.subscriptions import TopicInfo, assignment_of
-from corfu.gateway.state.errors import Code, RefusedError
-from corfu.gateway.state.groups import CONSUMER, KafkaMember, Roster, RosterChange
+from corfu.gateway.kafka.state.errors import Code, RefusedError
+from corfu.gateway.kafka.state.groups import CONSUMER, KafkaMember, Roster, RosterChange
 from corfu.steps import finish
 
 from .machine import Envelope, InternalAction, Outcome

@@ -6,7 +6,7 @@ import pytest
 
 from corfu.gateway.kafka.rebalance.consumer import ConsumerProtocol
 from corfu.gateway.kafka.rebalance.rebalancer import GroupRebalancer
-from corfu.gateway.state.groups import RosterChange
+from corfu.gateway.kafka.state.groups import RosterChange
 from tests.planted.planting import edit, plant
 from tests.size import sized
 

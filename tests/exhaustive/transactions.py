@@ -15,22 +15,22 @@ from typing import NamedTuple
 from msgspec import msgpack
 from msgspec.structs import replace
 
-from corfu.gateway.core.broker import FencedError
-from corfu.gateway.core.commit_copier import next_copies
-from corfu.gateway.core.scheduler import SliceScheduler, WorkBudget
 from corfu.gateway.kafka import messages as m
+from corfu.gateway.kafka.broker.broker import FencedError
+from corfu.gateway.kafka.broker.commit_copier import next_copies
+from corfu.gateway.kafka.broker.scheduler import SliceScheduler, WorkBudget
 from corfu.gateway.kafka.handlers.transactions import StaleRequestDetector, TransactionHandler
-from corfu.gateway.state import transactions
-from corfu.gateway.state.commands import (
+from corfu.gateway.kafka.state import transactions
+from corfu.gateway.kafka.state.commands import (
     FENCED,
     EndTransaction,
     ExpireTransaction,
     InitTransactionalId,
 )
-from corfu.gateway.state.errors import Code, RefusedError
-from corfu.gateway.state.model import GatewayState
-from corfu.gateway.state.partitions import BatchExtent
-from corfu.gateway.state.transactions import (
+from corfu.gateway.kafka.state.errors import Code, RefusedError
+from corfu.gateway.kafka.state.model import GatewayState
+from corfu.gateway.kafka.state.partitions import BatchExtent
+from corfu.gateway.kafka.state.transactions import (
     EPOCH_MAX,
     IDLE_MS,
     ProducerIdentity,
@@ -38,7 +38,7 @@ from corfu.gateway.state.transactions import (
     Transactions,
 )
 from corfu.labels import BATCH_COPY, BATCH_JOINS, BATCH_TRANSACTIONAL, SLOTS
-from tests.unit.gateway.transaction_harness import (
+from tests.unit.gateway.kafka.transaction_harness import (
     GROUP,
     NAME,
     TIMEOUT_MS,

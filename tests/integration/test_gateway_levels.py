@@ -11,11 +11,11 @@ import confluent_kafka
 import pytest
 from msgspec import inspect, msgpack
 
-from corfu.gateway.core import replay
-from corfu.gateway.core.recovery import BrokerSettings
 from corfu.gateway.kafka import messages as m
-from corfu.gateway.state.commands import COMMAND_LEVELS, RaiseLevel, apply_entry
-from corfu.gateway.state.model import GatewayState
+from corfu.gateway.kafka.broker import replay
+from corfu.gateway.kafka.broker.recovery import BrokerSettings
+from corfu.gateway.kafka.state.commands import COMMAND_LEVELS, RaiseLevel, apply_entry
+from corfu.gateway.kafka.state.model import GatewayState
 from tests.integration.gateways import ANY_PORT, gateway
 from tests.integration.releases import OLD_GATEWAY, old_environment
 from tests.integration.running import DEADLINE_S, corfu, eventually, small_cluster
@@ -23,8 +23,8 @@ from tests.planted.kafka import gateway_options
 from tests.sim.gateways import Scenario
 from tests.sim.harness import passing_run
 from tests.sim.test_kafka_partitions import batch, numbered, produce
-from tests.unit.gateway import test_commands
-from tests.unit.gateway.test_commands import arbitrary, batch_entry, command_entry, state  # noqa: F401
+from tests.unit.gateway.kafka import test_commands
+from tests.unit.gateway.kafka.test_commands import arbitrary, batch_entry, command_entry, state  # noqa: F401
 
 pytestmark = pytest.mark.processes
 

@@ -317,7 +317,7 @@ def test_folder_with_a_tenant_opens_with_its_rules_quotas_and_marks(tmp_path):
 
 WITH_USAGE = """
 import asyncio, corfu, msgspec
-from corfu.gateway.core.monitor import GatewayMonitor
+from corfu.gateway.kafka.broker.monitor import GatewayMonitor
 
 async def main():
     async with corfu.connect() as log:

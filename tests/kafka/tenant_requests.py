@@ -13,7 +13,7 @@ from msgspec import Struct
 from corfu.batches import make_batch
 from corfu.gateway.kafka import messages as m
 from corfu.gateway.kafka.authorization import DENIED
-from corfu.gateway.state.errors import Code
+from corfu.gateway.kafka.state.errors import Code
 from corfu.rights import Operation as Op
 from corfu.rights import ResourceType, Rule
 

@@ -3,16 +3,16 @@
 from __future__ import annotations
 
 from corfu import labels
-from corfu.gateway.core import trim_limit, upgrade
-from corfu.gateway.core.broker import Broker
-from corfu.gateway.core.read_cache import ReadCache
-from corfu.gateway.core.recovery import RecoveringReplayer
+from corfu.gateway.kafka.broker import trim_limit, upgrade
+from corfu.gateway.kafka.broker.broker import Broker
+from corfu.gateway.kafka.broker.read_cache import ReadCache
+from corfu.gateway.kafka.broker.recovery import RecoveringReplayer
 from corfu.gateway.kafka.handlers.offsets import OffsetHandler
-from corfu.gateway.state import commands
-from corfu.gateway.state.commands import ClaimSlots
-from corfu.gateway.state.groups import KafkaGroups
-from corfu.gateway.state.model import GatewayState
-from corfu.gateway.state.transactions import Transactions
+from corfu.gateway.kafka.state import commands
+from corfu.gateway.kafka.state.commands import ClaimSlots
+from corfu.gateway.kafka.state.groups import KafkaGroups
+from corfu.gateway.kafka.state.model import GatewayState
+from corfu.gateway.kafka.state.transactions import Transactions
 from corfu.sequencer.leader.retention import RetentionManager
 from corfu.sequencer.leader.trim import TrimOperation
 

@@ -8,9 +8,9 @@ import pytest
 from corfu.batches import BATCH_HEAD_BYTES, Codec, _read_bytes, _read_varint, make_batch, open_batch
 from corfu.client.trim_holds import release_trim_limit
 from corfu.errors import UsageError
-from corfu.gateway.core.recovery import BrokerSettings
 from corfu.gateway.kafka import messages as m
-from corfu.gateway.state.errors import Code
+from corfu.gateway.kafka.broker.recovery import BrokerSettings
+from corfu.gateway.kafka.state.errors import Code
 from corfu.messages import PolicyOwner, StreamChange
 from corfu.tools.lab.sim.kafka_transactions import TOPIC
 from tests.sim.archive import archive_test

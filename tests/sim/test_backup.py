@@ -8,7 +8,7 @@ import pytest
 from corfu.archiver.store import StoreError
 from corfu.client.settings import ClientSettings
 from corfu.errors import JunkError, LostError, TrimmedError, UsageError
-from corfu.gateway.core.recovery import BrokerSettings
+from corfu.gateway.kafka.broker.recovery import BrokerSettings
 from corfu.messages import PolicyOwner
 from corfu.sequencer.process import format_replica
 from corfu.sequencer.state.directory import Kind

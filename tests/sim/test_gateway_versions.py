@@ -4,10 +4,10 @@ import asyncio
 
 import pytest
 
-from corfu.gateway.core.checkpoints import request_deadline
-from corfu.gateway.core.version_report import report_version
-from corfu.gateway.state.levels import member_label
-from corfu.gateway.state.versions import (
+from corfu.gateway.kafka.broker.checkpoints import request_deadline
+from corfu.gateway.kafka.broker.version_report import report_version
+from corfu.gateway.kafka.state.levels import member_label
+from corfu.gateway.kafka.state.versions import (
     VERSIONS_CELL,
     encode_versions,
     gateway_version,

@@ -9,7 +9,7 @@ from aiokafka.partitioner import murmur2
 from corfu.batches import make_batch, open_batch
 from corfu.gateway.kafka import messages as m
 from corfu.gateway.kafka.handlers.config_defs import ConfigResourceType, TopicDefaults
-from corfu.gateway.state.errors import Code
+from corfu.gateway.kafka.state.errors import Code
 from corfu.keys import Role
 from tests.sim.forced_trim import release_and_trim
 from tests.sim.gateways import scenario_test

@@ -9,14 +9,19 @@ import pytest
 from corfu.client.value import Value
 from corfu.entry import encode_entry
 from corfu.errors import AppendUnknownError, ConflictError, UsageError
-from corfu.gateway.core.broker import Broker, FencedError
-from corfu.gateway.core.recovery import BrokerSettings
-from corfu.gateway.core.replay import StateReplayer
-from corfu.gateway.core.topics import configure_topic, create_topic, delete_topic, discover_topics
-from corfu.gateway.state.commands import ConfigureTopic, RaiseLevel, encode_command
-from corfu.gateway.state.errors import Code, NewerFormatError, RefusedError
-from corfu.gateway.state.levels import LATEST_LEVEL
-from corfu.gateway.state.topics import PARTITIONS_MAX
+from corfu.gateway.kafka.broker.broker import Broker, FencedError
+from corfu.gateway.kafka.broker.recovery import BrokerSettings
+from corfu.gateway.kafka.broker.replay import StateReplayer
+from corfu.gateway.kafka.broker.topics import (
+    configure_topic,
+    create_topic,
+    delete_topic,
+    discover_topics,
+)
+from corfu.gateway.kafka.state.commands import ConfigureTopic, RaiseLevel, encode_command
+from corfu.gateway.kafka.state.errors import Code, NewerFormatError, RefusedError
+from corfu.gateway.kafka.state.levels import LATEST_LEVEL
+from corfu.gateway.kafka.state.topics import PARTITIONS_MAX
 from corfu.labels import SLOTS, BatchLabel, Label, encode_headers
 from corfu.messages import KeyHash, Shape
 from corfu.sequencer.settings import SequencerSettings

@@ -6,9 +6,9 @@ import pytest
 
 from corfu.client.keys import KeyAdmin
 from corfu.errors import NotMarkedError
-from corfu.gateway.core.recovery import BrokerSettings
 from corfu.gateway.kafka import messages as m
-from corfu.gateway.state.errors import Code
+from corfu.gateway.kafka.broker.recovery import BrokerSettings
+from corfu.gateway.kafka.state.errors import Code
 from corfu.keys import Role, parse_key
 from corfu.messages import (
     AbandonArchiveFile,

@@ -7,13 +7,13 @@ import pytest
 
 from corfu.batches import make_batch
 from corfu.errors import UnavailableError
-from corfu.gateway.core.monitor import group_statuses
-from corfu.gateway.core.recovery import BrokerSettings
 from corfu.gateway.kafka import messages as m
+from corfu.gateway.kafka.broker.monitor import group_statuses
+from corfu.gateway.kafka.broker.recovery import BrokerSettings
 from corfu.gateway.kafka.handlers import group_admin
 from corfu.gateway.kafka.rebalance import base
 from corfu.gateway.kafka.rebalance.classic_encoding import read_assignment, write_assignment
-from corfu.gateway.state.errors import Code
+from corfu.gateway.kafka.state.errors import Code
 
 from .gateways import scenario_test
 

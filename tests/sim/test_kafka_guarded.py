@@ -5,10 +5,10 @@ import asyncio
 import pytest
 
 from corfu.batches import make_batch
-from corfu.gateway.core.recovery import BrokerSettings
-from corfu.gateway.core.upgrade import raise_level
 from corfu.gateway.kafka import messages as m
-from corfu.gateway.state.errors import Code
+from corfu.gateway.kafka.broker.recovery import BrokerSettings
+from corfu.gateway.kafka.broker.upgrade import raise_level
+from corfu.gateway.kafka.state.errors import Code
 from tests.sim.archive import archive_test
 from tests.sim.gateways import scenario_test
 from tests.sim.test_archive_kafka import consume

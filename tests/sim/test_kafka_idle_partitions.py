@@ -5,12 +5,12 @@ import random
 
 import pytest
 
-from corfu.gateway.core.recovery import BrokerSettings
 from corfu.gateway.kafka import messages as m
 from corfu.gateway.kafka import wire
+from corfu.gateway.kafka.broker.recovery import BrokerSettings
 from corfu.gateway.kafka.handlers import fetch as fetching
 from corfu.gateway.kafka.handlers import idle_partitions
-from corfu.gateway.state.errors import Code
+from corfu.gateway.kafka.state.errors import Code
 from tests.sim.gateways import scenario_test
 from tests.sim.test_kafka_partitions import batch, batches_in
 

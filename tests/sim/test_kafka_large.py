@@ -9,9 +9,9 @@ from corfu.batches import BATCH_BYTES_MAX, make_batch
 from corfu.client.value import Value
 from corfu.entry import encode_entry
 from corfu.errors import UsageError
-from corfu.gateway.core.recovery import BrokerSettings
-from corfu.gateway.core.upgrade import raise_level
-from corfu.gateway.state import partitions
+from corfu.gateway.kafka.broker.recovery import BrokerSettings
+from corfu.gateway.kafka.broker.upgrade import raise_level
+from corfu.gateway.kafka.state import partitions
 from corfu.labels import Label, encode_headers
 from corfu.large import LARGE_BYTES_MAX, LargeAppend, is_main, parts_of
 from corfu.types import State

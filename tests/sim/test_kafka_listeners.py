@@ -5,12 +5,12 @@ import asyncio
 import pytest
 
 from corfu.errors import UsageError
-from corfu.gateway.core.recovery import BrokerSettings
 from corfu.gateway.kafka import messages as m
-from corfu.gateway.state.commands import RaiseLevel
-from corfu.gateway.state.errors import Code
-from corfu.gateway.state.levels import member_label
-from corfu.gateway.state.listeners import Listener
+from corfu.gateway.kafka.broker.recovery import BrokerSettings
+from corfu.gateway.kafka.state.commands import RaiseLevel
+from corfu.gateway.kafka.state.errors import Code
+from corfu.gateway.kafka.state.levels import member_label
+from corfu.gateway.kafka.state.listeners import Listener
 from corfu.health import Health
 from corfu.messages import MemberStatus
 from corfu.tools.cli.gateway_status import with_gateways

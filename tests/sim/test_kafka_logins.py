@@ -10,7 +10,7 @@ from corfu.batches import make_batch
 from corfu.errors import AccessError
 from corfu.gateway.core.access import POLL_EVERY_S
 from corfu.gateway.kafka import messages as m
-from corfu.gateway.state.errors import Code
+from corfu.gateway.kafka.state.errors import Code
 from corfu.keys import Role, ScramHash
 from corfu.messages import GATEWAYS_GROUP, GetLogins, GroupHeartbeat
 from corfu.sequencer.state.groups import find_group

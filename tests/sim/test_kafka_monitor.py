@@ -6,18 +6,18 @@ import json
 import pytest
 from rich.console import Console
 
-from corfu.gateway.core import monitor
-from corfu.gateway.core.monitor import (
+from corfu.gateway.kafka import messages as m
+from corfu.gateway.kafka.broker import monitor
+from corfu.gateway.kafka.broker.monitor import (
     GatewayMonitor,
     GatewaySnapshot,
     KafkaGroupStatus,
     TopicStatus,
 )
-from corfu.gateway.kafka import messages as m
 from corfu.gateway.kafka.rebalance.classic_encoding import write_assignment
-from corfu.gateway.state.commands import RaiseLevel, encode_command
-from corfu.gateway.state.groups import KafkaMember
-from corfu.gateway.state.levels import LATEST_LEVEL
+from corfu.gateway.kafka.state.commands import RaiseLevel, encode_command
+from corfu.gateway.kafka.state.groups import KafkaMember
+from corfu.gateway.kafka.state.levels import LATEST_LEVEL
 from corfu.keys import Role
 from corfu.messages import COMMANDS_STREAM, GroupIs
 from corfu.tools.cli.failure import CommandError

@@ -8,9 +8,9 @@ from msgspec.structs import replace
 
 from corfu.batches import Codec
 from corfu.gateway.core.quotas import EXPANSION_MAX, REQUEST_BYTES_MIN
-from corfu.gateway.core.usage_report import REPORT_EVERY_S
 from corfu.gateway.kafka import messages as m
-from corfu.gateway.state.errors import Code
+from corfu.gateway.kafka.broker.usage_report import REPORT_EVERY_S
+from corfu.gateway.kafka.state.errors import Code
 from corfu.keys import Role
 from corfu.rights import CLUSTER_NAME, Quotas, Rule
 from corfu.rights import Operation as Op

@@ -7,7 +7,7 @@ import pytest
 from corfu.gateway.core import membership
 from corfu.gateway.core.membership import live_gateways
 from corfu.gateway.kafka import messages as m
-from corfu.gateway.state.errors import Code
+from corfu.gateway.kafka.state.errors import Code
 from corfu.health import Health
 from corfu.labels import SLOTS
 from corfu.tools.cli.gateway_status import with_gateways

@@ -7,13 +7,13 @@ import pytest
 from msgspec import structs
 
 from corfu.gateway.core.access import CONFIRMED_FOR_S, POLL_EVERY_S
-from corfu.gateway.core.monitor import GatewaySnapshot, take_snapshot
-from corfu.gateway.core.usage_report import REPORT_EVERY_S
 from corfu.gateway.kafka import messages as m
 from corfu.gateway.kafka.authorization import DENIED
+from corfu.gateway.kafka.broker.monitor import GatewaySnapshot, take_snapshot
+from corfu.gateway.kafka.broker.usage_report import REPORT_EVERY_S
 from corfu.gateway.kafka.rebalance.classic_encoding import read_assignment
 from corfu.gateway.kafka.required_rights import REQUIRED_RIGHTS
-from corfu.gateway.state.errors import Code
+from corfu.gateway.kafka.state.errors import Code
 from corfu.keys import Role
 from corfu.rights import Operation as Op
 from corfu.rights import Rule, RuleSet

@@ -9,11 +9,11 @@ import pytest
 from corfu.batches import make_batch
 from corfu.client.trim_holds import read_trim_holds, release_compacted_topics, release_trim_limit
 from corfu.errors import AppendError, NotAppendedError, TrimHeldError, UsageError
-from corfu.gateway.core.commit_copier import CommitCopier, next_copies
-from corfu.gateway.core.trim_limit import TrimLimitPublisher
 from corfu.gateway.kafka import messages as m
-from corfu.gateway.state.commands import ConfigureTopic
-from corfu.gateway.state.errors import Code
+from corfu.gateway.kafka.broker.commit_copier import CommitCopier, next_copies
+from corfu.gateway.kafka.broker.trim_limit import TrimLimitPublisher
+from corfu.gateway.kafka.state.commands import ConfigureTopic
+from corfu.gateway.kafka.state.errors import Code
 from corfu.sequencer.settings import SequencerSettings
 from corfu.storage_units.full_chain import FullChainReporter
 from corfu.tools.lab.sim.kafka_transactions import TOPIC, stable_offset

@@ -6,12 +6,12 @@ import pytest
 
 from corfu import batches
 from corfu.batches import Codec, make_batch
-from corfu.gateway.core.read_cache import ReadCache
 from corfu.gateway.kafka import messages as m
+from corfu.gateway.kafka.broker.read_cache import ReadCache
 from corfu.gateway.kafka.handlers.configs import CONFIGS_MAX
 from corfu.gateway.kafka.rebalance import assignors
-from corfu.gateway.state.errors import Code
-from corfu.gateway.state.model import GatewayState
+from corfu.gateway.kafka.state.errors import Code
+from corfu.gateway.kafka.state.model import GatewayState
 from tests.sim.gateways import scenario_test
 from tests.sim.test_kafka_partitions import batch, producing, result
 

@@ -6,8 +6,8 @@ import pytest
 
 from corfu.client.keys import KeyAdmin
 from corfu.errors import CorfuError, NotMarkedError
+from corfu.gateway.core.usage import KeyUsage
 from corfu.gateway.kinesis.router import ROUTES
-from corfu.gateway.state.usage import KeyUsage
 from corfu.keys import Role, parse_key
 from corfu.messages import (
     KEEP_FOREVER,

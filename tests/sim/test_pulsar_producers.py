@@ -8,7 +8,7 @@ import sys
 
 import pytest
 
-from corfu.gateway.core.recovery import BrokerSettings
+from corfu.gateway.kafka.broker.recovery import BrokerSettings
 from corfu.gateway.pulsar import producers
 from corfu.gateway.pulsar.catalog import NamespaceRow
 from corfu.gateway.pulsar.errors import ServerError

@@ -9,8 +9,8 @@ from msgspec.structs import replace
 import corfu
 from corfu import conditions
 from corfu.errors import ChangedError, TooLargeError, TrimmedError, UsageError
-from corfu.gateway.core.recovery import BrokerSettings
 from corfu.gateway.kafka import messages as m
+from corfu.gateway.kafka.broker.recovery import BrokerSettings
 from corfu.messages import GROUP_SLOTS, GroupRefused, RangeCursor, ResetGroup
 from corfu.sequencer.state import policies
 from corfu.tables import Change

@@ -11,8 +11,8 @@ import click
 from click.core import ParameterSource
 
 from corfu.addresses import LOOPBACK_HOSTS, parse_address, parse_addresses
-from corfu.gateway.state.levels import LATEST_LEVEL
-from corfu.gateway.state.listeners import LISTENERS_MAX, default_listener_name
+from corfu.gateway.kafka.state.levels import LATEST_LEVEL
+from corfu.gateway.kafka.state.listeners import LISTENERS_MAX, default_listener_name
 from corfu.keys import Role
 from corfu.labels import SLOTS
 from corfu.messages import KeyHash
@@ -35,7 +35,7 @@ from .listener_option import MECHANISMS, ROLES, ListenerFlags, parse_listener
 from .options import TIMEOUT_S, cluster_option, own_key, require_role
 
 if TYPE_CHECKING:
-    from corfu.gateway.server import ListenerOptions
+    from corfu.gateway.kafka.server import ListenerOptions
 
 KAFKA_PORT = 9092
 
@@ -171,7 +171,7 @@ def kafka(
     listeners = _checked_listeners(flags)
     # Imported late because they are slow to load, and `corfu --help` loads this module.
     from corfu.gateway.kafka.handlers.config_defs import TopicDefaults
-    from corfu.gateway.server import GatewayOptions, serve
+    from corfu.gateway.kafka.server import GatewayOptions, serve
 
     options = GatewayOptions(
         cluster=cluster,
@@ -202,7 +202,7 @@ def upgrade(opts: CommonOptions) -> None:
     """Raise the gateway level after upgrading all gateways."""
     require_role(Role.ADMIN, "raising the gateway level")
     # Imported late because it is slow to load, and `corfu --help` loads this module.
-    from corfu.gateway.core.upgrade import raise_level
+    from corfu.gateway.kafka.broker.upgrade import raise_level
 
     before = opts.run(lambda log: raise_level(log, time.time_ns() // 1000))
     if opts.as_json:
@@ -247,7 +247,7 @@ def _checked_listener(flags: ListenerFlags) -> ListenerOptions:
     )
     require_extra()
     from corfu.gateway.hosting import TlsContext
-    from corfu.gateway.server import ListenerOptions
+    from corfu.gateway.kafka.server import ListenerOptions
 
     return ListenerOptions(
         name=(flags.name or default_listener_name(tls=bool(certificate))).upper(),

@@ -5,7 +5,12 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 
-from corfu.gateway.state.levels import LATEST_LEVEL, UPGRADE_ADVICE, listeners_in_label, parse_label
+from corfu.gateway.kafka.state.levels import (
+    LATEST_LEVEL,
+    UPGRADE_ADVICE,
+    listeners_in_label,
+    parse_label,
+)
 from corfu.health import Health
 from corfu.messages import (
     CUT_OFF_SUFFIX,

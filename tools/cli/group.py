@@ -46,7 +46,7 @@ from .queue_client import queue_of_group
 from .tables import counted, name_cell, plain_table, print_sections, table_console
 
 if TYPE_CHECKING:
-    from corfu.gateway.core.monitor import KafkaGroupStatus
+    from corfu.gateway.kafka.broker.monitor import KafkaGroupStatus
 
 
 @click.group(

@@ -19,7 +19,7 @@ from .position_json import position_fields
 from .tables import counted
 
 if TYPE_CHECKING:
-    from corfu.gateway.core.monitor import GatewaySnapshot, KafkaGroupStatus
+    from corfu.gateway.kafka.broker.monitor import GatewaySnapshot, KafkaGroupStatus
 
 NATIVE, KAFKA = "native", "kafka"
 
@@ -93,7 +93,7 @@ async def _gateways(log: LogClient) -> GatewaySnapshot | None:
     now, timeout_s = log.endpoint.now, log.settings.timeout_s
     if not await log.directory.has_gateways(now() + timeout_s):
         return None
-    from corfu.gateway.core.monitor import GatewayMonitor
+    from corfu.gateway.kafka.broker.monitor import GatewayMonitor
 
     monitor, deadline = GatewayMonitor(log), now() + min(timeout_s, _KAFKA_WAIT_S)
     try:
@@ -193,8 +193,8 @@ def kafka_group_json(group: KafkaGroupStatus) -> dict[str, Any]:
 def _partition_owners(group: KafkaGroupStatus) -> dict[tuple[str, int], str]:
     """Return the id of the member that each topic partition is assigned to."""
     from corfu.gateway.kafka.rebalance.classic_encoding import read_assignment
-    from corfu.gateway.state.errors import RefusedError
-    from corfu.gateway.state.groups import CONSUMER
+    from corfu.gateway.kafka.state.errors import RefusedError
+    from corfu.gateway.kafka.state.groups import CONSUMER
 
     owners: dict[tuple[str, int], str] = {}
     for member in group.members:

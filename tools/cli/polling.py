@@ -52,7 +52,7 @@ from .status_archive import (
 from .status_reports import read_kinesis_gateways, read_pulsar_gateways
 
 if TYPE_CHECKING:
-    from corfu.gateway.core.monitor import GatewayMonitor, GatewaySnapshot
+    from corfu.gateway.kafka.broker.monitor import GatewayMonitor, GatewaySnapshot
 
 
 DROPPED = "dropped_"
@@ -242,7 +242,7 @@ class GatewayPoller:
             await self.close()
         if self._open is None and not at.has_gateways:
             return None
-        from corfu.gateway.core.monitor import GatewayMonitor, GatewaySnapshot
+        from corfu.gateway.kafka.broker.monitor import GatewayMonitor, GatewaySnapshot
 
         if at.health.leader is None:
             return GatewaySnapshot(problem="no replica leads")

@@ -111,9 +111,9 @@ async def topic_policies(log: LogClient) -> dict[str, StreamPolicy]:
     if (await read_trim_holds(log, request_deadline(log))).limit is None:
         return {}
     # Imported late because they are slow to load, and `corfu --help` loads this module.
-    from corfu.gateway.core.replay import StateReplayer
     from corfu.gateway.core.tasks import run_until_first
-    from corfu.gateway.core.topic_policies import policy_of
+    from corfu.gateway.kafka.broker.replay import StateReplayer
+    from corfu.gateway.kafka.broker.topic_policies import policy_of
 
     replayer = StateReplayer(log)
     try:

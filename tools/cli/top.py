@@ -51,7 +51,7 @@ from .tables import counted, gigabytes, name_cell, new_console, plain_table, tab
 from .unit import state_of
 
 if TYPE_CHECKING:
-    from corfu.gateway.core.monitor import GatewaySnapshot
+    from corfu.gateway.kafka.broker.monitor import GatewaySnapshot
 
 _SCROLL_LINES = 5
 _KAFKA_ROWS = 20

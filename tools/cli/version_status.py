@@ -6,8 +6,8 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
 from corfu.escaping import escape_name
-from corfu.gateway.state.levels import parse_label
-from corfu.gateway.state.versions import gateway_version, stored_versions
+from corfu.gateway.kafka.state.levels import parse_label
+from corfu.gateway.kafka.state.versions import gateway_version, stored_versions
 from corfu.health import Health, is_up
 from corfu.messages import ArchiverInfo, Cell, MemberStatus
 from corfu.types import Address

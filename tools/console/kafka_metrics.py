@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 from .metric_types import Metric, Sample
 
 if TYPE_CHECKING:
-    from corfu.gateway.core.monitor import GatewaySnapshot
+    from corfu.gateway.kafka.broker.monitor import GatewaySnapshot
 
 PARTITION_SERIES_MAX = 10_000
 """Most series of a per-partition metric. Above it, only the per-topic sums are exported."""

@@ -29,7 +29,7 @@ from .mirror_metrics import mirror_gauges
 from .queues import queue_gauges
 
 if TYPE_CHECKING:
-    from corfu.gateway.core.monitor import GatewaySnapshot
+    from corfu.gateway.kafka.broker.monitor import GatewaySnapshot
 
 CONTENT_TYPE = "text/plain; version=0.0.4; charset=utf-8"
 

@@ -52,7 +52,7 @@ from corfu.types import Address, ClusterId, Offset
 from .metrics import Listing
 
 if TYPE_CHECKING:
-    from corfu.gateway.core.monitor import GatewaySnapshot
+    from corfu.gateway.kafka.broker.monitor import GatewaySnapshot
 
 
 _FRESH_S = 0.9

@@ -9,11 +9,11 @@ from __future__ import annotations
 from msgspec.structs import replace
 
 from corfu.client.log_client import LogClient
-from corfu.gateway.core.checkpoints import request_deadline
-from corfu.gateway.core.topic_policies import policy_of
-from corfu.gateway.core.upgrade import append_command
-from corfu.gateway.state.commands import CreatePartitions, CreateTopic
-from corfu.gateway.state.topics import GENERATION_STEP
+from corfu.gateway.kafka.broker.checkpoints import request_deadline
+from corfu.gateway.kafka.broker.topic_policies import policy_of
+from corfu.gateway.kafka.broker.upgrade import append_command
+from corfu.gateway.kafka.state.commands import CreatePartitions, CreateTopic
+from corfu.gateway.kafka.state.topics import GENERATION_STEP
 from corfu.messages import Shape, TopicPolicy
 
 

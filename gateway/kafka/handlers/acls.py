@@ -12,8 +12,8 @@ from typing import NamedTuple
 
 from corfu.errors import AccessError, CorfuError, UnavailableError
 from corfu.gateway.core.access import AccessControl
-from corfu.gateway.core.broker import Broker
-from corfu.gateway.core.checkpoints import request_deadline
+from corfu.gateway.kafka.broker.broker import Broker
+from corfu.gateway.kafka.broker.checkpoints import request_deadline
 from corfu.gateway.kafka.messages import (
     AclFilter,
     CreateAclsRequest,
@@ -24,7 +24,7 @@ from corfu.gateway.kafka.messages import (
     DescribeAclsResponse,
     RequestContext,
 )
-from corfu.gateway.state.errors import Code, RefusedError
+from corfu.gateway.kafka.state.errors import Code, RefusedError
 from corfu.keys import Role
 from corfu.messages import RIGHTS_PER_MESSAGE_MAX
 from corfu.rights import RULES_MAX, Operation, ResourceType, RightsChange, Rule

@@ -8,9 +8,9 @@ from collections.abc import Iterator
 from typing import Protocol
 
 from corfu.errors import UnavailableError
-from corfu.gateway.core.broker import Broker
-from corfu.gateway.state.errors import Code, RefusedError
-from corfu.gateway.state.topics import Topic
+from corfu.gateway.kafka.broker.broker import Broker
+from corfu.gateway.kafka.state.errors import Code, RefusedError
+from corfu.gateway.kafka.state.topics import Topic
 from corfu.messages import Retention
 
 REPLICAS_MAX = 3

@@ -6,8 +6,8 @@ import math
 from collections.abc import Sequence
 
 from corfu.gateway.core.access import AccessControl
-from corfu.gateway.core.broker import Broker
-from corfu.gateway.core.checkpoints import request_deadline
+from corfu.gateway.kafka.broker.broker import Broker
+from corfu.gateway.kafka.broker.checkpoints import request_deadline
 from corfu.gateway.kafka.messages import (
     AlterClientQuotasRequest,
     AlterClientQuotasResponse,
@@ -18,7 +18,7 @@ from corfu.gateway.kafka.messages import (
     QuotaEntity,
     RequestContext,
 )
-from corfu.gateway.state.errors import Code, RefusedError
+from corfu.gateway.kafka.state.errors import Code, RefusedError
 from corfu.rights import DEFAULT_LABEL, QuotaChange, QuotaKind, RightsChange
 
 from .acls import leader_refusals, require_admin

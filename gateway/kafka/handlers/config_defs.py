@@ -17,8 +17,8 @@ from corfu.gateway.kafka.messages import (
     DescribeConfigsResponse,
     IncrementalAlterConfigsRequest,
 )
-from corfu.gateway.state.errors import Code, RefusedError
-from corfu.gateway.state.groups import CONFIGS
+from corfu.gateway.kafka.state.errors import Code, RefusedError
+from corfu.gateway.kafka.state.groups import CONFIGS
 from corfu.large import LARGE_BYTES_MAX
 from corfu.messages import KeyHash, Retention
 

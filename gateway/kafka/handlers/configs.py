@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from corfu.gateway.core.broker import Broker
 from corfu.gateway.core.connections import CONNECTIONS_MAX, RESERVED_BYTES_MAX
-from corfu.gateway.core.scheduler import WorkBudget
-from corfu.gateway.core.topic_policies import configs_in_force, stream_states
-from corfu.gateway.core.topics import check_configs, configure_topic, discover_topics
+from corfu.gateway.kafka.broker.broker import Broker
+from corfu.gateway.kafka.broker.scheduler import WorkBudget
+from corfu.gateway.kafka.broker.topic_policies import configs_in_force, stream_states
+from corfu.gateway.kafka.broker.topics import check_configs, configure_topic, discover_topics
 from corfu.gateway.kafka.connection import REQUEST_BYTES_MAX
 from corfu.gateway.kafka.messages import (
     AlterConfigsRequest,
@@ -21,9 +21,9 @@ from corfu.gateway.kafka.messages import (
     ListConfigResourcesResponse,
     RequestContext,
 )
-from corfu.gateway.state.commands import ConfigureBroker, ConfigureGroup, ConfigureTopic
-from corfu.gateway.state.errors import Code, RefusedError
-from corfu.gateway.state.groups import CONFIGS
+from corfu.gateway.kafka.state.commands import ConfigureBroker, ConfigureGroup, ConfigureTopic
+from corfu.gateway.kafka.state.errors import Code, RefusedError
+from corfu.gateway.kafka.state.groups import CONFIGS
 from corfu.messages import Retention, StreamState
 from corfu.types import StreamId
 

@@ -16,20 +16,20 @@ from msgspec import Struct, field
 
 from corfu.batches import at_offset, is_transactional, make_empty
 from corfu.errors import UnavailableError
-from corfu.gateway.core.broker import Broker
-from corfu.gateway.core.read_cache import (
+from corfu.gateway.kafka.broker.broker import Broker
+from corfu.gateway.kafka.broker.read_cache import (
     CacheMiss,
     LedPartition,
     PendingRead,
     ReadCache,
     find_led_partition,
 )
-from corfu.gateway.core.scheduler import ALLOWANCE_US, WorkBudget
+from corfu.gateway.kafka.broker.scheduler import ALLOWANCE_US, WorkBudget
 from corfu.gateway.kafka.messages import Buffer, FetchRequest, FetchResponse, RequestContext
-from corfu.gateway.state.commands import AppliedEntry
-from corfu.gateway.state.errors import Code, RefusedError
-from corfu.gateway.state.model import find_partition
-from corfu.gateway.state.partitions import (
+from corfu.gateway.kafka.state.commands import AppliedEntry
+from corfu.gateway.kafka.state.errors import Code, RefusedError
+from corfu.gateway.kafka.state.model import find_partition
+from corfu.gateway.kafka.state.partitions import (
     STORED_EXTENTS,
     Extent,
     GapExtent,

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 from contextlib import suppress
 
-from corfu.gateway.core.broker import Broker
-from corfu.gateway.core.read_cache import LedPartition, ReadCache
+from corfu.gateway.kafka.broker.broker import Broker
+from corfu.gateway.kafka.broker.read_cache import LedPartition, ReadCache
 from corfu.gateway.kafka.messages import (
     ConsumerGroupDescribeRequest,
     ConsumerGroupDescribeResponse,
@@ -22,8 +22,8 @@ from corfu.gateway.kafka.messages import (
 )
 from corfu.gateway.kafka.rebalance.assignors import preferred_assignor
 from corfu.gateway.kafka.rebalance.classic_encoding import read_subscription
-from corfu.gateway.state.errors import Code, RefusedError
-from corfu.gateway.state.groups import (
+from corfu.gateway.kafka.state.errors import Code, RefusedError
+from corfu.gateway.kafka.state.groups import (
     CONSUMER,
     CommittedOffset,
     GroupPhase,
@@ -33,7 +33,7 @@ from corfu.gateway.state.groups import (
     PartitionAssignment,
     Roster,
 )
-from corfu.gateway.state.model import slot_of_name
+from corfu.gateway.kafka.state.model import slot_of_name
 from corfu.keys import Role
 from corfu.rights import ResourceType
 from corfu.steps import Steps

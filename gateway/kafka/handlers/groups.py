@@ -15,7 +15,7 @@ from collections.abc import AsyncIterator, Mapping
 from contextlib import asynccontextmanager, suppress
 
 from corfu.errors import UnavailableError
-from corfu.gateway.core.broker import Broker
+from corfu.gateway.kafka.broker.broker import Broker
 from corfu.gateway.kafka.messages import (
     ConsumerGroupHeartbeatRequest,
     ConsumerGroupHeartbeatResponse,
@@ -37,9 +37,9 @@ from corfu.gateway.kafka.rebalance.base import JoinAttempt
 from corfu.gateway.kafka.rebalance.consumer import JOIN_EPOCH, ConsumerHeartbeat, check_heartbeat
 from corfu.gateway.kafka.rebalance.rebalancer import GroupRebalancer
 from corfu.gateway.kafka.rebalance.subscriptions import TopicInfo
-from corfu.gateway.state.commands import UpdateGroup
-from corfu.gateway.state.errors import Code, RefusedError
-from corfu.gateway.state.groups import (
+from corfu.gateway.kafka.state.commands import UpdateGroup
+from corfu.gateway.kafka.state.errors import Code, RefusedError
+from corfu.gateway.kafka.state.groups import (
     INTERVAL_CONFIG,
     METADATA_MAX,
     SESSION_CONFIG,
@@ -53,8 +53,8 @@ from corfu.gateway.state.groups import (
     Roster,
     RosterChange,
 )
-from corfu.gateway.state.model import GatewayState, slot_of_name
-from corfu.gateway.state.partitions import PartitionKey
+from corfu.gateway.kafka.state.model import GatewayState, slot_of_name
+from corfu.gateway.kafka.state.partitions import PartitionKey
 from corfu.steps import Steps
 
 ITEM_US = 3

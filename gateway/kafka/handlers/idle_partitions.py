@@ -12,7 +12,7 @@ from itertools import chain, filterfalse, islice, repeat
 
 from corfu.gateway.kafka import wire
 from corfu.gateway.kafka.messages import ClientSession, FetchRequest, FetchResponse, PartlyEncoded
-from corfu.gateway.state.partitions import PartitionKey
+from corfu.gateway.kafka.state.partitions import PartitionKey
 from corfu.steps import Steps
 
 IDLE_PARTITIONS_MAX = 1 << 18

@@ -12,17 +12,17 @@ from itertools import starmap
 
 from corfu.errors import UnavailableError
 from corfu.gateway.core.access import Principal
-from corfu.gateway.core.broker import Broker
-from corfu.gateway.core.partition_quota import PartitionAllowance, partition_allowance
-from corfu.gateway.core.topic_retention import check_retention
-from corfu.gateway.core.topics import (
+from corfu.gateway.kafka.authorization import require
+from corfu.gateway.kafka.broker.broker import Broker
+from corfu.gateway.kafka.broker.partition_quota import PartitionAllowance, partition_allowance
+from corfu.gateway.kafka.broker.topic_retention import check_retention
+from corfu.gateway.kafka.broker.topics import (
     RESERVED_TOPICS,
     add_partitions,
     create_topic,
     delete_topic,
     discover_topics,
 )
-from corfu.gateway.kafka.authorization import require
 from corfu.gateway.kafka.messages import (
     NO_ID,
     OPERATIONS_OMITTED,
@@ -46,10 +46,10 @@ from corfu.gateway.kafka.messages import (
     MetadataResponse,
     RequestContext,
 )
-from corfu.gateway.state.errors import Code, RefusedError
-from corfu.gateway.state.model import GatewayNode, slot_of_name
-from corfu.gateway.state.partitions import SIZED_EXTENTS, Partition
-from corfu.gateway.state.topics import Topic
+from corfu.gateway.kafka.state.errors import Code, RefusedError
+from corfu.gateway.kafka.state.model import GatewayNode, slot_of_name
+from corfu.gateway.kafka.state.partitions import SIZED_EXTENTS, Partition
+from corfu.gateway.kafka.state.topics import Topic
 from corfu.keys import Role
 from corfu.labels import SLOTS
 from corfu.messages import KeyHash

@@ -10,9 +10,9 @@ from collections.abc import Callable, Sequence
 
 from corfu.batches import BadBatchError, visit_records
 from corfu.errors import UnavailableError
-from corfu.gateway.core.broker import Broker
-from corfu.gateway.core.read_cache import LedPartition, ReadCache, find_led_partition
-from corfu.gateway.core.scheduler import WorkBudget
+from corfu.gateway.kafka.broker.broker import Broker
+from corfu.gateway.kafka.broker.read_cache import LedPartition, ReadCache, find_led_partition
+from corfu.gateway.kafka.broker.scheduler import WorkBudget
 from corfu.gateway.kafka.messages import (
     DeleteRecordsRequest,
     DeleteRecordsResponse,
@@ -24,9 +24,9 @@ from corfu.gateway.kafka.messages import (
     OffsetForLeaderEpochResponse,
     RequestContext,
 )
-from corfu.gateway.state.commands import DeleteRecords
-from corfu.gateway.state.errors import Code, RefusedError
-from corfu.gateway.state.partitions import NO_TIME, Extent, IndexPage, LeafExtent
+from corfu.gateway.kafka.state.commands import DeleteRecords
+from corfu.gateway.kafka.state.errors import Code, RefusedError
+from corfu.gateway.kafka.state.partitions import NO_TIME, Extent, IndexPage, LeafExtent
 
 READ_COMMITTED = 1
 

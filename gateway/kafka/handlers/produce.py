@@ -32,21 +32,21 @@ from corfu.client.gateway_level import LARGE_LEVEL
 from corfu.config import ENTRY_BYTES_MAX
 from corfu.errors import UnavailableError
 from corfu.gateway.core.access import Principal
-from corfu.gateway.core.broker import Broker
-from corfu.gateway.core.full_disk import FULL_DISK_TEXT
-from corfu.gateway.core.read_cache import LedPartition, ReadCache, find_led_partition
 from corfu.gateway.core.tasks import run_until_first
-from corfu.gateway.core.topics import check_writable
+from corfu.gateway.kafka.broker.broker import Broker
+from corfu.gateway.kafka.broker.full_disk import FULL_DISK_TEXT
+from corfu.gateway.kafka.broker.read_cache import LedPartition, ReadCache, find_led_partition
+from corfu.gateway.kafka.broker.topics import check_writable
 from corfu.gateway.kafka.messages import (
     ClientSession,
     ProduceRequest,
     ProduceResponse,
     RequestContext,
 )
-from corfu.gateway.state.commands import AppliedEntry, CreateIndexPage, next_index_command
-from corfu.gateway.state.errors import Code, LevelTooLowError, RefusedError
-from corfu.gateway.state.model import find_partition
-from corfu.gateway.state.partitions import NO_TIME, PartitionKey, sequence_after
+from corfu.gateway.kafka.state.commands import AppliedEntry, CreateIndexPage, next_index_command
+from corfu.gateway.kafka.state.errors import Code, LevelTooLowError, RefusedError
+from corfu.gateway.kafka.state.model import find_partition
+from corfu.gateway.kafka.state.partitions import NO_TIME, PartitionKey, sequence_after
 from corfu.labels import BATCH_JOINS, BATCH_TRANSACTIONAL, BatchLabel
 from corfu.steps import Steps
 

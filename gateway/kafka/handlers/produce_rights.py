@@ -6,8 +6,8 @@ from collections.abc import Callable
 
 from corfu.batches import BATCH_HEAD_BYTES, is_transactional, sequence_fields
 from corfu.gateway.kafka.messages import ProduceRequest
-from corfu.gateway.state.errors import Code
-from corfu.gateway.state.model import GatewayState
+from corfu.gateway.kafka.state.errors import Code
+from corfu.gateway.kafka.state.model import GatewayState
 from corfu.rights import Operation, ResourceType
 
 

@@ -12,11 +12,11 @@ import asyncio
 
 from corfu.batches import sequence_fields
 from corfu.errors import UnavailableError
-from corfu.gateway.core.broker import Broker
-from corfu.gateway.core.checkpoints import REQUEST_TIMEOUT_S
-from corfu.gateway.core.read_cache import LedPartition
-from corfu.gateway.state.commands import SkipRefusedBatch
-from corfu.gateway.state.errors import Code
+from corfu.gateway.kafka.broker.broker import Broker
+from corfu.gateway.kafka.broker.checkpoints import REQUEST_TIMEOUT_S
+from corfu.gateway.kafka.broker.read_cache import LedPartition
+from corfu.gateway.kafka.state.commands import SkipRefusedBatch
+from corfu.gateway.kafka.state.errors import Code
 
 
 class RefusedBatches:

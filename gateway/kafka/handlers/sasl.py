@@ -23,7 +23,7 @@ from corfu.client.log_client import LogClient
 from corfu.client.tenants import KeyLogins
 from corfu.errors import UsageError
 from corfu.gateway.core.access import AccessControl
-from corfu.gateway.core.scheduler import WorkBudget
+from corfu.gateway.kafka.broker.scheduler import WorkBudget
 from corfu.gateway.kafka.messages import (
     ClientSession,
     RequestContext,
@@ -32,7 +32,7 @@ from corfu.gateway.kafka.messages import (
     SaslHandshakeRequest,
     SaslHandshakeResponse,
 )
-from corfu.gateway.state.errors import Code
+from corfu.gateway.kafka.state.errors import Code
 from corfu.keys import SCRAM_ITERATIONS, TEXT_PREFIX, KeyName, ScramHash, parse_key, role_of
 from corfu.messages import Login, name_problem
 

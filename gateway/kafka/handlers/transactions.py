@@ -10,9 +10,9 @@ from itertools import count
 from typing import TypeVar
 
 from corfu.errors import UnavailableError
-from corfu.gateway.core.broker import Broker, FencedError
-from corfu.gateway.core.scheduler import WorkBudget
 from corfu.gateway.core.tasks import LOG
+from corfu.gateway.kafka.broker.broker import Broker, FencedError
+from corfu.gateway.kafka.broker.scheduler import WorkBudget
 from corfu.gateway.kafka.messages import (
     AddOffsetsToTxnRequest,
     AddOffsetsToTxnResponse,
@@ -38,7 +38,7 @@ from corfu.gateway.kafka.messages import (
     TxnOffsetCommitResponse,
 )
 from corfu.gateway.kafka.rebalance.subscriptions import compile_regex
-from corfu.gateway.state.commands import (
+from corfu.gateway.kafka.state.commands import (
     AddToTransaction,
     AddTransactionOffsets,
     AllocateProducerId,
@@ -48,10 +48,14 @@ from corfu.gateway.state.commands import (
     GatewayCommand,
     InitTransactionalId,
 )
-from corfu.gateway.state.errors import Code, RefusedError
-from corfu.gateway.state.groups import METADATA_MAX, CommittedOffset
-from corfu.gateway.state.model import slot_of_name
-from corfu.gateway.state.transactions import OpenTransaction, ProducerIdentity, TransactionPhase
+from corfu.gateway.kafka.state.errors import Code, RefusedError
+from corfu.gateway.kafka.state.groups import METADATA_MAX, CommittedOffset
+from corfu.gateway.kafka.state.model import slot_of_name
+from corfu.gateway.kafka.state.transactions import (
+    OpenTransaction,
+    ProducerIdentity,
+    TransactionPhase,
+)
 
 V = TypeVar("V")
 

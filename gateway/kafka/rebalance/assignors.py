@@ -11,7 +11,7 @@ from collections import Counter
 from collections.abc import Callable, Collection, Mapping
 from operator import itemgetter
 
-from corfu.gateway.state.groups import KafkaMember, PartitionAssignment
+from corfu.gateway.kafka.state.groups import KafkaMember, PartitionAssignment
 from corfu.steps import Steps
 
 from .subscriptions import TopicCatalog, TopicInfo, TopicPartition, assignment_of

@@ -12,8 +12,8 @@ from collections import Counter
 from msgspec.structs import replace
 
 from corfu.gateway.kafka.messages import JoinGroupResponse, SyncGroupRequest, SyncGroupResponse
-from corfu.gateway.state.errors import Code, RefusedError
-from corfu.gateway.state.groups import GroupPhase, KafkaMember, Roster
+from corfu.gateway.kafka.state.errors import Code, RefusedError
+from corfu.gateway.kafka.state.groups import GroupPhase, KafkaMember, Roster
 
 from .base import (
     GroupProtocol,

@@ -10,7 +10,7 @@ import struct
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
-from corfu.gateway.state.errors import Code, RefusedError
+from corfu.gateway.kafka.state.errors import Code, RefusedError
 
 SUBSCRIBED_TOPICS_MAX = 30_000
 """Limit on the topic names in one subscription. No cluster has this many topics."""

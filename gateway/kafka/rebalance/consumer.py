@@ -19,13 +19,8 @@ from corfu.gateway.kafka.messages import (
     JoinGroupResponse,
     SyncGroupRequest,
 )
-from corfu.gateway.state.errors import Code, RefusedError
-from corfu.gateway.state.groups import (
-    CONSUMER,
-    GroupPhase,
-    KafkaMember,
-    Roster,
-)
+from corfu.gateway.kafka.state.errors import Code, RefusedError
+from corfu.gateway.kafka.state.groups import CONSUMER, GroupPhase, KafkaMember, Roster
 from corfu.steps import Steps
 
 from .assignors import ASSIGNORS, assign

@@ -7,13 +7,8 @@ from msgspec.structs import replace
 from corfu.gateway.kafka.messages import (
     ConsumerGroupHeartbeatResponse,
 )
-from corfu.gateway.state.errors import Code, RefusedError
-from corfu.gateway.state.groups import (
-    CONSUMER,
-    SESSION_TIMEOUT_RANGE_MS,
-    GroupPhase,
-    Roster,
-)
+from corfu.gateway.kafka.state.errors import Code, RefusedError
+from corfu.gateway.kafka.state.groups import CONSUMER, SESSION_TIMEOUT_RANGE_MS, GroupPhase, Roster
 from corfu.steps import Steps
 
 from .base import JoinAttempt, JoinCallback

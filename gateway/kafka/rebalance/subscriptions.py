@@ -8,8 +8,8 @@ from typing import NamedTuple
 
 import re2
 
-from corfu.gateway.state.errors import Code, RefusedError
-from corfu.gateway.state.groups import KafkaMember, PartitionAssignment
+from corfu.gateway.kafka.state.errors import Code, RefusedError
+from corfu.gateway.kafka.state.groups import KafkaMember, PartitionAssignment
 from corfu.rights import Operation, ResourceType, RuleSet
 
 REGEX_BYTES_MAX = 256 << 10

@@ -15,9 +15,9 @@ from typing import get_type_hints
 import corfu
 from corfu.batches import BatchErrorCode
 from corfu.errors import Outcome, PortableError, UnavailableError
+from corfu.gateway.kafka.state.errors import Code
 from corfu.gateway.kinesis.errors import ErrorType
 from corfu.gateway.pulsar.errors import ServerError
-from corfu.gateway.state.errors import Code
 from corfu.journal.format import RecordHeader
 from corfu.tools.cli.failure import Status
 from corfu.types import Address, Offset, Position

@@ -12,7 +12,7 @@ import pytest
 import yaml
 from msgspec import structs
 
-from corfu.gateway.core.monitor import GatewaySnapshot
+from corfu.gateway.kafka.broker.monitor import GatewaySnapshot
 from corfu.messages import RebuildStatus
 from corfu.tools.cli.hole_search import Age, Diagnosis, HoleRun, HoleState
 from corfu.tools.cli.snapshot_json import snapshot_json

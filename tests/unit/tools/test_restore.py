@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 import yaml
 
-from corfu.gateway.core import checkpoints
+from corfu.gateway.kafka.broker import checkpoints
 from corfu.messages import (
     COMMANDS_STREAM,
     GATEWAYS_VERSION,

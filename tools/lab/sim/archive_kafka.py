@@ -21,10 +21,10 @@ from corfu.batches import _read_bytes as read_bytes
 from corfu.batches import _read_varint as read_varint
 from corfu.client.log_client import LogClient
 from corfu.errors import AppendError, UnavailableError, UsageError
-from corfu.gateway.core.topic_policies import policy_of
 from corfu.gateway.kafka import messages as m
+from corfu.gateway.kafka.broker.topic_policies import policy_of
 from corfu.gateway.kafka.handlers.config_defs import ConfigResourceType
-from corfu.gateway.state.errors import Code
+from corfu.gateway.kafka.state.errors import Code
 from corfu.messages import KEEP_FOREVER, PolicyOwner, StreamChange
 from corfu.types import StreamId
 

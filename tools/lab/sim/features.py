@@ -14,7 +14,7 @@ from msgspec import structs
 
 from corfu.archiver.settings import ArchiverSettings
 from corfu.compression import Compression
-from corfu.gateway.state.levels import FIRST_LEVEL, LATEST_LEVEL
+from corfu.gateway.kafka.state.levels import FIRST_LEVEL, LATEST_LEVEL
 
 from .draw import draw
 from .options import (

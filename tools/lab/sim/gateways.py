@@ -8,15 +8,15 @@ from collections import deque
 from collections.abc import Callable
 from typing import Any
 
-from corfu.gateway.core.broker import Broker
-from corfu.gateway.core.recovery import BrokerSettings
 from corfu.gateway.kafka import wire
+from corfu.gateway.kafka.broker.broker import Broker
+from corfu.gateway.kafka.broker.recovery import BrokerSettings
 from corfu.gateway.kafka.connection import ClientConnection
 from corfu.gateway.kafka.handlers.config_defs import TopicDefaults
 from corfu.gateway.kafka.handlers.sasl import SaslSettings
 from corfu.gateway.kafka.messages import Buffer, ProduceRequest, Request
 from corfu.gateway.kafka.router import RequestRouter
-from corfu.gateway.state.listeners import Listener
+from corfu.gateway.kafka.state.listeners import Listener
 from corfu.keys import Role
 from corfu.tools.cli.listener_option import MECHANISMS
 

@@ -19,18 +19,18 @@ import xxhash
 
 from corfu.client.log_client import LogClient
 from corfu.errors import AppendError, UnavailableError
-from corfu.gateway.core.broker import Broker
-from corfu.gateway.core.recovery import BrokerSettings
-from corfu.gateway.state.commands import (
+from corfu.gateway.kafka.broker.broker import Broker
+from corfu.gateway.kafka.broker.recovery import BrokerSettings
+from corfu.gateway.kafka.state.commands import (
     FENCED,
     AppliedEntry,
     ClaimSlots,
     SkipCopies,
     decode_command,
 )
-from corfu.gateway.state.errors import Code
-from corfu.gateway.state.model import GatewayState
-from corfu.gateway.state.partitions import ALL_PRODUCERS
+from corfu.gateway.kafka.state.errors import Code
+from corfu.gateway.kafka.state.model import GatewayState
+from corfu.gateway.kafka.state.partitions import ALL_PRODUCERS
 from corfu.labels import BATCH_COPY, batch_labels
 from corfu.large import LARGE_BYTES_MAX
 from corfu.tools.lab.history.operations import FinalLog

@@ -13,7 +13,7 @@ from typing import Any, NamedTuple, TypeVar
 
 from corfu.batches import BATCH_HEAD_BYTES, make_batch, open_batch
 from corfu.gateway.kafka import messages as m
-from corfu.gateway.state.errors import Code
+from corfu.gateway.kafka.state.errors import Code
 
 from .gateways import GatewayHost, SimConnection
 from .invariants import RuleBroken

@@ -17,7 +17,7 @@ from corfu.client.trim_holds import release_trim_limit
 from corfu.errors import UnavailableError, UsageError
 from corfu.gateway.kafka import messages as m
 from corfu.gateway.kafka.handlers.config_defs import ConfigOperation, ConfigResourceType
-from corfu.gateway.state.errors import Code
+from corfu.gateway.kafka.state.errors import Code
 from corfu.tools.lab.history.operations import Trim
 from corfu.tools.lab.workload.recorder import Recorder
 

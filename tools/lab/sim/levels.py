@@ -13,10 +13,10 @@ from contextlib import suppress
 from corfu.client.gateway_level import LARGE_LEVEL
 from corfu.client.log_client import LogClient
 from corfu.errors import AppendError, UnavailableError
-from corfu.gateway.core.upgrade import raise_level
-from corfu.gateway.state.levels import LATEST_LEVEL
-from corfu.gateway.state.model import GatewayState
-from corfu.gateway.state.partitions import NativeExtent
+from corfu.gateway.kafka.broker.upgrade import raise_level
+from corfu.gateway.kafka.state.levels import LATEST_LEVEL
+from corfu.gateway.kafka.state.model import GatewayState
+from corfu.gateway.kafka.state.partitions import NativeExtent
 from corfu.types import StreamId
 
 from .kafka_clients import Client

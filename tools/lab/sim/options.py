@@ -6,7 +6,7 @@ from dataclasses import dataclass, field
 
 from corfu.archiver.settings import ArchiverSettings
 from corfu.client.settings import ClientSettings
-from corfu.gateway.state.levels import LATEST_LEVEL
+from corfu.gateway.kafka.state.levels import LATEST_LEVEL
 from corfu.sequencer.settings import SequencerSettings
 from corfu.storage_units.settings import UnitSettings
 from corfu.tools.lab.workload.members import MemberOptions

@@ -1,0 +1,1 @@
+"""The Kafka gateway's broker: replay, checkpoints, leadership, topics and caching."""

@@ -1,0 +1,143 @@
+"""Checkpoints of the gateway state, and the pointer to the newest one.
+
+Checkpoints are stored in the log, and the pointer in the sequencer's directory. A checkpoint takes
+effect only once the pointer refers to it, so a checkpoint torn by a crash is never read. The byte
+format is in docs/reference/formats.md.
+"""
+
+from __future__ import annotations
+
+import struct
+import zlib
+from collections.abc import Callable
+from typing import NamedTuple
+
+from msgspec import DecodeError
+
+from corfu.client.log_client import LogClient
+from corfu.disk_reserve import Reserve
+from corfu.entry import encode_entry
+from corfu.errors import ConflictError
+from corfu.gateway.kafka.state.errors import NewerFormatError
+from corfu.gateway.kafka.state.levels import LATEST_LEVEL
+from corfu.gateway.kafka.state.model import GatewayState
+from corfu.labels import Label, encode_headers
+from corfu.messages import Cell
+from corfu.trim_holds import POINTER_CELL
+from corfu.types import Offset, State, StreamId
+
+REQUEST_TIMEOUT_S = 10.0
+"""Timeout of one request to the cluster."""
+
+_POINTER = struct.Struct(">HQQQqQ")
+_PREVIOUS = struct.Struct(">q")
+_NO_PART = -1
+
+
+class CheckpointPointer(NamedTuple):
+    """The location of the newest checkpoint. It is kept outside the log, safe from trims.
+
+    Attributes:
+        era: Incremented by each state rebuild; 0 before the first gateway starts. Within an era,
+            all gateways have the same state at the same log offset.
+        floor: No gateway has assigned a Kafka offset beyond this in any partition. After entries
+            are lost, partitions can therefore continue here without reusing an offset.
+        at: The checkpoint includes all entries below this log offset.
+        last_part: The log offset of the checkpoint's last part.
+        work: The checkpoint's `GatewayState.work`.
+        level: The cluster's gateway level, stored as the pointer's version so that older gateways
+            cannot start. The checkpoint's own level may be lower.
+    """
+
+    era: int = 0
+    floor: int = 0
+    at: int = 0
+    last_part: int = _NO_PART
+    work: int = 0
+    level: int = LATEST_LEVEL
+
+
+class CheckpointStore:
+    """Reads and writes checkpoints and their pointer. Every call may raise UnavailableError."""
+
+    def __init__(self, log: LogClient) -> None:
+        self._log = log
+        self._number = 0
+        self.pointer = CheckpointPointer()
+        """The most recently seen pointer."""
+
+    async def refresh(self) -> CheckpointPointer:
+        """Fetch and return the current pointer."""
+        await self.refresh_cells()
+        return self.pointer
+
+    async def refresh_cells(self) -> dict[str, Cell]:
+        """Fetch the current pointer, and return all cells of the directory."""
+        cells = await self._log.directory.cells(request_deadline(self._log))
+        if POINTER_CELL in cells:
+            self._update_from(cells[POINTER_CELL])
+        return cells
+
+    async def update(self, transform: Callable[[CheckpointPointer], CheckpointPointer]) -> None:
+        """Update the pointer by compare-and-set, until `transform` leaves it unchanged."""
+        while (new := transform(self.pointer)) != self.pointer:
+            cell = Cell(POINTER_CELL, self._number + 1, _POINTER.pack(new.level, *new[:-1]))
+            self._update_from(
+                await self._log.directory.raise_cell(cell, request_deadline(self._log))
+            )
+
+    def _update_from(self, cell: Cell) -> None:
+        if (level := int.from_bytes(cell.value[:2])) > LATEST_LEVEL:
+            raise NewerFormatError(level, "the checkpoint pointer")
+        if len(cell.value) != _POINTER.size:
+            raise ConflictError(
+                f"the gateways' checkpoint pointer has {len(cell.value)} bytes, not {_POINTER.size}"
+            )
+        if cell.number > self._number:
+            _, *fields = _POINTER.unpack(cell.value)
+            self._number, self.pointer = cell.number, CheckpointPointer._make([*fields, level])
+
+    async def write(
+        self,
+        packed: bytes,
+        stream: StreamId,
+        part_bytes: int,
+        time_us: int,
+        reserve: Reserve,
+    ) -> int:
+        """Append a serialized state; return its last part's offset. May raise AppendError."""
+        previous, headers = _NO_PART, encode_headers([Label(stream, headers=reserve.headers)])
+        for start in range(0, len(packed), part_bytes):
+            part = _PREVIOUS.pack(previous) + zlib.compress(packed[start : start + part_bytes], 1)
+            entry = encode_entry([part], time_us, headers)
+            previous = await self._log.append_entry(entry, timeout=REQUEST_TIMEOUT_S)
+        return previous
+
+    async def read(self, last_part: int) -> GatewayState | None:
+        """Return the state in a checkpoint, or None if any part was trimmed or lost.
+
+        Raises:
+            ConflictError: The checkpoint is malformed. A rebuild would hide the problem and lose
+                the checkpoint's contents.
+        """
+        parts: list[bytes] = []
+        offset = last_part
+        try:
+            while offset != _NO_PART:
+                value = await self._log.entry_at(Offset(offset), timeout=REQUEST_TIMEOUT_S)
+                if value.state is not State.DATA:
+                    return None
+                part = b"".join(value.records)
+                offset = min(offset - 1, _PREVIOUS.unpack_from(part)[0])
+                parts.append(zlib.decompress(part[_PREVIOUS.size :]))
+            return GatewayState.unpack(b"".join(reversed(parts)))
+        except (struct.error, zlib.error, DecodeError) as error:
+            raise ConflictError(
+                f"the gateways' checkpoint at offset {last_part} is malformed ({error}): "
+                "stop a running gateway, which writes a new one"
+            ) from error
+
+
+def request_deadline(log: LogClient) -> float:
+    """Return the deadline for a cluster request that starts now."""
+    return log.endpoint.now() + REQUEST_TIMEOUT_S

@@ -1,0 +1,131 @@
+"""Copies the batches of committed transactions into their topics' streams, for native readers.
+
+Native readers know nothing about transactions, so they must see only committed batches. Each
+partition's leader does the copying. Applying a copy removes it from the state's list of uncopied
+batches, so the next leader knows what remains.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Sequence
+
+from msgspec.structs import replace
+
+from corfu.batches import BATCH_BYTES_MAX, fit_entry
+from corfu.client.gateway_level import LARGE_LEVEL
+from corfu.errors import ConflictError
+from corfu.gateway.core.tasks import LOG, retry_until_available
+from corfu.gateway.kafka.state.commands import AppliedEntry, SkipCopies
+from corfu.gateway.kafka.state.errors import Code
+from corfu.gateway.kafka.state.model import GatewayState
+from corfu.gateway.kafka.state.partitions import PartitionKey
+from corfu.gateway.kafka.state.transactions import PendingBatch
+from corfu.labels import BATCH_COPY, BatchLabel, batch_labels
+from corfu.large import LARGE_BYTES_MAX
+from corfu.types import Offset
+
+from .broker import Broker
+from .scheduler import WorkBudget
+
+_FULL_DISK_S = 1.0
+"""The pause before copies that found the disk full are tried again."""
+
+_LABEL_US = 2
+"""Estimated cost of decoding the label of one batch."""
+
+_READS_MAX = 64
+"""Limit on the entries read to build one entry of copies. Each may be up to a megabyte."""
+
+
+def next_copies(
+    state: GatewayState,
+    fence: Callable[[int], int | None],
+    fits: Callable[[int, int], bool] = fit_entry,
+) -> list[tuple[PartitionKey, int, PendingBatch]]:
+    """Select the batches for the next entry of copies, as (partition, fence, batch).
+
+    A batch that `fits` in no entry is selected alone.
+    """
+    selected: list[tuple[PartitionKey, int, PendingBatch]] = []
+    entries: set[int] = set()
+    size = 0
+    uncopied = state.transactions.uncopied
+    # Oldest first, so that a busy partition does not starve the others.
+    for key in sorted(uncopied, key=lambda key: next(iter(uncopied[key].values())).at):
+        current_fence = fence(state.topics[key[0]].slot(key[1]))
+        if current_fence is None:
+            continue
+        for batch in uncopied[key].values():
+            size += batch.size
+            entries.add(batch.at.offset)
+            if selected and (len(entries) > _READS_MAX or not fits(len(selected) + 1, size)):
+                return selected
+            selected.append((key, current_fence, batch))
+    return selected
+
+
+class CommitCopier:
+    """Background task that copies the committed batches of the partitions led by this gateway."""
+
+    def __init__(self, broker: Broker) -> None:
+        self._broker = broker
+        self._budget = WorkBudget(broker.scheduler)
+        self._changed = asyncio.Event()
+        broker.on_applied.append(self._on_applied)
+        broker.on_slots.append(lambda *_: self._changed.set())
+
+    async def run(self) -> None:
+        """Copy one entry at a time, so that each outcome is known before the next is built."""
+        while True:
+            await self._changed.wait()
+            self._changed.clear()
+            await retry_until_available(self._broker.log, self._copy_all)
+
+    def _on_applied(self, applied: AppliedEntry) -> None:
+        if applied.commands and self._broker.state.transactions.uncopied:
+            self._changed.set()
+
+    async def _copy_all(self) -> None:
+        broker = self._broker
+        while selected := next_copies(broker.state, broker.fence, broker.fits_entry):
+            await self._copy(selected)
+
+    async def _copy(self, selected: list[tuple[PartitionKey, int, PendingBatch]]) -> None:
+        broker = self._broker
+        offsets = sorted({batch.at.offset for _, _, batch in selected})
+        entries = dict(zip(offsets, await asyncio.gather(*map(self._read, offsets)), strict=True))
+        copies: list[tuple[BatchLabel, bytes]] = []
+        unreadable: list[tuple[PartitionKey, int]] = []
+        size_max = BATCH_BYTES_MAX if broker.state.level < LARGE_LEVEL else LARGE_BYTES_MAX
+        for key, fence, batch in selected:
+            labels, records = entries[batch.at.offset]
+            index = batch.at.index
+            if index < len(records) and len(records[index]) == batch.size <= size_max:
+                flags = labels[index].flags | BATCH_COPY
+                label = replace(labels[index], fence=fence, flags=flags, origin=batch.offset)
+                copies.append((label, records[index]))
+            else:
+                unreadable.append((key, batch.offset))
+        # Use the fences from before the reads, so that nothing is sent after a leader change.
+        if Code.KAFKA_STORAGE_ERROR in await broker.append(copies):
+            await broker.log.endpoint.sleep(_FULL_DISK_S)
+        if unreadable:
+            await self._skip(unreadable)
+
+    async def _skip(self, unreadable: list[tuple[PartitionKey, int]]) -> None:
+        """Give up batches, except those that were trimmed because another leader copied them."""
+        await self._broker.catch_up()
+        uncopied = self._broker.state.transactions.uncopied
+        if lost := tuple((key, at) for key, at in unreadable if at in uncopied.get(key, ())):
+            await self._broker.write(SkipCopies(lost))
+            LOG.warning("no copy of %d committed batches: trimmed, lost or malformed", len(lost))
+
+    async def _read(self, offset: Offset) -> tuple[Sequence[BatchLabel], Sequence[bytes]]:
+        """Return an entry's labels and batches; both are empty if its records are unreadable."""
+        try:
+            value = await self._broker.log.entry_at(offset)
+        except ConflictError:
+            return (), ()
+        await self._budget.spend(_LABEL_US * value.record_count)
+        return (batch_labels(value.headers), value.records) if value.records else ((), ())

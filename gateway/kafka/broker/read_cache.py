@@ -1,0 +1,479 @@
+"""The read cache, which supplies consumers with batches from memory or from the log.
+
+It keeps the most recently used entries and index pages. It also builds the batches that are not
+stored in Kafka's format: those of native records, and transaction markers.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from bisect import bisect_left, bisect_right
+from collections import OrderedDict
+from collections.abc import Iterator, Sequence
+from contextlib import aclosing, suppress
+from functools import partial
+from itertools import islice
+from operator import attrgetter
+from typing import NamedTuple, cast
+
+from msgspec import Struct, field
+from msgspec.structs import replace
+
+from corfu.batches import BATCH_HEAD_BYTES, make_batch, make_marker
+from corfu.client.cache import memory_cost
+from corfu.client.value import Value
+from corfu.compression import EntryCodec, MissingCodec
+from corfu.errors import ConflictError, CorfuError, MissingCodecError, WireError
+from corfu.gateway.core.tasks import LOG, run_until_first
+from corfu.gateway.kafka.state.commands import AppliedEntry
+from corfu.gateway.kafka.state.errors import Code, RefusedError
+from corfu.gateway.kafka.state.partitions import (
+    STORED_EXTENTS,
+    Extent,
+    GapExtent,
+    IndexPage,
+    LeafExtent,
+    MarkerExtent,
+    NativeExtent,
+    NativeSlice,
+    Partition,
+    PartitionKey,
+    native_slices,
+    time_ms_of,
+)
+from corfu.gateway.kafka.state.topics import Topic
+from corfu.labels import Columns, decode_columns, summary_of
+from corfu.large import is_main
+from corfu.runtime.event_loop import shielded
+from corfu.types import Offset, State
+
+from .archived_partitions import ArchivedPartitions, PageRequest
+from .broker import Broker
+from .index_pages import READ_TIMEOUT_S, read_index_page
+
+CACHE_BYTES = 128 << 20
+"""Cache size. It far exceeds a request's read-ahead, which would otherwise evict its own data."""
+
+_SERVED_SHARE = 8
+"""Beyond one in this many bytes, entries that were read from the log and served are evicted first.
+
+A consumer with a long backlog would otherwise evict the newest entries before it reaches them.
+"""
+
+_LOAD_BYTES_MAX = 8 << 20
+"""One call of `load` starts no further read once it has fetched this many bytes."""
+
+_READS_IN_FLIGHT_MAX = 8
+"""Limit on concurrent reads from the log."""
+
+_SMALL_BYTES, _NEAR_OFFSETS = 16 << 10, 16
+"""Extents smaller than this, and this close together in the log, are read in a single scan."""
+
+_EXTENT_BYTES, _LABEL_BYTES = 250, 150
+"""Estimated memory use of an extent, and of a native record's decoded label."""
+
+_END, _AT = attrgetter("end"), attrgetter("at")
+
+
+class LedPartition(NamedTuple):
+    """A partition that this gateway led when the request arrived, with its topic and fence."""
+
+    key: PartitionKey
+    topic: Topic
+    partition: Partition
+    fence: int
+
+
+def find_led_partition(broker: Broker, name: str, number: int) -> LedPartition | Code:
+    """Return a partition that this gateway leads, or the error code for the client."""
+    topic = broker.state.topic(name)
+    if topic is None or not 0 <= number < len(topic.partitions):
+        return Code.UNKNOWN_TOPIC_OR_PARTITION
+    fence = broker.fence(topic.slot(number))
+    if fence is None:
+        return Code.NOT_LEADER_OR_FOLLOWER
+    return LedPartition((topic.generation, number), topic, topic.partitions[number], fence)
+
+
+CacheMiss = tuple[LedPartition, Extent]
+"""An extent whose batch is not cached, or an index page whose extents are not cached."""
+
+_CacheKey = Offset | tuple[PartitionKey, int, int, Offset]
+
+
+def _cache_key(key: PartitionKey, extent: Extent) -> _CacheKey:
+    return (
+        (key, extent.offset, extent.end, extent.at) if isinstance(extent, IndexPage) else extent.at
+    )
+
+
+class _CachedEntry(Struct, gc=False):
+    """A cached entry. Native entries add labels, slices by topic, and batches by partition."""
+
+    cost: int
+    value: Value
+    was_read: bool = False
+    columns: Columns | None = None
+    slices: dict[int, dict[int, NativeSlice]] = field(default_factory=dict)
+    packed: dict[PartitionKey, bytes] = field(default_factory=dict)
+
+    def record(self, index: int) -> bytes | memoryview:
+        """Return a record in memory that all responses share."""
+        records = self.value.records
+        if not isinstance(records, list | tuple):
+            # The fast path's records are copied on each access. A view keeps the whole entry in
+            # memory, so it suits only a record that fills the entry.
+            if len(records) == 1 and (view := getattr(records, "view", None)):
+                return cast("memoryview", view(index))
+            self.value = replace(self.value, records=tuple(records))
+        return self.value.records[index]
+
+
+class _CachedPage(Struct):
+    cost: int
+    extents: Sequence[Extent]
+
+
+class _LoadJob(Struct):
+    """The reads of one `load` call that have not started, and its remaining byte budget."""
+
+    reads: Iterator[list[CacheMiss]]
+    bytes_left: int
+
+
+PendingRead = asyncio.Future[bool]
+"""Resolves when a read ends, to False if it failed. It is shared, so never cancel it."""
+
+
+class ReadCache:
+    """An LRU cache of the log entries and index pages of all partitions; see `_SERVED_SHARE`."""
+
+    def __init__(self, broker: Broker) -> None:
+        self._broker = broker
+        self._codec = EntryCodec(broker.log.settings.compression)
+        self._items: OrderedDict[_CacheKey, _CachedEntry | _CachedPage] = OrderedDict()
+        self._bytes = 0
+        self._served: OrderedDict[_CacheKey, int] = OrderedDict()
+        """The costs of the entries that were read from the log and whose last batch was served."""
+        self._served_bytes = 0
+        self._pending_reads: dict[_CacheKey, PendingRead] = {}
+        self._jobs: asyncio.Queue[_LoadJob] = asyncio.Queue()
+        self._warned = ""
+        self.archived = ArchivedPartitions(broker.log)
+        broker.on_applied.append(self._on_applied)
+
+    async def run(self) -> None:
+        """Execute the reads that `load` queues, until cancelled."""
+        loops = [self._read_loop() for _ in range(_READS_IN_FLIGHT_MAX)]
+        await run_until_first(self.archived.run(), *loops)
+
+    def walk(self, led: LedPartition, offset: int) -> Iterator[Extent]:
+        """Yield extents from the one that contains `offset` on. Cached pages are expanded."""
+        for level in reversed(led.partition.levels):
+            if level and level[-1].end > offset:
+                yield from self._walk(led, level, offset)
+
+    def has(self, extent: Extent) -> bool:
+        """Return True if an extent's batch is available without reading the log."""
+        if isinstance(extent, STORED_EXTENTS):
+            return extent.at in self._items
+        return not isinstance(extent, IndexPage)
+
+    def batch(self, led: LedPartition, extent: LeafExtent) -> bytes | memoryview | None:
+        """Return the batch of an extent for which `has` is true, or None if it is lost.
+
+        The batch's base offset is arbitrary; the caller must set it.
+
+        Raises:
+            RefusedError: This process cannot decompress the entry.
+        """
+        if isinstance(extent, MarkerExtent):
+            identity = extent.producer, extent.epoch
+            return make_marker(extent.offset, *identity, extent.newest_ms, commits=extent.commits)
+        if isinstance(extent, GapExtent):
+            return None
+        entry = self._items[extent.at]
+        assert isinstance(entry, _CachedEntry)
+        self._items.move_to_end(extent.at)
+        records = entry.value.records
+        if missing := entry.value.missing:
+            raise self.storage_error(
+                led, MissingCodecError(extent.at, missing.library, missing.dictionary)
+            )
+        if isinstance(extent, NativeExtent):
+            if records:
+                # Replay has not validated the keys and headers of a large append.
+                with suppress(WireError):
+                    return entry.packed.get(led.key) or self._pack(led, entry)
+        elif records:
+            if entry.was_read and extent.index == len(records) - 1:
+                self._served_bytes += entry.cost - self._served.pop(extent.at, 0)
+                self._served[extent.at] = entry.cost
+            if len(batch := entry.record(extent.index)) >= BATCH_HEAD_BYTES:
+                return batch
+        self._report_loss(led, extent)
+        return None
+
+    async def read_batch(self, led: LedPartition, extent: LeafExtent) -> bytes | None:
+        """Like `batch`, but read from the log if necessary. May raise RefusedError."""
+        while not self.has(extent):
+            await self._load_one(led, extent)
+        batch = self.batch(led, extent)
+        return None if batch is None else bytes(batch)
+
+    async def read_page(self, led: LedPartition, page: IndexPage) -> Sequence[Extent]:
+        """Return a page's extents, with gaps for lost ones. May raise RefusedError."""
+        while (extents := self._cached_extents(led, page)) is None:
+            await self._load_one(led, page)
+        return extents
+
+    def start(self, led: LedPartition) -> int:
+        """Return a partition's start offset, or a lower bound if that would need a read."""
+        if self._broker.has_evicted:
+            return max(led.partition.start, self.archived.known_start(led.key))
+        return self._find_start(led)[0]
+
+    async def read_start(self, led: LedPartition) -> int:
+        """Return the first offset that is neither deleted nor trimmed. May raise RefusedError."""
+        units_start = await self.read_units_start(led)
+        if not self._broker.has_evicted or units_start == led.partition.start:
+            return units_start
+        try:
+            return max(led.partition.start, await self.archived.read_start(led.key))
+        except CorfuError as error:
+            raise self.storage_error(led, error) from error
+
+    def load_archived(self, led: LedPartition, offset: int, bytes_max: int) -> PendingRead:
+        """Start reading the page of the archive that `archived.page` then returns."""
+        units_start, on_error = (
+            partial(self.read_units_start, led),
+            partial(self.storage_error, led),
+        )
+        end = led.partition.end
+        return self.archived.load(
+            PageRequest(led.key, offset, end, bytes_max, units_start, on_error)
+        )
+
+    async def read_units_start(self, led: LedPartition) -> int:
+        """Return the first undeleted offset that the units have. May raise RefusedError."""
+        while True:
+            start, page = self._find_start(led)
+            if page is None:
+                return start
+            await self.read_page(led, page)
+
+    def load(self, misses: Sequence[CacheMiss]) -> None:
+        """Start loading extents: always the first, and the others within a byte budget."""
+        new: dict[_CacheKey, CacheMiss] = {}
+        for miss in misses:
+            name = _cache_key(miss[0].key, miss[1])
+            if name not in self._pending_reads:
+                new.setdefault(name, miss)
+        reads = _group_into_reads(list(new.values()))
+        for read in reads:
+            pending_read = asyncio.get_running_loop().create_future()
+            self._pending_reads.update(
+                {_cache_key(miss[0].key, miss[1]): pending_read for miss in read}
+            )
+        job = _LoadJob(iter(reads), _LOAD_BYTES_MAX)
+        for _ in reads:
+            self._jobs.put_nowait(job)
+
+    def put_page(self, key: PartitionKey, page: IndexPage, extents: Sequence[Extent]) -> None:
+        """Add a page's extents to the cache."""
+        self._put(_cache_key(key, page), _CachedPage(_EXTENT_BYTES * len(extents), extents))
+
+    def pending_read(self, led: LedPartition, extent: Extent) -> PendingRead | None:
+        """Return the queued or running read that will load an extent, if there is one."""
+        return self._pending_reads.get(_cache_key(led.key, extent))
+
+    def storage_error(self, led: LedPartition, reason: object) -> RefusedError:
+        """Log why a partition cannot be read, and return an error that makes clients retry."""
+        text = f"cannot read partition {led.key[1]} of {led.topic.name}: {reason}"
+        self._warn(text)
+        return RefusedError(Code.KAFKA_STORAGE_ERROR, text)
+
+    # Cached data.
+
+    def _walk(self, led: LedPartition, extents: Sequence[Extent], offset: int) -> Iterator[Extent]:
+        for extent in islice(extents, bisect_right(extents, offset, key=_END), None):
+            if (
+                isinstance(extent, IndexPage)
+                and (cached := self._cached_extents(led, extent)) is not None
+            ):
+                yield from self._walk(led, cached, offset)
+            else:
+                yield extent
+
+    def _find_start(self, led: LedPartition) -> tuple[int, IndexPage | None]:
+        """Return a lower bound on the start offset, and the uncached page that refines it."""
+        mark, partition = self._broker.trim_mark, led.partition
+        if not mark:
+            return partition.start, None
+        for level in reversed(partition.levels):
+            if level and level[-1].at >= mark:
+                break
+        else:
+            return partition.end, None
+        extents: Sequence[Extent] = level
+        while True:
+            extent = extents[bisect_left(extents, mark, key=_AT)]
+            start = max(partition.start, extent.offset)
+            if not isinstance(extent, IndexPage) or extent.first_at >= mark:
+                return start, None
+            if (cached := self._cached_extents(led, extent)) is None:
+                return start, extent
+            extents = cached
+
+    def _cached_extents(self, led: LedPartition, page: IndexPage) -> Sequence[Extent] | None:
+        name = _cache_key(led.key, page)
+        if not isinstance(cached := self._items.get(name), _CachedPage):
+            return None
+        self._items.move_to_end(name)
+        return cached.extents
+
+    def _on_applied(self, applied: AppliedEntry) -> None:
+        value = applied.value
+        if value.records and not applied.commands and any(map(self._broker.leads, applied.grown)):
+            self._put(value.offset, _CachedEntry(memory_cost(value), value))
+
+    def _put(self, name: _CacheKey, item: _CachedEntry | _CachedPage) -> None:
+        if name not in self._items:
+            self._items[name] = item
+            self._charge(item.cost)
+
+    def _charge(self, cost: int) -> None:
+        self._bytes += cost
+        while self._bytes > CACHE_BYTES and len(self._items) > 1:
+            is_served_first = self._served_bytes > CACHE_BYTES // _SERVED_SHARE
+            name = next(iter(self._served if is_served_first else self._items))
+            self._served_bytes -= self._served.pop(name, 0)
+            self._bytes -= self._items.pop(name).cost
+
+    def _pack(self, led: LedPartition, entry: _CachedEntry) -> bytes:
+        value, (generation, number), cost = entry.value, led.key, 0
+        if entry.columns is None:
+            entry.columns = self._columns(value)
+            cost = _LABEL_BYTES * value.record_count + len(value.headers)
+        if generation not in entry.slices:
+            entry.slices[generation] = _slices(led, value, entry.columns)
+        _, _, keys, headers, times, nulls = entry.columns
+        records, entry_ms = value.records, value.timestamp_us // 1000
+        rows = [
+            (
+                keys[n],
+                None if n in nulls else records[n],
+                headers[n],
+                entry_ms if times is None else time_ms_of(times[n]),
+            )
+            for n in entry.slices[generation][number].indexes
+        ]
+        batch = entry.packed[led.key] = make_batch(rows)
+        entry.cost += cost + len(batch)
+        self._charge(cost + len(batch))
+        return batch
+
+    def _columns(self, value: Value) -> Columns:
+        summary = summary_of(value.headers)
+        packed = self._codec.columns(value.headers)
+        if isinstance(packed, MissingCodec):
+            raise MissingCodecError(value.offset, packed.library, packed.dictionary)
+        return decode_columns(summary, packed, value.record_count)
+
+    def _report_loss(self, led: LedPartition, extent: Extent) -> None:
+        if extent.at >= self._broker.trim_mark:
+            where = f"partition {led.key[1]} of {led.topic.name}"
+            self._warn(
+                f"consumers skip lost offsets {extent.offset} to {extent.end - 1} in {where}"
+            )
+
+    def _warn(self, text: str) -> None:
+        if text != self._warned:
+            self._warned = text
+            LOG.warning("%s", text)
+
+    # Reading from the log.
+
+    async def _load_one(self, led: LedPartition, extent: Extent) -> None:
+        self.load([(led, extent)])
+        if not await shielded(self._pending_reads[_cache_key(led.key, extent)]):
+            raise RefusedError(Code.KAFKA_STORAGE_ERROR)
+
+    async def _read_loop(self) -> None:
+        while True:
+            job = await self._jobs.get()
+            misses, is_valid = next(job.reads), True
+            try:
+                if job.bytes_left > 0:
+                    await self._read(misses, job)
+            except CorfuError as error:
+                self.storage_error(misses[0][0], error)
+                is_valid = False
+            loadings = [
+                self._pending_reads.pop(_cache_key(miss[0].key, miss[1])) for miss in misses
+            ]
+            loadings[0].set_result(is_valid)
+
+    async def _read(self, misses: list[CacheMiss], job: _LoadJob) -> None:
+        (led, extent), log = misses[0], self._broker.log
+        if isinstance(extent, IndexPage):
+            extents = await self._extents_of(led, extent)
+            job.bytes_left -= _EXTENT_BYTES * len(extents)
+            self.put_page(led.key, extent, extents)
+            return
+        left = {each.at for _, each in misses}
+        if len(misses) > 1:
+            streams = {each.topic.stream for each, _ in misses}
+            streams.add(self._broker.state.streams.pending)
+            scan = log.heads(
+                min(left), Offset(max(left) + 1), whole=streams, timeout=READ_TIMEOUT_S
+            )
+            async with aclosing(scan):
+                async for values in scan:
+                    for value in values:
+                        if value.offset in left and value.records and not is_main(value.headers):
+                            left.remove(value.offset)
+                            self._put_read(value, job)
+                    if job.bytes_left <= 0:
+                        break
+        if extent.at in left:
+            self._put_read(await self._read_entry(extent.at), job)
+
+    async def _read_entry(self, offset: Offset) -> Value:
+        """Read an entry. One whose records are malformed counts as lost, since it has offsets."""
+        try:
+            return await self._broker.log.entry_at(offset, timeout=READ_TIMEOUT_S)
+        except ConflictError as error:
+            self._warn(str(error))
+            return Value(offset, State.LOST)
+
+    def _put_read(self, value: Value, job: _LoadJob) -> None:
+        job.bytes_left -= (cost := memory_cost(value))
+        self._put(value.offset, _CachedEntry(cost, value, was_read=True))
+
+    async def _extents_of(self, led: LedPartition, page: IndexPage) -> Sequence[Extent]:
+        log, state = self._broker.log, self._broker.state
+        extents = await read_index_page(log, state, self._codec, led.topic, led.key[1], page)
+        for extent in extents:
+            if isinstance(extent, GapExtent):
+                self._report_loss(led, extent)
+        return extents
+
+
+def _slices(led: LedPartition, value: Value, columns: Columns) -> dict[int, NativeSlice]:
+    return native_slices(value, columns, led.topic.stream, led.topic.partitions_at(value.offset))
+
+
+def _group_into_reads(misses: list[CacheMiss]) -> list[list[CacheMiss]]:
+    """Group the misses that one read can serve, keeping their order within and among groups."""
+    small = [p.at for _, p in misses if isinstance(p, STORED_EXTENTS) and p.size < _SMALL_BYTES]
+    firsts: dict[_CacheKey, _CacheKey] = {}
+    before = None
+    for at in sorted(small):
+        firsts[at] = firsts[before] if before is not None and at - before <= _NEAR_OFFSETS else at
+        before = at
+    reads: dict[_CacheKey, list[CacheMiss]] = {}
+    for miss in misses:
+        name = _cache_key(miss[0].key, miss[1])
+        reads.setdefault(firsts.get(name, name), []).append(miss)
+    return list(reads.values())

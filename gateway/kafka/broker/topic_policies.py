@@ -1,0 +1,167 @@
+"""With the archive on, turns the configs of topics into the policies of their streams.
+
+Only the sequencer's directory deletes, never a command in the log: a state rebuild can lose one. A
+policy is therefore stored while a client's request is served. It is raised to "keep everything"
+before the command is written, so a crash in between deletes nothing. Every call may raise
+UnavailableError.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from contextlib import suppress
+
+from msgspec.structs import replace
+
+from corfu.client.log_client import LogClient
+from corfu.errors import NotMarkedError
+from corfu.gateway.kafka.state.errors import Code, RefusedError
+from corfu.gateway.kafka.state.model import GatewayState
+from corfu.gateway.kafka.state.topics import Topic
+from corfu.messages import KEEP_FOREVER, PolicyOwner, StreamPolicy, StreamState, TopicPolicy
+from corfu.policy_arguments import TOMBSTONES_S
+from corfu.types import Offset, StreamId
+
+from .checkpoints import request_deadline
+from .gateway_mark import require_mark
+
+POLICY_CONFIGS = frozenset(
+    {
+        *("cleanup.policy", "retention.ms", "retention.bytes", "delete.retention.ms"),
+        *("min.compaction.lag.ms", "max.compaction.lag.ms"),
+    }
+)
+
+_NUMBER_MAX = 2**62
+
+
+def _number(configs: Mapping[str, str], name: str) -> int | None:
+    try:
+        return min(int(configs[name]), _NUMBER_MAX)
+    except (KeyError, ValueError):
+        # Handlers store only numbers, but any writer can append a command.
+        return None
+
+
+def _seconds(time_ms: int | None) -> int:
+    """Round a limit up to whole seconds. Return 0 for no limit."""
+    return 0 if time_ms is None or not 0 <= time_ms < _NUMBER_MAX else max(1, -(-time_ms // 1000))
+
+
+def policy_of(configs: Mapping[str, str], partitions: int) -> StreamPolicy:
+    """Return the policy that a topic's configs describe. Unset limits are those of the log."""
+    cleanups = {each.strip() for each in configs.get("cleanup.policy", "delete").split(",")}
+    time_ms, size = _number(configs, "retention.ms"), _number(configs, "retention.bytes")
+    size_bytes = 0 if size is None or size < 0 else min(max(1, size) * partitions, _NUMBER_MAX)
+    kept: tuple[bool, int, int] = time_ms is None and not size_bytes, _seconds(time_ms), size_bytes
+    if "delete" not in cleanups:
+        kept = False, 0, 0
+    if "compact" not in cleanups:
+        return StreamPolicy(*kept)
+    delay_ms = _number(configs, "delete.retention.ms")
+    lag_ms_min = _number(configs, "min.compaction.lag.ms")
+    return StreamPolicy(
+        *kept,
+        compacts=True,
+        tombstones_s=TOMBSTONES_S
+        if delay_ms is None
+        else _seconds(delay_ms) or _NUMBER_MAX // 1000,
+        lag_s_min=(_seconds(lag_ms_min) or _NUMBER_MAX // 1000) if lag_ms_min else 0,
+        lag_s_max=_seconds(_number(configs, "max.compaction.lag.ms")),
+    )
+
+
+def configs_in_force(topic: Topic, state: StreamState | None) -> Mapping[str, str]:
+    """Return a topic's configs, with the values of its stream's policy if that overrides them."""
+    if state is None or not state.overrides_topic:
+        return topic.configs
+    policy = state.policy
+    cleanups = ["compact"] * policy.compacts
+    cleanups += ["delete"] * bool(policy.time_s or policy.size_bytes or not policy.compacts)
+    in_force = {
+        "cleanup.policy": ",".join(cleanups),
+        "retention.ms": str(policy.time_s * 1000 or -1),
+        "retention.bytes": str(-(-policy.size_bytes // len(topic.partitions)) or -1),
+    }
+    if policy.compacts:
+        in_force["delete.retention.ms"] = str(policy.tombstones_s * 1000)
+    return {**topic.configs, **in_force}
+
+
+async def stream_states(log: LogClient, streams: list[StreamId]) -> dict[StreamId, StreamState]:
+    """Return the states of streams; none if the archive is off."""
+    if not streams or not await log.archive.is_on(fresh=False):
+        return {}
+    return {
+        each.stream: each for each in await log.archive.states_of(streams, request_deadline(log))
+    }
+
+
+async def check_policy_change(log: LogClient, topic: Topic, after: Mapping[str, str]) -> bool:
+    """Return True if new configs change a topic's policy. Raise RefusedError if an admin set it."""
+    partitions = len(topic.partitions)
+    if (new := policy_of(after, partitions)) == policy_of(topic.configs, partitions):
+        return False
+    state = await log.archive.state_of(topic.stream, request_deadline(log))
+    is_in_force = new == policy_of(configs_in_force(topic, state), partitions)
+    if state.overrides_topic and not is_in_force:
+        setter = "an admin" if state.owner is PolicyOwner.ADMIN else "a Kinesis or Pulsar client"
+        raise RefusedError(
+            Code.POLICY_VIOLATION,
+            f"{setter} has set what {topic.name} keeps: change that with `corfu retention set "
+            "--stream`, or let the topic's configs decide with `corfu archive adopt`",
+        )
+    if state.owner is PolicyOwner.TOPIC:
+        await require_mark(log, f"change what the topic {topic.name} keeps")
+    return True
+
+
+async def check_deletion(log: LogClient, topic: Topic) -> None:
+    """Raise RefusedError if deleting a topic must delete its records, and this gateway cannot."""
+    state = await log.archive.state_of(topic.stream, request_deadline(log))
+    if state.owner is PolicyOwner.TOPIC:
+        await require_mark(log, f"delete the records of the topic {topic.name}")
+
+
+async def _set_policy(log: LogClient, wanted: TopicPolicy) -> None:
+    """Store a policy or, without the gateway mark, the nearest one that the leader accepts."""
+    try:
+        await log.archive.set_topic_policies([wanted], request_deadline(log))
+    except NotMarkedError as refusal:
+        state = await log.archive.state_of(wanted.stream, request_deadline(log))
+        if state.owner is not PolicyOwner.TOPIC:
+            nearest = replace(wanted, protects_only=True)
+        elif state.is_new_topic and wanted.policy == StreamPolicy():
+            nearest = TopicPolicy(wanted.stream, 0, wanted.policy)
+        elif wanted.policy == state.policy and not wanted.start:
+            return
+        else:
+            raise RefusedError(Code.POLICY_VIOLATION, str(refusal)) from refusal
+        # A refusal means that another gateway has just stored the new topic's policy.
+        with suppress(NotMarkedError):
+            await log.archive.set_topic_policies([nearest], request_deadline(log))
+
+
+async def hold_records(log: LogClient, state: GatewayState, stream: StreamId) -> None:
+    """Keep all records of a stream until `store_policy` is called with a later state."""
+    await _set_policy(log, TopicPolicy(stream, state.at, KEEP_FOREVER))
+
+
+async def store_policy(
+    log: LogClient, state: GatewayState, stream: StreamId, deleted_at: int = 0
+) -> None:
+    """Store the policy of a stream's present topic. Delete the records below `deleted_at`."""
+    topic = state.topic_of(stream)
+    policy = StreamPolicy() if topic is None else policy_of(topic.configs, len(topic.partitions))
+    await _set_policy(log, TopicPolicy(stream, state.at, policy, Offset(deleted_at)))
+
+
+async def protect_topics(log: LogClient, state: GatewayState) -> None:
+    """Store what the configs of topics from before the archive must keep. This deletes nothing."""
+    policies = [
+        TopicPolicy(topic.stream, state.at, policy, protects_only=True)
+        for topic in state.topics.values()
+        if topic.configs
+        and (policy := policy_of(topic.configs, len(topic.partitions))) != StreamPolicy()
+    ]
+    await log.archive.set_topic_policies(policies, request_deadline(log))

@@ -1,0 +1,318 @@
+"""Operations that create, change and delete topics.
+
+The gateway state is authoritative. The sequencer's directory holds a copy of each topic's settings,
+the stream's *shape*, for native writers and `corfu retention set`. The shape is set before the
+command is written, and repaired afterwards. Every call may raise UnavailableError.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Mapping, Sequence
+from typing import Protocol
+
+from msgspec.structs import replace
+
+from corfu.client.directory import RetentionSetError
+from corfu.errors import LimitError, UsageError
+from corfu.gateway.core.tasks import LOG
+from corfu.gateway.kafka.state.commands import (
+    COMMAND_LEVELS,
+    ConfigureTopic,
+    CreatePartitions,
+    CreateReadOnlyTopic,
+    CreateTopic,
+    CreateTopicIfCurrent,
+    DeleteTopic,
+)
+from corfu.gateway.kafka.state.errors import Code, RefusedError
+from corfu.gateway.kafka.state.topics import NATIVE_PARTITIONS, PARTITIONS_MAX, Topic
+from corfu.labels import SLOTS
+from corfu.messages import IS_GUARDED, KeyHash, Shape, StreamPolicy, is_internal
+from corfu.types import StreamId
+
+from .checkpoints import request_deadline
+from .gateway_mark import require_mark
+from .scheduler import SliceScheduler, WorkBudget
+from .stream_removal import StreamRemover, remove_streams
+from .topic_policies import (
+    POLICY_CONFIGS,
+    check_deletion,
+    check_policy_change,
+    hold_records,
+    policy_of,
+    store_policy,
+)
+from .topic_retention import check_retention, is_compacted, publish_retention, topic_retention
+
+_NATIVE_SHAPE = Shape(NATIVE_PARTITIONS, KeyHash.NATIVE, False, 0)
+
+
+RESERVED_TOPICS = frozenset(
+    {"__consumer_offsets", "__transaction_state", "__share_group_state", "__cluster_metadata"}
+)
+"""Kafka's internal topics. As ordinary, empty topics they would mislead monitoring tools."""
+
+
+class _DirectoryFullError(RefusedError):
+    """The directory has no room for another stream."""
+
+
+class StateWriter(StreamRemover, Protocol):
+    """The parts of the broker that topic operations need."""
+
+    scheduler: SliceScheduler
+    shape_requests: asyncio.Semaphore
+
+    async def catch_up(self) -> None:
+        """Wait until the state includes every append that completed before this call."""
+
+
+async def discover_topics(broker: StateWriter) -> None:
+    """Catch up, and create a topic for each native stream that does not have one yet."""
+    directory = broker.log.directory
+    await asyncio.gather(_learn_streams(broker), broker.catch_up())
+    await _name_guarded_streams(broker)
+    # A stream with a shape needs a name only if it has native records. Otherwise the gateway that
+    # created it will write its command. The cached name may be that of a removed stream.
+    names = (directory.names.get(stream, "") for stream in broker.state.unnamed)
+    if shaped := [name for name in names if name in directory.shapes]:
+        await directory.refresh_shapes(request_deadline(broker.log), shaped)
+    state = broker.state
+    streams = {name: id_ for name, id_ in directory.permanent.items() if name not in state.names}
+    streams |= {directory.names[id_]: id_ for id_ in state.unnamed if id_ in directory.names}
+    commands = [
+        CreateTopic(name, stream, NATIVE_PARTITIONS)
+        for name, stream in streams.items()
+        if stream not in state.generations
+        and (name not in directory.shapes or stream in state.unnamed)
+        and not (is_internal(name) or name in RESERVED_TOPICS or name in directory.guarded)
+    ]
+    await asyncio.gather(*map(broker.write, commands))
+
+
+async def _learn_streams(broker: StateWriter) -> None:
+    # One request at a time, so that `shape_requests` limits the load on the directory.
+    log = broker.log
+    await log.directory.learn_new_streams(request_deadline(log))
+    await log.guarded.learn_new(request_deadline(log))
+
+
+async def _name_guarded_streams(broker: StateWriter) -> None:
+    """Create a read-only topic for each known guarded stream, if the level allows that."""
+    log = broker.log
+    if broker.state.level >= COMMAND_LEVELS[CreateReadOnlyTopic]:
+        commands = [
+            CreateReadOnlyTopic(name, each.id)
+            for name, each in log.directory.guarded.items()
+            if each.id not in broker.state.generations
+            and not (":" in name or name in RESERVED_TOPICS)
+        ]
+        await asyncio.gather(*map(broker.write, commands))
+
+
+def check_writable(topic: Topic) -> None:
+    """Raise RefusedError, which clients do not retry, if a topic is a guarded stream."""
+    if topic.is_read_only:
+        raise RefusedError(
+            Code.POLICY_VIOLATION,
+            f"{topic.name} is a guarded stream or a table, which Kafka clients can only read: "
+            "write to it with corfu's own client",
+        )
+
+
+async def create_topic(
+    broker: StateWriter,
+    name: str,
+    partitions: int,
+    configs: Mapping[str, str],
+    hash: KeyHash = KeyHash.MURMUR2,  # noqa: A002
+) -> Topic:
+    """Create a topic whose name and configs are already validated. May raise RefusedError."""
+    if not 0 < partitions <= SLOTS:
+        raise RefusedError(Code.INVALID_PARTITIONS, f"A topic has 1 to {SLOTS} partitions.")
+    while True:
+        async with broker.shape_requests:
+            await discover_topics(broker)
+        if name in broker.state.names:
+            raise RefusedError(Code.TOPIC_ALREADY_EXISTS, f"Topic '{name}' already exists.")
+        _check_partition_limit(broker, partitions)
+        await check_retention(broker.log, name, {}, configs)
+        if policy_of(configs, partitions) != StreamPolicy() and await broker.log.archive.is_on():
+            async with broker.shape_requests:
+                await require_mark(broker.log, f"set what the topic {name} keeps")
+        shape = Shape(partitions, hash, is_compacted(configs), broker.state.at)
+        if topic := await _try_create(broker, name, shape, configs):
+            await _publish(broker, topic.stream, {}, configs)
+            return topic
+
+
+async def _try_create(
+    broker: StateWriter, name: str, shape: Shape, configs: Mapping[str, str]
+) -> Topic | None:
+    """Create a topic's stream and the topic. Return None if a removal of streams interfered."""
+    seen = shape.revision
+    try:
+        await _set_shape(broker, name, shape)
+    except _DirectoryFullError:
+        if not broker.state.deleted and broker.state.deleted.removed_at < seen:
+            raise
+        await remove_streams(broker, 1)
+        return None
+    stream = broker.log.directory.known[name]
+    has_archive = await broker.log.archive.is_on()
+    is_default = policy_of(configs, shape.partitions) == StreamPolicy()
+    if has_archive and not is_default and name not in broker.state.names:
+        await hold_records(broker.log, broker.state, stream)
+    generation = broker.state.next_generation(stream)
+    create = CreateTopic(name, generation, shape.partitions, shape.hash, dict(configs))
+    command = CreateTopicIfCurrent(create, seen) if broker.state.level >= 2 else create
+    is_created = name not in broker.state.names and await broker.write(command)
+    topic = broker.state.topics.get(generation)
+    if not is_created and broker.state.deleted.may_be_removed(stream, seen):
+        await remove_streams(broker, 0)
+        return None
+    await repair_shapes(broker, [name])
+    if not is_created:
+        _check_partition_limit(broker, shape.partitions)
+        raise RefusedError(Code.TOPIC_ALREADY_EXISTS, f"Topic '{name}' already exists.")
+    if topic is None:
+        raise _deleted_error(name)
+    return topic
+
+
+async def delete_topic(broker: StateWriter, topic: Topic) -> None:
+    """Delete a topic. Raise RefusedError if it is already deleted.
+
+    Its records are deleted too if its configs decide its stream's policy.
+    """
+    check_writable(topic)
+    if await broker.log.archive.is_on():
+        await check_deletion(broker.log, topic)
+        await broker.catch_up()
+    # If the command succeeds, no record below this offset belongs to a later topic of that name.
+    deleted_at = broker.state.at
+    if not await broker.write(DeleteTopic(topic.generation)):
+        raise _deleted_error(topic.name)
+    await _publish(broker, topic.stream, topic.configs, {}, deleted_at)
+    await repair_shapes(broker, [topic.name])
+
+
+async def add_partitions(broker: StateWriter, topic: Topic, partitions: int) -> None:
+    """Increase a topic's partition count. May raise RefusedError."""
+    check_writable(topic)
+    # The policy has retention.bytes for all partitions together.
+    if "retention.bytes" in topic.configs and await broker.log.archive.is_on():
+        await require_mark(broker.log, f"raise the size limit of the topic {topic.name}")
+    if not await broker.write(CreatePartitions(topic.generation, partitions)):
+        if topic.generation not in broker.state.topics:
+            raise _deleted_error(topic.name)
+        _check_partition_limit(broker, partitions - len(topic.partitions))
+        raise RefusedError(Code.INVALID_PARTITIONS, f"Topic already has {partitions} partitions.")
+    if "retention.bytes" in topic.configs and await broker.log.archive.is_on():
+        await store_policy(broker.log, broker.state, topic.stream)
+    await repair_shapes(broker, [topic.name])
+
+
+async def configure_topic(
+    broker: StateWriter, topic: Topic, changes: Mapping[str, str | None], *, replace: bool = False
+) -> None:
+    """Change a topic's configs; see `ConfigureTopic`. May raise RefusedError."""
+    command = ConfigureTopic(topic.generation, dict(changes), replace)
+    before, after = topic.configs, command.apply_to(topic.configs)
+    if is_new_policy := await check_configs(broker, topic, after):
+        await hold_records(broker.log, broker.state, topic.stream)
+    if is_compacted(after):
+        shape = Shape(len(topic.partitions), topic.hash, True, broker.state.at)
+        await _set_shape(broker, topic.name, shape)
+    exists_now = await broker.write(command)
+    # Other requests must not store the policy, because a state rebuild may have lost its configs.
+    has_archive = await broker.log.archive.is_on(fresh=False)
+    if not has_archive or is_new_policy or not POLICY_CONFIGS.isdisjoint(changes):
+        await _publish(broker, topic.stream, before, after)
+    await repair_shapes(broker, [topic.name])
+    if not exists_now:
+        raise _deleted_error(topic.name)
+
+
+async def check_configs(broker: StateWriter, topic: Topic, after: Mapping[str, str]) -> bool:
+    """Raise RefusedError if a topic may not get these configs. Return True for a new policy."""
+    check_writable(topic)
+    if await broker.log.archive.is_on():
+        return await check_policy_change(broker.log, topic, after)
+    await check_retention(broker.log, topic.name, topic.configs, after)
+    return False
+
+
+def stale_shapes(broker: StateWriter) -> frozenset[str]:
+    """Return the streams whose shapes differ from the state, as after a crash between updates."""
+    return frozenset(name for name in broker.log.directory.shapes if _corrected_shape(broker, name))
+
+
+async def repair_shapes(broker: StateWriter, names: Sequence[str]) -> None:
+    """Make the streams' shapes match their topics. With no names, only refresh all shapes."""
+    async with broker.shape_requests:
+        await broker.log.directory.refresh_shapes(request_deadline(broker.log), names)
+    for name in names:
+        if (shape := _corrected_shape(broker, name)) is not None:
+            try:
+                await _set_shape(broker, name, shape)
+            except RefusedError as error:
+                LOG.warning("topic %s: %s", name, error)
+
+
+def _corrected_shape(broker: StateWriter, name: str) -> Shape | None:
+    """Return the shape that a stream should have, or None if it already has it."""
+    topic, found = broker.state.topic(name), broker.log.directory.shapes.get(name, _NATIVE_SHAPE)
+    # Native writers keep using a deleted topic's stream, so their keys must keep their slots.
+    shape = replace(found, compacted=False)
+    if topic is not None:
+        compacted = is_compacted(topic.configs)
+        shape = Shape(len(topic.partitions), topic.hash, compacted, found.revision)
+    return None if shape == found else replace(shape, revision=broker.state.at)
+
+
+async def _set_shape(broker: StateWriter, name: str, shape: Shape) -> None:
+    try:
+        async with broker.shape_requests:
+            await broker.log.directory.shape_streams({name: shape}, request_deadline(broker.log))
+    except LimitError as error:
+        raise _DirectoryFullError(Code.POLICY_VIOLATION, str(error)) from error
+    except RetentionSetError as error:
+        raise RefusedError(Code.POLICY_VIOLATION, str(error)) from error
+    except UsageError as error:
+        if IS_GUARDED not in str(error):
+            raise
+        why = (
+            f"{name} is a guarded stream or a table. Kafka clients can only read it, and that "
+            f"needs gateway level {COMMAND_LEVELS[CreateReadOnlyTopic]}."
+        )
+        raise RefusedError(Code.POLICY_VIOLATION, why) from error
+
+
+def _check_partition_limit(broker: StateWriter, more: int) -> None:
+    if not broker.state.has_room(more):
+        raise RefusedError(
+            Code.POLICY_VIOLATION,
+            f"All topics together can have at most {PARTITIONS_MAX:,} partitions.",
+        )
+
+
+async def _publish(
+    broker: StateWriter,
+    stream: StreamId,
+    before: Mapping[str, str],
+    after: Mapping[str, str],
+    deleted_at: int = 0,
+) -> None:
+    """Tell the sequencer of a change in a topic's retention, before the client learns of it."""
+    if await broker.log.archive.is_on(fresh=False):
+        await store_policy(broker.log, broker.state, stream, deleted_at)
+    elif topic_retention("", before) != topic_retention("", after):
+        # The summary visits every topic, and many changes may get here in the same turn.
+        await WorkBudget(broker.scheduler).spend(len(broker.state.topics))
+        await publish_retention(broker.log, broker.state)
+
+
+def _deleted_error(name: str) -> RefusedError:
+    return RefusedError(Code.UNKNOWN_TOPIC_OR_PARTITION, f"Topic '{name}' was deleted.")

@@ -1,0 +1,134 @@
+"""The Kafka gateway's process: its listeners and randomness."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+import random
+import socket
+from dataclasses import dataclass
+
+from corfu.errors import CorfuError
+from corfu.gateway.core.tasks import LOG, retry_until_available, run_until_first
+from corfu.gateway.hosting import (
+    ClusterOptions,
+    GatewayProcess,
+    ListenError,
+    TlsContext,
+    bind,
+    listen,
+    wall_ms,
+)
+from corfu.gateway.kafka.broker.broker import Broker
+from corfu.gateway.kafka.broker.version_report import report_version
+from corfu.gateway.kafka.handlers.config_defs import TopicDefaults
+from corfu.gateway.kafka.handlers.sasl import SaslSettings
+from corfu.gateway.kafka.router import RequestRouter
+from corfu.gateway.kafka.state.listeners import Listener
+from corfu.keys import Role
+from corfu.types import Address
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ListenerOptions:
+    """The addresses and the security of one listener."""
+
+    name: str
+    listen: Address
+    advertise: Address | None
+    anonymous: Role | None
+    """The role of clients that have not logged in, or None if they must log in."""
+    mechanisms: tuple[str, ...]
+    tls: TlsContext | None
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class GatewayOptions(ClusterOptions):
+    """The options of `corfu gateway kafka`. The first listener's address identifies the gateway."""
+
+    listeners: tuple[ListenerOptions, ...]
+    node: int | None
+    defaults: TopicDefaults
+
+
+class _BoundListener:
+    """A listener whose port is bound, and therefore known."""
+
+    def __init__(self, options: ListenerOptions, bound: socket.socket) -> None:
+        self.options = options
+        self.socket = bound
+        self.address = options.advertise or Address(options.listen.host, bound.getsockname()[1])
+        self.advertised = Listener(options.name, *self.address, tls=options.tls is not None)
+
+    async def start(self, gateway: RequestRouter) -> asyncio.Server:
+        options = self.options
+        server = await listen(
+            self.socket,
+            lambda: gateway.connect(options.anonymous, self.advertised, options.mechanisms),
+            options.tls,
+        )
+        LOG.info("listener %s is advertised as %s", self.advertised.title, self.address)
+        if mechanisms := ", ".join(options.mechanisms):
+            LOG.info("clients log in by SASL (%s) with a key's name and text", mechanisms)
+        return server
+
+
+def serve(options: GatewayOptions) -> None:
+    """Run a gateway until SIGINT or SIGTERM.
+
+    Raises:
+        ListenError: A port cannot be used.
+        CorfuError: The cluster does not answer at the start, or the gateway cannot go on.
+    """
+    with contextlib.ExitStack() as sockets:
+        bound = [
+            _BoundListener(each, sockets.enter_context(bind(each.listen)))
+            for each in options.listeners
+        ]
+        _check_distinct(bound)
+        process = GatewayProcess([each.tls for each in options.listeners if each.tls])
+        process.run(lambda: _run(process, options, bound))
+
+
+def _check_distinct(listeners: list[_BoundListener]) -> None:
+    """Raise ListenError for a repeated address, which SO_REUSEADDR hides until `listen`."""
+    addresses = [Address(*each.socket.getsockname()[:2]) for each in listeners]
+    for address in addresses:
+        if addresses.count(address) > 1:
+            raise ListenError(f"cannot listen at {address} twice: give each listener its own port")
+
+
+async def _run(
+    process: GatewayProcess, options: GatewayOptions, bound: list[_BoundListener]
+) -> None:
+    async with options.connect() as log:
+        broker = Broker(
+            log,
+            *bound[0].address,
+            rng=random.Random(os.urandom(16)),  # noqa: S311 - for ids, not for secrets
+            wall_ms=wall_ms,
+            node=options.node,
+            listeners=[each.advertised for each in bound],
+        )
+        sasl = SaslSettings(os.urandom, any(each.mechanisms for each in options.listeners))
+        gateway = RequestRouter(broker, options.defaults, sasl)
+        await run_until_first(gateway.run(), _listen(process, gateway, bound))
+
+
+async def _listen(
+    process: GatewayProcess, gateway: RequestRouter, bound: list[_BoundListener]
+) -> None:
+    broker, log = gateway.broker, gateway.broker.log
+    await broker.ready.wait()
+    with contextlib.ExitStack() as servers:
+        for listener in bound:
+            servers.callback((await listener.start(gateway)).close)
+        process.announce_ready(f"gateway {broker.node}", log, bound[0].address, broker.stop)
+        try:
+            await retry_until_available(
+                log, lambda: report_version(log, broker.label, process.version)
+            )
+        except CorfuError as error:
+            LOG.warning("corfu status cannot show this gateway's version: %s", error)
+        await asyncio.Future()

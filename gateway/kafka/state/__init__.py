@@ -1,0 +1,1 @@
+"""The deterministic state machine that every Kafka gateway derives from the log. No I/O."""

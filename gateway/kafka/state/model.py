@@ -1,0 +1,427 @@
+"""The gateway state: a state machine that is computed by replaying the log in order.
+
+It is deterministic: it depends on no clock, directory or local setting. All gateways therefore have
+the same state at each log offset, and a new leader has nothing to load. `commands.py` applies
+entries to it.
+
+Field names are a stored format, because a checkpoint is the whole state encoded as MessagePack. Do
+not rename them.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from functools import cached_property
+from typing import NamedTuple
+
+from msgspec import Struct, field, msgpack
+from msgspec.structs import replace
+
+from corfu.client.gateway_level import LARGE_LEVEL
+from corfu.client.value import Value
+from corfu.compression import EntryCodec, MissingCodec
+from corfu.config import ENTRY_BYTES_MAX
+from corfu.errors import MissingCodecError, WireError
+from corfu.gateway.core.usage import KeyUsage
+from corfu.labels import (
+    BATCH_COPY,
+    BATCH_TRANSACTIONAL,
+    NO_STREAM,
+    SLOTS,
+    BatchLabel,
+    Columns,
+    batch_labels,
+    columns_of,
+    decode_columns,
+    slot_of,
+    summary_of,
+)
+from corfu.large import head_of_main, is_main, is_part
+from corfu.messages import STREAMS_MAX
+from corfu.types import Offset, StreamId
+
+from .deleted_streams import DeletedStreams
+from .errors import Code
+from .groups import KafkaGroups
+from .levels import FIRST_LEVEL
+from .listeners import Listener
+from .partitions import (
+    ALL_PRODUCERS,
+    ApplyContext,
+    Partition,
+    native_slices,
+)
+from .topics import GENERATION_STEP, NATIVE_PARTITIONS, PARTITIONS_MAX, Topic, TopicSpec, stream_of
+from .transactions import Transactions
+
+NO_NODE = -1
+
+
+def slot_of_name(name: str) -> int:
+    """Return the hash slot whose leader coordinates a group or a transactional id."""
+    return slot_of(name.encode())
+
+
+class GatewayNode(Struct, frozen=True):
+    """A gateway as Kafka clients see it: a broker id and an address.
+
+    `member` identifies the process that registered the id, at the log offset `since`. `listeners`
+    is empty at level 1, where the node has the same address for every client.
+    """
+
+    id: int
+    host: str
+    port: int
+    member: int
+    since: int
+    listeners: tuple[Listener, ...] = ()
+
+    def on_listener(self, listener: Listener | None) -> GatewayNode | None:
+        """Return the node as the clients of a listener see it, or None if they cannot reach it."""
+        if listener is None or not self.listeners:
+            return self
+        own = next((each for each in self.listeners if each.title == listener.title), None)
+        return None if own is None else replace(self, host=own.host, port=own.port)
+
+
+class InternalStreams(NamedTuple):
+    """The ids of the gateways' internal streams, which are not topics. `notes` holds commands."""
+
+    notes: StreamId = NO_STREAM
+    checkpoints: StreamId = NO_STREAM
+    pending: StreamId = NO_STREAM
+
+
+class CommandWriter(Struct):
+    """Per-process state for commands: the last entry serial, and chunks awaiting reassembly."""
+
+    serial: int = 0
+    chunks: list[bytes] = []
+
+
+class ParsedEntry(NamedTuple):
+    """A log entry with decoded headers. It adds at most `offsets` offsets to any partition."""
+
+    value: Value
+    offsets: int = 0
+    batches: Sequence[BatchLabel] = ()
+    columns: Columns | None = None
+    problem: str = ""
+
+    def generations(self) -> list[int]:
+        """Return the topic generations that the entry has records for; stream ids if native."""
+        runs = () if self.columns is None else self.columns.runs
+        return [label.generation for label in self.batches] + [stream for stream, _ in runs]
+
+
+class GatewayState(Struct, kw_only=True, dict=True):
+    """The topics, partitions, producers, groups, transactions and leaders of all gateways.
+
+    Attributes:
+        at: All entries below this log offset have been applied.
+        era: The number of state rebuilds so far; see `CheckpointPointer`.
+        level: The gateway level, which selects the rules for applying entries; see `levels.py`.
+        level_offsets: The log offset from which each level applies, for levels above the first.
+        is_closed: Whether a `RequestRebuild` command has ended this era.
+        work: Grows with each entry by roughly the cost of replaying it.
+        highest: The highest end offset that any partition has had.
+        first_offset: The first offset of new topics: 0, or the floor during a rebuild.
+        dictionaries: The ids of the zstd dictionaries that any gateway was started with. All
+            gateways skip entries that need another dictionary.
+        fences: The fencing token of the newest claim, by hash slot.
+        leaders: The id of the node that made that claim, by hash slot.
+        topics: Topics by generation.
+        names: Generations by topic name.
+        unnamed: Native streams whose records already get offsets, but which no `CreateTopic`
+            command has named yet.
+        generations: The newest generation of each stream, even if that topic was deleted, until the
+            stream is removed.
+        deleted: The streams of deleted topics that can be removed from the directory.
+        topics_revision: Incremented when a topic is created, deleted or given more partitions.
+        broker_configs: Configs set by admins, by node id, or "" for all nodes. They have no effect.
+        usage: The counters of tenants and of keys with quotas, by key label.
+        grown: Collects `AppliedEntry.grown` while an entry is being applied.
+    """
+
+    cluster: bytes = bytes(8)
+    streams: InternalStreams = field(default_factory=InternalStreams)
+    at: Offset = Offset(0)
+    era: int = 0
+    level: int = FIRST_LEVEL
+    level_offsets: dict[int, int] = {}
+    is_closed: bool = False
+    work: int = 0
+    highest: int = 0
+    first_offset: int = 0
+    dictionaries: list[int] = []
+    writers: dict[int, CommandWriter] = {}
+    nodes: dict[int, GatewayNode] = {}
+    fences: list[int] = field(default_factory=lambda: [0] * SLOTS)
+    leaders: list[int] = field(default_factory=lambda: [NO_NODE] * SLOTS)
+    topics: dict[int, Topic] = {}
+    names: dict[str, int] = {}
+    unnamed: dict[StreamId, Topic] = {}
+    generations: dict[StreamId, int] = {}
+    deleted: DeletedStreams = field(default_factory=DeletedStreams)
+    topics_revision: int = 0
+    broker_configs: dict[str, dict[str, str]] = {}
+    groups: KafkaGroups = field(default_factory=KafkaGroups)
+    transactions: Transactions = field(default_factory=Transactions)
+    usage: dict[str, KeyUsage] = {}
+    grown: list[tuple[int, int]] = []
+
+    def pack(self) -> bytes:
+        """Serialize the state for a checkpoint."""
+        return msgpack.encode(self)
+
+    @staticmethod
+    def unpack(packed: bytes) -> GatewayState:
+        """Deserialize the state from the bytes of a checkpoint."""
+        return msgpack.decode(packed, type=GatewayState)
+
+    def raise_level(self, level: int, offset: int) -> None:
+        """Apply the entries from the log offset `offset` on at this level, if it is higher."""
+        while self.level < level:
+            self.level += 1
+            self.level_offsets[self.level] = offset
+
+    # Queries.
+
+    def level_at(self, offset: int) -> int:
+        """Return the level at which the entry at a log offset was, or will be, applied."""
+        return self.level - sum([offset < first for first in self.level_offsets.values()])
+
+    def topic(self, name: str) -> Topic | None:
+        """Return the topic with this name, if it exists."""
+        return self.topics.get(self.names.get(name, 0))
+
+    def topic_by_id(self, id_: bytes) -> Topic | None:
+        """Return the topic with this Kafka topic id, if it exists."""
+        topic = self.topics.get(int.from_bytes(id_[8:]))
+        return topic if topic is not None and topic.id == id_ else None
+
+    def topic_of(self, stream: StreamId) -> Topic | None:
+        """Return the topic that is stored in this stream, if it exists."""
+        return self.topics.get(self.generations.get(stream, 0))
+
+    def next_generation(self, stream: StreamId) -> int:
+        """Return the generation that a topic on this stream would get if created now."""
+        return self.generations.get(stream, stream) + GENERATION_STEP
+
+    def is_new(self, generation: int) -> bool:
+        """Return True if a topic with this generation can still be created."""
+        stream = stream_of(generation)
+        is_later = self.generations.get(stream, 0) < generation < 2**63
+        is_reserved = stream in (NO_STREAM, *self.streams) or stream in self.deleted.removing
+        return is_later and not is_reserved
+
+    @cached_property
+    def partition_count(self) -> int:
+        """The partitions of all topics. It is updated with each change, and not checkpointed."""
+        return sum([len(each.partitions) for each in self.topics.values()])
+
+    def has_room(self, partitions: int) -> bool:
+        """Return True if adding this many partitions stays within `PARTITIONS_MAX`."""
+        return self.partition_count + partitions <= PARTITIONS_MAX
+
+    def leader(self, slot: int) -> GatewayNode | None:
+        """Return the node that last claimed a slot, unless it has left. It may have crashed."""
+        return self.nodes.get(self.leaders[slot])
+
+    def live_nodes(self) -> list[GatewayNode]:
+        """Return the gateways that lead at least one slot, sorted by id."""
+        return [self.nodes[id_] for id_ in sorted({*self.leaders} - {NO_NODE})]
+
+    def is_fenced(self, slot: int, fence: int) -> bool:
+        """Return True if writes under this fencing token are ignored because of a newer claim."""
+        # A higher token is accepted, because the claim that introduced it may have been lost.
+        return fence < self.fences[slot]
+
+    def validate(self, label: BatchLabel) -> int | Code | None:
+        """Return None for an acceptable batch, the offset of a duplicate, or an error code."""
+        topic = self.topics.get(label.generation)
+        if topic is None or label.partition >= len(topic.partitions):
+            return Code.UNKNOWN_TOPIC_OR_PARTITION
+        if self.is_fenced(topic.slot(label.partition), label.fence):
+            return Code.NOT_LEADER_OR_FOLLOWER
+        return topic.partitions[label.partition].validate(label)
+
+    # Entries.
+
+    def parse_entry(self, value: Value, codec: EntryCodec) -> ParsedEntry:
+        """Decode the headers of the next entry, without changing the state.
+
+        The main entry of a large append is replaced by its head; its parts are not read.
+
+        Raises:
+            MissingCodecError: This gateway lacks a codec or dictionary that other gateways have.
+        """
+        headers, count = value.headers, value.record_count
+        if not headers or is_part(headers):
+            # A value without a size only marks the progress of a filtered read.
+            is_unreadable = value.size > 0 and not count
+            return ParsedEntry(value, problem="its format is unknown" if is_unreadable else "")
+        try:
+            if is_main(headers):
+                if self.level_at(value.offset) < LARGE_LEVEL:
+                    problem = f"a large append needs gateway level {LARGE_LEVEL}"
+                    return ParsedEntry(value, problem=problem)
+                value = head_of_main(value)
+                headers = value.headers
+            if batches := batch_labels(headers):
+                if len(batches) != count:
+                    return ParsedEntry(value, problem="its labels do not fit its batches")
+                return ParsedEntry(value, sum([label.count for label in batches]), batches)
+            if not 0 < count <= ENTRY_BYTES_MAX // 4:
+                return ParsedEntry(value, problem="no entry has so many records")
+            summary, needed = summary_of(headers), columns_of(headers).dictionary
+            if needed and needed not in self.dictionaries:
+                problem = f"no gateway was started with the zstd dictionary {needed:016x}"
+                return ParsedEntry(value, problem=problem)
+            columns = codec.columns(headers)
+            if isinstance(columns, MissingCodec):
+                raise MissingCodecError(value.offset, columns.library, columns.dictionary)
+            return ParsedEntry(value, count, columns=decode_columns(summary, columns, count))
+        except WireError as error:
+            return ParsedEntry(value, problem=str(error))
+
+    def apply_batch(self, label: BatchLabel, at: ApplyContext) -> int | Code:
+        """Apply a Kafka batch; return its first offset, or the error code that rejects it."""
+        if label.flags & BATCH_COPY:
+            # A copy counts regardless of its fence, because native readers will receive it.
+            self.transactions.mark_copied((label.generation, label.partition), label.origin)
+            return Code.NONE
+        if (result := self.validate(label)) is not None:
+            return result
+        topic = self.topics[label.generation]
+        partition = topic.partitions[label.partition]
+        if label.flags & BATCH_TRANSACTIONAL:
+            # This check is not in `validate`: before it appends, a partition leader may not yet
+            # have applied the coordinator's command.
+            if error := self.transactions.validate_batch(topic.name, label):
+                return error
+            self.transactions.add_batch(topic.name, label, partition.end, at)
+        result = partition.append_batch(label, at.position, at.time_ms)
+        self.record_growth(label.generation, label.partition)
+        return result
+
+    def append_native(self, value: Value, columns: Columns) -> None:
+        """Assign partition offsets to the records of a native entry."""
+        for stream in dict(columns.runs):
+            # A native writer has cached this stream's id, so the stream must stay.
+            self.deleted.waiting.pop(stream, None)
+            if (topic := self.native_topic(stream)) is not None:
+                topic.is_removable = False
+                slices = native_slices(value, columns, stream, len(topic.partitions))
+                for number, slice_ in slices.items():
+                    topic.partitions[number].append_native(slice_, value.offset)
+                    self.highest = max(self.highest, topic.partitions[number].end)
+                    if topic.name:
+                        self.grown.append((topic.generation, number))
+
+    def record_growth(self, generation: int, partition: int) -> None:
+        """Record that the entry being applied has changed a partition."""
+        self.highest = max(self.highest, self.topics[generation].partitions[partition].end)
+        self.grown.append((generation, partition))
+
+    def skip_to_floor(self, floor: int, at: ApplyContext) -> None:
+        """Continue after unreadable entries at `floor`, an offset that no client has seen."""
+        if not floor:
+            return
+        self.first_offset, self.highest = floor, max(self.highest, floor)
+        for topic in (*self.topics.values(), *self.unnamed.values()):
+            for partition in topic.partitions:
+                partition.skip_to_floor(floor)
+        self.groups.reset_after_rebuild()
+        self.transactions.reset_after_rebuild(self, at)
+        self.grown.clear()
+
+    # Topics.
+
+    def native_topic(self, stream: StreamId) -> Topic | None:
+        """Return the topic for a stream's native records, or None if it was deleted.
+
+        The first record of an unknown stream creates an unnamed topic.
+        """
+        is_first = stream not in self.unnamed and self.is_new(stream)
+        if is_first and len(self.unnamed) < STREAMS_MAX:
+            self.unnamed[stream] = self._new_topic(TopicSpec("", stream, NATIVE_PARTITIONS))
+        return self.topic_of(stream) or self.unnamed.get(stream)
+
+    def add_topic(self, spec: TopicSpec) -> None:
+        """Add a topic whose generation `is_new`, replacing any topic whose deletion was lost."""
+        stream = stream_of(spec.generation)
+        for old in (self.generations.get(stream, 0), self.names.get(spec.name, 0)):
+            self.remove_topic(old)
+        topic = self.unnamed.pop(stream, None)
+        is_unused = topic is None and stream not in self.generations
+        if topic is None or topic.generation != spec.generation:
+            topic = self._new_topic(spec)
+        was_removable = self.deleted.waiting.pop(stream, None) is not None
+        if self.level >= 2 and spec.generation >= GENERATION_STEP:
+            topic.is_removable = is_unused or was_removable
+        self.partition_count += len(topic.partitions)
+        topic.name = spec.name
+        self.topics[spec.generation] = topic
+        self.names[spec.name] = self.generations[stream] = spec.generation
+        self.topics_revision += 1
+        self.grown += [(spec.generation, n) for n, each in enumerate(topic.partitions) if each.end]
+
+    def remove_topic(self, generation: int) -> bool:
+        """Remove a topic and all state that refers to it. Return True if it existed."""
+        topic = self.topics.get(generation)
+        if topic is not None:
+            self.partition_count -= len(topic.partitions)
+            del self.topics[generation], self.names[topic.name]
+            if topic.is_removable:
+                self.deleted.waiting[topic.stream] = topic.name
+            self.topics_revision += 1
+            self.grown = [each for each in self.grown if each[0] != generation]
+            self.groups.remove_topic(generation)
+            self.transactions.remove_topic(generation)
+        return topic is not None
+
+    def add_partitions(self, topic: Topic, partitions: int, at: Offset) -> bool:
+        """Increase a topic's partition count from the log offset `at` on.
+
+        Returns:
+            False if the topic already has that many partitions, or a limit would be exceeded.
+        """
+        old_count = len(topic.partitions)
+        if not (old_count < partitions <= SLOTS and self.has_room(partitions - old_count)):
+            return False
+        self.partition_count += partitions - old_count
+        topic.earlier.append((at, old_count))
+        is_recreated = topic.generation >= 2 * GENERATION_STEP
+        topic.partitions += self._new_partitions(partitions - old_count, is_recreated=is_recreated)
+        self.topics_revision += 1
+        return True
+
+    def _new_partitions(self, count: int, *, is_recreated: bool) -> list[Partition]:
+        partitions = [
+            Partition(forgotten=ALL_PRODUCERS) if is_recreated else Partition()
+            for _ in range(count)
+        ]
+        if self.first_offset:
+            for partition in partitions:
+                partition.skip_to_floor(self.first_offset)
+        return partitions
+
+    def _new_topic(self, spec: TopicSpec) -> Topic:
+        is_recreated = stream_of(spec.generation) in self.generations
+        partitions = self._new_partitions(spec.partitions, is_recreated=is_recreated)
+        # Kafka's tools show ids in base64, and mistake an id with a leading dash for a flag.
+        id_ = b"k" + self.cluster[:7] + spec.generation.to_bytes(8)
+        return Topic(spec.name, spec.generation, id_, partitions, spec.hash, dict(spec.configs))
+
+    def release_slots(self, node: int) -> None:
+        """Mark all slots that a node leads as leaderless."""
+        self.leaders = [NO_NODE if each == node else each for each in self.leaders]
+
+
+def find_partition(state: GatewayState, generation: int, number: int) -> Partition | None:
+    """Return a partition, unless there is none or its topic was deleted."""
+    topic = state.topics.get(generation)
+    if topic is None or not 0 <= number < len(topic.partitions):
+        return None
+    return topic.partitions[number]

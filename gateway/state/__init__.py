@@ -1,1 +1,0 @@
-"""The deterministic state machine that every gateway derives from the log. No I/O."""

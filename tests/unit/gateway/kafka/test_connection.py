@@ -1,0 +1,223 @@
+"""Ordering, memory limits and bad input on connections. The test decides when handlers respond."""
+
+import asyncio
+import contextlib
+import random
+
+import pytest
+
+from corfu.gateway.core import connections
+from corfu.gateway.kafka import connection, wire
+from corfu.gateway.kafka import messages as m
+from corfu.gateway.kafka.broker.scheduler import SliceScheduler
+from corfu.gateway.kafka.connection import CLIENT_TIMEOUT_S, ClientConnection, ConnectionManager
+from corfu.gateway.kafka.state.errors import Code, RefusedError
+from corfu.keys import Role
+from corfu.tools.lab.sim.gateways import SimConnection
+from corfu.tools.lab.sim.loop import VirtualLoop
+
+LARGE = 200_000
+
+
+class Harness:
+    def __init__(self, loop):
+        self.loop = loop
+        self.all = ConnectionManager(m.RESPONSES, self._take, SliceScheduler())
+        self.started = []
+        self.answers = []
+        self.clients = []
+
+    def _take(self, request, context):
+        self.started.append(request)
+        self.answers.append(self.loop.create_future())
+        return self.answers[-1]
+
+    def connect(self, role=Role.ADMIN):
+        async def opened():
+            return SimConnection(ClientConnection(self.all, role), self.loop.group("gateway"), "")
+
+        self.clients.append(self.loop.run(opened()))
+        return self.clients[-1]
+
+    def wait(self, seconds=0.1):
+        """Let time pass; return how many requests have started."""
+        self.loop.run(asyncio.sleep(seconds))
+        return len(self.started)
+
+    def answer(self, *numbers):
+        for number in numbers:
+            self.answers[number].set_result(m.RESPONSES[type(self.started[number])]())
+        return self.wait()
+
+    def unanswered(self):
+        return [number for number, each in enumerate(self.answers) if not each.done()]
+
+
+@pytest.fixture
+def harness(monkeypatch):
+    """Provide memory for two large requests, and check that all of it is released afterwards."""
+    monkeypatch.setattr(connections, "RESERVED_BYTES_MAX", 2 * LARGE + 10_000)
+    with contextlib.closing(VirtualLoop()) as loop:
+        harness = Harness(loop)
+        yield harness
+        for client in harness.clients:
+            client.close()
+        harness.wait()
+        while numbers := harness.unanswered():
+            harness.answer(*numbers)
+        assert (harness.all.open, harness.all.reserved_bytes, harness.all.unsent_bytes) == (
+            {},
+            0,
+            0,
+        )
+
+
+def produce(records=b"", acks=-1):
+    topic = m.ProduceRequest.Topic("t", [m.ProduceRequest.Partition(0, records)])
+    return m.ProduceRequest(acks=acks, topic_data=[topic])
+
+
+def encoded(request):
+    return wire.write_request(request, request.versions[1], 1, "")
+
+
+def test_only_produces_overlap_and_responses_keep_their_order(harness):
+    client = harness.connect()
+    asked = [client.ask(each) for each in (produce(), produce(), m.HeartbeatRequest(), produce())]
+    assert harness.wait() == harness.answer(1) == 2
+    assert not any(each.done() for each in asked)
+    assert harness.answer(0) == 3
+    assert harness.answer(2) == harness.answer(3) == 4
+    assert all(each.result() for each in asked)
+
+
+@pytest.mark.parametrize("seed", range(2))
+def test_requests_cut_anywhere_start_whole_in_order_and_within_the_bound(harness, seed):
+    rng = random.Random(seed)
+    sizes = [1, 300, 30_000, *range(65_503, 65_510), LARGE, 2 * LARGE]
+    records = [[bytes([n]) + rng.randbytes(s) for s in rng.choices(sizes, k=12)] for n in range(4)]
+    left = {
+        harness.connect(): b"".join(encoded(produce(r, acks=0)) for r in own) for own in records
+    }
+    for _ in range(3000):
+        client, count = rng.choice(harness.clients), rng.choice([1, 3, 5000, 70_000])
+        client.send(left[client][:count])
+        left[client] = left[client][count:]
+        if (numbers := harness.unanswered()) and rng.random() < 0.2:
+            harness.answer(rng.choice(numbers))
+        if harness.wait(0.001) == 48:
+            break
+        assert harness.all.reserved_bytes <= connections.RESERVED_BYTES_MAX
+    received = [bytes(each.topic_data[0].partition_data[0].records) for each in harness.started]
+    assert [[each for each in received if each[0] == n] for n in range(4)] == records
+
+
+@pytest.mark.more
+def test_request_of_100_mib_fits_in_the_reserved_memory(harness, monkeypatch):
+    monkeypatch.undo()
+    harness.connect().send(encoded(produce(bytes((100 << 20) - 100))))
+    assert harness.wait() == 1
+    assert 100 << 20 < harness.all.reserved_bytes <= connections.RESERVED_BYTES_MAX
+
+
+def test_stalled_large_requests_hold_up_no_heartbeat_and_are_closed(harness):
+    large = encoded(produce(bytes(LARGE)))
+    for end in (100, -1, -1, None):
+        harness.connect().send(large[:end])
+    assert harness.wait() == 0
+    harness.connect().send(encoded(m.HeartbeatRequest()))
+    assert harness.wait() == 1
+    assert harness.wait(CLIENT_TIMEOUT_S) == 2
+    assert [client.is_closing() for client in harness.clients] == [False, True, True, False, False]
+
+
+def test_client_that_leaves_the_memory_queue_blocks_no_other(harness):
+    for size in (LARGE, 2 * LARGE, LARGE):
+        harness.connect().send(encoded(produce(bytes(size))))
+    assert harness.wait() == 1
+    harness.clients[1].close()
+    assert harness.wait() == 2
+
+
+def test_client_that_does_not_read_starts_nothing_and_fetches_shrink(harness):
+    client = harness.connect()
+    client.get_write_buffer_size = lambda: connection.UNSENT_BYTES_MAX
+    client.connection.pause_writing()
+    for each in (client, harness.connect()):
+        each.send(encoded(m.FetchRequest(max_bytes=1_000_000)))
+    assert harness.wait() == 1
+    client.connection.resume_writing()
+    harness.wait()
+    assert [each.max_bytes for each in harness.started] == [connection.SMALL_BYTES_MAX, 1_000_000]
+
+
+def test_closing_cancels_a_fetch_but_keeps_the_produces_behind_it(harness):
+    client = harness.connect()
+    client.send(encoded(m.FetchRequest()) + encoded(produce(acks=0)) * 3)
+    client.close()
+    assert harness.wait() == 4
+    assert [each.cancelled() for each in harness.answers] == [True, False, False, False]
+
+
+def test_misdirected_produce_is_answered_but_with_acks_0_closes(harness):
+    client = harness.connect()
+    asked = client.ask(produce())
+    client.ask(produce(acks=0))
+    harness.wait()
+    for answer, closes in zip(harness.answers, (False, True), strict=True):
+        answer.set_exception(RefusedError(Code.NOT_LEADER_OR_FOLLOWER))
+        harness.wait()
+        assert client.is_closing() == closes
+    assert (
+        asked.result().responses[0].partition_responses[0].error_code is Code.NOT_LEADER_OR_FOLLOWER
+    )
+
+
+def test_bug_in_a_handler_is_reported_and_closes_only_its_connection(harness):
+    reported = []
+    harness.loop.set_exception_handler(lambda _, context: reported.append(context["exception"]))
+    client, other = harness.connect(), harness.connect()
+    asked = [each.ask(produce()) for each in (client, client, client, other)]
+    harness.wait()
+    harness.answers[1].set_exception(bug := KeyError())
+    harness.answer(0, 2, 3)
+    assert [each.exception() is None for each in asked] == [True, False, False, True]
+    assert reported == [bug]
+
+
+@pytest.mark.parametrize(
+    ("data", "why"),
+    [
+        (b"GET / HTTP/1.1\r\n", "the limit is 104857600"),
+        (b"\xff" * 4, "the limit is 104857600"),
+        (b"\x16\x03\x01\x02\x00", "it speaks TLS"),
+        (bytes(4), "shorter than its header"),
+        (b"\0\0\0\x0a\x03\xe7" + bytes(8), "request 999 is not offered"),
+        (b"\0\0\0\x0a" + bytes(10), "ProduceRequest is not offered in version 0"),
+        (b"\0\0\0\x0e\0\x03" + bytes(8) + b"\x7f\xff\xff\xff", "MetadataRequest 0 is malformed"),
+    ],
+)
+def test_bad_bytes_close_the_connection_with_one_line_for_many(harness, caplog, data, why):
+    for _ in range(3):
+        harness.connect().send(data)
+    assert harness.wait() == 0
+    assert not harness.all.open
+    (message,) = caplog.messages
+    assert why in message
+
+
+def test_client_that_has_not_logged_in_gets_little_time_and_memory(harness):
+    _, large, known = (harness.connect(None) for _ in range(3))
+    large.send(encoded(produce(bytes(LARGE))))
+    known.connection.session.role = Role.READER
+    assert harness.wait() == 0
+    assert [client.is_closing() for client in harness.clients] == [False, True, False]
+    harness.wait(CLIENT_TIMEOUT_S)
+    assert [client.is_closing() for client in harness.clients] == [True, True, False]
+
+
+def test_connection_above_the_limit_is_closed(harness, monkeypatch):
+    monkeypatch.setattr(connection, "CONNECTIONS_MAX", 2)
+    clients = [harness.connect() for _ in range(3)]
+    harness.wait()
+    assert [client.is_closing() for client in clients] == [False, False, True]
