@@ -6,9 +6,9 @@ import cramjam
 import lz4.block
 import zstandard
 
-from corfu.gateway.pulsar import wire
-from corfu.gateway.pulsar.compression import CompressionType
-from corfu.gateway.pulsar.wire import MessageMetadata, SingleMessageMetadata
+from corfu.gateway.pulsar.protocol import wire
+from corfu.gateway.pulsar.protocol.compression import CompressionType
+from corfu.gateway.pulsar.protocol.wire import MessageMetadata, SingleMessageMetadata
 
 COMPRESSORS = {
     CompressionType.NONE: bytes,

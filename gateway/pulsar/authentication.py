@@ -12,7 +12,7 @@ from corfu.gateway.core.access import AccessControl
 from corfu.gateway.core.callers import GatewayCaller
 from corfu.keys import ScramHash, parse_key
 
-from .errors import PulsarError, ServerError
+from .protocol.errors import PulsarError, ServerError
 
 _TOKEN_CHARACTERS_MAX = 1024
 _HASH_PAUSE_S = 0.002

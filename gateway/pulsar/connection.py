@@ -17,9 +17,9 @@ from corfu.gateway.core.usage import KeyUsage
 from corfu.messages import PulsarGatewayStatus
 
 from .dispatch import CommandDispatcher, lost_right
-from .errors import ProtocolError
+from .protocol.errors import ProtocolError
+from .protocol.wire import Buffer, Command, Proto, decode_frame
 from .session import Session
-from .wire import Buffer, Command, Proto, decode_frame
 
 FRAME_PADDING_BYTES = 64 << 10
 """A frame may exceed the advertised message size by this much, for its command and metadata."""

@@ -9,13 +9,20 @@ from corfu.errors import CorfuError, UsageError
 from corfu.rights import Operation
 
 from .authentication import TokenAuthenticator
-from .errors import ProtocolError, PulsarError, ServerError, not_allowed, not_ready
-from .messages import MESSAGE_BYTES_DEFAULT
-from .names import parse_topic
+from .protocol.errors import ProtocolError, PulsarError, ServerError, not_allowed, not_ready
+from .protocol.messages import MESSAGE_BYTES_DEFAULT
+from .protocol.names import parse_topic
+from .protocol.wire import (
+    LOOKUP_FAILED,
+    METADATA_FAILED,
+    NO_REQUEST,
+    PROTOCOL_VERSION,
+    Command,
+    Proto,
+)
 from .router import ROUTES, CommandRoute, Resource
 from .service import PulsarService
 from .session import Session
-from .wire import LOOKUP_FAILED, METADATA_FAILED, NO_REQUEST, PROTOCOL_VERSION, Command, Proto
 
 ATTACHMENTS_MAX = 20_000
 """The limit on the producers and consumers of one connection. Each partition has its own."""

@@ -13,8 +13,8 @@ from typing import NamedTuple
 
 from corfu.rights import Operation
 
-from . import consumer_commands, lookup, producer_commands, schema_commands
-from .wire import Command
+from .handlers import consumer_commands, lookup, producer_commands, schema_commands
+from .protocol.wire import Command
 
 Handler = Callable[..., Coroutine[object, object, None] | None]
 

@@ -32,8 +32,8 @@ from .admin.app import AdminApp
 from .authentication import TokenAuthenticator
 from .connection import PulsarConnections
 from .dispatch import CommandDispatcher
-from .ownership import GatewayUrls
 from .service import PulsarService, PulsarTopicSettings
+from .topics.ownership import GatewayUrls
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

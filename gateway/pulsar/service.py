@@ -24,15 +24,21 @@ from corfu.places import OnLost
 from corfu.table_follower import TableSource
 from corfu.types import Offset
 
-from .batch_cache import BatchCache
-from .catalog import PulsarCatalog, TopicRow, checked_partitions, deleted_row, topic_not_found
-from .errors import PulsarError, ServerError, not_allowed, not_ready
-from .names import TopicName
-from .ownership import GatewayUrls, TopicOwnership, slot_of_topic
-from .schemas import SchemaRegistry
-from .subscriptions import TopicSubscriptions
-from .topic import Fence, LoadedTopic
-from .topic_state import TopicState, load_rows
+from .delivery.subscriptions import TopicSubscriptions
+from .protocol.errors import PulsarError, ServerError, not_allowed, not_ready
+from .protocol.names import TopicName
+from .topics.batch_cache import BatchCache
+from .topics.catalog import (
+    PulsarCatalog,
+    TopicRow,
+    checked_partitions,
+    deleted_row,
+    topic_not_found,
+)
+from .topics.ownership import GatewayUrls, TopicOwnership, slot_of_topic
+from .topics.schemas import SchemaRegistry
+from .topics.topic import Fence, LoadedTopic
+from .topics.topic_state import TopicState, load_rows
 
 _LEASE_CHECK_S = 1.0
 _LEASE_GRACE_S = 3.0

@@ -9,8 +9,8 @@ from typing import Any, Protocol, TypeVar
 from corfu.gateway.core.access import Principal
 
 from .authentication import PulsarCaller
-from .errors import PulsarError, ServerError, not_allowed
-from .wire import Buffer, Command, Proto, encode_command
+from .protocol.errors import PulsarError, ServerError, not_allowed
+from .protocol.wire import Buffer, Command, Proto, encode_command
 
 NAME_BYTES_MAX = 512
 """The limit on the name of a producer, a consumer or a subscription."""

@@ -10,8 +10,8 @@ from functools import partial
 from heapq import heappush
 from typing import NamedTuple
 
-from corfu.gateway.pulsar import key_shared
-from corfu.gateway.pulsar.key_shared import HASHES, HashRanges, KeyRouter
+from corfu.gateway.pulsar.topics import key_shared
+from corfu.gateway.pulsar.topics.key_shared import HASHES, HashRanges, KeyRouter
 
 from .atomic import AtomicModel, with_item
 from .planting import Patch

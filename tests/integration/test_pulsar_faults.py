@@ -11,9 +11,9 @@ import pytest
 
 import corfu
 from corfu.gateway.core.membership import live_gateways
-from corfu.gateway.pulsar.names import parse_topic
-from corfu.gateway.pulsar.ownership import GatewayUrls, slot_of_topic
+from corfu.gateway.pulsar.protocol.names import parse_topic
 from corfu.gateway.pulsar.service import PulsarService
+from corfu.gateway.pulsar.topics.ownership import GatewayUrls, slot_of_topic
 from corfu.messages import PULSAR_GROUP
 from tests.integration.redundancy import leader_process
 from tests.integration.running import DEADLINE_S, local_cluster, require_no_traceback, until

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from corfu.gateway.pulsar.producers import TopicProducers
+from corfu.gateway.pulsar.delivery.stored_queue import StoredQueue
+from corfu.gateway.pulsar.handlers.producers import TopicProducers
 from corfu.gateway.pulsar.service import PulsarService
-from corfu.gateway.pulsar.stored_queue import StoredQueue
-from corfu.gateway.pulsar.topic import LoadedTopic
-from corfu.gateway.pulsar.topic_state import TopicState
+from corfu.gateway.pulsar.topics.topic import LoadedTopic
+from corfu.gateway.pulsar.topics.topic_state import TopicState
 from corfu.tools.lab.sim.network import NetworkSettings
 
 from .bug import Bug, sim_options

@@ -13,20 +13,20 @@ from corfu.gateway.core import connections
 from corfu.gateway.core.tasks import run_until_first
 from corfu.gateway.pulsar import connection
 from corfu.gateway.pulsar.authentication import TokenAuthenticator
-from corfu.gateway.pulsar.catalog import NamespaceRow
-from corfu.gateway.pulsar.compression import CompressionType
 from corfu.gateway.pulsar.connection import CLIENT_TIMEOUT_S, PulsarConnections
 from corfu.gateway.pulsar.dispatch import UNSUPPORTED, CommandDispatcher
-from corfu.gateway.pulsar.errors import PulsarError, ServerError
-from corfu.gateway.pulsar.ownership import GatewayUrls
-from corfu.gateway.pulsar.router import ROUTES, Resource
-from corfu.gateway.pulsar.service import PulsarService
-from corfu.gateway.pulsar.wire import (
+from corfu.gateway.pulsar.protocol.compression import CompressionType
+from corfu.gateway.pulsar.protocol.errors import PulsarError, ServerError
+from corfu.gateway.pulsar.protocol.wire import (
     POSITION_EARLIEST,
     BaseCommand,
     Command,
     encode_command,
 )
+from corfu.gateway.pulsar.router import ROUTES, Resource
+from corfu.gateway.pulsar.service import PulsarService
+from corfu.gateway.pulsar.topics.catalog import NamespaceRow
+from corfu.gateway.pulsar.topics.ownership import GatewayUrls
 from corfu.keys import Role, parse_key
 from corfu.rights import Operation, QuotaChange, QuotaKind, ResourceType, RightsChange, Rule
 from corfu.tools.console.gateway_metrics import pulsar_counters

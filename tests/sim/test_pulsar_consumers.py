@@ -10,15 +10,12 @@ import pytest
 
 from corfu.errors import ConflictError
 from corfu.gateway.core.chunks import CACHE_S
-from corfu.gateway.pulsar import backlog, batch_cache, batches, stored_queue, subscription
-from corfu.gateway.pulsar.compression import CompressionType
-from corfu.gateway.pulsar.entries import rows_bytes
-from corfu.gateway.pulsar.errors import PulsarError, ServerError
-from corfu.gateway.pulsar.key_shared import HASHES, key_hash
-from corfu.gateway.pulsar.message_ids import EARLIEST, LATEST
-from corfu.gateway.pulsar.names import parse_topic
-from corfu.gateway.pulsar.service import PulsarTopicSettings
-from corfu.gateway.pulsar.wire import (
+from corfu.gateway.pulsar.delivery import backlog, stored_queue, subscription
+from corfu.gateway.pulsar.protocol.compression import CompressionType
+from corfu.gateway.pulsar.protocol.errors import PulsarError, ServerError
+from corfu.gateway.pulsar.protocol.message_ids import EARLIEST, LATEST
+from corfu.gateway.pulsar.protocol.names import parse_topic
+from corfu.gateway.pulsar.protocol.wire import (
     ACK_CUMULATIVE,
     POSITION_EARLIEST,
     Command,
@@ -26,6 +23,10 @@ from corfu.gateway.pulsar.wire import (
     SubType,
     decode_body,
 )
+from corfu.gateway.pulsar.service import PulsarTopicSettings
+from corfu.gateway.pulsar.topics import batch_cache, batches
+from corfu.gateway.pulsar.topics.entries import rows_bytes
+from corfu.gateway.pulsar.topics.key_shared import HASHES, key_hash
 from corfu.large import LARGE_RECORDS_MAX
 from corfu.queues import state as queue_state
 from corfu.queues.rows import due_header, load_queues

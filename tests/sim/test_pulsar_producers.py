@@ -9,13 +9,13 @@ import sys
 import pytest
 
 from corfu.gateway.kafka.broker.recovery import BrokerSettings
-from corfu.gateway.pulsar import producers
-from corfu.gateway.pulsar.catalog import NamespaceRow
-from corfu.gateway.pulsar.errors import ServerError
-from corfu.gateway.pulsar.messages import decode_metadata
-from corfu.gateway.pulsar.names import parse_topic
+from corfu.gateway.pulsar.handlers import producers
+from corfu.gateway.pulsar.protocol.errors import ServerError
+from corfu.gateway.pulsar.protocol.messages import decode_metadata
+from corfu.gateway.pulsar.protocol.names import parse_topic
+from corfu.gateway.pulsar.protocol.wire import AccessMode, Command
 from corfu.gateway.pulsar.service import PulsarTopicSettings
-from corfu.gateway.pulsar.wire import AccessMode, Command
+from corfu.gateway.pulsar.topics.catalog import NamespaceRow
 from corfu.origins import origins_of
 from corfu.tools.lab.sim.features import draw_with_features
 from corfu.tools.lab.sim.pulsar_clients import Sent, batch_body

@@ -21,9 +21,9 @@ from corfu.gateway.core.http_exchange import (
     Send,
 )
 from corfu.gateway.pulsar.authentication import PulsarCaller
-from corfu.gateway.pulsar.catalog import TopicExistsError
-from corfu.gateway.pulsar.errors import PulsarError, ServerError
+from corfu.gateway.pulsar.protocol.errors import PulsarError, ServerError
 from corfu.gateway.pulsar.service import PulsarService
+from corfu.gateway.pulsar.topics.catalog import TopicExistsError
 from corfu.rights import Operation
 
 from .calls import AdminCall, AdminResponse

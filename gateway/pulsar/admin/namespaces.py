@@ -12,9 +12,9 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from corfu.gateway.core.http_exchange import HttpError
-from corfu.gateway.pulsar.catalog import NamespaceRow
-from corfu.gateway.pulsar.names import DEFAULT_NAMESPACE, TopicName, checked_namespace
-from corfu.gateway.pulsar.schemas import Strategy
+from corfu.gateway.pulsar.protocol.names import DEFAULT_NAMESPACE, TopicName, checked_namespace
+from corfu.gateway.pulsar.topics.catalog import NamespaceRow
+from corfu.gateway.pulsar.topics.schemas import Strategy
 from corfu.rights import Operation
 
 from .calls import CLUSTER, AdminCall, AdminResponse, conflict, not_found, precondition_failed

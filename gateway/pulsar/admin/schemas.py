@@ -8,8 +8,8 @@ from http import HTTPStatus
 from msgspec import Struct, field
 
 from corfu.gateway.core.http_exchange import HttpError
-from corfu.gateway.pulsar.errors import PulsarError
-from corfu.gateway.pulsar.schemas import (
+from corfu.gateway.pulsar.protocol.errors import PulsarError
+from corfu.gateway.pulsar.topics.schemas import (
     Schema,
     SchemaType,
     SchemaVersion,

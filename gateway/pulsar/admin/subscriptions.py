@@ -16,12 +16,12 @@ from urllib.parse import quote
 from msgspec import Meta, Struct
 
 from corfu.gateway.core.http_exchange import HttpError
-from corfu.gateway.pulsar.message_ids import LATEST, MessageId
-from corfu.gateway.pulsar.names import NO_PARTITION
-from corfu.gateway.pulsar.producers import TopicProducers
-from corfu.gateway.pulsar.subscriptions import TopicSubscriptions
-from corfu.gateway.pulsar.topic import LoadedTopic
-from corfu.gateway.pulsar.wire import decode_body
+from corfu.gateway.pulsar.delivery.subscriptions import TopicSubscriptions
+from corfu.gateway.pulsar.handlers.producers import TopicProducers
+from corfu.gateway.pulsar.protocol.message_ids import LATEST, MessageId
+from corfu.gateway.pulsar.protocol.names import NO_PARTITION
+from corfu.gateway.pulsar.protocol.wire import decode_body
+from corfu.gateway.pulsar.topics.topic import LoadedTopic
 
 from .calls import AdminCall, AdminResponse, conflict, not_found, precondition_failed
 

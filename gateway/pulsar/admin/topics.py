@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from msgspec import Struct
 
-from corfu.gateway.pulsar import creation
-from corfu.gateway.pulsar.catalog import TopicRow, checked_partitions
-from corfu.gateway.pulsar.lookup import check_listener
-from corfu.gateway.pulsar.names import NO_PARTITION, TopicName
+from corfu.gateway.pulsar.handlers import creation
+from corfu.gateway.pulsar.handlers.lookup import check_listener
+from corfu.gateway.pulsar.protocol.names import NO_PARTITION, TopicName
+from corfu.gateway.pulsar.topics.catalog import TopicRow, checked_partitions
 from corfu.rights import Operation
 
 from .calls import AdminCall, conflict, not_found, precondition_failed

@@ -17,7 +17,7 @@ from corfu.batches import BatchErrorCode
 from corfu.errors import Outcome, PortableError, UnavailableError
 from corfu.gateway.kafka.state.errors import Code
 from corfu.gateway.kinesis.errors import ErrorType
-from corfu.gateway.pulsar.errors import ServerError
+from corfu.gateway.pulsar.protocol.errors import ServerError
 from corfu.journal.format import RecordHeader
 from corfu.tools.cli.failure import Status
 from corfu.types import Address, Offset, Position

@@ -10,11 +10,11 @@ from contextlib import suppress
 from itertools import pairwise
 
 from corfu.errors import AppendError, ChangedError, UnavailableError
-from corfu.gateway.pulsar.catalog import TopicExistsError
-from corfu.gateway.pulsar.errors import PulsarError
-from corfu.gateway.pulsar.names import parse_topic
+from corfu.gateway.pulsar.protocol.errors import PulsarError
+from corfu.gateway.pulsar.protocol.names import parse_topic
+from corfu.gateway.pulsar.protocol.wire import SubType
 from corfu.gateway.pulsar.service import PulsarService, PulsarTopicSettings
-from corfu.gateway.pulsar.wire import SubType
+from corfu.gateway.pulsar.topics.catalog import TopicExistsError
 from corfu.stream_records import StreamRecord
 from corfu.types import Position
 

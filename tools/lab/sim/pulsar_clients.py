@@ -12,8 +12,8 @@ from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from corfu.client.gateway_level import LARGE_LEVEL
-from corfu.gateway.pulsar.errors import PulsarError, ServerError
-from corfu.gateway.pulsar.wire import (
+from corfu.gateway.pulsar.protocol.errors import PulsarError, ServerError
+from corfu.gateway.pulsar.protocol.wire import (
     ACK_CUMULATIVE,
     POSITION_EARLIEST,
     AccessMode,

@@ -10,10 +10,8 @@ from typing import Any, NamedTuple
 from corfu.gateway.core.tasks import retry_until_available
 from corfu.gateway.pulsar.connection import PulsarConnections
 from corfu.gateway.pulsar.dispatch import CommandDispatcher
-from corfu.gateway.pulsar.errors import PulsarError, ServerError
-from corfu.gateway.pulsar.ownership import GatewayUrls
-from corfu.gateway.pulsar.service import PulsarService, PulsarTopicSettings
-from corfu.gateway.pulsar.wire import (
+from corfu.gateway.pulsar.protocol.errors import PulsarError, ServerError
+from corfu.gateway.pulsar.protocol.wire import (
     PROTOCOL_VERSION,
     Buffer,
     Command,
@@ -21,6 +19,8 @@ from corfu.gateway.pulsar.wire import (
     decode_frame,
     encode_command,
 )
+from corfu.gateway.pulsar.service import PulsarService, PulsarTopicSettings
+from corfu.gateway.pulsar.topics.ownership import GatewayUrls
 
 from .gateway_machines import GatewayMachine, SimTransport
 from .loop import ProcessTasks

@@ -8,19 +8,31 @@ from __future__ import annotations
 
 from collections.abc import Callable, Coroutine
 
+from corfu.gateway.pulsar.delivery.subscription import PulsarSubscription
+from corfu.gateway.pulsar.protocol.errors import PulsarError, ServerError, not_allowed
+from corfu.gateway.pulsar.protocol.message_ids import (
+    EARLIEST,
+    LATEST,
+    MessageId,
+    acknowledged_mask,
+    mark_delete_id,
+)
+from corfu.gateway.pulsar.protocol.names import parse_topic
+from corfu.gateway.pulsar.protocol.wire import (
+    ACK_CUMULATIVE,
+    POSITION_EARLIEST,
+    Command,
+    Proto,
+    SubType,
+)
+from corfu.gateway.pulsar.service import PulsarService
+from corfu.gateway.pulsar.session import Session
+from corfu.gateway.pulsar.topics.batch_reader import Start
 from corfu.rights import Operation
 from corfu.types import Position
 
-from .batch_reader import Start
 from .consumers import Consumer
 from .creation import open_topic
-from .errors import PulsarError, ServerError, not_allowed
-from .message_ids import EARLIEST, LATEST, MessageId, acknowledged_mask, mark_delete_id
-from .names import parse_topic
-from .service import PulsarService
-from .session import Session
-from .subscription import PulsarSubscription
-from .wire import ACK_CUMULATIVE, POSITION_EARLIEST, Command, Proto, SubType
 
 Work = Coroutine[object, object, None]
 

@@ -9,18 +9,18 @@ from contextlib import suppress
 import pytest
 
 from corfu.errors import WireError
-from corfu.gateway.pulsar import messages, wire
-from corfu.gateway.pulsar.compression import CompressionType
-from corfu.gateway.pulsar.errors import ProtocolError, PulsarError, ServerError
-from corfu.gateway.pulsar.fields import CLASSES, snake_case
-from corfu.gateway.pulsar.messages import (
+from corfu.gateway.pulsar.protocol import messages, wire
+from corfu.gateway.pulsar.protocol.compression import CompressionType
+from corfu.gateway.pulsar.protocol.errors import ProtocolError, PulsarError, ServerError
+from corfu.gateway.pulsar.protocol.fields import CLASSES, snake_case
+from corfu.gateway.pulsar.protocol.messages import (
     RecordColumns,
     decode_metadata,
     pack_batch,
     pack_foreign,
     unpack_send,
 )
-from corfu.gateway.pulsar.wire import Command, decode_body
+from corfu.gateway.pulsar.protocol.wire import Command, decode_body
 from tests.kafka import downloads
 from tests.pulsar_bodies import batch_body, body_of, mutated, payload_of
 from tests.size import sized

@@ -4,11 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
+from corfu.gateway.pulsar.topics.entries import ROW_OVERHEAD_BYTES, RowChanges
+from corfu.gateway.pulsar.topics.topic import LoadedTopic
 from corfu.queues.rows import encode_write, row_bytes_max
 from corfu.queues.state import QueueState, QueueWrite
-
-from .entries import ROW_OVERHEAD_BYTES, RowChanges
-from .topic import LoadedTopic
 
 _CURSOR_LAG_MAX = 10_000
 """A cursor is stored without an ack once the queue has read this many offsets beyond it."""

@@ -9,12 +9,12 @@ from msgspec import Struct, field
 from xxhash import xxh3_128_intdigest
 
 from corfu.client.log_client import LogClient
+from corfu.gateway.pulsar.protocol.message_ids import EARLIEST, MessageId, first_at_or_above
 from corfu.stream_records import TIME_RANGE_US
 from corfu.types import Offset, Position
 
 from .batch_cache import BatchCache, BatchChunk, TopicSource
 from .batches import StoredBatch
-from .message_ids import EARLIEST, MessageId, first_at_or_above
 
 VIEW_KEYS_MAX = 1_000_000
 """A compacted view keeps all messages of further keys."""

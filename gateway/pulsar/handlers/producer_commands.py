@@ -7,17 +7,17 @@ from contextlib import suppress
 
 from corfu.client.gateway_level import check_large_allowed
 from corfu.errors import UsageError
+from corfu.gateway.pulsar.protocol.errors import PulsarError, not_allowed, not_ready
+from corfu.gateway.pulsar.protocol.message_ids import EARLIEST
+from corfu.gateway.pulsar.protocol.names import parse_topic
+from corfu.gateway.pulsar.protocol.wire import AccessMode, Buffer, Command, Proto
+from corfu.gateway.pulsar.service import PulsarService
+from corfu.gateway.pulsar.session import Session, check_attachment
+from corfu.gateway.pulsar.topics.topic import LoadedTopic
 from corfu.rights import Operation
 
 from .creation import open_topic
-from .errors import PulsarError, not_allowed, not_ready
-from .message_ids import EARLIEST
-from .names import parse_topic
 from .producers import Producer, ProducerPhase, TopicProducers
-from .service import PulsarService
-from .session import Session, check_attachment
-from .topic import LoadedTopic
-from .wire import AccessMode, Buffer, Command, Proto
 
 
 def handle_producer(

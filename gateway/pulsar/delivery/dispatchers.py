@@ -12,13 +12,12 @@ from collections.abc import Callable, Collection, Iterable, Sequence
 from itertools import groupby
 from typing import Protocol
 
+from corfu.gateway.pulsar.protocol.errors import PulsarError, ServerError
+from corfu.gateway.pulsar.protocol.wire import SubType
+from corfu.gateway.pulsar.topics.batches import StoredBatch
+from corfu.gateway.pulsar.topics.key_shared import HashRange, KeyRouter, range_conflict
 from corfu.queues.state import WHOLE_BATCH, QueueState
 from corfu.types import Position
-
-from .batches import StoredBatch
-from .errors import PulsarError, ServerError
-from .key_shared import HashRange, KeyRouter, range_conflict
-from .wire import SubType
 
 STEPS_MAX = 1000
 """A call of `dispatch` handles about this many batches, so that other clients are served too."""

@@ -5,18 +5,23 @@ from __future__ import annotations
 from datetime import UTC, datetime
 from typing import Any
 
+from corfu.gateway.pulsar.delivery.subscription import PulsarSubscription
+from corfu.gateway.pulsar.protocol.errors import not_allowed, not_ready
+from corfu.gateway.pulsar.protocol.message_ids import ack_set_of
+from corfu.gateway.pulsar.protocol.names import TopicName
+from corfu.gateway.pulsar.protocol.wire import (
+    KEY_SHARED_STICKY,
+    NO_REQUEST,
+    Command,
+    Proto,
+    SubType,
+)
+from corfu.gateway.pulsar.service import PulsarService
+from corfu.gateway.pulsar.session import Session, check_attachment
+from corfu.gateway.pulsar.topics.batch_reader import CompactedView
+from corfu.gateway.pulsar.topics.batches import StoredBatch
+from corfu.gateway.pulsar.topics.key_shared import HASHES, HashRange
 from corfu.stats import ThroughputCounter
-
-from .batch_reader import CompactedView
-from .batches import StoredBatch
-from .errors import not_allowed, not_ready
-from .key_shared import HASHES, HashRange
-from .message_ids import ack_set_of
-from .names import TopicName
-from .service import PulsarService
-from .session import Session, check_attachment
-from .subscription import PulsarSubscription
-from .wire import KEY_SHARED_STICKY, NO_REQUEST, Command, Proto, SubType
 
 _RANGES_MAX = HASHES // 2
 

@@ -18,6 +18,14 @@ from msgspec import Struct
 from corfu.client.value import Value
 from corfu.compression import EntryCodec, MissingCodec
 from corfu.errors import WireError
+from corfu.gateway.pulsar.protocol.message_ids import WIDE_MASK, MessageId
+from corfu.gateway.pulsar.protocol.messages import (
+    BatchMetadata,
+    RecordColumns,
+    decode_metadata,
+    pack_batch,
+    pack_foreign,
+)
 from corfu.labels import Columns, batch_labels, decode_columns, summary_of
 from corfu.large import LARGE_RECORDS_MAX
 from corfu.messages import NamedStream
@@ -28,14 +36,6 @@ from corfu.stream_records import RecordSelector, StreamRecord
 from corfu.types import Offset, Position
 
 from .key_shared import key_hash
-from .message_ids import WIDE_MASK, MessageId
-from .messages import (
-    BatchMetadata,
-    RecordColumns,
-    decode_metadata,
-    pack_batch,
-    pack_foreign,
-)
 
 KeyedMessage = tuple[int, bytes, bool]
 """The batch index and key of a message, and whether it is a tombstone."""

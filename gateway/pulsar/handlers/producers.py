@@ -13,13 +13,18 @@ from collections import Counter, defaultdict, deque
 from collections.abc import Callable
 from typing import NamedTuple
 
-from .entries import ROW_OVERHEAD_BYTES, QueuedSend, RowChanges, measured_send
-from .errors import PulsarError, ServerError, not_allowed, not_ready
-from .messages import SentBatch, unpack_opaque, unpack_send
-from .names import TopicName
-from .session import Session
-from .topic import LoadedTopic
-from .wire import NO_REQUEST, AccessMode, Buffer, Command, Proto
+from corfu.gateway.pulsar.protocol.errors import PulsarError, ServerError, not_allowed, not_ready
+from corfu.gateway.pulsar.protocol.messages import SentBatch, unpack_opaque, unpack_send
+from corfu.gateway.pulsar.protocol.names import TopicName
+from corfu.gateway.pulsar.protocol.wire import NO_REQUEST, AccessMode, Buffer, Command, Proto
+from corfu.gateway.pulsar.session import Session
+from corfu.gateway.pulsar.topics.entries import (
+    ROW_OVERHEAD_BYTES,
+    QueuedSend,
+    RowChanges,
+    measured_send,
+)
+from corfu.gateway.pulsar.topics.topic import LoadedTopic
 
 SEQUENCE_EXPIRY_MS = 6 * 3600 * 1000
 """The sequence id of a disconnected producer is deleted this long after its last send."""

@@ -18,14 +18,19 @@ from msgspec.structs import replace
 from corfu.client.log_client import LogClient
 from corfu.client.stream_policies import store_deletion
 from corfu.errors import LimitError
+from corfu.gateway.pulsar.protocol.errors import PulsarError, ServerError, not_allowed, not_ready
+from corfu.gateway.pulsar.protocol.names import (
+    DEFAULT_NAMESPACE,
+    NO_PARTITION,
+    TopicName,
+    topic_of_stream,
+)
 from corfu.messages import PARTITIONS_MAX, PULSAR_CATALOG, NamedStream, PolicyOwner
 from corfu.table_follower import Rows, TableSource
 from corfu.tables import Table
 from corfu.transactions import Transaction
 from corfu.types import Offset
 
-from .errors import PulsarError, ServerError, not_allowed, not_ready
-from .names import DEFAULT_NAMESPACE, NO_PARTITION, TopicName, topic_of_stream
 from .schemas import Strategy
 
 _Row = TypeVar("_Row")

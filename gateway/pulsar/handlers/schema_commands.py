@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from .errors import PulsarError, ServerError
-from .names import parse_topic
-from .schemas import Schema, decode_version, encode_version
-from .service import PulsarService
-from .session import Session
-from .wire import Command, Proto
+from corfu.gateway.pulsar.protocol.errors import PulsarError, ServerError
+from corfu.gateway.pulsar.protocol.names import parse_topic
+from corfu.gateway.pulsar.protocol.wire import Command, Proto
+from corfu.gateway.pulsar.service import PulsarService
+from corfu.gateway.pulsar.session import Session
+from corfu.gateway.pulsar.topics.schemas import Schema, decode_version, encode_version
 
 
 async def handle_get_schema(service: PulsarService, session: Session, request: Proto) -> None:

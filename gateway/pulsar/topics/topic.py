@@ -19,6 +19,8 @@ from corfu.client.log_client import LogClient
 from corfu.conditions import Condition
 from corfu.errors import ChangedError, CorfuError
 from corfu.gateway.core.tasks import LOG
+from corfu.gateway.pulsar.protocol.errors import PulsarError, not_allowed, not_ready
+from corfu.gateway.pulsar.protocol.names import TopicName
 from corfu.messages import GuardedInfo, NamedStream
 from corfu.runtime.event_loop import background_task
 from corfu.types import Offset, StreamId
@@ -26,8 +28,6 @@ from corfu.types import Offset, StreamId
 from .batch_cache import BatchCache
 from .catalog import PulsarCatalog, StateRange, TopicRow, fence_key, state_key
 from .entries import EntryBuilder, QueuedSend, RowChanges, partition_slot, rows_bytes
-from .errors import PulsarError, not_allowed, not_ready
-from .names import TopicName
 from .topic_state import TopicState
 
 STORE_INTERVAL_S = 0.1

@@ -2,16 +2,15 @@
 
 import pytest
 
-from corfu.gateway.pulsar import dispatchers
-from corfu.gateway.pulsar.dispatchers import (
+from corfu.gateway.pulsar.delivery import dispatchers
+from corfu.gateway.pulsar.delivery.dispatchers import (
     KeySharedDispatcher,
     Need,
     SharedDispatcher,
     SingleActiveDispatcher,
 )
-from corfu.gateway.pulsar.errors import PulsarError, ServerError
-from corfu.gateway.pulsar.key_shared import HASHES, HashRanges, key_hash
-from corfu.gateway.pulsar.message_ids import (
+from corfu.gateway.pulsar.protocol.errors import PulsarError, ServerError
+from corfu.gateway.pulsar.protocol.message_ids import (
     EARLIEST,
     LATEST,
     WIDE_MASK,
@@ -21,7 +20,8 @@ from corfu.gateway.pulsar.message_ids import (
     first_at_or_above,
     mark_delete_id,
 )
-from corfu.gateway.pulsar.wire import SubType
+from corfu.gateway.pulsar.protocol.wire import SubType
+from corfu.gateway.pulsar.topics.key_shared import HASHES, HashRanges, key_hash
 from corfu.queues.state import WHOLE_BATCH, QueueCursor, QueueState
 from corfu.types import Position
 

@@ -12,11 +12,10 @@ from typing import NamedTuple
 from corfu.client.log_client import LogClient
 from corfu.errors import UsageError
 from corfu.gateway.core.membership import GatewayMembership, live_gateways
+from corfu.gateway.pulsar.protocol.errors import not_ready
 from corfu.labels import slot_of
 from corfu.messages import CUT_OFF_SUFFIX, MEMBER_LABEL_MAX, PULSAR_GROUP, MemberStatus
 from corfu.runtime.event_loop import background_task, retrieve_error, shielded
-
-from .errors import not_ready
 
 _WAIT_S = 6.0
 """How long a request waits for its topic to have an owner. A failover takes less."""

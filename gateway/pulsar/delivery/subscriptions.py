@@ -10,20 +10,20 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from weakref import WeakValueDictionary
 
+from corfu.gateway.pulsar.protocol.errors import PulsarError, ServerError, not_allowed
+from corfu.gateway.pulsar.protocol.message_ids import MessageId
+from corfu.gateway.pulsar.session import NAME_BYTES_MAX
+from corfu.gateway.pulsar.topics.batch_cache import TopicSource
+from corfu.gateway.pulsar.topics.batch_reader import BatchReader, CompactedView, Start
+from corfu.gateway.pulsar.topics.catalog import TopicRow
+from corfu.gateway.pulsar.topics.topic import LoadedTopic
 from corfu.queues.rows import load_queues, new_queue
 from corfu.queues.state import QueueCursor, QueueState
 from corfu.types import Offset, Position
 
-from .batch_cache import TopicSource
-from .batch_reader import BatchReader, CompactedView, Start
-from .catalog import TopicRow
 from .dispatchers import KeySharedDispatcher, SingleActiveDispatcher
-from .errors import PulsarError, ServerError, not_allowed
-from .message_ids import MessageId
-from .session import NAME_BYTES_MAX
 from .stored_queue import StoredQueue, parse_queue_name, queue_name
 from .subscription import PulsarSubscription
-from .topic import LoadedTopic
 
 SUBSCRIPTIONS_MAX = 20_000
 """The limit on the subscriptions and readers of a topic. Each partition has its own."""

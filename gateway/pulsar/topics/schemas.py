@@ -24,14 +24,13 @@ from avro.errors import AvroException
 from avro.schema import RecordSchema
 from msgspec import Struct, field
 
+from corfu.gateway.pulsar.protocol.errors import PulsarError, ServerError
+from corfu.gateway.pulsar.protocol.wire import Proto
 from corfu.log import Log
 from corfu.messages.transactions import PULSAR_PREFIX
 from corfu.places import OnLost
 from corfu.tables import Table
 from corfu.transactions import Transaction
-
-from .errors import PulsarError, ServerError
-from .wire import Proto
 
 TABLE = f"{PULSAR_PREFIX}schemas"
 

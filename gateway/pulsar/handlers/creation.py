@@ -4,14 +4,13 @@ from __future__ import annotations
 
 from contextlib import suppress
 
+from corfu.gateway.pulsar.authentication import PulsarCaller
+from corfu.gateway.pulsar.protocol.errors import PulsarError, ServerError, not_allowed
+from corfu.gateway.pulsar.protocol.names import NO_PARTITION, TopicName
+from corfu.gateway.pulsar.service import PulsarService
+from corfu.gateway.pulsar.topics.catalog import TopicExistsError, TopicRow
+from corfu.gateway.pulsar.topics.topic import LoadedTopic
 from corfu.rights import Operation
-
-from .authentication import PulsarCaller
-from .catalog import TopicExistsError, TopicRow
-from .errors import PulsarError, ServerError, not_allowed
-from .names import NO_PARTITION, TopicName
-from .service import PulsarService
-from .topic import LoadedTopic
 
 
 async def check_partition_quota(

@@ -2,14 +2,19 @@
 
 from __future__ import annotations
 
+from corfu.gateway.pulsar.protocol.errors import not_allowed
+from corfu.gateway.pulsar.protocol.names import NO_PARTITION, checked_namespace, parse_topic
+from corfu.gateway.pulsar.protocol.wire import (
+    LOOKUP_CONNECT,
+    METADATA_SUCCESS,
+    TOPICS_NON_PERSISTENT,
+    Command,
+    Proto,
+)
+from corfu.gateway.pulsar.service import PulsarService
+from corfu.gateway.pulsar.session import Session
+from corfu.gateway.pulsar.topics.catalog import topic_not_found
 from corfu.rights import Operation
-
-from .catalog import topic_not_found
-from .errors import not_allowed
-from .names import NO_PARTITION, checked_namespace, parse_topic
-from .service import PulsarService
-from .session import Session
-from .wire import LOOKUP_CONNECT, METADATA_SUCCESS, TOPICS_NON_PERSISTENT, Command, Proto
 
 
 def check_listener(name: str) -> None:

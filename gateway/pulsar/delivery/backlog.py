@@ -8,9 +8,8 @@ from contextlib import aclosing
 
 from msgspec import Struct
 
+from corfu.gateway.pulsar.topics.batch_reader import BatchReader
 from corfu.types import Offset, Position
-
-from .batch_reader import BatchReader
 
 RANGE_READS = 16
 """A counted range ends after this many chunks, which bounds the cost of counting it again."""

@@ -14,14 +14,18 @@ from typing import Any, Protocol
 
 from corfu.errors import CorfuError
 from corfu.gateway.core.tasks import LOG
+from corfu.gateway.pulsar.protocol.errors import PulsarError, ServerError, not_allowed, not_ready
+from corfu.gateway.pulsar.protocol.message_ids import first_at_or_above
+from corfu.gateway.pulsar.protocol.wire import SubType
+from corfu.gateway.pulsar.topics.batch_cache import BatchChunk
+from corfu.gateway.pulsar.topics.batch_reader import BatchReader
+from corfu.gateway.pulsar.topics.batches import StoredBatch
+from corfu.gateway.pulsar.topics.topic import LoadedTopic
 from corfu.queues.state import WHOLE_BATCH, QueueState
 from corfu.runtime.event_loop import background_task
 from corfu.types import Offset, Position
 
 from .backlog import UnreadCounter
-from .batch_cache import BatchChunk
-from .batch_reader import BatchReader
-from .batches import StoredBatch
 from .dispatchers import (
     Dispatcher,
     KeySharedDispatcher,
@@ -30,11 +34,7 @@ from .dispatchers import (
     SharedDispatcher,
     SingleActiveDispatcher,
 )
-from .errors import PulsarError, ServerError, not_allowed, not_ready
-from .message_ids import first_at_or_above
 from .stored_queue import StoredQueue
-from .topic import LoadedTopic
-from .wire import SubType
 
 SEEK_RECONNECT_S = 60.0
 """How long a reader's position is kept for the reconnection that follows its seek."""

@@ -4,10 +4,10 @@ import json
 import pytest
 
 import corfu
-from corfu.gateway.pulsar import schemas
-from corfu.gateway.pulsar.errors import PulsarError, ServerError
-from corfu.gateway.pulsar.fields import CLASSES
-from corfu.gateway.pulsar.schemas import (
+from corfu.gateway.pulsar.protocol.errors import PulsarError, ServerError
+from corfu.gateway.pulsar.protocol.fields import CLASSES
+from corfu.gateway.pulsar.topics import schemas
+from corfu.gateway.pulsar.topics.schemas import (
     Schema,
     SchemaRegistry,
     SchemaType,

@@ -1,0 +1,1 @@
+"""Pulsar's subscriptions: their stored state, and the dispatch of messages to consumers."""

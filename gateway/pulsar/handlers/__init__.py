@@ -1,0 +1,1 @@
+"""Handlers of the commands of Pulsar's binary protocol."""

@@ -1,0 +1,1 @@
+"""Pulsar's wire format: frames, commands, names, message ids and batches."""

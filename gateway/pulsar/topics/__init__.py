@@ -1,0 +1,1 @@
+"""Pulsar's topics: their catalog, schemas, owners and stored messages."""
