@@ -17,10 +17,10 @@ from corfu.journal.format import journal_name
 from corfu.ports import DiskOperation, Sync, WriteAt
 from corfu.types import OFFSET_MAX, Incarnation, Offset, Range
 
-from .context import UnitContext
-from .notices import NoticeHandler
-from .reads import FilteredReadHandler, ReadHandler
-from .selection import FastSelector
+from .handlers.context import UnitContext
+from .handlers.notices import NoticeHandler
+from .handlers.reads import FilteredReadHandler, ReadHandler
+from .handlers.selection import FastSelector
 
 if TYPE_CHECKING:
     from corfu.fastpath._native import DiskThread, FastPathHandler, Unit

@@ -20,7 +20,7 @@ from corfu.types import (
     UnitId,
 )
 
-from .state import UnitState
+from .storage.state import UnitState
 
 _SILENT_AFTER_INTERVALS = 2
 """Ping intervals without a reply before a successor is reported as silent."""

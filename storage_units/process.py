@@ -33,7 +33,9 @@ from corfu.runtime.endpoint import open_endpoint
 from corfu.runtime.key_manager import OPEN, REQUIRED, KeyManager, rules_operations
 from corfu.types import Address, ClusterId, Incarnation, Offset, SyncMode, UnitId
 
-from .identity import (
+from .registrar import Registrar
+from .settings import UnitSettings
+from .storage.identity import (
     FORMAT_VERSION,
     IDENTITY_NAME,
     WITH_KEYS_VERSION,
@@ -45,9 +47,7 @@ from .identity import (
     read_identity,
     write_identity,
 )
-from .recovery import create_journal, recover_store
-from .registrar import Registrar
-from .settings import UnitSettings
+from .storage.recovery import create_journal, recover_store
 from .unit import StorageUnit
 
 if TYPE_CHECKING:

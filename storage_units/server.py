@@ -50,9 +50,9 @@ from corfu.runtime.sockets import source_towards
 from corfu.runtime.standard_streams import occupy_standard_streams
 from corfu.types import Address, Incarnation, SyncMode
 
-from .identity import FolderError, UnitRemovedError
 from .process import UnitProcess, format_unit
 from .settings import JOURNAL_MB, JOURNAL_MB_DEFAULT, UnitSettings
+from .storage.identity import FolderError, UnitRemovedError
 
 STATUS_LEFT = 4
 

@@ -8,7 +8,7 @@ from corfu.config import BURST_BYTES_MAX, HELD_MAX, LinkSettings
 from corfu.scheduler import WorkLimits
 from corfu.types import Address
 
-from .index import FILE_BYTES_MAX
+from .storage.index import FILE_BYTES_MAX
 
 JOURNAL_MB = (4, 8, 16, 32, 64, 128)
 """Journal file sizes that the command-line options accept, in MiB."""

@@ -62,25 +62,25 @@ from corfu.scheduler import Scheduler, WorkKind, WorkLimits
 from corfu.timers import Timers
 from corfu.types import OFFSET_MAX, Address, Incarnation, Offset
 
-from . import memory
-from .context import UnitContext
-from .control import ControlHandler, ControlRequest
-from .copies import EntryCopier
-from .damage_repair import DamageRepairer
 from .fast_path import UnitFastPath
-from .fills import FillHandler
-from .full_chain import FullChainReporter
-from .index import min_entry_bytes
-from .loads import RecordLoader
-from .notices import NoticeHandler
+from .handlers.context import UnitContext
+from .handlers.control import ControlHandler, ControlRequest
+from .handlers.copies import EntryCopier
+from .handlers.fills import FillHandler
+from .handlers.full_chain import FullChainReporter
+from .handlers.loads import RecordLoader
+from .handlers.notices import NoticeHandler
+from .handlers.reads import FilteredReadHandler, ReadHandler
+from .handlers.writes import WriteHandler
 from .pings import SuccessorMonitor
-from .reads import FilteredReadHandler, ReadHandler
-from .rebuild import RebuildHandler
-from .resolve import ResolveHandler
-from .scrub import Scrubber
+from .repair.damage_repair import DamageRepairer
+from .repair.rebuild import RebuildHandler
+from .repair.resolve import ResolveHandler
+from .repair.scrub import Scrubber
 from .settings import UnitSettings
-from .store import Store
-from .writes import WriteHandler
+from .storage import memory
+from .storage.index import min_entry_bytes
+from .storage.store import Store
 
 if TYPE_CHECKING:
     from corfu.fastpath._native import DiskThread, FastPathHandler

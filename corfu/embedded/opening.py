@@ -28,7 +28,7 @@ from corfu.runtime.event_loop import EventLoopCheck, until_loop_ends
 from corfu.runtime.loggers import log_opened
 from corfu.runtime.portability import sync_folder
 from corfu.runtime.program import UnclosedLogGuard, process_id
-from corfu.storage_units.index import FILE_BYTES_MAX
+from corfu.storage_units.storage.index import FILE_BYTES_MAX
 
 _FILE_BYTES_MIN = 4 << 20
 """Smallest journal file that easily holds the largest entry and the opening records."""

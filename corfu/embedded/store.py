@@ -26,8 +26,9 @@ from corfu.journal.format import (
 from corfu.journal.planner import Journal
 from corfu.journal.recovery import Damage, Recovered
 from corfu.ports import Disk, DiskOperation
-from corfu.storage_units.identity import UnitIdentity
-from corfu.storage_units.index import (
+from corfu.storage_units.settings import UnitSettings
+from corfu.storage_units.storage.identity import UnitIdentity
+from corfu.storage_units.storage.index import (
     FILE_BYTES_MAX,
     INDEX_BLOCK_OFFSETS,
     cell_limit,
@@ -35,10 +36,9 @@ from corfu.storage_units.index import (
     entry_digest,
     pack_cell,
 )
-from corfu.storage_units.records import RecordKind
-from corfu.storage_units.recovery import Replayer
-from corfu.storage_units.settings import UnitSettings
-from corfu.storage_units.store import Store
+from corfu.storage_units.storage.records import RecordKind
+from corfu.storage_units.storage.recovery import Replayer
+from corfu.storage_units.storage.store import Store
 from corfu.types import JUNK_ID, Epoch, Offset, State, SyncMode, UnitId
 
 KIND_STATE = RecordKind.JUNK.value

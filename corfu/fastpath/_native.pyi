@@ -309,7 +309,7 @@ _Name = tuple[bytes, int, int]
 
 @final
 class EntryCache:
-    """Cache of recent entries and their names; see `storage_units/entry_cache.py`."""
+    """Cache of recent entries and their names; see `storage_units/storage/entry_cache.py`."""
 
     def __init__(
         self, names: Mapping[int, _Name], *, cache_bytes_max: int, names_loaded_max: int
@@ -332,7 +332,7 @@ _Confirmation = tuple[Address, int, int, bytes, tuple[bytes, int] | None]
 
 @final
 class Confirmations:
-    """Confirmations that wait for a commit; see `storage_units/confirmations.py`."""
+    """Confirmations that wait for a commit; see `storage_units/storage/confirmations.py`."""
 
     def __init__(self) -> None: ...
     def put(self, commit: int, confirmation: _Confirmation) -> None: ...
@@ -342,7 +342,7 @@ _Parked = tuple[Read, Address, float]
 
 @final
 class ParkedReads:
-    """Reads that wait for new values; see `storage_units/parked_reads.py`."""
+    """Reads that wait for new values; see `storage_units/storage/parked_reads.py`."""
 
     def __init__(self) -> None: ...
     @property
@@ -360,7 +360,7 @@ class ParkedReads:
 
 @final
 class RecentStreams:
-    """Index of recent entries by stream; see `storage_units/recent_streams.py`."""
+    """Index of recent entries by stream; see `storage_units/storage/recent_streams.py`."""
 
     def __init__(self, start: int, keys_max: int) -> None: ...
     @property
@@ -375,7 +375,7 @@ class RecentStreams:
 
 @final
 class EarlyNotices:
-    """Durability notices that preceded their entries; see `storage_units/confirmations.py`."""
+    """Durability notices that preceded their entries; see `storage_units/storage/confirmations.py`."""
 
     def __init__(self) -> None: ...
     def put(self, offset: int, entry_id: bytes) -> None: ...
@@ -527,7 +527,7 @@ class _Tentative(Protocol):
 
 @final
 class TentativeEntries:
-    """Entries not known to be durable upstream; see `storage_units/tentative.py`."""
+    """Entries not known to be durable upstream; see `storage_units/storage/tentative.py`."""
 
     flushed_commit: int
     def __init__(self, recovered: Mapping[int, _Tentative]) -> None: ...
@@ -547,7 +547,7 @@ class TentativeEntries:
 
 @final
 class OffsetIndex:
-    """Index from offsets to journal records; see `storage_units/index.py`."""
+    """Index from offsets to journal records; see `storage_units/storage/index.py`."""
 
     def __init__(self) -> None: ...
     @property

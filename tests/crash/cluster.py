@@ -22,9 +22,9 @@ from corfu.ports import WriteAt
 from corfu.sequencer.paxos.storage import encode_snapshot
 from corfu.sequencer.settings import SequencerSettings
 from corfu.sequencer.state.model import decode_image
-from corfu.storage_units.identity import IDENTITY_NAME
 from corfu.storage_units.process import UnitProcess
 from corfu.storage_units.settings import UnitSettings
+from corfu.storage_units.storage.identity import IDENTITY_NAME
 from corfu.tools.cli.goal_client import set_goal
 from corfu.tools.lab.sim.network import SimNetwork
 from corfu.tools.lab.sim.operator import newest_core

@@ -24,8 +24,8 @@ from corfu.journal.format import (
     journal_serial,
 )
 from corfu.ports import Disk, WriteAt
-from corfu.storage_units.records import RecordKind
-from corfu.storage_units.state import UnitState
+from corfu.storage_units.storage.records import RecordKind
+from corfu.storage_units.storage.state import UnitState
 from corfu.tools.lab.sim.disk import Crashed
 from corfu.tools.lab.sim.disk_worker import DiskLatency, SimDiskWorker
 from corfu.tools.lab.sim.loop import ProcessTasks, VirtualLoop

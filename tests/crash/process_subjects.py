@@ -10,12 +10,12 @@ from corfu.ports import Disk
 from corfu.sequencer.paxos import storage as replica_identity
 from corfu.sequencer.paxos.storage import SNAPSHOT_NAME, RestoredReplica, _read_applied, restore
 from corfu.sequencer.settings import SequencerSettings
-from corfu.storage_units import identity as unit_identity
-from corfu.storage_units.identity import FolderError
-from corfu.storage_units.index import cell_location, entry_digest
-from corfu.storage_units.recovery import recover_store
 from corfu.storage_units.settings import UnitSettings
-from corfu.storage_units.store import Store
+from corfu.storage_units.storage import identity as unit_identity
+from corfu.storage_units.storage.identity import FolderError
+from corfu.storage_units.storage.index import cell_location, entry_digest
+from corfu.storage_units.storage.recovery import recover_store
+from corfu.storage_units.storage.store import Store
 from corfu.types import Offset, Slot, State
 from tests.crash.cluster import recording
 from tests.crash.promises import CHOSEN_FROM, JUNK, OFFERED, STATE_FROM, data

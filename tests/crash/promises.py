@@ -35,7 +35,7 @@ from corfu.messages import (
     Write,
     Written,
 )
-from corfu.storage_units.index import entry_digest
+from corfu.storage_units.storage.index import entry_digest
 from corfu.types import Ballot, EntryId, Range, RequestId, Slot, State
 from tests.crash.subject import TRIMMED, Mark, Promised, Value, WriteHistory
 from tests.crash.trace import RecordingDisk

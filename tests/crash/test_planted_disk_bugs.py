@@ -13,11 +13,11 @@ import corfu.journal.planner
 import corfu.journal.recovery
 import corfu.journal.scan
 import corfu.sequencer.paxos.storage
-import corfu.storage_units.identity
-import corfu.storage_units.index_file
-import corfu.storage_units.recovery
+import corfu.storage_units.handlers.writes
+import corfu.storage_units.storage.identity
+import corfu.storage_units.storage.index_file
+import corfu.storage_units.storage.recovery
 import corfu.storage_units.unit
-import corfu.storage_units.writes
 from corfu.effects import Effect, Send
 from corfu.journal import format as journal_format
 from corfu.journal.execute import execute
@@ -29,7 +29,7 @@ from corfu.journal.recovery import Recovered, _Recovery
 from corfu.journal.state import InDoubtTail
 from corfu.messages import Message, Sealed
 from corfu.ports import Allocate, Disk, DiskOperation, Remove, Rename, Sync, SyncFolder, WriteAt
-from corfu.storage_units.index_file import FileIndex
+from corfu.storage_units.storage.index_file import FileIndex
 from corfu.storage_units.unit import StorageUnit
 from corfu.types import Address
 from tests.crash.campaign import Campaign, Limits, Problem
@@ -160,14 +160,14 @@ def identity_written_in_place(patch: Patch) -> None:
     def in_place(name: str, data: bytes) -> tuple[DiskOperation, ...]:
         return Allocate(name, 0), WriteAt(name, 0, data), Sync(name), SyncFolder()
 
-    patch.setattr(corfu.storage_units.identity, "replace_file", in_place)
+    patch.setattr(corfu.storage_units.storage.identity, "replace_file", in_place)
 
 
 def index_trusted_without_its_digest(patch: Patch) -> None:
     def is_valid_index(data: bytes, *_: object) -> bool:
         return len(data) > 100
 
-    decode = corfu.storage_units.index_file.decode_index
+    decode = corfu.storage_units.storage.index_file.decode_index
 
     def decoded(*args: Any) -> FileIndex | None:
         index = decode(*args)
@@ -176,12 +176,12 @@ def index_trusted_without_its_digest(patch: Patch) -> None:
             index.runs = [run for run in index.runs if run.end - run.start < 100 and run.step]
         return index
 
-    patch.setattr(corfu.storage_units.index_file, "is_valid_index", is_valid_index)
-    patch.setattr(corfu.storage_units.recovery, "decode_index", decoded)
+    patch.setattr(corfu.storage_units.storage.index_file, "is_valid_index", is_valid_index)
+    patch.setattr(corfu.storage_units.storage.recovery, "decode_index", decoded)
 
 
 def index_renamed_before_its_fsync(patch: Patch) -> None:
-    patch.setattr(corfu.storage_units.store, "replace_file", without(Sync, replace_file))
+    patch.setattr(corfu.storage_units.storage.store, "replace_file", without(Sync, replace_file))
     index_trusted_without_its_digest(patch)
 
 
@@ -200,12 +200,12 @@ def seal_answered_before_it_is_durable(patch: Patch) -> None:
 
 
 def stored_told_before_it_is_durable(patch: Patch) -> None:
-    stored = corfu.storage_units.writes._stored_reply
+    stored = corfu.storage_units.handlers.writes._stored_reply
 
     def hasty(*args: Any) -> Send:
         return structs.replace(stored(*args), ordered=False)
 
-    patch.setattr(corfu.storage_units.writes, "_stored_reply", hasty)
+    patch.setattr(corfu.storage_units.handlers.writes, "_stored_reply", hasty)
 
 
 def acceptor_that_votes_in_doubt(patch: Patch) -> None:

@@ -16,20 +16,20 @@ from corfu.journal.planner import Journal
 from corfu.journal.recovery import allocate_spares
 from corfu.layout import Layout
 from corfu.messages import Entries, Filled, Install, Message, Seal, Stored, Written
-from corfu.storage_units.context import UnitContext
-from corfu.storage_units.control import ControlHandler
-from corfu.storage_units.damage_repair import DamageRepairer
-from corfu.storage_units.identity import UnitIdentity, read_identity
-from corfu.storage_units.index import STATE_MASK, OffsetIndex
-from corfu.storage_units.notices import NoticeHandler
+from corfu.storage_units.handlers.context import UnitContext
+from corfu.storage_units.handlers.control import ControlHandler
+from corfu.storage_units.handlers.notices import NoticeHandler
 from corfu.storage_units.pings import SuccessorMonitor
 from corfu.storage_units.process import format_unit
-from corfu.storage_units.rebuild import RebuildHandler
-from corfu.storage_units.recovery import recover_store
-from corfu.storage_units.resolve import ResolveHandler
-from corfu.storage_units.scrub import Scrubber
+from corfu.storage_units.repair.damage_repair import DamageRepairer
+from corfu.storage_units.repair.rebuild import RebuildHandler
+from corfu.storage_units.repair.resolve import ResolveHandler
+from corfu.storage_units.repair.scrub import Scrubber
 from corfu.storage_units.settings import UnitSettings
-from corfu.storage_units.store import Store
+from corfu.storage_units.storage.identity import UnitIdentity, read_identity
+from corfu.storage_units.storage.index import STATE_MASK, OffsetIndex
+from corfu.storage_units.storage.recovery import recover_store
+from corfu.storage_units.storage.store import Store
 from corfu.storage_units.unit import StorageUnit
 from corfu.timers import Timer, Timers
 from corfu.types import Address, Epoch, Incarnation, Offset, RequestId, State, SyncMode

@@ -26,19 +26,19 @@ from corfu.messages import (
     WrongEpoch,
 )
 from corfu.ports import UnansweredError
-from corfu.storage_units import fills as fills_module
-from corfu.storage_units import recovery as recovery_module
-from corfu.storage_units import writes as writes_module
-from corfu.storage_units.context import UnitContext
-from corfu.storage_units.control import ControlHandler
-from corfu.storage_units.fill_plan import FillPlan, compare_fill_list
-from corfu.storage_units.fills import FillHandler
-from corfu.storage_units.notices import NoticeHandler, _confirmation
-from corfu.storage_units.records import RecordKind
-from corfu.storage_units.selection import Selector
-from corfu.storage_units.state import ChainPosition
-from corfu.storage_units.store import Store
-from corfu.storage_units.writes import WriteHandler
+from corfu.storage_units.handlers import fills as fills_module
+from corfu.storage_units.handlers import writes as writes_module
+from corfu.storage_units.handlers.context import UnitContext
+from corfu.storage_units.handlers.control import ControlHandler
+from corfu.storage_units.handlers.fill_plan import FillPlan, compare_fill_list
+from corfu.storage_units.handlers.fills import FillHandler
+from corfu.storage_units.handlers.notices import NoticeHandler, _confirmation
+from corfu.storage_units.handlers.selection import Selector
+from corfu.storage_units.handlers.writes import WriteHandler
+from corfu.storage_units.storage import recovery as recovery_module
+from corfu.storage_units.storage.records import RecordKind
+from corfu.storage_units.storage.state import ChainPosition
+from corfu.storage_units.storage.store import Store
 from corfu.types import Address, Offset, Range, State
 
 from . import chain_clients

@@ -58,7 +58,7 @@ from corfu.schema import field_names
 from corfu.sequencer.paxos.storage import SNAPSHOT_NAME, encode_snapshot, read_snapshot
 from corfu.sequencer.state import model as state
 from corfu.sequencer.state.model import first_state
-from corfu.storage_units.index_file import decode_index
+from corfu.storage_units.storage.index_file import decode_index
 from corfu.tools.lab.history.files import HistoryFormatError, decode_history, encode_history
 from corfu.tools.lab.history.operations import Append, Mark, Operation, Outcome, Read
 from corfu.types import Address, Epoch, Incarnation, Offset, RequestId, Slot, StreamId, UnitId

@@ -17,8 +17,8 @@ from corfu.link.reassembly import Reassembly
 from corfu.messages import KINDS, Grant
 from corfu.sequencer.handlers.tokens import Grants
 from corfu.sequencer.paxos import node
-from corfu.storage_units.resolve import ResolveHandler
-from corfu.storage_units.writes import WriteHandler
+from corfu.storage_units.handlers.writes import WriteHandler
+from corfu.storage_units.repair.resolve import ResolveHandler
 from corfu.types import Offset
 from tests.planted import planting
 from tests.unit.machines import Plant

@@ -7,7 +7,7 @@ import random
 from corfu.entry import encode_entry
 from corfu.layout import Segment
 from corfu.sequencer.state import model as state
-from corfu.storage_units.index import entry_digest
+from corfu.storage_units.storage.index import entry_digest
 from corfu.types import JUNK_ID, Ballot, EntryId, Incarnation, Offset, ReplicaId, UnitId
 from tests.unit.corfu.client_world import make_layout
 from tests.unit.sequencer import replica_bench

@@ -15,7 +15,7 @@ from msgspec.structs import replace
 from corfu.addresses import parse_addresses
 from corfu.health import Health, assess
 from corfu.runtime.disk import FileDisk
-from corfu.storage_units.identity import read_identity, write_identity
+from corfu.storage_units.storage.identity import read_identity, write_identity
 from corfu.tools.cli.admin_client import ask_replicas
 from corfu.tools.cli.local_cluster import LocalCluster
 from corfu.tools.cli.processes import Process

@@ -23,7 +23,7 @@ from corfu.sequencer.state import policies
 from corfu.sequencer.state.archive import ReplaceManifest
 from corfu.sequencer.state.policies import ChangeStream
 from corfu.sequencer.state.retention import OffsetAges
-from corfu.storage_units.selection import Selector
+from corfu.storage_units.handlers.selection import Selector
 from corfu.tools.lab.sim.disk_worker import DiskLatency
 from corfu.tools.lab.sim.network import NetworkSettings
 from corfu.tools.lab.sim.options import SMALL_ARCHIVER

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from corfu.client import write
 from corfu.client.chain_reader import ChainReader
-from corfu.storage_units import fills, writes
-from corfu.storage_units.fills import FillHandler
-from corfu.storage_units.reads import BaseReadHandler
-from corfu.storage_units.selection import Selector
-from corfu.storage_units.writes import WriteHandler
+from corfu.storage_units.handlers import fills, writes
+from corfu.storage_units.handlers.fills import FillHandler
+from corfu.storage_units.handlers.reads import BaseReadHandler
+from corfu.storage_units.handlers.selection import Selector
+from corfu.storage_units.handlers.writes import WriteHandler
 from corfu.tools.lab.sim.disk_worker import DiskLatency
 from corfu.tools.lab.sim.network import NetworkSettings
 

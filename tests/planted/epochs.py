@@ -10,12 +10,12 @@ from corfu.sequencer.leader.term import EpochRunner
 from corfu.sequencer.replica import ReplicaCore
 from corfu.sequencer.settings import SequencerSettings
 from corfu.sequencer.state import machine
-from corfu.storage_units.context import UnitContext
-from corfu.storage_units.control import ControlHandler
-from corfu.storage_units.recovery import Replayer
+from corfu.storage_units.handlers.context import UnitContext
+from corfu.storage_units.handlers.control import ControlHandler
+from corfu.storage_units.handlers.writes import WriteHandler
 from corfu.storage_units.settings import UnitSettings
-from corfu.storage_units.state import UnitState
-from corfu.storage_units.writes import WriteHandler
+from corfu.storage_units.storage.recovery import Replayer
+from corfu.storage_units.storage.state import UnitState
 from corfu.tools.lab.sim.disk_worker import DiskLatency
 from corfu.tools.lab.sim.network import NetworkSettings
 

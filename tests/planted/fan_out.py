@@ -6,9 +6,9 @@ from corfu.client import write
 from corfu.client.settings import ClientSettings
 from corfu.sequencer.handlers.tokens import RelayHandler
 from corfu.sequencer.settings import SequencerSettings
-from corfu.storage_units import writes
-from corfu.storage_units.selection import Selector
-from corfu.storage_units.writes import WriteHandler
+from corfu.storage_units.handlers import writes
+from corfu.storage_units.handlers.selection import Selector
+from corfu.storage_units.handlers.writes import WriteHandler
 from corfu.tools.lab.sim.disk_worker import DiskLatency
 from corfu.tools.lab.sim.network import NetworkSettings
 

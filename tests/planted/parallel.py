@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from corfu.storage_units.notices import NoticeHandler
-from corfu.storage_units.recovery import Replayer
-from corfu.storage_units.selection import Selector
-from corfu.storage_units.store import Store
-from corfu.storage_units.writes import WriteHandler
+from corfu.storage_units.handlers.notices import NoticeHandler
+from corfu.storage_units.handlers.selection import Selector
+from corfu.storage_units.handlers.writes import WriteHandler
+from corfu.storage_units.storage.recovery import Replayer
+from corfu.storage_units.storage.store import Store
 from corfu.tools.lab.sim.disk_worker import DiskLatency
 
 from .bug import Bug, sim_options

@@ -6,9 +6,9 @@ from corfu.journal import format as journal_format
 from corfu.journal.recovery import _Recovery
 from corfu.scheduler import Scheduler
 from corfu.storage_units.process import UnitProcess
-from corfu.storage_units.recovery import Replayer
-from corfu.storage_units.scrub import Scrubber
-from corfu.storage_units.store import Store
+from corfu.storage_units.repair.scrub import Scrubber
+from corfu.storage_units.storage.recovery import Replayer
+from corfu.storage_units.storage.store import Store
 from corfu.tools.lab.sim.draw import with_storms
 
 from .bug import Bug, sim_options

@@ -7,7 +7,7 @@ from corfu.client.filtered import _SegmentScan
 from corfu.sequencer.handlers.group_coordinator import GroupCoordinator
 from corfu.sequencer.handlers.groups import ConsumerGroupHandler
 from corfu.sequencer.state.groups import RangeUpdate
-from corfu.storage_units.reads import FilteredReadHandler
+from corfu.storage_units.handlers.reads import FilteredReadHandler
 from corfu.tools.lab.workload.members import MemberOptions
 
 from .bug import LOSSY, NEVER_S, Bug, sim_options

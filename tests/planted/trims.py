@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from corfu.sequencer.leader.repair import Rebuilder
 from corfu.sequencer.leader.trim import OffsetCloser, TrimOperation
-from corfu.storage_units.control import ControlHandler
-from corfu.storage_units.identity import UnitIdentity
-from corfu.storage_units.rebuild import RebuildHandler
+from corfu.storage_units.handlers.control import ControlHandler
+from corfu.storage_units.repair.rebuild import RebuildHandler
+from corfu.storage_units.storage.identity import UnitIdentity
 from corfu.tools.lab.sim.network import NetworkSettings
 
 from .bug import LOSSY, Bug, sim_options

@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import pytest
 
-from corfu.storage_units.writes import WriteHandler
+from corfu.storage_units.handlers.writes import WriteHandler
 from corfu.tools.lab.sim.draw import draw_without_streams
 from corfu.tools.lab.sim.seed import simulate
 from tests.size import sized

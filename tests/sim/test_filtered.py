@@ -13,9 +13,9 @@ from corfu.entry import headers_of
 from corfu.errors import UnavailableError
 from corfu.journal.format import journal_name
 from corfu.ports import UnansweredError
-from corfu.storage_units import store
-from corfu.storage_units.index import cell_location
 from corfu.storage_units.settings import UnitSettings
+from corfu.storage_units.storage import store
+from corfu.storage_units.storage.index import cell_location
 from corfu.tools.lab.sim.bit_rot import _store
 from corfu.tools.lab.sim.nemesis import Nemesis
 from corfu.tools.lab.sim.network import NetworkSettings

@@ -15,7 +15,7 @@ from corfu.gateway.kafka.broker.trim_limit import TrimLimitPublisher
 from corfu.gateway.kafka.state.commands import ConfigureTopic
 from corfu.gateway.kafka.state.errors import Code
 from corfu.sequencer.settings import SequencerSettings
-from corfu.storage_units.full_chain import FullChainReporter
+from corfu.storage_units.handlers.full_chain import FullChainReporter
 from corfu.tools.lab.sim.kafka_transactions import TOPIC, stable_offset
 from corfu.types import State
 from tests.sim.forced_trim import release_and_trim

@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import pytest
 
-from corfu.storage_units import writes
+from corfu.storage_units.handlers import writes
 from corfu.tools.lab.sim.draw import draw, draw_without_keys
 from corfu.tools.lab.sim.options import KEY_KINDS, KEY_STEPS, KEYS
 from corfu.tools.lab.sim.seed import simulate

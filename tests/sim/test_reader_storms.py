@@ -6,7 +6,7 @@ from dataclasses import replace
 import pytest
 
 from corfu.messages import GetStatus, StatusIs
-from corfu.storage_units.selection import Selector
+from corfu.storage_units.handlers.selection import Selector
 from corfu.tools.lab.sim.draw import READ_BYTE_S, with_storms
 from corfu.tools.lab.sim.seed import simulate
 from corfu.tools.lab.sim.world import World

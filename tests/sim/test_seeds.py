@@ -18,7 +18,7 @@ import pytest
 from msgspec import structs
 
 from corfu.sequencer.leader import failure_detector
-from corfu.storage_units.scrub import Scrubber
+from corfu.storage_units.repair.scrub import Scrubber
 from corfu.timers import Timer
 from corfu.tools.lab.sim.disk_worker import DiskLatency
 from corfu.tools.lab.sim.draw import draw, draw_base, draw_without_streams

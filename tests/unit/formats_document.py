@@ -20,12 +20,12 @@ import corfu.messages
 import corfu.rights
 import corfu.sequencer.paxos.storage
 import corfu.sequencer.state.model
-import corfu.storage_units.identity
-import corfu.storage_units.index
-import corfu.storage_units.index_file
-import corfu.storage_units.records
-import corfu.storage_units.recovery
-import corfu.storage_units.state
+import corfu.storage_units.storage.identity
+import corfu.storage_units.storage.index
+import corfu.storage_units.storage.index_file
+import corfu.storage_units.storage.records
+import corfu.storage_units.storage.recovery
+import corfu.storage_units.storage.state
 import corfu.types
 from corfu.sequencer.state import model as state
 from corfu.sequencer.state.groups import RangeUpdate
@@ -60,12 +60,12 @@ MODULES = (
     corfu.messages,
     corfu.sequencer.paxos.storage,
     corfu.sequencer.state.model,
-    corfu.storage_units.identity,
-    corfu.storage_units.recovery,
-    corfu.storage_units.index,
-    corfu.storage_units.index_file,
-    corfu.storage_units.records,
-    corfu.storage_units.state,
+    corfu.storage_units.storage.identity,
+    corfu.storage_units.storage.recovery,
+    corfu.storage_units.storage.index,
+    corfu.storage_units.storage.index_file,
+    corfu.storage_units.storage.records,
+    corfu.storage_units.storage.state,
     # Last: its `State` is the one that examples name.
     corfu.types,
 )

@@ -16,9 +16,9 @@ import corfu.link.control
 import corfu.messages
 import corfu.sequencer.paxos.storage
 import corfu.sequencer.state.model
-import corfu.storage_units.identity
-import corfu.storage_units.index_file
-import corfu.storage_units.records
+import corfu.storage_units.storage.identity
+import corfu.storage_units.storage.index_file
+import corfu.storage_units.storage.records
 import corfu.types
 from corfu import codec, schema
 from corfu.batches import check_batch, encode_batches, open_batch
@@ -176,11 +176,11 @@ def _write_journal() -> bytes:
     """Return the first file of a unit's journal, written as a unit writes it."""
     header, *_, record = value_of("journal")
     disk = FakeDisk()
-    identity = corfu.storage_units.identity.UnitIdentity(
+    identity = corfu.storage_units.storage.identity.UnitIdentity(
         header.cluster, header.owner_id, header.incarnation, (), NAMES["SyncMode"].ALWAYS, "", True
     ).journal_identity()
     settings = corfu.journal.format.JournalSettings(
-        header.file_bytes, 2, corfu.storage_units.records.OFFSET_KINDS
+        header.file_bytes, 2, corfu.storage_units.storage.records.OFFSET_KINDS
     )
     journal = create(disk, identity, settings, lambda: [NAMES["unit_state"].state_record()])
     journal.append(record)
@@ -215,7 +215,7 @@ def test_journal_example_decoded_and_encoded_agrees() -> None:
         assert body is not None
         named = (found.kind, found.flags, found.offset, found.epoch, found.entry_id)
         assert journal.JournalRecord(*named, bytes(body)) == item
-        opening = item.kind == corfu.storage_units.records.RecordKind.STATE
+        opening = item.kind == corfu.storage_units.storage.records.RecordKind.STATE
         encoded = journal.encode_record(item, position, seed, opening=opening)
         assert (found.opening, data[position : position + len(encoded)]) == (opening, encoded)
         position += len(encoded)
@@ -234,14 +234,14 @@ def test_journal_digests_are_seeded_as_stated() -> None:
 
 
 def test_index_example_agrees() -> None:
-    file, index = corfu.storage_units.index_file, value_of("index")
+    file, index = corfu.storage_units.storage.index_file, value_of("index")
     owner = NAMES["unit"], NAMES["incarnation"]
     assert file.encode_index(index, *owner) == hex_of("index")
     assert file.decode_index(hex_of("index"), index.serial, *owner) == index
 
 
 def test_unit_identity_example_agrees() -> None:
-    identity, disk = corfu.storage_units.identity, FakeDisk()
+    identity, disk = corfu.storage_units.storage.identity, FakeDisk()
     identity.write_identity(disk, value_of("unit-identity"))
     assert disk.read("identity", 0, 4096) == hex_of("unit-identity")
     assert identity.read_identity(disk) == value_of("unit-identity")

@@ -14,8 +14,8 @@ from corfu.journal.planner import Journal
 from corfu.journal.recovery import create
 from corfu.link.transfer import fragments_of
 from corfu.sequencer.state.model import RaiseTrimMark
-from corfu.storage_units.identity import UnitIdentity
-from corfu.storage_units.index import length_bound, length_code
+from corfu.storage_units.storage.identity import UnitIdentity
+from corfu.storage_units.storage.index import length_bound, length_code
 from corfu.types import Offset
 from tests.unit.corfu.fake_disk import FakeDisk
 from tests.unit.formats_document import hex_of, value_of

@@ -28,10 +28,10 @@ import corfu.link.control
 import corfu.messages
 import corfu.sequencer.paxos.storage
 import corfu.sequencer.state.model
-import corfu.storage_units.identity
-import corfu.storage_units.index_file
-import corfu.storage_units.records
-import corfu.storage_units.state
+import corfu.storage_units.storage.identity
+import corfu.storage_units.storage.index_file
+import corfu.storage_units.storage.records
+import corfu.storage_units.storage.state
 import corfu.types
 from corfu import codec, config, schema
 from corfu.messages import KINDS
@@ -54,8 +54,8 @@ LAYOUTS: dict[str, tuple[struct.Struct, ...]] = {
     "Record": (corfu.journal.format._RECORD,),
     "State record": (corfu.journal.state._HEAD,),
     "Doubt record": (corfu.journal.state._DOUBT,),
-    "Index file": (corfu.storage_units.index_file._HEADER,),
-    "Identity of a unit": (corfu.storage_units.identity._HEADER,),
+    "Index file": (corfu.storage_units.storage.index_file._HEADER,),
+    "Identity of a unit": (corfu.storage_units.storage.identity._HEADER,),
     "Identity of a replica": (corfu.sequencer.paxos.storage._HEADER,),
     "Key rules": (key_manager._HEADER,),
     "Snapshot": (storage._SNAPSHOT,),
@@ -85,7 +85,7 @@ def test_layout_table_has_the_fields_of_the_struct(heading: str) -> None:
         at += int(row[1])
 
 
-DISPLAYED = {corfu.storage_units.state._StoredState: "UnitState"}
+DISPLAYED = {corfu.storage_units.storage.state._StoredState: "UnitState"}
 
 
 def _text(kind: Any) -> str:
@@ -142,8 +142,8 @@ def value_rows() -> list[list[str]]:
     messages = [kind for kind in KINDS.values() if kind not in DATA_MESSAGES]
     outer = [*messages, *state.KINDS.values()]
     files = (
-        corfu.storage_units.identity.UnitIdentity,
-        corfu.storage_units.state._StoredState,
+        corfu.storage_units.storage.identity.UnitIdentity,
+        corfu.storage_units.storage.state._StoredState,
         corfu.sequencer.paxos.storage.ReplicaIdentity,
         corfu.sequencer.state.model.ReplicaState,
     )
@@ -191,7 +191,7 @@ def test_enumeration_is_listed_with_its_numbers(numbers: type[enum.IntEnum]) -> 
 @pytest.mark.parametrize(
     ("heading", "kinds"),
     [
-        ("Records of a unit", corfu.storage_units.records.RecordKind),
+        ("Records of a unit", corfu.storage_units.storage.records.RecordKind),
         ("Records of a replica", storage._Kind),
     ],
 )
@@ -248,7 +248,7 @@ def test_files_of_a_folder_have_the_names_of_the_code() -> None:
     assert {
         f"`{journal.journal_name(1)}`",
         f"`{journal.spare_name(2**63)}`",
-        f"`{corfu.storage_units.index_file.index_name(1)}`",
+        f"`{corfu.storage_units.storage.index_file.index_name(1)}`",
         f"`{corfu.sequencer.paxos.storage.IDENTITY_NAME}`",
         f"`{storage.SNAPSHOT_NAME}`",
         f"`{storage.DIRECTORY_NAME}`",

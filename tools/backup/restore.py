@@ -21,9 +21,9 @@ from corfu.sequencer.settings import SequencerSettings
 from corfu.sequencer.state.directory import Directory
 from corfu.sequencer.state.machine import join_ranges
 from corfu.sequencer.state.model import RESTORED_SLOT, Bootstrap, first_state, is_restored_state
-from corfu.storage_units.identity import UnitIdentity
-from corfu.storage_units.loader import UnitLoader
 from corfu.storage_units.settings import UnitSettings
+from corfu.storage_units.storage.identity import UnitIdentity
+from corfu.storage_units.storage.loader import UnitLoader
 from corfu.types import ClusterId, Range, ReplicaId, Slot, UnitId
 
 from .catalog import Progress

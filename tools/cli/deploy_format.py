@@ -24,9 +24,9 @@ from corfu.sequencer.paxos import storage as replica_storage
 from corfu.sequencer.process import format_replica
 from corfu.sequencer.settings import SequencerSettings
 from corfu.sequencer.state.model import Bootstrap
-from corfu.storage_units import identity as unit_identity
 from corfu.storage_units.process import format_unit
 from corfu.storage_units.settings import JOURNAL_MB_DEFAULT, UnitSettings
+from corfu.storage_units.storage import identity as unit_identity
 from corfu.tools.backup.stores import SharedFolder
 from corfu.types import Address, Incarnation, ReplicaId, UnitId
 

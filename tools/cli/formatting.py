@@ -15,9 +15,9 @@ from corfu.runtime.key_files import write_key_file
 from corfu.sequencer.process import format_replica
 from corfu.sequencer.settings import SequencerSettings
 from corfu.sequencer.state.model import Bootstrap
-from corfu.storage_units.identity import read_identity
 from corfu.storage_units.process import format_unit
 from corfu.storage_units.settings import UnitSettings
+from corfu.storage_units.storage.identity import read_identity
 from corfu.types import Address, ClusterId, Incarnation, ReplicaId, SyncMode, UnitId
 
 CHAIN_UNITS_MIN = 2

@@ -13,7 +13,7 @@ from corfu.layout import Layout, Segment, merged, overlap, problems
 from corfu.link.control import FLAG_TRANSFER
 from corfu.link.counters import LinkCounters
 from corfu.link.reassembly import Reassembly
-from corfu.storage_units.state import chain_positions_of
+from corfu.storage_units.storage.state import chain_positions_of
 from corfu.types import (
     Address,
     ClusterId,

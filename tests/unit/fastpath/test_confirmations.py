@@ -7,7 +7,7 @@ from types import ModuleType
 from hypothesis import given
 from hypothesis import strategies as st
 
-from corfu.storage_units.confirmations import Confirmation, Confirmations
+from corfu.storage_units.storage.confirmations import Confirmation, Confirmations
 from corfu.types import Address, EntryId, Epoch, Incarnation, Offset, RequestId
 
 IDS = st.binary(min_size=16, max_size=16)

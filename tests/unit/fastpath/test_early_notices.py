@@ -7,7 +7,7 @@ from types import ModuleType
 from hypothesis import given
 from hypothesis import strategies as st
 
-from corfu.storage_units.confirmations import EarlyNotices
+from corfu.storage_units.storage.confirmations import EarlyNotices
 from corfu.types import EntryId, Offset
 
 NOTICES = st.tuples(

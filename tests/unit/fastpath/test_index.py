@@ -10,7 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from corfu.journal.format import Location
-from corfu.storage_units.index import INDEX_BLOCK_OFFSETS, OffsetIndex, pack_cell
+from corfu.storage_units.storage.index import INDEX_BLOCK_OFFSETS, OffsetIndex, pack_cell
 from corfu.types import Offset, State
 
 OFFSETS = st.integers(0, 3 * INDEX_BLOCK_OFFSETS)

@@ -8,7 +8,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from corfu.messages import Read
-from corfu.storage_units.parked_reads import ParkedRead, ParkedReads
+from corfu.storage_units.storage.parked_reads import ParkedRead, ParkedReads
 from corfu.types import Address, Epoch, Incarnation, Offset, RequestId
 
 NUMBERS = st.integers(0, 9)

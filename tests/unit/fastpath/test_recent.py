@@ -8,8 +8,8 @@ from typing import Any
 from hypothesis import given
 from hypothesis import strategies as st
 
-from corfu.storage_units.entry_cache import EntryCache
-from corfu.storage_units.index import EntryName, StoredEntry
+from corfu.storage_units.storage.entry_cache import EntryCache
+from corfu.storage_units.storage.index import EntryName, StoredEntry
 from corfu.types import Digest, EntryId, Offset
 
 OFFSETS = st.integers(0, 30).map(Offset)

@@ -7,7 +7,7 @@ import random
 import pytest
 
 from corfu.filters import streams_in
-from corfu.storage_units.recent_streams import RecentStreams
+from corfu.storage_units.storage.recent_streams import RecentStreams
 from corfu.types import RequestId
 from tests.filtering import entry_of, only
 from tests.size import some

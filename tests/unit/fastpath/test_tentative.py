@@ -8,8 +8,8 @@ from typing import Any
 from hypothesis import given
 from hypothesis import strategies as st
 
-from corfu.storage_units.index import EntryName
-from corfu.storage_units.tentative import ConfirmTo, TentativeEntries, TentativeEntry
+from corfu.storage_units.storage.index import EntryName
+from corfu.storage_units.storage.tentative import ConfirmTo, TentativeEntries, TentativeEntry
 from corfu.types import Address, Digest, EntryId, Epoch, Incarnation, Offset, RequestId
 
 OFFSETS = st.integers(0, 30).map(Offset)

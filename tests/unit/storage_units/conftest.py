@@ -7,7 +7,7 @@ from types import ModuleType
 import pytest
 
 from corfu.fastpath import native
-from corfu.storage_units import memory as in_python
+from corfu.storage_units.storage import memory as in_python
 from tests.unit.storage_units.unit_bench import Bench, parallel_unit
 
 

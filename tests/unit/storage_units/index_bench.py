@@ -11,7 +11,7 @@ from array import array
 from collections.abc import Callable
 
 from corfu.journal.format import Location
-from corfu.storage_units.index import INDEX_BLOCK_OFFSETS, OffsetIndex, pack_cell
+from corfu.storage_units.storage.index import INDEX_BLOCK_OFFSETS, OffsetIndex, pack_cell
 from corfu.types import State
 
 LENGTHS = (1_000_000, 10_000_000, 100_000_000)

@@ -20,9 +20,9 @@ from corfu.messages import (
 )
 from corfu.ports import Datagrams
 from corfu.runtime.driver import Driver
-from corfu.storage_units.identity import UnitIdentity, read_identity
 from corfu.storage_units.process import UnitProcess, format_unit
 from corfu.storage_units.settings import UnitSettings
+from corfu.storage_units.storage.identity import UnitIdentity, read_identity
 from corfu.tools.lab.sim.disk import SimDisk
 from corfu.tools.lab.sim.disk_worker import DiskLatency, SimDiskWorker
 from corfu.tools.lab.sim.loop import VirtualLoop

@@ -24,7 +24,7 @@ from corfu.messages import (
     Write,
     Written,
 )
-from corfu.storage_units.index import entry_digest
+from corfu.storage_units.storage.index import entry_digest
 from corfu.types import Offset, State
 from tests.unit.storage_units import unit_bench
 from tests.unit.storage_units.unit_bench import (

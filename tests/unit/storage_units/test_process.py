@@ -15,13 +15,13 @@ from corfu.messages import (
     Write,
     Written,
 )
-from corfu.storage_units.identity import (
+from corfu.storage_units.process import format_unit
+from corfu.storage_units.storage.identity import (
     FolderError,
     UnitRemovedError,
     read_identity,
     write_identity,
 )
-from corfu.storage_units.process import format_unit
 from corfu.tools.lab.sim.disk import SimDisk
 from corfu.types import Address, ClusterId, Epoch, Offset, State, SyncMode
 from tests.unit.storage_units.process_bench import (

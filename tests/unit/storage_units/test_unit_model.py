@@ -25,9 +25,9 @@ from corfu.messages import (
     Written,
     WrongEpoch,
 )
-from corfu.storage_units.context import UnitContext
-from corfu.storage_units.store import Store
-from corfu.storage_units.writes import WriteHandler
+from corfu.storage_units.handlers.context import UnitContext
+from corfu.storage_units.handlers.writes import WriteHandler
+from corfu.storage_units.storage.store import Store
 from corfu.types import EntryId, Offset, State
 from tests.unit.machines import Plant, explore
 from tests.unit.storage_units.unit_bench import (

@@ -33,10 +33,10 @@ from corfu.messages import (
     Write,
     Written,
 )
-from corfu.storage_units.identity import UnitIdentity, read_identity
 from corfu.storage_units.process import format_unit
-from corfu.storage_units.recovery import recover_store
 from corfu.storage_units.settings import UnitSettings
+from corfu.storage_units.storage.identity import UnitIdentity, read_identity
+from corfu.storage_units.storage.recovery import recover_store
 from corfu.storage_units.unit import StorageUnit
 from corfu.types import (
     Address,

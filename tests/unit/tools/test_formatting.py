@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 from corfu.runtime.disk import FileDisk
-from corfu.storage_units.identity import UnitIdentity, read_identity
+from corfu.storage_units.storage.identity import UnitIdentity, read_identity
 from corfu.tools.cli.formatting import format_folders, reformat_unit
 from corfu.types import Address, SyncMode
 

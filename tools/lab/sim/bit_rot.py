@@ -9,9 +9,9 @@ from corfu.journal.format import DamagedRecordError, journal_name, record_bytes
 from corfu.messages import Scrub, ScrubIs
 from corfu.ports import UnansweredError
 from corfu.runtime.driver import Driver
-from corfu.storage_units.index import STATE_MASK, cell_location
 from corfu.storage_units.process import UnitProcess
-from corfu.storage_units.store import Store
+from corfu.storage_units.storage.index import STATE_MASK, cell_location
+from corfu.storage_units.storage.store import Store
 from corfu.types import Offset, State
 
 from .world import Host, World

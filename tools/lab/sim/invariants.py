@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 
-from corfu.storage_units.state import UnitState
+from corfu.storage_units.storage.state import UnitState
 from corfu.types import (
     Epoch,
     Offset,

@@ -5,7 +5,7 @@ use pyo3::prelude::*;
 use crate::shared::Shared;
 use crate::unit::confirmations::{self, Confirmation};
 
-/// Native version of `Confirmations` in `storage_units/confirmations.py`.
+/// Native version of `Confirmations` in `storage_units/storage/confirmations.py`.
 #[pyclass(frozen, module = "corfu.fastpath._native")]
 pub struct Confirmations(pub Shared<confirmations::Confirmations>);
 

@@ -5,7 +5,7 @@ use pyo3::prelude::*;
 use crate::shared::Shared;
 use crate::unit::early_notices;
 
-/// Native version of `EarlyNotices` in `storage_units/confirmations.py`.
+/// Native version of `EarlyNotices` in `storage_units/storage/confirmations.py`.
 #[pyclass(frozen, module = "corfu.fastpath._native")]
 pub struct EarlyNotices(pub Shared<early_notices::EarlyNotices>);
 

@@ -11,7 +11,7 @@ use crate::unit::index;
 
 const BLOCK_OFFSETS: isize = 8192;
 
-/// Native version of `OffsetIndex` in `storage_units/index.py`.
+/// Native version of `OffsetIndex` in `storage_units/storage/index.py`.
 #[pyclass(frozen, module = "corfu.fastpath._native")]
 pub struct OffsetIndex(pub Shared<index::OffsetIndex>);
 

@@ -6,7 +6,7 @@ use crate::link::frame::Request;
 use crate::shared::Shared;
 use crate::unit::parked::{self, ParkedRead};
 
-/// Native version of `ParkedReads` in `storage_units/parked_reads.py`.
+/// Native version of `ParkedReads` in `storage_units/storage/parked_reads.py`.
 #[pyclass(frozen, module = "corfu.fastpath._native")]
 pub struct ParkedReads(pub Shared<parked::ParkedReads>);
 

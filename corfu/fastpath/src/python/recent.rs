@@ -12,7 +12,7 @@ use crate::shared::Shared;
 use crate::unit::recent::{self, EntryName, StoredEntry};
 use crate::unit::recent_streams::{self, Filter};
 
-/// Native version of `EntryCache` in `storage_units/entry_cache.py`.
+/// Native version of `EntryCache` in `storage_units/storage/entry_cache.py`.
 #[pyclass(frozen, module = "corfu.fastpath._native")]
 pub struct EntryCache(pub Shared<recent::EntryCache>);
 
@@ -79,7 +79,7 @@ impl<'py> FromPyObject<'_, 'py> for Filter {
     }
 }
 
-/// Native version of `RecentStreams` in `storage_units/recent_streams.py`.
+/// Native version of `RecentStreams` in `storage_units/storage/recent_streams.py`.
 #[pyclass(frozen, module = "corfu.fastpath._native")]
 pub struct RecentStreams(pub Shared<recent_streams::RecentStreams>);
 

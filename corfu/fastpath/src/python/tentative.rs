@@ -12,12 +12,12 @@ use super::tuples;
 use crate::shared::Shared;
 use crate::unit::tentative::{self, ConfirmTo, TentativeEntry};
 
-const MODULE: &str = "corfu.storage_units.memory";
+const MODULE: &str = "corfu.storage_units.storage.memory";
 
 static ENTRY: PyOnceLock<Py<PyType>> = PyOnceLock::new();
 static CONFIRM_TO: PyOnceLock<Py<PyType>> = PyOnceLock::new();
 
-/// Native version of `TentativeEntries` in `storage_units/tentative.py`.
+/// Native version of `TentativeEntries` in `storage_units/storage/tentative.py`.
 #[pyclass(frozen, module = "corfu.fastpath._native")]
 pub struct TentativeEntries(pub Shared<tentative::TentativeEntries>);
 

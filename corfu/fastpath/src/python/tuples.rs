@@ -13,7 +13,7 @@ use crate::unit::confirmations::Confirmation;
 use crate::unit::parked::ParkedRead;
 use crate::unit::recent::{EntryName, StoredEntry};
 
-const NAMES: &str = "corfu.storage_units.index";
+const NAMES: &str = "corfu.storage_units.storage.index";
 
 static NAME: PyOnceLock<Py<PyType>> = PyOnceLock::new();
 static STORED: PyOnceLock<Py<PyType>> = PyOnceLock::new();
@@ -103,7 +103,7 @@ impl<'py> IntoPyObject<'py> for Confirmation {
 
     fn into_pyobject(self, py: Python<'py>) -> PyResult<Self::Output> {
         let (to, id) = (address::to_python(py, self.to)?, PyBytes::new(py, &self.entry_id));
-        let class = CONFIRMATION.import(py, "corfu.storage_units.memory", "Confirmation")?;
+        let class = CONFIRMATION.import(py, "corfu.storage_units.storage.memory", "Confirmation")?;
         named(class, (to, self.epoch, self.offset, id, self.request))
     }
 }
@@ -127,7 +127,7 @@ impl<'py> IntoPyObject<'py> for ParkedRead {
         let Read { request, epoch, offset, end, bytes_max, wait_ms } = self.read;
         let class = READ.import(py, "corfu.messages", "Read")?;
         let message = class.call1((request, epoch, offset, end, bytes_max, wait_ms))?;
-        let class = PARKED.import(py, "corfu.storage_units.memory", "ParkedRead")?;
+        let class = PARKED.import(py, "corfu.storage_units.storage.memory", "ParkedRead")?;
         named(class, (message, address::to_python(py, self.sender)?, self.until, self.answered))
     }
 }

@@ -1,5 +1,5 @@
 //! Confirmations that a unit must send once a commit is done. The Python fallback is in
-//! `storage_units/confirmations.py`.
+//! `storage_units/storage/confirmations.py`.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;

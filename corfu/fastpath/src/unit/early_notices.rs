@@ -1,5 +1,5 @@
 //! Durability notices that arrived before their entries. The Python fallback is in
-//! `storage_units/confirmations.py`.
+//! `storage_units/storage/confirmations.py`.
 
 use crate::unit::ordered_map::OrderedMap;
 

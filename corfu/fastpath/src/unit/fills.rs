@@ -1,5 +1,5 @@
 //! Fills of ranges in which every offset already holds an entry: the common case of
-//! `storage_units/fills.py`.
+//! `storage_units/handlers/fills.py`.
 //!
 //! Python handles any range with an offset that is empty, junk, damaged, tentative or lost.
 

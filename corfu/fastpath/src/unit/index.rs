@@ -1,5 +1,5 @@
 //! The index from offsets to journal records: one 8-byte cell per offset, in blocks of 8,192
-//! offsets. The Python fallback and the cell layout are in `storage_units/index.py`.
+//! offsets. The Python fallback and the cell layout are in `storage_units/storage/index.py`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem::replace;

@@ -1,5 +1,5 @@
 //! Parked reads: long polls that a tail unit holds until it has a value to return. The Python
-//! fallback is in `storage_units/parked_reads.py`.
+//! fallback is in `storage_units/storage/parked_reads.py`.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;

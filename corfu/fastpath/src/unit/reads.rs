@@ -1,4 +1,4 @@
-//! Replies to reads at a tail unit: the common case of `storage_units/reads.py`.
+//! Replies to reads at a tail unit: the common case of `storage_units/handlers/reads.py`.
 //!
 //! Python handles offsets that are not cached, damaged, lost or trimmed, and replies with a part
 //! that does not fit in one burst.

@@ -1,5 +1,5 @@
 //! A unit's cache of recent entries and of entry names. The Python fallback is in
-//! `storage_units/entry_cache.py`.
+//! `storage_units/storage/entry_cache.py`.
 
 use std::collections::VecDeque;
 

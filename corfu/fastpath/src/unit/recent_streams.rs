@@ -1,5 +1,5 @@
 //! An index of recent entries by stream, and of the filtered reads that wait for new ones. Mirrors
-//! `RecentStreams` in `storage_units/recent_streams.py` and `streams_in` in `corfu/filters.py`.
+//! `RecentStreams` in `storage_units/storage/recent_streams.py` and `streams_in` in `corfu/filters.py`.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 

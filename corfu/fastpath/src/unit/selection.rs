@@ -1,5 +1,5 @@
 //! Replies to Reads whose entries may be in the journal files: the fast path of `Selector` in
-//! `storage_units/selection.py`.
+//! `storage_units/handlers/selection.py`.
 //!
 //! Python's scheduler decides when a selection is made, and its disk thread reads the extents.
 //! Anything unusual, such as a damaged record, yields None, and Python serves the Read instead.

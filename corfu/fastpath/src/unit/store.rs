@@ -1,5 +1,5 @@
 //! The updates that the fast path makes to a unit's stored state. It shares that state with
-//! `storage_units/store.py` and follows the same rules.
+//! `storage_units/storage/store.py` and follows the same rules.
 //!
 //! Memory runs ahead of the disk: a stored entry is durable only after a later commit.
 

@@ -1,5 +1,5 @@
 //! Tentative entries: those stored here but not known to be durable at every upstream unit. The
-//! Python fallback in `storage_units/tentative.py` explains the rules.
+//! Python fallback in `storage_units/storage/tentative.py` explains the rules.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;

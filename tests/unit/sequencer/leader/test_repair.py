@@ -10,9 +10,9 @@ import pytest
 
 from corfu.errors import AppendUnknownError, UnavailableError
 from corfu.journal.format import journal_name
-from corfu.storage_units.index import SERIAL_AT, cell_location
 from corfu.storage_units.process import UnitProcess
-from corfu.storage_units.store import Store
+from corfu.storage_units.storage.index import SERIAL_AT, cell_location
+from corfu.storage_units.storage.store import Store
 from corfu.tools.lab.sim.options import Options
 from corfu.tools.lab.sim.world import Host, World
 from corfu.types import Offset, State

@@ -8,9 +8,9 @@ from corfu.effects import Effect
 from corfu.errors import LostError
 from corfu.journal.format import journal_name
 from corfu.messages import Inspect, Scrub, ScrubIs
-from corfu.storage_units.index import SERIAL_AT, cell_location
 from corfu.storage_units.process import UnitProcess
-from corfu.storage_units.resolve import ResolveHandler
+from corfu.storage_units.repair.resolve import ResolveHandler
+from corfu.storage_units.storage.index import SERIAL_AT, cell_location
 from corfu.tools.lab.sim.world import Host, World
 from corfu.types import Address, Offset, State
 from tests.unit.sequencer.leader.test_repair import AT, ENTRIES, in_world, states, store

@@ -28,10 +28,10 @@ from corfu.messages import (
 )
 from corfu.ports import DiskOperation, Sync
 from corfu.runtime.disk import FileDisk
-from corfu.storage_units.identity import UnitIdentity, read_identity
 from corfu.storage_units.process import format_unit
-from corfu.storage_units.recovery import recover_store
 from corfu.storage_units.settings import UnitSettings
+from corfu.storage_units.storage.identity import UnitIdentity, read_identity
+from corfu.storage_units.storage.recovery import recover_store
 from corfu.storage_units.unit import StorageUnit
 from corfu.tools.cli.failure import CommandError, Status
 from corfu.types import (

@@ -1,0 +1,189 @@
+"""Settling offsets permanently: Fill at the head, and FillList downstream."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+
+from corfu.effects import Effect, Send
+from corfu.messages import Fill, Filled, FillList, NotWritten, Reason
+from corfu.storage_units.storage.index import StoredEntry
+from corfu.storage_units.storage.state import ChainPosition
+from corfu.types import OFFSET_MAX, Address, Epoch, Offset, Range, State
+
+from .context import UnitContext
+from .copies import EntryCopier, WantedEntry
+from .fill_plan import FillListWork, FillPlan, compare_fill_list, is_valid_fill_list, plan_at_head
+from .notices import NoticeHandler
+
+
+class FillHandler:
+    """Handles Fill and FillList: settles each offset with the head's value, or else with junk."""
+
+    def __init__(self, context: UnitContext, copies: EntryCopier, notices: NoticeHandler) -> None:
+        self._context = context
+        self._copier = copies
+        self._notices = notices
+
+    def fill(self, message: Fill, sender: Address, now: float) -> list[Effect]:
+        """Handle a Fill at the head: build the fill list, store its junk and forward it."""
+        context = self._context
+        refused = context.check_epoch(message, sender)
+        if refused is not None:
+            return refused
+        start, end = message.offset, message.end
+        if not start < end <= OFFSET_MAX or (message.only_if_written and end - start != 1):
+            return context.refuse(message, Reason.MALFORMED, sender)
+        position = self._chain_position(message)
+        if isinstance(position, Reason):
+            return context.refuse(message, position, sender)
+        # Rule `window-end`: offsets that cannot have been granted yet must not be filled, or every
+        # later append would find junk.
+        if end > context.unit_state.window_end:
+            return context.refuse(message, Reason.ABOVE_WINDOW, sender)
+        if message.only_if_written and not position.holds(start):
+            return context.refuse(message, Reason.WRONG_UNIT, sender)
+        return self._fill_at(message, position, sender, now)
+
+    def _chain_position(self, message: Fill) -> ChainPosition | Reason:
+        """Return this unit's position as head of the range's chain, or the reason to refuse."""
+        unit_state = self._context.unit_state
+        position = unit_state.chain_position_of_range(message.offset, message.end)
+        if position is not None:
+            return position if position.previous is None else Reason.WRONG_UNIT
+        assert unit_state.layout is not None
+        segment = unit_state.layout.segment_of(message.offset)
+        one_segment = segment.end is None or message.end <= segment.end
+        return Reason.WRONG_UNIT if one_segment else Reason.MALFORMED
+
+    def _fill_at(
+        self, message: Fill, position: ChainPosition, sender: Address, now: float
+    ) -> list[Effect]:
+        context = self._context
+        store = context.store
+        if message.only_if_written and store.state_at_head(message.offset) is State.EMPTY:
+            # This is true only of the head at this moment, and a write may follow. It settles
+            # nothing, so the reply is not Filled.
+            reply = NotWritten(message.request, message.epoch, message.offset)
+            return [Send(sender, reply)]
+        offsets_max = context.settings.fill_offsets_max
+        plan = plan_at_head(store, position, message.offset, message.end, offsets_max)
+        if plan.unnamed:
+            return self._load_first(message, plan.unnamed, sender, sender)
+        if plan.end < message.end and plan.end <= position.first(message.offset):
+            # The first offset is damaged, so there is no shorter range to reply for.
+            return context.refuse(message, Reason.DAMAGED, sender)
+        if plan.empty:
+            reason = self._cannot_store_junk(len(plan.empty))
+            if reason is not None:
+                return context.refuse(message, reason, sender)
+            self._store_junk(plan.empty, position, message.epoch)
+        return _forward_list_or_reply(message, position, plan, sender)
+
+    def fill_list(self, message: FillList, sender: Address, now: float) -> list[Effect]:
+        """Handle a FillList: apply exactly the head's decision, then forward it.
+
+        The unit first copies and journals any missing entries, then stores the junk, and only then
+        forwards or replies. Otherwise it would confirm entries that a crash or a lost Forward has
+        left missing.
+        """
+        context, client = self._context, message.client
+        refused = context.check_epoch(message, client)
+        if refused is not None:
+            return refused
+        position = context.unit_state.chain_position_of_range(message.offset, message.end)
+        if position is None or position.previous is None or position.previous != sender:
+            return context.refuse(message, Reason.WRONG_UNIT, client)
+        if not is_valid_fill_list(position, message):
+            return context.refuse(message, Reason.MALFORMED, client)
+        context.raise_window_end(message.end)
+        if message.end > context.unit_state.window_end:
+            return context.refuse(message, Reason.ABOVE_WINDOW, client)
+        work = compare_fill_list(context.store, position, message)
+        if work.conflict is not None:
+            context.freeze(work.conflict)
+            return context.refuse(message, Reason.CONFLICT, client)
+        if work.unnamed:
+            return self._load_first(message, work.unnamed, sender, client)
+        confirmed = self._notices.confirm(work.tentative)
+        return [*confirmed, *self._apply(message, work, position, sender, now)]
+
+    def _apply(
+        self,
+        message: FillList,
+        work: FillListWork,
+        position: ChainPosition,
+        sender: Address,
+        now: float,
+    ) -> list[Effect]:
+        context, client = self._context, message.client
+        if work.missing or work.empty or work.lost:
+            reason = self._cannot_store_junk(len(work.empty) + len(work.lost))
+            if reason is not None:
+                return context.refuse(message, reason, client)
+        if work.missing:
+            if not context.store.has_completion_room(0):
+                return context.refuse(message, context.no_room_reason(), client)
+            wanted = [WantedEntry(held.offset, held.entry_id, held.digest) for held in work.missing]
+            return self._copier.start(
+                message.request,
+                sender,
+                message.epoch,
+                wanted,
+                # Repeat all checks, including the epoch: the unit may have been sealed meanwhile.
+                lambda later: self.fill_list(message, sender, later),
+                now,
+                reserve=False,
+                no_room=lambda _: context.refuse(message, context.no_room_reason(), client),
+            )
+        context.store.put_lost(Range(o, Offset(o + 1)) for o in work.lost)
+        self._store_junk(work.empty, position, message.epoch)
+        return _forward_list_or_reply(message, position, message, client)
+
+    def _cannot_store_junk(self, runs: int) -> Reason | None:
+        context = self._context
+        if context.unit_state.frozen:
+            return Reason.CONFLICT
+        # Junk may use the reserve, because a full unit must still settle offsets.
+        if not context.store.has_junk_room(runs):
+            return context.no_room_reason()
+        return None
+
+    def _store_junk(self, runs: Sequence[Range], position: ChainPosition, epoch: Epoch) -> None:
+        for run in runs:
+            self._context.store.put_junk(run, position.step, epoch)
+
+    def _load_first(
+        self,
+        message: Fill | FillList,
+        offsets: Sequence[Offset],
+        sender: Address,
+        client: Address,
+    ) -> list[Effect]:
+        """Load the names of existing entries from disk, then handle the message again."""
+        context = self._context
+        if context.loads.full:
+            return context.refuse(message, Reason.BUSY, client)
+
+        def resume(_: Mapping[Offset, StoredEntry], later: float) -> list[Effect]:
+            if isinstance(message, Fill):
+                return self.fill(message, sender, later)
+            return self.fill_list(message, sender, later)
+
+        return context.loads.start(offsets, resume)
+
+
+def _forward_list_or_reply(
+    message: Fill | FillList, position: ChainPosition, decided: FillPlan | FillList, client: Address
+) -> list[Effect]:
+    """Forward the fill list to the next unit or, at the tail unit, reply to the requester.
+
+    The message is ordered, and carries the request's epoch.
+    """
+    request, epoch, offset = message.request, message.epoch, message.offset
+    end, junk, held = decided.end, decided.junk, decided.held
+    if position.next is None:
+        if client == position.chain[position.index].address:
+            # This unit requested the fill to repair itself, and does not wait for a reply.
+            return []
+        return [Send(client, Filled(request, epoch, offset, end, junk, held))]
+    return [Send(position.next, FillList(request, epoch, offset, end, client, junk, held))]

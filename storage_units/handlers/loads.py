@@ -1,0 +1,221 @@
+"""Reads of old entries from the journal files, for requests that need them.
+
+A load is a set of records that are all read and verified before its request continues. Records
+that are adjacent on disk are read together. Verification runs in steps of the scheduler.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from functools import partial
+
+from msgspec import Struct, field
+
+from corfu.effects import Effect, Fetch
+from corfu.journal.format import DamagedRecordError, journal_name
+from corfu.scheduler import Job, Scheduler, Suspended, WorkKind
+from corfu.storage_units.storage.index import (
+    JUNK_NAME,
+    SERIAL_AT,
+    STATE_MASK,
+    EntryName,
+    StoredEntry,
+    cell_location,
+)
+from corfu.storage_units.storage.records import RecordKind
+from corfu.storage_units.storage.store import Store
+from corfu.types import Digest, EntryId, Offset, State
+
+OnEntries = Callable[[Mapping[Offset, StoredEntry], float], list[Effect]]
+"""Continues a request with the intact entries that were read, and the current time."""
+
+OnBytes = Callable[[Sequence[bytes | None], float], list[Effect]]
+"""Continues with the bytes of each file range (None if unreadable), and the current time."""
+
+FileRange = tuple[str, int, int, bool]
+"""File name, position, length, and whether to bypass the page cache."""
+
+_GAP_BYTES_MAX = 4096
+"""A gap of up to this size between two records is read too: that is cheaper than two reads."""
+
+_FETCH_BYTES_MAX = 2 << 20
+"""Most bytes in one read. It exceeds the largest record, so every record can be read."""
+
+_STEP_RECORDS = 128
+"""Most records verified in one step."""
+
+_FETCH_US = 20
+_LOCATE_US = 3
+_VERIFY_US = 10
+"""Estimated cost of one file read, and of locating and verifying one record in Python."""
+
+
+def _from_cache(_: int) -> bool:
+    """Allow the page cache for every journal file."""
+    return False
+
+
+class _Load(Struct):
+    """File ranges being read for one request."""
+
+    work: Suspended
+    then: Job
+    data: list[bytes | None]
+    missing: int
+
+
+class _Extent(Struct):
+    """One range of a journal file, and its records as (position, cell, offset)."""
+
+    serial: int
+    start: int
+    end: int
+    records: list[tuple[int, int, Offset]]
+
+
+class _Verification(Struct):
+    """Records of a load that remain to be verified, as (offset, cell, extent, start in it)."""
+
+    then: OnEntries
+    keep_names: bool
+    records: list[tuple[Offset, int, int, int]]
+    entries: dict[Offset, StoredEntry] = field(default_factory=dict)
+
+
+class RecordLoader:
+    """Reads and verifies journal records for requests. The scheduler bounds concurrency."""
+
+    def __init__(self, store: Store, scheduler: Scheduler) -> None:
+        self._store = store
+        self._scheduler = scheduler
+        self._tickets: dict[int, tuple[_Load, int]] = {}
+        self._next_ticket = 1
+
+    @property
+    def full(self) -> bool:
+        """True if a write, fill or rebuild that needs the disk must be refused as BUSY."""
+        return self._scheduler.is_disk_busy(WorkKind.REPAIR)
+
+    def start(
+        self,
+        offsets: Iterable[Offset],
+        then: OnEntries,
+        *,
+        keep_names: bool = True,
+        fresh: Callable[[int], bool] = _from_cache,
+    ) -> list[Effect]:
+        """Read the records of `offsets`, each of which has one on disk; then call `then`.
+
+        An entry that fails its digest becomes DAMAGED in the store and is left out of the result.
+        Junk with an intact record is included as an empty entry.
+
+        Args:
+            offsets: The offsets to read.
+            then: Continues the request.
+            keep_names: Cache the ids and digests that were read.
+            fresh: Returns True for the serial of a file that must be read past the page cache.
+        """
+        extents = self._extents(offsets)
+        records = [
+            (offset, cell, number, position - extent.start)
+            for number, extent in enumerate(extents)
+            for position, cell, offset in extent.records
+        ]
+        self._scheduler.charge(_LOCATE_US * len(records))
+        ranges = [
+            (journal_name(each.serial), each.start, each.end - each.start, fresh(each.serial))
+            for each in extents
+        ]
+        data: list[bytes | None] = [None] * len(ranges)
+        work = self._scheduler.suspend()
+        verify = partial(self._verify, work, _Verification(then, keep_names, records), data)
+        return self._fetch(_Load(work, verify, data, len(ranges)), ranges)
+
+    def read_ranges(self, ranges: Sequence[FileRange], then: OnBytes) -> list[Effect]:
+        """Read ranges of files, and pass their bytes to `then` unverified."""
+        data: list[bytes | None] = [None] * len(ranges)
+        work = self._scheduler.suspend()
+
+        def done(now: float) -> list[Effect]:
+            self._scheduler.release(work)
+            return then(data, now)
+
+        return self._fetch(_Load(work, done, data, len(ranges)), ranges)
+
+    def fetched(self, ticket: int, data: bytes | None, now: float) -> list[Effect]:
+        """Handle the result of one `Fetch`; `data` is None if the read failed."""
+        load, number = self._tickets.pop(ticket)
+        load.data[number] = data
+        load.missing -= 1
+        return [] if load.missing else self._scheduler.resume(load.work, load.then, now)
+
+    def _fetch(self, load: _Load, ranges: Sequence[FileRange]) -> list[Effect]:
+        assert ranges
+        self._scheduler.charge(_FETCH_US * len(ranges))
+        effects: list[Effect] = []
+        for number, (name, position, length, fresh) in enumerate(ranges):
+            self._next_ticket += 1
+            self._tickets[self._next_ticket] = load, number
+            effects.append(Fetch(self._next_ticket, name, position, length, fresh))
+        return effects
+
+    def _verify(
+        self, work: Suspended, load: _Verification, data: list[bytes | None], now: float
+    ) -> list[Effect]:
+        """Verify the next records of a load, and continue its request after the last one."""
+        step, load.records = load.records[:_STEP_RECORDS], load.records[_STEP_RECORDS:]
+        self._scheduler.charge(_VERIFY_US * len(step))
+        for offset, cell, number, start in step:
+            # If the offset was trimmed or repaired meanwhile, the bytes are obsolete.
+            if self._store.index.get(offset) == cell:
+                self._parse(load, offset, cell, memoryview(data[number] or b"")[start:])
+        if load.records:
+            return self._scheduler.resume(work, partial(self._verify, work, load, data), now)
+        self._scheduler.release(work)
+        return load.then(load.entries, now)
+
+    def _parse(self, load: _Verification, offset: Offset, cell: int, data: memoryview) -> None:
+        is_junk = cell & STATE_MASK == State.JUNK
+        try:
+            header, body = self._store.parse(cell, data)
+        except DamagedRecordError as error:
+            # The index alone proves junk, so a damaged junk record loses nothing.
+            if not is_junk:
+                self._store.mark_damaged(offset, cell, error.header)
+            return
+        if is_junk:
+            if header.kind == RecordKind.JUNK:
+                load.entries[offset] = StoredEntry(JUNK_NAME, b"")
+            return
+        if header.offset != offset:
+            self._store.mark_damaged(offset, cell, None)
+            return
+        # The digest in the header was just verified, so it need not be computed again.
+        name = EntryName(EntryId(header.entry_id), Digest(header.body_digest), header.body_bytes)
+        load.entries[offset] = StoredEntry(name, bytes(body))
+        if load.keep_names:
+            self._store.memory.remember(offset, name)
+
+    def _extents(self, offsets: Iterable[Offset]) -> list[_Extent]:
+        located: list[tuple[int, int, int, int, Offset]] = []
+        for offset in offsets:
+            cell = self._store.index.get(offset)
+            assert cell
+            location = cell_location(cell)
+            located.append((cell >> SERIAL_AT, location.position, location.length, cell, offset))
+        located.sort()
+        extents: list[_Extent] = []
+        for serial, position, length, cell, offset in located:
+            end = position + length
+            last = extents[-1] if extents else None
+            if (
+                last is not None
+                and last.serial == serial
+                and position - last.end <= _GAP_BYTES_MAX
+                and end - last.start <= _FETCH_BYTES_MAX
+            ):
+                last.records.append((position, cell, offset))
+                last.end = max(last.end, end)
+            else:
+                extents.append(_Extent(serial, position, end, [(position, cell, offset)]))
+        return extents

@@ -1,0 +1,424 @@
+"""Handlers of Read and ReadFiltered at the tail unit, and of Copy at any unit of a chain.
+
+A Read that finds nothing may be parked until a value is stored or its wait expires.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from functools import partial
+
+from msgspec.structs import replace
+
+from corfu.config import ENTRY_BYTES_MAX, HELD_MAX, PART_BYTES_MAX
+from corfu.effects import Effect
+from corfu.filters import Filter
+from corfu.messages import (
+    READ_BURST,
+    READ_HEADS,
+    Copy,
+    Read,
+    ReadFiltered,
+    Reason,
+)
+from corfu.scheduler import WorkKind
+from corfu.storage_units.storage.parked_reads import ParkedRead, ParkedReads
+from corfu.storage_units.storage.state import ChainPosition
+from corfu.timers import Timers
+from corfu.types import OFFSET_MAX, Address, Offset, State
+
+from .context import UnitContext
+from .selection import LISTED_MAX, FastSelector, Selection, Selector
+
+_RECENT_SEARCH_FACTOR = 16
+"""A filtered Read searches this many times `read_offsets_max` recent offsets, which is cheap."""
+
+
+_PYTHON_SEARCH_MAX = 8192
+"""Most recent offsets that a filtered Read searches without the fast path: about 4 ms."""
+
+_SCAN_OFFSETS_MIN = 64
+"""A Read is a scan if it starts more than this many offsets of the chain below the local tail."""
+
+
+def _follows(message: Read) -> bool:
+    """Return True if a Read follows the log: it receives one part for each new value."""
+    return message.wait_ms > 0 and message.bytes_max > PART_BYTES_MAX
+
+
+class BaseReadHandler:
+    """Base of both read handlers: admission, scheduling and the parked Reads."""
+
+    def __init__(self, context: UnitContext, parked: ParkedReads, timers: Timers) -> None:
+        self._context = context
+        self._selector = Selector(context)
+        self.fast_selector: FastSelector | None = None
+        """Set if the fast path is available."""
+        self.parked = parked
+        """Reads that wait for a value."""
+        # The fast path parks only Reads that expire no sooner than this timer is due.
+        self._timer = timers.add(self._expire, lambda: parked.deadline)
+
+    def expire_below(self, offset: Offset, now: float) -> int:
+        """Expire the parked Reads that start below an offset, and return their number."""
+        count = self.parked.expire(now, offset)
+        self._timer.move()
+        return count
+
+    def _expire(self, now: float) -> None:
+        self.parked.expire(now, 0)
+
+    def _is_scan(self, message: Read) -> bool:
+        """Return True if a Read belongs to a reader that is catching up."""
+        lag = self._context.store.index.end - message.offset
+        step = self._context.unit_state.step
+        return message.end - message.offset > 1 and lag > _SCAN_OFFSETS_MIN * step
+
+    def _admit(self, message: Read, sender: Address) -> ChainPosition | list[Effect]:
+        """Return the unit's chain position for a Read, or a refusal if it may not be served.
+
+        Only the tail unit serves Reads. Its values are durable on the whole chain, so a value that
+        was read is never lost or changed.
+        """
+        context = self._context
+        refused = context.check_epoch(message, sender)
+        if refused is not None:
+            return refused
+        if not message.offset < message.end <= OFFSET_MAX:
+            return context.refuse(message, Reason.MALFORMED, sender)
+        position = context.unit_state.chain_position_of_range(message.offset, message.end)
+        if position is None:
+            return context.refuse(message, context.not_in_chain_reason(message.offset), sender)
+        if position.next is not None:
+            return context.refuse(message, Reason.WRONG_UNIT, sender)
+        return position
+
+
+class ReadHandler(BaseReadHandler):
+    """Handler of Read and Copy."""
+
+    def read(self, message: Read, sender: Address, now: float) -> list[Effect]:
+        """Submit a Read to the scheduler, which serves it now or queues it."""
+        kind = WorkKind.SCANS if self._is_scan(message) else WorkKind.SHORT_READS
+        job = partial(self._read, message, sender, self.fast_selector)
+        return self._context.scheduler.submit(kind, message, sender, job, now)
+
+    def _read(
+        self, message: Read, sender: Address, fast: FastSelector | None, now: float
+    ) -> list[Effect]:
+        context = self._context
+        position = self._admit(message, sender)
+        if isinstance(position, list):
+            return position
+        self.parked.drop(message.request)
+        selection = fast and fast.select(message, *self._offsets(position, message))
+        # A follower that is served from memory stays parked, which the code below arranges.
+        if fast and selection and (selection.extents or not _follows(message)):
+            fallback = partial(self._read, message, sender, None)
+            return fast.answer(message, selection, sender, now, fallback)
+        found = self._find(position, message)
+        until = now + min(message.wait_ms / 1000, context.settings.park_s_max)
+        parked = ParkedRead(message, sender, until)
+        if self._may_park(message, found):
+            self.parked.put(parked)
+            self._timer.move()
+            return []
+        return self._answer_and_park(parked, message, found)
+
+    def _may_park(self, message: Read, found: Selection) -> bool:
+        context = self._context
+        return (
+            message.wait_ms > 0
+            and not found.offsets
+            and found.end == message.end
+            and context.unit_state.trim_mark <= message.offset
+            and len(self.parked) < context.settings.parked_max
+        )
+
+    def wake(self) -> None:
+        """Wake the parked Reads that wait for the values just stored."""
+        fresh = self._context.store.fresh
+        if self.parked.deadline is not None:
+            self.parked.wake(min(run.start for run in fresh), max(run.end for run in fresh))
+
+    def serve_woken(self, now: float) -> list[Effect]:
+        """Serve the Read that was woken first, if there is one.
+
+        A new value need not be committed yet: the reply is ordered, so it waits for the commit.
+        """
+        woken = self.parked.first_woken()
+        if woken is None:
+            return []
+        parked, low, high = woken
+        message = part = parked.message
+        position = self._admit(message, parked.sender)
+        if isinstance(position, list):
+            # Sealed. The reader must find out where the log continues: this unit may have left.
+            self.parked.drop(message.request)
+            return position
+        if low < high:
+            if _follows(message):
+                part = replace(message, offset=max(message.offset, low), end=min(message.end, high))
+            found = self._find(position, part)
+            if found.offsets:
+                self.parked.drop(message.request)
+                return self._answer_and_park(parked, part, found)
+        if now < parked.until:
+            self.parked.sleep()
+            return []
+        # Expired. An empty reply is only a hint; after earlier parts, it marks the last one.
+        self.parked.drop(message.request)
+        if parked.answered:
+            message = replace(message, offset=message.end)
+        return self._selector.answer(message, self._find(position, message), parked.sender)
+
+    def _answer_and_park(self, parked: ParkedRead, part: Read, found: Selection) -> list[Effect]:
+        """Answer a Read, or a part of its range, with the selected offsets.
+
+        A following Read is parked again for the next values, if its range and byte limit allow
+        another part.
+        """
+        message, until = parked.message, parked.until
+        bytes_left = min(message.bytes_max, ENTRY_BYTES_MAX) - found.size
+        up_to = Offset(found.offsets[-1] + 1) if found.offsets else message.end
+        continues = (
+            _follows(message)
+            and found.end == part.end
+            and not found.uncached
+            and up_to < message.end
+            and bytes_left > PART_BYTES_MAX
+            and len(self.parked) < self._context.settings.parked_max
+        )
+        if continues:
+            rest = replace(message, bytes_max=bytes_left)
+            self.parked.put(ParkedRead(rest, parked.sender, until, answered=True))
+            self._timer.move()
+            part, found = replace(part, end=up_to), replace(found, end=up_to)
+        else:
+            part = replace(part, end=message.end)
+        return self._selector.answer(part, found, parked.sender)
+
+    def copy(self, message: Copy, sender: Address, now: float) -> list[Effect]:
+        """Submit a Copy to the scheduler. Any unit of the chain returns the listed offsets."""
+        job = partial(self._copy, message, sender)
+        return self._context.scheduler.submit(WorkKind.REPAIR, message, sender, job, now)
+
+    def _copy(self, message: Copy, sender: Address, _now: float) -> list[Effect]:
+        context = self._context
+        refused = context.check_epoch(message, sender)
+        if refused is not None:
+            return refused
+        offsets = message.offsets
+        if not 0 < len(offsets) <= HELD_MAX or list(offsets) != sorted(set(offsets)):
+            return context.refuse(message, Reason.MALFORMED, sender)
+        if any(context.unit_state.chain_position_of(offset) is None for offset in offsets):
+            return context.refuse(message, Reason.WRONG_UNIT, sender)
+        found = self._selector.select(
+            list(offsets),
+            Offset(offsets[-1] + 1),
+            ENTRY_BYTES_MAX,
+            is_head=False,
+            tentative=self._tentative_for_head(offsets, sender),
+        )
+        return self._selector.answer(message, found, sender)
+
+    def _tentative_for_head(
+        self, offsets: tuple[Offset, ...], sender: Address
+    ) -> frozenset[Offset]:
+        """Return the tentative offsets among `offsets` whose chain head is the sender.
+
+        Only the head may copy a tentative entry. A head that cannot read its own record, and is
+        told to adopt this copy, decides the offset by doing so. Nobody else may rely on the entry.
+        """
+        store, unit_state = self._context.store, self._context.unit_state
+        found: set[Offset] = set()
+        for offset in offsets:
+            position = unit_state.chain_position_of(offset) if offset in store.tentative else None
+            if position is not None and position.chain[0].address == sender:
+                found.add(offset)
+        return frozenset(found)
+
+    def _find(self, position: ChainPosition, message: Read) -> Selection:
+        """Select as much as fits in one reply, from the start of the range."""
+        offsets, end = self._offsets(position, message)
+        bytes_max = min(message.bytes_max, ENTRY_BYTES_MAX)
+        return self._selector.select(offsets, end, bytes_max, is_head=position.previous is None)
+
+    def _offsets(self, position: ChainPosition, message: Read) -> tuple[range, Offset]:
+        """Return the offsets to examine for one reply, and the reply's end if all of them fit.
+
+        Readers act on EMPTY from a tail unit that is also the head, so such a unit includes the
+        offsets that it has in doubt.
+        """
+        context = self._context
+        horizon = context.store.horizon(is_head=position.previous is None)
+        start = max(message.offset, context.unit_state.trim_mark)
+        walk = position.offsets(start, min(message.end, horizon))
+        examined = walk[: context.settings.read_offsets_max]
+        end = Offset(walk[len(examined)]) if len(examined) < len(walk) else message.end
+        return examined, end
+
+
+class FilteredReadHandler(BaseReadHandler):
+    """Handler of ReadFiltered. A parked one sleeps until `RecentStreams` wakes it."""
+
+    def __init__(self, context: UnitContext, parked: ParkedReads, timers: Timers) -> None:
+        super().__init__(context, parked, timers)
+        self._streams = context.store.streams
+
+    def read(self, message: ReadFiltered, sender: Address, now: float) -> list[Effect]:
+        """Submit a ReadFiltered to the scheduler, which serves it now or queues it."""
+        kind = WorkKind.FILTERED_SCANS if self._is_scan(message) else WorkKind.SHORT_READS
+        job = partial(self._read, message, sender)
+        return self._context.scheduler.submit(kind, message, sender, job, now)
+
+    def _read(self, message: ReadFiltered, sender: Address, now: float) -> list[Effect]:
+        if message.flags & ~(READ_HEADS | READ_BURST):
+            return self._context.refuse(message, Reason.MALFORMED, sender)
+        until = now + min(message.wait_ms / 1000, self._context.settings.park_s_max)
+        only = Filter(frozenset(message.streams), message.slots)
+        if message.flags & READ_HEADS:
+            only = Filter(frozenset(), only.slots, whole=only.streams)
+        return self._serve(ParkedRead(message, sender, until), only, self.fast_selector, now)
+
+    def wake(self) -> None:
+        """Wake the parked Reads whose filter matches an entry just stored."""
+        for run in self._context.store.fresh:
+            self._streams.wake(*run)
+        self.parked.wake_requests(self._streams.take_woken())
+
+    def serve_woken(self, now: float) -> list[Effect]:
+        """Serve the Read that was woken first, if there is one."""
+        woken = self.parked.first_woken()
+        if woken is None:
+            return []
+        only = self._streams.filter_of(woken[0].message.request)
+        return self._serve(woken[0], only, self.fast_selector, now)
+
+    def _serve(
+        self, parked: ParkedRead, only: Filter, fast: FastSelector | None, now: float
+    ) -> list[Effect]:
+        """Answer a Read, or park it while there is nothing to report."""
+        message, sender = parked.message, parked.sender
+        self.parked.drop(message.request)
+        self._streams.unwatch(message.request)
+        position = self._admit(message, sender)
+        if isinstance(position, list):
+            return position
+        if fast and (
+            selection := fast.select(message, *self._fast_candidates(position, message, only), only)
+        ):
+            fallback = partial(self._serve, parked, only, None)
+            return fast.answer(message, selection, sender, now, fallback)
+        offsets, end = self._candidates(position, message, only)
+        match_after_hole = None
+        if not offsets and end < message.end and self._state(position, end) is State.EMPTY:
+            has_end = message.end < OFFSET_MAX
+            match_after_hole = None if has_end else self._match_after_hole(position, only, end)
+            if match_after_hole is None and self._may_wait(parked, now):
+                # `RecentStreams` does not know the streams of entries below its start.
+                awaited = end if has_end or end < self._streams.start else None
+                self._streams.watch(message.request, only, awaited)
+                self.parked.put(parked)
+                self._timer.move()
+                return []
+        # An omitted entry need not be synced yet: a crash can only turn it into junk.
+        bytes_max = min(message.bytes_max, ENTRY_BYTES_MAX)
+        found = self._selector.select(
+            offsets, end, bytes_max, is_head=position.previous is None, only=only
+        )
+        return self._selector.answer(
+            message, replace(found, match_after_hole=match_after_hole), sender
+        )
+
+    def _may_wait(self, parked: ParkedRead, now: float) -> bool:
+        context = self._context
+        return (
+            now < parked.until
+            and context.unit_state.trim_mark <= parked.message.offset
+            and len(self.parked) < context.settings.parked_max
+        )
+
+    def _fast_candidates(
+        self, position: ChainPosition, message: Read, only: Filter
+    ) -> tuple[Sequence[int], Offset]:
+        """Return candidates for the fast path, and the end of the decided offsets that they cover.
+
+        Rule `filter-stops-at-empty`, as in `_candidates`.
+        """
+        start = position.first(message.offset)
+        if start >= self._streams.start:
+            return self._recent(position, message, only, start, HELD_MAX)
+        stop = min(message.end, start + position.step * self._context.settings.read_offsets_max)
+        end = self._context.store.index.stored_until(start, stop, position.step)
+        return range(start, end, position.step), end
+
+    def _recent(
+        self, position: ChainPosition, message: Read, only: Filter, start: Offset, most: int
+    ) -> tuple[list[Offset], Offset]:
+        """Return up to `most` recent offsets that match a filter, and the end of the search."""
+        context = self._context
+        search_max = context.settings.read_offsets_max * _RECENT_SEARCH_FACTOR
+        if self.fast_selector is None:
+            search_max = min(search_max, _PYTHON_SEARCH_MAX)
+        stop = min(message.end, start + position.step * search_max)
+        end = context.store.index.stored_until(start, stop, position.step)
+        context.scheduler.charge((end - start) / position.step / (64 if self.fast_selector else 2))
+        offsets = self._streams.matching(only, start, end, most)
+        if len(offsets) == most:
+            end = Offset(offsets[-1] + 1)
+        return list(filter(position.holds, offsets)), end
+
+    def _candidates(
+        self, position: ChainPosition, message: Read, only: Filter
+    ) -> tuple[list[Offset], Offset]:
+        """Return the offsets that the reply may have to list, and the end of the range covered.
+
+        Rule `filter-stops-at-empty`: the reader permanently skips every offset that is not listed.
+        """
+        context = self._context
+        unit_state = context.unit_state
+        start = position.first(max(message.offset, unit_state.trim_mark))
+        if start >= message.end:
+            return [], message.end
+        if start < self._streams.start or (unit_state.lost and start < unit_state.lost[-1].end):
+            return self._older_candidates(position, message, start)
+        offsets, end = self._recent(position, message, only, start, LISTED_MAX)
+        if (
+            position.holds(end)
+            and end < message.end
+            and self._state(position, end) is State.DAMAGED
+        ):
+            offsets.append(end)
+            end = Offset(end + 1)
+        return offsets, end
+
+    def _older_candidates(
+        self, position: ChainPosition, message: Read, start: Offset
+    ) -> tuple[list[Offset], Offset]:
+        """Return candidates among older entries, whose streams are known only once read."""
+        context = self._context
+        offsets: list[Offset] = []
+        room = min(message.bytes_max, ENTRY_BYTES_MAX)
+        for count, offset in enumerate(map(Offset, position.offsets(start, message.end))):
+            state = self._state(position, offset)
+            is_full = room < 0 or len(offsets) == LISTED_MAX
+            if state is State.EMPTY or is_full or count == context.settings.read_offsets_max:
+                return offsets, offset
+            if state is State.DATA:
+                room -= context.store.length_bound(offset)
+            if state is not State.JUNK:
+                offsets.append(offset)
+        return offsets, message.end
+
+    def _match_after_hole(
+        self, position: ChainPosition, only: Filter, empty: Offset
+    ) -> Offset | None:
+        """Return the first matching entry's offset after an EMPTY offset, which is then a hole."""
+        store = self._context.store
+        wanted = self._streams.matching(only, empty, OFFSET_MAX, LISTED_MAX)
+        return next((o for o in wanted if position.holds(o) and store.state(o) is State.DATA), None)
+
+    def _state(self, position: ChainPosition, offset: Offset) -> State:
+        store = self._context.store
+        return store.state_at_head(offset) if position.previous is None else store.state(offset)

@@ -1,0 +1,315 @@
+"""Replies to Read and Copy: select the offsets, load their entries, and split the result."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import TYPE_CHECKING
+
+import xxhash
+from msgspec import Struct
+
+from corfu.config import ENTRY_BYTES_MAX, HELD_MAX, PART_BYTES_MAX
+from corfu.effects import Effect, Send, SendEncoded
+from corfu.filters import Filter, streams_in
+from corfu.journal.format import RECORD_HEADER_BYTES, Location, journal_name
+from corfu.messages import READ_BURST, Copy, Entries, Entry, Read, ReadFiltered
+from corfu.scheduler import Job
+from corfu.stop_entry import stop_entry
+from corfu.storage_units.storage.index import JUNK_NAME, StoredEntry, cell_location
+from corfu.types import JUNK_ID, OFFSET_MAX, Address, Digest, Offset, State
+
+from .context import UnitContext
+
+if TYPE_CHECKING:
+    from corfu.fastpath import _native
+
+_ENTRY_OVERHEAD_BYTES = 64
+"""Upper bound of the bytes that one listed offset takes in a reply, without its entry."""
+
+LISTED_MAX = HELD_MAX // 4
+"""Most offsets in a reply that Python builds, which takes a few milliseconds. The fast path lists
+up to `HELD_MAX`. The reader asks again for the rest."""
+
+_HOLE_ROWS_MAX = 16
+"""A reply that lists this many offsets ends at the next hole (rule `holes-in-first-fragment`)."""
+
+_ENTRY_US = 4
+_KILOBYTE_US = 2
+"""Estimated cost of selecting or encoding one entry in Python, and of sending 1 KiB."""
+
+_FAST_ENTRIES_PER_US = 2
+
+
+class Selection(Struct, frozen=True):
+    """The offsets that one reply will list, in order, with the reply's size and end offset.
+
+    `cached` keeps the entries that were in memory, because the cache may evict them while the
+    `uncached` offsets are read from disk.
+    """
+
+    offsets: tuple[Offset, ...]
+    size: int
+    end: Offset
+    cached: dict[Offset, StoredEntry]
+    uncached: tuple[Offset, ...]
+    durable: bool
+    tentative: frozenset[Offset] = frozenset()
+    """Offsets whose tentative entries the requester may copy."""
+    only: Filter | None = None
+    """Filter to apply once the entries have been read."""
+    match_after_hole: Offset | None = None
+    """Offset of a matching entry beyond `end`; see `ReadFiltered`."""
+
+
+def _matches(entry: Entry, only: Filter) -> bool:
+    if entry.state is State.DATA:
+        return only.overlaps(streams_in(entry.entry))
+    return entry.state is not State.JUNK
+
+
+def _strip_if_unneeded(entry: Entry, only: Filter) -> Entry:
+    needed = only.strip_if_unneeded(entry.entry)
+    if needed is entry.entry:
+        return entry
+    return entry._replace(digest=Digest(xxhash.xxh3_64_intdigest(needed)), entry=needed)
+
+
+def _overestimate(previous: Location | None, following: Location) -> int:
+    """Return by how much the length of `previous` is too large, given a record that follows it.
+
+    A cell rounds a length up by as much as a quarter. Without this correction, a reply from files
+    would end before the range that a reader has sized to fit in it.
+    """
+    if previous is None or previous.serial != following.serial:
+        return 0
+    distance = following.position - previous.position
+    return max(0, previous.length - distance) if distance > 0 else 0
+
+
+def _asks_for_burst(message: Read | Copy) -> bool:
+    return isinstance(message, ReadFiltered) and bool(message.flags & READ_BURST)
+
+
+class FastSelector:
+    """Builds replies on the fast path, also from entries that are only in the journal files."""
+
+    def __init__(self, context: UnitContext, unit: _native.Unit) -> None:
+        self._context = context
+        self._unit = unit
+
+    def select(
+        self, message: Read, offsets: Sequence[int], end: Offset, only: Filter | None = None
+    ) -> _native.Selection | None:
+        """Select what fits in one reply. Return None if it is empty or Python must build it."""
+        unit_state, damage = self._context.unit_state, self._context.store.damage
+        if not offsets or message.offset < unit_state.trim_mark:
+            return None
+        if any(lost.start < end and message.offset < lost.end for lost in unit_state.lost):
+            return None
+        in_doubt = damage.offsets or damage.unknown
+        selection = self._unit.select(
+            offsets,
+            end,
+            bytes_max=min(message.bytes_max, ENTRY_BYTES_MAX),
+            empty_from=OFFSET_MAX if in_doubt else unit_state.closed_until,
+            only=only,
+        )
+        return selection if selection is not None and selection.count else None
+
+    def answer(
+        self,
+        message: Read,
+        selection: _native.Selection,
+        sender: Address,
+        now: float,
+        fallback: Job,
+    ) -> list[Effect]:
+        """Load a selection's entries and send them.
+
+        `fallback` serves the Read in Python if a record is damaged, or if a trim or a loss was
+        recorded while the disk was read.
+        """
+        context = self._context
+        unit_state, journal = context.unit_state, context.store.journal
+        extents, marks = selection.extents, (unit_state.trim_mark, tuple(unit_state.lost))
+        # The reply waits for the commit of everything that it lists.
+        ordered = not (selection.durable and context.store.others_durable)
+
+        def reply(data: Sequence[bytes | None], later: float) -> list[Effect]:
+            size = selection.size + sum(length for _, _, length in extents)
+            context.scheduler.charge(selection.count / _FAST_ENTRIES_PER_US + size / 1024)
+            files = [
+                (read or b"", journal.seed_of(serial) or 0)
+                for read, (serial, _, _) in zip(data, extents, strict=True)
+            ]
+            unchanged = marks == (unit_state.trim_mark, tuple(unit_state.lost))
+            mark = unit_state.mark_for_readers
+            parts = selection.encode(message, mark, files) if unchanged else None
+            if parts is None:
+                return fallback(later)
+            return [SendEncoded(sender, parts, ordered, _asks_for_burst(message))]
+
+        if not extents:
+            return reply((), now)
+        ranges = [(journal_name(serial), at, length, False) for serial, at, length in extents]
+        return context.loads.read_ranges(ranges, reply)
+
+
+class Selector:
+    """Builds replies in Python: the fallback of `FastSelector`, which covers all cases."""
+
+    def __init__(self, context: UnitContext) -> None:
+        self._context = context
+
+    def select(
+        self,
+        offsets: range | list[Offset],
+        end: Offset,
+        bytes_max: int,
+        *,
+        is_head: bool,
+        tentative: frozenset[Offset] = frozenset(),
+        only: Filter | None = None,
+    ) -> Selection:
+        """Select as many of the offsets as fit in one reply."""
+        store = self._context.store
+        state_of = store.state_at_head if is_head else store.state
+        listed: list[Offset] = []
+        cached: dict[Offset, StoredEntry] = {}
+        uncached: list[Offset] = []
+        durable = store.others_durable
+        total, previous = 0, None
+        for number in offsets:
+            offset = Offset(number)
+            state = State.DATA if offset in tentative else state_of(offset)
+            if state is State.EMPTY and len(listed) >= _HOLE_ROWS_MAX:
+                end = offset
+                break
+            if state in (State.EMPTY, State.TRIMMED):
+                continue
+            size = _ENTRY_OVERHEAD_BYTES
+            stored = store.memory.entry(offset) if state is State.DATA else None
+            if stored is not None and only is not None:
+                size += len(only.strip_if_unneeded(stored.entry))
+            elif state is State.DATA and store.memory.length(offset) is None:
+                location = cell_location(store.index.get(offset))
+                size += location.length - RECORD_HEADER_BYTES - _overestimate(previous, location)
+                previous = location
+            elif state is State.DATA:
+                size += store.length_bound(offset)
+            if listed and (total + size > bytes_max or len(listed) == LISTED_MAX):
+                end = offset
+                break
+            total += size
+            listed.append(offset)
+            if state is State.DATA:
+                durable = durable and store.durable(offset)
+                if stored is None:
+                    uncached.append(offset)
+                else:
+                    cached[offset] = stored
+        self._context.scheduler.charge(
+            _ENTRY_US * len(listed) + min(len(offsets), 4 * HELD_MAX) / 2
+        )
+        return Selection(
+            tuple(listed), total, end, cached, tuple(uncached), durable, tentative, only
+        )
+
+    def answer(self, message: Read | Copy, found: Selection, sender: Address) -> list[Effect]:
+        """Send the selected entries, after reading from disk those that are not in memory."""
+        context = self._context
+        if not found.uncached:
+            return self._replies(message, found, found.cached, sender)
+
+        def then(values: Mapping[Offset, StoredEntry], _: float) -> list[Effect]:
+            # Reply in the epoch that admitted the request, even if it was sealed meanwhile: values
+            # are final, and EMPTY is only a hint.
+            return self._replies(message, found, {**found.cached, **values}, sender)
+
+        return context.loads.start(found.uncached, then, keep_names=False)
+
+    def _replies(
+        self,
+        message: Read | Copy,
+        found: Selection,
+        values: Mapping[Offset, StoredEntry],
+        sender: Address,
+    ) -> list[Effect]:
+        """Return the reply, as one message or in parts.
+
+        Parts cover consecutive ranges. Each is sent as one burst, because only the fragments of a
+        larger body are acknowledged. The last part reaches the requested end; a reply that stops
+        earlier indicates this with an extra, empty part.
+        """
+        unit_state, request, epoch = self._context.unit_state, message.request, message.epoch
+        mark, first = unit_state.mark_for_readers, message.offset
+        if unit_state.uses_archive and isinstance(message, Read) and first < unit_state.trim_mark:
+            # Rule `stop-entry`. This is decided last, because a trim can overtake a disk read.
+            stop = stop_entry(request, first, unit_state.trim_mark)
+            return [Send(sender, Entries(request, epoch, first, Offset(first + 1), mark, (stop,)))]
+        cost_us = 2 * _ENTRY_US * len(found.offsets) + _KILOBYTE_US * found.size / 1024
+        self._context.scheduler.charge(cost_us)
+        listed = [
+            entry
+            for offset in found.offsets
+            if (entry := self._entry(offset, values, found.tentative)) is not None
+        ]
+        if found.only is not None:
+            listed = [
+                _strip_if_unneeded(each, found.only)
+                for each in listed
+                if _matches(each, found.only)
+            ]
+        if found.match_after_hole is not None:
+            listed.append(Entry(found.match_after_hole, State.EMPTY, JUNK_ID, Digest(0), b""))
+        in_parts = isinstance(message, Read) and message.bytes_max > PART_BYTES_MAX
+        start, end = message.offset, found.end
+        parts: list[tuple[Offset, Offset, list[Entry]]] = []
+        group: list[Entry] = []
+        size = 0
+        for entry in listed if in_parts else ():
+            size += len(entry.entry) + _ENTRY_OVERHEAD_BYTES
+            if group and size > PART_BYTES_MAX:
+                parts.append((start, entry.offset, group))
+                start, group = entry.offset, []
+                size = len(entry.entry) + _ENTRY_OVERHEAD_BYTES
+            group.append(entry)
+        parts.append((start, end, group if in_parts else listed))
+        if isinstance(message, Read) and in_parts and start < end < message.end:
+            parts.append((end, end, []))
+        # If a listed record still awaits its fsync, the reply waits for it too.
+        ordered = not found.durable
+        burst = _asks_for_burst(message)
+        return [
+            Send(sender, Entries(request, epoch, first, last, mark, tuple(group)), ordered, burst)
+            for first, last, group in parts
+        ]
+
+    def _entry(
+        self,
+        offset: Offset,
+        values: Mapping[Offset, StoredEntry],
+        tentative: frozenset[Offset],
+    ) -> Entry | None:
+        """Return the reply's item for an offset's current state, or None if it was trimmed."""
+        store = self._context.store
+        state = store.state(offset)
+        if offset in tentative and offset in store.tentative:
+            state = State.DATA
+        match state:
+            case State.DATA:
+                stored = values.get(offset)
+                if stored is not None:
+                    name = stored.name
+                    return Entry(offset, state, name.entry_id, name.digest, stored.entry)
+                # Repaired while the other entries were being read. The reader will retry.
+                return Entry(offset, State.DAMAGED, JUNK_ID, Digest(0), b"")
+            case State.JUNK | State.LOST:
+                return Entry(offset, state, JUNK_ID, Digest(0), b"")
+            case State.DAMAGED | State.EMPTY:
+                # The offset was selected, so EMPTY means that a head has it in doubt, without an
+                # id.
+                name = store.damaged_name(offset) or JUNK_NAME
+                return Entry(offset, State.DAMAGED, name.entry_id, name.digest, b"")
+            case State.TRIMMED:
+                return None

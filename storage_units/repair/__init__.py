@@ -1,0 +1,1 @@
+"""Repair of a storage unit from its chain: rebuilds, scrubs and damaged offsets."""

@@ -1,0 +1,1 @@
+"""A storage unit's data: its journal records, index, caches and recovery."""

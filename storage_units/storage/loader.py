@@ -1,0 +1,104 @@
+"""Formats a unit's folder with given entries, as a restore from a backup does."""
+
+from __future__ import annotations
+
+from msgspec.structs import replace
+from xxhash import xxh3_64_intdigest
+
+from corfu.journal.execute import execute_all
+from corfu.journal.format import record_bytes
+from corfu.ports import Disk
+from corfu.runtime.key_manager import REQUIRED, rules_operations
+from corfu.storage_units.settings import UnitSettings
+from corfu.types import Digest, EntryId, Epoch, Offset, Range
+
+from .identity import FORMAT_VERSION, WITH_KEYS_VERSION, FolderError, UnitIdentity, write_identity
+from .records import closed_record
+from .recovery import create_journal, recover_store
+
+_COMMIT_BYTES = 8 << 20
+
+
+class UnitLoader:
+    """Writes one chain's share of the closed `offsets` into an empty folder. Calls raise OSError.
+
+    `place` is the chain's index and the number of chains. Offsets that are not added hold junk. The
+    identity file is written last, so an interrupted load leaves a folder that cannot be started.
+    """
+
+    def __init__(
+        self,
+        disk: Disk,
+        identity: UnitIdentity,
+        settings: UnitSettings,
+        offsets: Range,
+        place: tuple[int, int],
+    ) -> None:
+        self._disk, self._identity = disk, identity
+        chain, self._step = place
+        self._next = Offset(offsets.start + (chain - offsets.start) % self._step)
+        self._end = offsets.end
+        self._uncommitted = 0
+        create_journal(disk, identity, settings)
+        self._store = recover_store(disk, identity, replace(settings, cache_bytes_max=0))
+        self._store.index.expect_step(self._step)
+        self._commit()
+        self._store.raise_marks(*offsets)
+        self._store.put_other(closed_record(offsets.end))
+
+    def add(self, offset: Offset, entry: bytes | None) -> None:
+        """Store the chain's next entry, or with None, record that its offset is LOST."""
+        self._add_junk(offset)
+        self._next = Offset(offset + self._step)
+        self._make_room(len(entry or b""))
+        if entry is None:
+            self._store.put_lost([Range(offset, Offset(offset + 1))])
+            return
+        # The units of a chain must agree on the id, and may be loaded on different machines.
+        entry_id = EntryId(self._identity.cluster + (offset + 1).to_bytes(8))
+        self._store.put_data(offset, Epoch(0), entry_id, Digest(xxh3_64_intdigest(entry)), entry)
+
+    def finish(self, *, required: bool) -> None:
+        """Make the folder durable and ready to start. With `required`, the unit requires keys."""
+        self._add_junk(self._end)
+        self._commit()
+        if operations := self._store.journal.mark(clean=True):
+            execute_all(self._disk, operations)
+        if required:
+            execute_all(self._disk, rules_operations(REQUIRED))
+        write_identity(
+            self._disk, self._identity, WITH_KEYS_VERSION if required else FORMAT_VERSION
+        )
+
+    def _add_junk(self, end: Offset) -> None:
+        if self._next < end:
+            self._make_room(0)
+            self._store.put_junk(Range(self._next, end), self._step, Epoch(0))
+
+    def _make_room(self, body_bytes: int) -> None:
+        if not self._store.fits(body_bytes):
+            raise FolderError(
+                f"an entry of {body_bytes:,} bytes does not fit a journal file: use larger ones"
+            )
+        if self._uncommitted >= _COMMIT_BYTES or not self._store.has_room(
+            body_bytes, reserve=False
+        ):
+            self._commit()
+        self._uncommitted += record_bytes(body_bytes)
+
+    def _commit(self) -> None:
+        """Make the records durable, index the finished files, and allocate the next ones."""
+        store, journal = self._store, self._store.journal
+        if operations := journal.cut():
+            execute_all(self._disk, operations)
+            journal.committed()
+        self._uncommitted = 0
+        store.release_committed()
+        store.fresh.clear()
+        store.files.drain_finished()
+        while (index := store.next_index()) is not None:
+            execute_all(self._disk, index[1])
+            store.index_done(index[0], None)
+        while (allocation := journal.spare_wanted()) is not None:
+            execute_all(self._disk, allocation)
+            journal.spare_ready()
