@@ -11,10 +11,10 @@ from collections.abc import Awaitable, Callable
 
 from msgspec.structs import replace
 
-from corfu.archive_results import ArchiveResult, Completed, FileChunk
 from corfu.client.log_client import LogClient
-from corfu.compression import EntryCodec
 from corfu.errors import ConflictError, UnavailableError
+from corfu.formats.archive_results import ArchiveResult, Completed, FileChunk
+from corfu.formats.compression import EntryCodec
 from corfu.messages import (
     ArchiveQuery,
     CopyArchiveFiles,

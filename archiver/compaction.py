@@ -18,8 +18,8 @@ from itertools import pairwise
 
 from msgspec.structs import replace
 
-from corfu.archived_entry import Row
-from corfu.compression import EntryCodec
+from corfu.formats.archived_entry import Row
+from corfu.formats.compression import EntryCodec
 from corfu.messages import (
     STATES_PER_MESSAGE_MAX,
     UNKNOWN_STREAM,

@@ -13,8 +13,8 @@ from functools import partial
 
 from xxhash import xxh3_64
 
-from corfu.archive_results import ArchiveProblem, Completed, FileChunk
 from corfu.client.log_client import LogClient
+from corfu.formats.archive_results import ArchiveProblem, Completed, FileChunk
 from corfu.messages import CopyArchiveFiles, ReadArchiveFile, StoredFile
 from corfu.ports import UnansweredError
 from corfu.types import Address, ClusterId, Incarnation

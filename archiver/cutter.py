@@ -10,15 +10,15 @@ from operator import attrgetter
 
 from msgspec.structs import replace
 
-from corfu.archived_entry import NO_DETAILS, EntryDetails, Row, encode_joined
 from corfu.client.log_client import LogClient
-from corfu.client.value import Value, data_value
-from corfu.compression import EntryCodec
-from corfu.entry import headers_of
 from corfu.errors import ConflictError, MissingCodecError, UnavailableError, WireError
+from corfu.formats.archived_entry import NO_DETAILS, EntryDetails, Row, encode_joined
+from corfu.formats.compression import EntryCodec
+from corfu.formats.entry import headers_of
+from corfu.formats.labels import BatchLabel, batch_labels
+from corfu.formats.large import is_main, is_part
+from corfu.formats.value import Value, data_value
 from corfu.gateway.kafka.state.model import GatewayState
-from corfu.labels import BatchLabel, batch_labels
-from corfu.large import is_main, is_part
 from corfu.messages import ArchiveStatus
 from corfu.types import Offset, State
 

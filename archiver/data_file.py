@@ -2,7 +2,7 @@
 
     magic, version u16, blocks, footer
 
-A block has consecutive rows (`corfu.archived_entry`) in log order. The footer is MessagePack, and
+A block has consecutive rows (`corfu.formats.archived_entry`) in log order. The footer is MessagePack, and
 the manifest has its position and digest. No I/O.
 """
 
@@ -18,7 +18,7 @@ from typing import NamedTuple
 from msgspec import DecodeError, Struct, field, msgpack
 from xxhash import xxh3_64_intdigest
 
-from corfu.archived_entry import ROW_HEAD, Row, decode_rows
+from corfu.formats.archived_entry import ROW_HEAD, Row, decode_rows
 from corfu.types import OFFSET_MAX, ClusterId, Offset, StreamId
 
 from .manifest import DATA, DataFile, PartitionKey, stored_file

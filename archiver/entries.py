@@ -12,8 +12,10 @@ from itertools import islice
 
 from msgspec.structs import replace
 
-from corfu import batches
-from corfu.archived_entry import (
+from corfu.config import ENTRY_BYTES_MAX
+from corfu.errors import ConflictError, CorfuError, MissingCodecError, WireError
+from corfu.formats import batches
+from corfu.formats.archived_entry import (
     NATIVE_SPAN,
     ROW_HEAD,
     EntryDetails,
@@ -22,10 +24,8 @@ from corfu.archived_entry import (
     encode_joined,
     joined_head,
 )
-from corfu.client.value import Value
-from corfu.compression import Compression, EntryCodec, MissingCodec
-from corfu.config import ENTRY_BYTES_MAX
-from corfu.entry import (
+from corfu.formats.compression import Compression, EntryCodec, MissingCodec
+from corfu.formats.entry import (
     CODEC_LZ4,
     CODEC_NONE,
     ENTRY_HEAD_BYTES,
@@ -37,10 +37,7 @@ from corfu.entry import (
     packed_bytes,
     timestamp_us_of,
 )
-from corfu.errors import ConflictError, CorfuError, MissingCodecError, WireError
-from corfu.gateway.kafka.state.partitions import native_slices, time_ms_of
-from corfu.gateway.kafka.state.topics import stream_of
-from corfu.labels import (
+from corfu.formats.labels import (
     HEADERS_BYTES_MAX,
     NO_STREAM,
     BatchLabel,
@@ -52,8 +49,11 @@ from corfu.labels import (
     encode_headers,
     summary_of,
 )
+from corfu.formats.origins import BatchOrigin, encode_origins, origins_of, thin_origins
+from corfu.formats.value import Value
+from corfu.gateway.kafka.state.partitions import native_slices, time_ms_of
+from corfu.gateway.kafka.state.topics import stream_of
 from corfu.messages import UNKNOWN_STREAM
-from corfu.origins import BatchOrigin, encode_origins, origins_of, thin_origins
 from corfu.stream_records import batches_in, expand_counted
 from corfu.types import StreamId
 

@@ -12,8 +12,8 @@ from collections.abc import Collection, Iterable, Mapping
 from contextlib import aclosing
 from operator import itemgetter
 
-from corfu.archive_results import ArchiveUsage, StreamUsage
-from corfu.compression import EntryCodec
+from corfu.formats.archive_results import ArchiveUsage, StreamUsage
+from corfu.formats.compression import EntryCodec
 from corfu.gateway.kafka.state.topics import stream_of
 from corfu.messages import UNKNOWN_STREAM, AgesAre, PolicyOwner
 from corfu.types import OFFSET_MAX, Offset, StreamId

@@ -11,10 +11,11 @@ import asyncio
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
 
-from corfu.archived_entry import NATIVE_SPAN, KafkaSpan
 from corfu.client.log_client import LogClient
-from corfu.compression import EntryCodec
 from corfu.errors import UnavailableError
+from corfu.formats.archived_entry import NATIVE_SPAN, KafkaSpan
+from corfu.formats.compression import EntryCodec
+from corfu.formats.labels import BATCH_TRANSACTIONAL, BatchLabel
 from corfu.gateway.kafka.broker.checkpoints import CheckpointPointer, CheckpointStore
 from corfu.gateway.kafka.broker.index_pages import read_index_page
 from corfu.gateway.kafka.state.model import GatewayState
@@ -28,7 +29,6 @@ from corfu.gateway.kafka.state.partitions import (
     NativeExtent,
 )
 from corfu.gateway.kafka.state.topics import Topic
-from corfu.labels import BATCH_TRANSACTIONAL, BatchLabel
 from corfu.messages import Cell
 from corfu.trim_holds import LIMIT_CELL, REQUEST_CELL, LimitReason, TrimLimit
 from corfu.types import Offset

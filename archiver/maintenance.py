@@ -8,7 +8,7 @@ from contextlib import aclosing
 from msgspec.structs import replace
 
 from corfu.client.log_client import LogClient
-from corfu.compression import EntryCodec
+from corfu.formats.compression import EntryCodec
 from corfu.gateway.kafka.state.topics import Topic, stream_of
 from corfu.messages import (
     STATES_PER_MESSAGE_MAX,

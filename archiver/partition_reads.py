@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import AsyncGenerator, Callable
 from contextlib import aclosing
 
-from corfu.archive_results import FoundOffset, PartitionPage
-from corfu.archived_entry import KafkaSpan, Row
-from corfu.batches import at_offset
-from corfu.compression import EntryCodec
+from corfu.formats.archive_results import FoundOffset, PartitionPage
+from corfu.formats.archived_entry import KafkaSpan, Row
+from corfu.formats.batches import at_offset
+from corfu.formats.compression import EntryCodec
 from corfu.gateway.kafka.state.topics import stream_of
 from corfu.messages import ReadPartition, SeekPartition
 from corfu.types import OFFSET_MAX, Offset

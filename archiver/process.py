@@ -10,11 +10,11 @@ import random
 from collections.abc import Callable, Coroutine
 from types import ModuleType
 
-from corfu.archive_results import ArchiveResult, Completed
 from corfu.client.log_client import LogClient
-from corfu.compression import EntryCodec
 from corfu.effects import Effect, Notify
 from corfu.errors import UnavailableError, UsageError
+from corfu.formats.archive_results import ArchiveResult, Completed
+from corfu.formats.compression import EntryCodec
 from corfu.keys import ClusterKey
 from corfu.messages import (
     ArchiveIs,

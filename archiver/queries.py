@@ -6,9 +6,9 @@ import asyncio
 from collections import OrderedDict
 from collections.abc import Awaitable, Callable, Coroutine
 
-from corfu.archive_results import ArchiveProblem, ArchiveResult, encode_result
 from corfu.config import ENTRY_BYTES_MAX, PART_BYTES_MAX
 from corfu.errors import UnavailableError
+from corfu.formats.archive_results import ArchiveProblem, ArchiveResult, encode_result
 from corfu.messages import (
     ArchivePart,
     ArchiveQuery,

@@ -7,10 +7,10 @@ from collections.abc import Callable
 from contextlib import aclosing
 from functools import cache
 
-from corfu.archive_results import EntryPage, FoundOffset, StartPassed
-from corfu.archived_entry import NO_DETAILS, Row
-from corfu.compression import EntryCodec
-from corfu.labels import NO_STREAM
+from corfu.formats.archive_results import EntryPage, FoundOffset, StartPassed
+from corfu.formats.archived_entry import NO_DETAILS, Row
+from corfu.formats.compression import EntryCodec
+from corfu.formats.labels import NO_STREAM
 from corfu.messages import UNKNOWN_STREAM, ReadArchive, SeekArchive
 from corfu.types import Offset, StreamId
 

@@ -6,8 +6,8 @@ import asyncio
 from collections.abc import Callable, Sequence
 from contextlib import aclosing
 
-from corfu.archived_entry import NO_DETAILS, EntryDetails, Row
-from corfu.compression import EntryCodec
+from corfu.formats.archived_entry import NO_DETAILS, EntryDetails, Row
+from corfu.formats.compression import EntryCodec
 from corfu.gateway.kafka.state.topics import stream_of
 from corfu.types import Offset
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Mapping
 from functools import cached_property
 
-from corfu.archived_entry import Row
-from corfu.compression import EntryCodec
+from corfu.formats.archived_entry import Row
+from corfu.formats.compression import EntryCodec
 from corfu.messages import ArchiveStatus, StreamState
 from corfu.types import Offset, StreamId
 

@@ -24,7 +24,6 @@ if TYPE_CHECKING:
     from corfu import sync
     from corfu.client.connecting import connect
     from corfu.client.settings import ClientSettings
-    from corfu.compression import Compression
     from corfu.embedded.opening import local
     from corfu.errors import (
         AccessError,
@@ -50,8 +49,9 @@ if TYPE_CHECKING:
         UnwrittenError,
         UsageError,
     )
+    from corfu.formats.compression import Compression
+    from corfu.formats.labels import NewRecord
     from corfu.guarded import GuardedStream
-    from corfu.labels import NewRecord
     from corfu.log import EARLIEST, LATEST, Edge, Log, LogStats, Place
     from corfu.member import Member
     from corfu.queues.jobs import Job
@@ -117,7 +117,7 @@ _HOMES = {
     "Batch": "corfu.read_batch",
     "connect": "corfu.client.connecting",
     "ClientSettings": "corfu.client.settings",
-    "Compression": "corfu.compression",
+    "Compression": "corfu.formats.compression",
     "local": "corfu.embedded.opening",
     "AccessError": "corfu.errors",
     "AppendError": "corfu.errors",
@@ -145,7 +145,7 @@ _HOMES = {
     "Log": "corfu.log",
     "LogStats": "corfu.log",
     "Place": "corfu.log",
-    "NewRecord": "corfu.labels",
+    "NewRecord": "corfu.formats.labels",
     "Stream": "corfu.streams",
     "StreamRecord": "corfu.streams",
     "ChangedError": "corfu.errors",

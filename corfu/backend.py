@@ -8,17 +8,17 @@ import enum
 from collections.abc import AsyncGenerator, Callable, Mapping, Sequence
 from typing import NamedTuple, Protocol
 
-from corfu.client.cache import ValueCache
-from corfu.client.packing import AnyRecord, Submitted
-from corfu.client.record_buffer import AnyBuffer
-from corfu.client.value import Value
-from corfu.compression import EntryCodec
-from corfu.conditions import Condition
+from corfu.client.appends.packing import AnyRecord, Submitted
+from corfu.client.appends.record_buffer import AnyBuffer
+from corfu.client.reads.cache import ValueCache
 from corfu.errors import (
     UnwrittenError,
     UsageError,
 )
-from corfu.filters import Filter
+from corfu.formats.compression import EntryCodec
+from corfu.formats.conditions import Condition
+from corfu.formats.filters import Filter
+from corfu.formats.value import Value
 from corfu.messages import GuardedInfo, GuardedKind, StreamPolicy, not_guarded_refusal
 from corfu.stats import AppendStats
 from corfu.types import Offset, Position, State, StreamId
@@ -106,7 +106,7 @@ class Backend(abc.ABC):
     guarded: Mapping[str, GuardedInfo]
     """The guarded streams that are known so far."""
     allows_large = False
-    """Whether `append` accepts records that need a large append (`corfu.large`)."""
+    """Whether `append` accepts records that need a large append (`corfu.formats.large`)."""
     is_read_only = False
     """Whether the log was opened with a reader's key."""
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Self
 
-from corfu.labels import NewRecord
+from corfu.formats.labels import NewRecord
 from corfu.transactions import Transaction
 
 if TYPE_CHECKING:

@@ -11,9 +11,8 @@ from functools import partial
 from typing import TYPE_CHECKING, NoReturn
 
 from corfu.backend import Backend
-from corfu.client.large_limits import check_large
-from corfu.client.packing import EntrySize
-from corfu.conditions import Condition, ReadKeys, written_keys
+from corfu.client.appends.large_limits import check_large
+from corfu.client.appends.packing import EntrySize
 from corfu.errors import (
     ChangedError,
     LogStateError,
@@ -22,7 +21,8 @@ from corfu.errors import (
     UnavailableError,
     UsageError,
 )
-from corfu.labels import NewRecord
+from corfu.formats.conditions import Condition, ReadKeys, written_keys
+from corfu.formats.labels import NewRecord
 from corfu.messages import GuardedInfo, GuardedKind
 from corfu.places import checked_offset
 from corfu.policy_arguments import Duration

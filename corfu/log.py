@@ -20,18 +20,11 @@ from itertools import chain
 from types import TracebackType
 from typing import TYPE_CHECKING, Literal, Self, TypeVar, assert_never, overload
 
-from corfu import arrow
 from corfu.backend import Backend, Edges, ScanRules
+from corfu.client.appends.large_limits import check_large, check_record_size
+from corfu.client.appends.packing import AnyRecord, Submitted, chunks
 from corfu.client.directory import checked_name
-from corfu.client.group_connection import GroupConnection
-from corfu.client.large_limits import check_large, check_record_size
-from corfu.client.large_reader import join, with_joined
-from corfu.client.packing import AnyRecord, Submitted, chunks
-from corfu.client.value import Value
-from corfu.columns import ColumnSelector
 from corfu.config import ENTRY_BYTES_MAX
-from corfu.entry import ENTRY_HEAD_BYTES
-from corfu.entry_ids import ClientId
 from corfu.errors import (
     AppendError,
     ArchiveFileError,
@@ -46,11 +39,14 @@ from corfu.errors import (
     UnwrittenError,
     UsageError,
 )
-from corfu.filters import ALL_SLOTS, Filter, slot_bits
+from corfu.formats.entry import ENTRY_HEAD_BYTES
+from corfu.formats.entry_ids import ClientId
+from corfu.formats.filters import ALL_SLOTS, Filter, slot_bits
+from corfu.formats.labels import NewRecord
+from corfu.formats.large import is_main, is_part
+from corfu.formats.value import Value
+from corfu.groups.group_connection import GroupConnection
 from corfu.guarded import GuardedStream
-from corfu.iterators import ResumableIterator, resumable
-from corfu.labels import NewRecord
-from corfu.large import is_main, is_part
 from corfu.member import GroupOptions, Member, OnSlots
 from corfu.messages import SlotMapping
 from corfu.places import (
@@ -74,8 +70,13 @@ from corfu.places import (
 from corfu.queues.context import QueueOptions, queue_group
 from corfu.queues.work_queue import WorkQueue
 from corfu.read_batch import Batch, EntrySlice
-from corfu.record_labels import DecodedLabels
-from corfu.seek import ReadRange, seek_time
+from corfu.scans import arrow
+from corfu.scans.columns import ColumnSelector
+from corfu.scans.iterators import ResumableIterator, resumable
+from corfu.scans.large_reader import join, with_joined
+from corfu.scans.record_labels import DecodedLabels
+from corfu.scans.seek import ReadRange, seek_time
+from corfu.scans.whole_log import BatchBuilder, check_not_raw, renumbered, slice_from
 from corfu.stats import AppendStats, LogStats, ThroughputCounter, stats_of
 from corfu.stream_records import RecordSelector, StreamBatch, record_in_batch
 from corfu.streams import Stream, StreamRecord, checked_streams
@@ -83,7 +84,6 @@ from corfu.table_follower import TableFollower
 from corfu.tables import Table
 from corfu.transactions import Caller, run_transaction
 from corfu.types import OFFSET_MAX, Offset, Position, Record, State, StreamId
-from corfu.whole_log import BatchBuilder, check_not_raw, renumbered, slice_from
 
 if TYPE_CHECKING:
     from pyarrow import RecordBatch

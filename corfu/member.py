@@ -1,7 +1,7 @@
 """`Member`: the public handle of a consumer group member, and the workers that serve it.
 
 A member joins its group, reads its slots, delivers records to the program, and leaves.
-`corfu.client.assignment` tracks which slots it owns and which records are done.
+`corfu.groups.assignment` tracks which slots it owns and which records are done.
 """
 
 from __future__ import annotations
@@ -15,10 +15,14 @@ from functools import partial
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, Self
 
-from corfu.client.assignment import AssignmentChange, WorkerState
-from corfu.client.batch_assignment import BatchAssignment
-from corfu.client.batch_iterator import BatchIterator
-from corfu.client.batch_options import (
+from corfu.client.appends.large_limits import check_record_size
+from corfu.client.directory import checked_name
+from corfu.errors import NotAwaitedError, UnavailableError, UsageError
+from corfu.formats.labels import NewRecord
+from corfu.groups.assignment import AssignmentChange, WorkerState
+from corfu.groups.batch_assignment import BatchAssignment
+from corfu.groups.batch_iterator import BatchIterator
+from corfu.groups.batch_options import (
     BATCH_SIZE,
     BATCH_WAIT_S,
     RETRY_S_MAX,
@@ -26,14 +30,10 @@ from corfu.client.batch_options import (
     BatchOptions,
     BatchRetries,
 )
-from corfu.client.dead_letters import MemberCrashedError, append_dead_letter
-from corfu.client.directory import checked_name
-from corfu.client.group_connection import GroupConnection
-from corfu.client.group_readers import GroupReaders
-from corfu.client.heartbeat import ThreadSafeEvent
-from corfu.client.large_limits import check_record_size
-from corfu.errors import NotAwaitedError, UnavailableError, UsageError
-from corfu.labels import NewRecord
+from corfu.groups.dead_letters import MemberCrashedError, append_dead_letter
+from corfu.groups.group_connection import GroupConnection
+from corfu.groups.group_readers import GroupReaders
+from corfu.groups.heartbeat import ThreadSafeEvent
 from corfu.messages import GROUP_SLOTS, SlotMapping
 from corfu.places import EARLIEST, Edge, OnLost, Place, checked_integer, offset_of
 from corfu.processing import PROCESS_BATCH_SIZE, Handler, ProcessOptions, Processor

@@ -9,8 +9,8 @@ from pathlib import Path
 from types import TracebackType
 from typing import TYPE_CHECKING, Generic, TypeVar, Union
 
-from corfu.compression import DICTIONARY_BYTES_MAX
 from corfu.errors import UsageError
+from corfu.formats.compression import DICTIONARY_BYTES_MAX
 from corfu.log import Log
 
 if TYPE_CHECKING:

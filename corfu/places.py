@@ -13,9 +13,9 @@ from datetime import datetime
 from numbers import Real
 from typing import Any, Literal, TypeVar, cast
 
-from corfu.entry import RECORD_BYTES_MAX
 from corfu.errors import UsageError
-from corfu.labels import NewRecord
+from corfu.formats.entry import RECORD_BYTES_MAX
+from corfu.formats.labels import NewRecord
 from corfu.types import OFFSET_MAX, Offset, Position
 
 Place = Position | int

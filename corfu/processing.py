@@ -11,8 +11,6 @@ import struct
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from typing import TYPE_CHECKING, NamedTuple, TypeVar
 
-from corfu.client.batch_options import RETRY_S_MAX, RETRY_S_MIN
-from corfu.client.dead_letters import MemberCrashedError, append_dead_letter
 from corfu.errors import (
     AppendError,
     ChangedError,
@@ -21,7 +19,9 @@ from corfu.errors import (
     TooLargeError,
     UnavailableError,
 )
-from corfu.labels import NewRecord
+from corfu.formats.labels import NewRecord
+from corfu.groups.batch_options import RETRY_S_MAX, RETRY_S_MIN
+from corfu.groups.dead_letters import MemberCrashedError, append_dead_letter
 from corfu.runtime.loggers import LOG
 from corfu.stream_records import StreamRecord
 from corfu.tables import Table

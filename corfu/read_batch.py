@@ -9,9 +9,9 @@ from typing import Any, overload
 
 from msgspec import Struct
 
-from corfu.client.value import Value
-from corfu.entry import RECORD_LENGTH_BYTES, packed_bytes
-from corfu.record_labels import RecordLabels
+from corfu.formats.entry import RECORD_LENGTH_BYTES, packed_bytes
+from corfu.formats.value import Value
+from corfu.scans.record_labels import RecordLabels
 from corfu.types import Offset, Position, Record, set_record_dict
 
 

@@ -10,11 +10,10 @@ from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias
 from msgspec import Struct
 from msgspec.structs import replace
 
-from corfu.batches import ExpandedBatch, Fields, expand_batch, fields_of
-from corfu.client.value import Value
-from corfu.compression import EntryCodec, MissingCodec
 from corfu.errors import ConflictError, MissingCodecError, WireError
-from corfu.labels import (
+from corfu.formats.batches import ExpandedBatch, Fields, expand_batch, fields_of
+from corfu.formats.compression import EntryCodec, MissingCodec
+from corfu.formats.labels import (
     SLOTS,
     BatchLabel,
     Headers,
@@ -24,12 +23,13 @@ from corfu.labels import (
     decode_columns,
     summary_of,
 )
+from corfu.formats.record_slots import key_slots, keyless_slot
+from corfu.formats.value import Value
 from corfu.messages import SlotMapping
 from corfu.places import (
     Edge,
     Place,
 )
-from corfu.record_slots import key_slots, keyless_slot
 from corfu.stats import ThroughputCounter
 from corfu.types import OFFSET_MAX, Offset, Position, StreamId
 

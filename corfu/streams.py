@@ -9,11 +9,11 @@ from contextlib import aclosing
 from datetime import datetime
 from typing import TYPE_CHECKING
 
+from corfu.client.appends.large_limits import check_record_size
+from corfu.client.appends.packing import Submitted
 from corfu.client.directory import checked_name
-from corfu.client.large_limits import check_record_size
-from corfu.client.packing import Submitted
 from corfu.errors import UnwrittenError, UsageError
-from corfu.labels import (
+from corfu.formats.labels import (
     HEADERS_BYTES_MAX,
     Headers,
     NewRecord,

@@ -10,13 +10,13 @@ from functools import partial
 from typing import TYPE_CHECKING, NamedTuple, TypeVar, overload
 
 from corfu.backend import ScanRules, TombstoneCheck
-from corfu.conditions import Condition
 from corfu.errors import NotAppendedError, UnavailableError, UsageError
+from corfu.formats.conditions import Condition
+from corfu.formats.labels import NewRecord, new_record
 from corfu.guarded import check_one_append, checked_kind, open_guarded
-from corfu.iterators import ResumableIterator
-from corfu.labels import NewRecord, new_record
 from corfu.messages import GuardedKind
 from corfu.places import OnLost, checked_timeout
+from corfu.scans.iterators import ResumableIterator
 from corfu.streams import checked_bytes
 from corfu.table_follower import GAP_ERRORS, Rows, TableSource, apply_record
 from corfu.types import Position

@@ -17,8 +17,8 @@ from opentelemetry import context, trace
 from opentelemetry.trace import Span, SpanKind, StatusCode, Tracer, TracerProvider
 from opentelemetry.util.types import AttributeValue
 
+from corfu.client.appends.packing import Submitted
 from corfu.client.log_client import LogClient
-from corfu.client.packing import Submitted
 from corfu.errors import CorfuError
 from corfu.guarded import GuardedStream
 from corfu.log import Log
@@ -269,7 +269,7 @@ class _Batch:
 
 
 class _Submitted:
-    """See `corfu.client.packing.Submitted`."""
+    """See `corfu.client.appends.packing.Submitted`."""
 
     __slots__ = ("_batch", "_submitted")
 

@@ -8,7 +8,6 @@ from collections.abc import Callable, Coroutine
 from datetime import datetime
 from typing import TYPE_CHECKING, Any, TypeVar, overload
 
-from corfu.conditions import Condition, written_keys
 from corfu.errors import (
     ChangedError,
     NotAppendedError,
@@ -17,8 +16,9 @@ from corfu.errors import (
     UnknownStreamError,
     UsageError,
 )
+from corfu.formats.conditions import Condition, written_keys
+from corfu.formats.labels import NewRecord
 from corfu.guarded import GuardedStream, check_one_append, checked_kind
-from corfu.labels import NewRecord
 from corfu.messages import CONDITION_HASHES_MAX, GuardedKind
 from corfu.policy_arguments import Duration
 from corfu.streams import GivenHeaders, Stream

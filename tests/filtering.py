@@ -6,10 +6,10 @@ from contextlib import aclosing
 
 from msgspec.structs import replace
 
-from corfu.entry import encode_entry
 from corfu.errors import UnavailableError
-from corfu.filters import Filter, slot_bits
-from corfu.labels import SLOTS, Label, encode_headers
+from corfu.formats.entry import encode_entry
+from corfu.formats.filters import Filter, slot_bits
+from corfu.formats.labels import SLOTS, Label, encode_headers
 from corfu.messages import GetToken, Grant, Write
 from corfu.types import State
 

@@ -9,11 +9,11 @@ from typing import TypeVar
 
 from msgspec.structs import replace
 
-from corfu.archive_results import ArchiveProblem, ArchiveResult, ArchiveUsage, Completed
 from corfu.client.archiver_connection import ArchiverConnection, MakeQuery
 from corfu.client.cluster import Cluster
 from corfu.client.directory import DirectoryClient, VersionSurvey, replica_names
 from corfu.errors import ArchiveFileError, OldReplicaError, UnavailableError, UsageError
+from corfu.formats.archive_results import ArchiveProblem, ArchiveResult, ArchiveUsage, Completed
 from corfu.messages import (
     ARCHIVE_IS_OFF,
     ARCHIVE_VERSION,

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from corfu.archive_results import RESULT_BYTES_MAX, ArchiveResult, decode_result
 from corfu.config import PART_BYTES_MAX
 from corfu.errors import WireError
+from corfu.formats.archive_results import RESULT_BYTES_MAX, ArchiveResult, decode_result
 from corfu.messages import ArchivePart, ArchiveQuery, GetArchiveParts, Message
 from corfu.ports import Network, UnansweredError
 from corfu.types import Address, RequestId

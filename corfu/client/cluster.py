@@ -16,8 +16,8 @@ from msgspec import Struct
 
 from corfu.addresses import format_tried
 from corfu.client.settings import ClientSettings
-from corfu.compression import EntryCodec
 from corfu.errors import AccessError, UnavailableError, UsageError
+from corfu.formats.compression import EntryCodec
 from corfu.layout import Layout, problems
 from corfu.messages import (
     GetLayout,

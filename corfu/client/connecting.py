@@ -16,19 +16,15 @@ from functools import partial
 from msgspec.structs import replace
 
 from corfu.addresses import GivenAddresses, is_loopback, is_name, parse_addresses
+from corfu.client.appends.fast_path import FastPathBinding
 from corfu.client.cluster import Cluster
-from corfu.client.fast_path import FastPathBinding
-from corfu.client.heartbeat import (
-    HeartbeatRunner,
-    HeartbeatTask,
-    ThreadSafeEvent,
-)
 from corfu.client.log_client import LogClient
 from corfu.client.settings import ClientSettings
-from corfu.compression import CodecName, Compression, EntryCodec, compression_of
 from corfu.config import LOOPBACK_DATAGRAM_BYTES_MAX, LinkSettings
 from corfu.errors import UnavailableError, UsageError
 from corfu.fastpath import native
+from corfu.formats.compression import CodecName, Compression, EntryCodec, compression_of
+from corfu.groups.heartbeat import HeartbeatRunner, HeartbeatTask, ThreadSafeEvent
 from corfu.keys import TEXT_PREFIX, AccessKey, Role, parse_key
 from corfu.log import close_with_loop
 from corfu.opening import Dictionary, LogOpener, Trace, Tracing, dictionaries_of, trace_of

@@ -17,30 +17,25 @@ from msgspec.structs import replace
 
 from corfu.backend import STRICT, Backend, Edges, QueueRules, ScanRules
 from corfu.client import stream_policies
-from corfu.client.append import Appender
+from corfu.client.appends.append import Appender
+from corfu.client.appends.fast_path import FastPathBinding
+from corfu.client.appends.packing import AnyRecord, Submitted
+from corfu.client.appends.record_buffer import AnyBuffer
+from corfu.client.appends.write import Inconclusive, ask_fill
 from corfu.client.archive import ArchiveClient
-from corfu.client.archive_reader import ArchiveReader
-from corfu.client.cache import ValueCache
-from corfu.client.chain_reader import EvictedError
 from corfu.client.cluster import Cluster, Endpoint
 from corfu.client.directory import DirectoryClient
-from corfu.client.fast_path import FastPathBinding
-from corfu.client.filtered import FilteredReader
-from corfu.client.follow import follow
-from corfu.client.group_connection import ClusterGroupConnection
 from corfu.client.guarded_directory import GuardedDirectory
-from corfu.client.heartbeat import HeartbeatRunner
-from corfu.client.internal_streams import InternalEntryFilter
-from corfu.client.packing import AnyRecord, Submitted
-from corfu.client.read import Reader
-from corfu.client.record_buffer import AnyBuffer
+from corfu.client.reads.archive_reader import ArchiveReader
+from corfu.client.reads.cache import ValueCache
+from corfu.client.reads.chain_reader import EvictedError
+from corfu.client.reads.filtered import FilteredReader
+from corfu.client.reads.follow import follow
+from corfu.client.reads.internal_streams import InternalEntryFilter
+from corfu.client.reads.read import Reader
+from corfu.client.reads.tail_estimate import estimate_tail
 from corfu.client.settings import ClientSettings
-from corfu.client.tail_estimate import estimate_tail
 from corfu.client.tenants import TenantClient
-from corfu.client.value import Value, head_value, stored_value
-from corfu.client.write import Inconclusive, ask_fill
-from corfu.conditions import Condition
-from corfu.entry_ids import EntryIds, new_client_id
 from corfu.errors import (
     AccessError,
     TrimHeldError,
@@ -48,9 +43,14 @@ from corfu.errors import (
     UnknownStreamError,
     UsageError,
 )
-from corfu.filters import Filter
+from corfu.formats.conditions import Condition
+from corfu.formats.entry_ids import EntryIds, new_client_id
+from corfu.formats.filters import Filter
+from corfu.formats.large import LargeAppend
+from corfu.formats.value import Value, head_value, stored_value
+from corfu.groups.group_connection import ClusterGroupConnection
+from corfu.groups.heartbeat import HeartbeatRunner
 from corfu.keys import Role
-from corfu.large import LargeAppend
 from corfu.link.access import role_text
 from corfu.log import Log
 from corfu.messages import (
@@ -70,7 +70,7 @@ from corfu.messages import (
 )
 from corfu.places import checked_offset, trim_end
 from corfu.policy_arguments import Duration
-from corfu.seek import span_times
+from corfu.scans.seek import span_times
 from corfu.stats import AppendStats
 from corfu.streams import GivenHeaders, Stream
 from corfu.trim_holds import HELD_BACK
@@ -683,7 +683,7 @@ class LogClient(Log):
             await super().drain()
 
     async def append_entry(self, entry: bytes, *, timeout: float | None = None) -> Offset:
-        """Append the output of `corfu.entry.encode_entry` unchanged. For gateways.
+        """Append the output of `corfu.formats.entry.encode_entry` unchanged. For gateways.
 
         The entry is sent immediately, regardless of what is queued or in flight, so the caller is
         responsible for order and limits. Cancelling stops the wait but not the append. Raises the
@@ -711,7 +711,7 @@ class LogClient(Log):
     ) -> Offset:
         """Like `append_entry`, but store records and their labels as a large append. For gateways.
 
-        The labels must be uncompressed, and the caller must check the limits in `corfu.large` and
+        The labels must be uncompressed, and the caller must check the limits in `corfu.formats.large` and
         the gateway level. Returns the offset of the main entry.
         """
         deadline = self._deadline(timeout)
@@ -721,7 +721,7 @@ class LogClient(Log):
     async def joined(self, value: Value, *, timeout: float | None = None) -> Value:
         """Join a main entry with its parts, and return any other value unchanged. For gateways.
 
-        See `corfu.client.large_reader.join` for the result and the errors.
+        See `corfu.scans.large_reader.join` for the result and the errors.
         """
         return await self._joined_stored(value, self._deadline(timeout))
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from msgspec import Struct, field
 
-from corfu.compression import Compression
 from corfu.config import ENTRY_BYTES_MAX
+from corfu.formats.compression import Compression
 
 _PART_BYTES_MAX = 1_000_000
 

@@ -11,10 +11,10 @@ from collections.abc import Callable, Mapping
 from contextlib import AbstractContextManager, suppress
 from itertools import groupby
 
-from corfu.client.assignment import HeartbeatPayload
-from corfu.client.heartbeat import HeartbeatSource, ThreadSafeEvent
 from corfu.embedded.group_file import GROUPS_NAME, StoredGroup, encode_groups
 from corfu.errors import UnavailableError, UsageError
+from corfu.groups.assignment import HeartbeatPayload
+from corfu.groups.heartbeat import HeartbeatSource, ThreadSafeEvent
 from corfu.journal.planner import replace_file
 from corfu.messages import (
     DONE_PREFIX,

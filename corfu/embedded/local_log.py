@@ -7,18 +7,13 @@ from collections.abc import AsyncGenerator, Callable, Coroutine, Sequence
 from contextlib import AbstractContextManager, nullcontext
 
 from corfu.backend import STRICT, Backend, Edges, QueueRules, ScanRules
-from corfu.client.cache import ValueCache
-from corfu.client.packing import AnyRecord, Call, Queue, Submitted, data_of, encode_calls
-from corfu.client.record_buffer import AnyBuffer, RecordBuffer
-from corfu.client.stream_resolver import StreamResolver
-from corfu.client.value import Value, data_value
-from corfu.compression import Compression, EntryCodec
-from corfu.conditions import Condition
+from corfu.client.appends.packing import AnyRecord, Call, Queue, Submitted, data_of, encode_calls
+from corfu.client.appends.record_buffer import AnyBuffer, RecordBuffer
+from corfu.client.appends.stream_resolver import StreamResolver
+from corfu.client.reads.cache import ValueCache
 from corfu.embedded.groups import LocalCoordinator, LocalGroupConnection
 from corfu.embedded.names import LocalNames
 from corfu.embedded.store import LocalStore
-from corfu.entry import headers_of, uncompressed_bytes
-from corfu.entry_ids import ClientId
 from corfu.errors import (
     AppendUnknownError,
     ConflictError,
@@ -26,7 +21,12 @@ from corfu.errors import (
     UnavailableError,
     WireError,
 )
-from corfu.filters import Filter
+from corfu.formats.compression import Compression, EntryCodec
+from corfu.formats.conditions import Condition
+from corfu.formats.entry import headers_of, uncompressed_bytes
+from corfu.formats.entry_ids import ClientId
+from corfu.formats.filters import Filter
+from corfu.formats.value import Value, data_value
 from corfu.journal.format import JournalFullError
 from corfu.log import Log
 from corfu.messages import GuardedInfo, GuardedKind, MemberId

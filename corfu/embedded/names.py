@@ -98,7 +98,7 @@ def read_names(disk: Disk, path: str) -> StoredNames:
 
 
 class LocalNames:
-    """The embedded log's implementation of `corfu.client.stream_resolver.StreamNames`."""
+    """The embedded log's implementation of `corfu.client.appends.stream_resolver.StreamNames`."""
 
     def __init__(self, stored: StoredNames, worker: DiskWorker) -> None:
         """`stored` holds the existing streams, and `worker` writes the names file."""

@@ -10,13 +10,13 @@ import time
 from collections.abc import Sequence
 from pathlib import Path
 
-from corfu.compression import CodecName, Compression, EntryCodec, compression_of
 from corfu.embedded.folder import LOCK_NAME, open_store
 from corfu.embedded.local_log import LocalLog
 from corfu.embedded.store import LocalStore
-from corfu.entry_ids import new_client_id
 from corfu.errors import UnavailableError, UsageError
 from corfu.fastpath import native
+from corfu.formats.compression import CodecName, Compression, EntryCodec, compression_of
+from corfu.formats.entry_ids import new_client_id
 from corfu.journal.format import (
     JournalSettings,
 )

@@ -9,19 +9,19 @@ from array import array
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
 from typing import Protocol, final
 
-from corfu.batches import Fields, Row
-from corfu.client.batch_iterator import BatchIterator as PythonBatchIterator
-from corfu.client.value import Value
 from corfu.codec import Encoded
-from corfu.columns import ColumnBuilder as PythonColumnBuilder
-from corfu.conditions import Condition
-from corfu.entry import EntryBody
-from corfu.filters import Filter
+from corfu.formats.batches import Fields, Row
+from corfu.formats.conditions import Condition
+from corfu.formats.entry import EntryBody
+from corfu.formats.filters import Filter
+from corfu.formats.labels import Headers, NewRecord, Summary
+from corfu.formats.value import Value
+from corfu.groups.batch_iterator import BatchIterator as PythonBatchIterator
 from corfu.journal.tail import JournalTail as PythonJournalTail
-from corfu.labels import Headers, NewRecord, Summary
 from corfu.layout import Layout
 from corfu.link.cipher import DatagramCipher as PythonDatagramCipher
 from corfu.messages import Entries, Entry, GetToken, GetTokenIf, Read, Shape
+from corfu.scans.columns import ColumnBuilder as PythonColumnBuilder
 from corfu.stats import IntervalFields
 from corfu.streams import StreamRecord
 from corfu.types import Address, ClusterId, Offset, Position, Range, Record, RequestId, StreamId

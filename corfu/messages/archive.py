@@ -494,7 +494,7 @@ class BackupReported(SequencerMessage, frozen=True):
 class ArchiveQuery(Message, frozen=True):
     """Base class of the requests to an archiver.
 
-    The result is one of `corfu.archive_results`, sent as `ArchivePart`s. The first `burst_bytes`
+    The result is one of `corfu.formats.archive_results`, sent as `ArchivePart`s. The first `burst_bytes`
     are sent at once, and the rest on `GetArchiveParts`.
     """
 

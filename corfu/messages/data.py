@@ -241,7 +241,7 @@ FILTER_STREAMS_MAX = 64
 READ_HEADS = 1
 """A `ReadFiltered` flag: entries of all streams pass, but only `streams` are needed in full.
 
-For other entries, the unit may send only `corfu.entry.head_of`, with the digest of that.
+For other entries, the unit may send only `corfu.formats.entry.head_of`, with the digest of that.
 """
 
 READ_BURST = 2
@@ -250,7 +250,7 @@ READ_BURST = 2
 
 @numbered(21, Role.READER)
 class ReadFiltered(Read, frozen=True):
-    """Client to tail unit: a `Read` that omits junk and entries that fail `corfu.filters`.
+    """Client to tail unit: a `Read` that omits junk and entries that fail `corfu.formats.filters`.
 
     The reply ends before the unit's first undecided offset, so no omitted offset is EMPTY. With
     `wait_ms`, the unit holds the request while there is nothing to return and `end` has not been

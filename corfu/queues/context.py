@@ -10,8 +10,8 @@ from datetime import datetime
 from typing import TYPE_CHECKING, NamedTuple
 
 from corfu.client.directory import checked_name
-from corfu.client.group_connection import GroupConnection
 from corfu.errors import ChangedError, UsageError
+from corfu.groups.group_connection import GroupConnection
 from corfu.messages import QUEUE_GROUP_SUFFIX
 from corfu.places import Edge, OnLost, Place, checked_integer
 from corfu.queues.jobs import JobBuffer, Outcomes

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable
 from typing import NamedTuple
 
-from corfu.client.dead_letters import dead_letter, dead_letter_without_contents
 from corfu.errors import UsageError
-from corfu.labels import NewRecord
+from corfu.formats.labels import NewRecord
+from corfu.groups.dead_letters import dead_letter, dead_letter_without_contents
 from corfu.runtime.loggers import LOG
 from corfu.stream_records import StreamRecord
 from corfu.types import Position

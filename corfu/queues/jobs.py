@@ -12,9 +12,9 @@ from contextlib import suppress
 
 from msgspec import Struct
 
-from corfu.client.reader_state import no_op
 from corfu.errors import UsageError
-from corfu.labels import Headers
+from corfu.formats.labels import Headers
+from corfu.groups.reader_state import no_op
 from corfu.policy_arguments import Duration, checked_delay
 from corfu.stream_records import StreamRecord
 from corfu.types import Position

@@ -11,8 +11,8 @@ from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager
 from typing import NamedTuple
 
-from corfu.client.assignment import HeartbeatPayload
-from corfu.client.reader_state import ORIGIN, no_op
+from corfu.groups.assignment import HeartbeatPayload
+from corfu.groups.reader_state import ORIGIN, no_op
 from corfu.messages import GroupHeartbeatReply, RangeCursor, SlotRange
 from corfu.queues.jobs import JobBuffer
 from corfu.types import Position

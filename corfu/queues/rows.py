@@ -11,7 +11,7 @@ import struct
 from collections.abc import Iterable
 
 from corfu.errors import WireError
-from corfu.labels import Headers
+from corfu.formats.labels import Headers
 from corfu.queues.state import QueueCursor, QueueState, QueueWrite, Unfinished
 from corfu.types import Offset, Position
 

@@ -7,7 +7,6 @@ from collections.abc import Awaitable, Callable, Iterable, Sequence
 from copy import copy
 from typing import TYPE_CHECKING, TypeVar
 
-from corfu.client.batch_options import RETRY_S_MAX, RETRY_S_MIN
 from corfu.errors import (
     AppendError,
     ArchiveFileError,
@@ -16,7 +15,8 @@ from corfu.errors import (
     OldReplicaError,
     UnavailableError,
 )
-from corfu.labels import NewRecord
+from corfu.formats.labels import NewRecord
+from corfu.groups.batch_options import RETRY_S_MAX, RETRY_S_MIN
 from corfu.messages import QUEUE_PREFIX, RangeCursor
 from corfu.places import OnLost
 from corfu.queues.ranges import (

@@ -9,9 +9,9 @@ import math
 from types import TracebackType
 from typing import TYPE_CHECKING, Self
 
-from corfu.client.group_connection import GroupConnection
-from corfu.client.heartbeat import ThreadSafeEvent
 from corfu.errors import AccessError, UnavailableError, UsageError
+from corfu.groups.group_connection import GroupConnection
+from corfu.groups.heartbeat import ThreadSafeEvent
 from corfu.member import Waker, start_position, wait_for_admission
 from corfu.queues.context import QueueOptions, WorkerContext, queue_group
 from corfu.queues.jobs import Job

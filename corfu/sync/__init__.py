@@ -21,8 +21,8 @@ import corfu.client.connecting
 import corfu.embedded.opening
 from corfu.addresses import GivenAddresses
 from corfu.client.settings import ClientSettings
-from corfu.compression import CodecName, Compression
 from corfu.config import LinkSettings
+from corfu.formats.compression import CodecName, Compression
 from corfu.keys import AccessKey
 from corfu.opening import Dictionary, Tracing
 from corfu.runtime.key_files import KeyFile

@@ -6,9 +6,9 @@ from collections.abc import Generator, Iterable
 from functools import partial
 from typing import TYPE_CHECKING
 
-from corfu.arrow import load_pyarrow, schema
 from corfu.log import Log
 from corfu.places import Edge, OnLost, Place, check_on_lost, checked_place
+from corfu.scans.arrow import load_pyarrow, schema
 from corfu.streams import checked_streams
 from corfu.sync.iterators import blocking
 from corfu.sync.thread import LogThread

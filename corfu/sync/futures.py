@@ -15,7 +15,7 @@ from collections.abc import Callable
 from concurrent.futures import Future, InvalidStateError
 from copy import copy
 
-from corfu.client.record_buffer import AnyBuffer
+from corfu.client.appends.record_buffer import AnyBuffer
 from corfu.types import Offset, Position
 
 _new_tuple = tuple.__new__

@@ -11,7 +11,7 @@ from collections.abc import AsyncGenerator, Generator, Iterable
 from itertools import chain
 from typing import Any, Generic, NoReturn, Self, TypeVar, cast
 
-from corfu.iterators import IdleTimeoutError, ResumableIterator, resumable
+from corfu.scans.iterators import IdleTimeoutError, ResumableIterator, resumable
 from corfu.sync.thread import LogThread
 
 T = TypeVar("T")

@@ -11,17 +11,17 @@ from datetime import datetime
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Literal, NoReturn, Self, TypeVar, overload
 
-from corfu.arrow import load_pyarrow
 from corfu.errors import UsageError
 from corfu.fastpath import native
+from corfu.formats.labels import NewRecord
 from corfu.guarded import GuardedStream
-from corfu.labels import NewRecord
 from corfu.log import EARLIEST, LATEST, Edge, Log, LogStats, OnLost, Place
 from corfu.member import OnSlots
 from corfu.places import checked_record
 from corfu.policy_arguments import Duration
 from corfu.read_batch import Batch
 from corfu.runtime.program import print_error
+from corfu.scans.arrow import load_pyarrow
 from corfu.streams import GivenHeaders, Stream, StreamRecord
 from corfu.sync.arrow import ArrowScan
 from corfu.sync.futures import SubmittedBatch

@@ -12,8 +12,8 @@ from contextlib import suppress
 from types import TracebackType
 from typing import Self
 
-from corfu.client.batch_options import BATCH_SIZE, BATCH_WAIT_S, BatchOptions
 from corfu.errors import NotAwaitedError
+from corfu.groups.batch_options import BATCH_SIZE, BATCH_WAIT_S, BatchOptions
 from corfu.member import BatchHandler, Member, RecordHandler, Worker
 from corfu.processing import Handler
 from corfu.streams import StreamRecord

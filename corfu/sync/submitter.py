@@ -16,8 +16,8 @@ from contextlib import suppress
 from functools import partial
 from types import ModuleType
 
-from corfu.client.packing import EARLIER_APPEND_FAILED, AnyRecord
-from corfu.client.record_buffer import AnyBuffer
+from corfu.client.appends.packing import EARLIER_APPEND_FAILED, AnyRecord
+from corfu.client.appends.record_buffer import AnyBuffer
 from corfu.errors import CorfuError, NotAppendedError
 from corfu.log import Log
 from corfu.runtime.program import print_error

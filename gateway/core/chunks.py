@@ -11,9 +11,9 @@ from typing import Generic, Protocol, TypeVar
 
 from corfu.backend import KEPT
 from corfu.client.log_client import LogClient
-from corfu.client.value import Value
 from corfu.errors import TrimmedError
-from corfu.filters import Filter
+from corfu.formats.filters import Filter
+from corfu.formats.value import Value
 from corfu.types import Offset, State, StreamId
 
 from .tasks import LOG

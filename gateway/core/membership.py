@@ -12,10 +12,10 @@ from collections.abc import Awaitable, Callable, Iterator
 from contextlib import suppress
 from itertools import count, groupby
 
-from corfu.client.assignment import HeartbeatPayload
-from corfu.client.heartbeat import HeartbeatLoop
 from corfu.client.log_client import LogClient
 from corfu.errors import UnavailableError, UsageError
+from corfu.groups.assignment import HeartbeatPayload
+from corfu.groups.heartbeat import HeartbeatLoop
 from corfu.messages import (
     CUT_OFF_SUFFIX,
     GATEWAYS_GROUP,

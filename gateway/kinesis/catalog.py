@@ -11,10 +11,10 @@ from collections.abc import Awaitable, Callable
 
 from corfu.backend import KEPT
 from corfu.client.log_client import LogClient
-from corfu.conditions import Condition
 from corfu.errors import ChangedError, UnavailableError
+from corfu.formats.conditions import Condition
+from corfu.formats.labels import new_record
 from corfu.gateway.core.tables import scan_table
-from corfu.labels import new_record
 from corfu.messages import GuardedInfo
 from corfu.places import OnLost
 from corfu.runtime.event_loop import background_task, retrieve_error

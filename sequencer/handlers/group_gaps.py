@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from corfu.filters import ALL_SLOTS
+from corfu.formats.filters import ALL_SLOTS
 from corfu.messages import GROUP_SLOTS, RangeCursor
 from corfu.sequencer.state.groups import OwnedRange
 from corfu.types import OFFSET_MAX, Offset, Range

@@ -16,14 +16,14 @@ from typing import NamedTuple
 
 from corfu.chain_span import ChainSpan, spans_of
 from corfu.config import PART_BYTES_MAX
-from corfu.filters import ALL_SLOTS, Filter, streams_in
+from corfu.formats.filters import ALL_SLOTS, Filter, streams_in
+from corfu.formats.stop_entry import stop_mark
 from corfu.messages import FILTER_STREAMS_MAX, Entries, Read, ReadFiltered
 from corfu.sequencer.handlers.group_gaps import SLOT_BITS, each_bit
 from corfu.sequencer.handlers.group_sessions import GroupSessions
 from corfu.sequencer.handlers.groups import REPORT_WAIT_S
 from corfu.sequencer.state.directory import Kind
 from corfu.sequencer.state.groups import consumer_groups
-from corfu.stop_entry import stop_mark
 from corfu.types import Offset, Range, State, StreamId
 
 from .context import RetryBackoff, TermContext

@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from corfu.config import ENTRY_BYTES_MAX, HELD_MAX, PART_BYTES_MAX
 from corfu.effects import Effect
-from corfu.filters import Filter
+from corfu.formats.filters import Filter
 from corfu.messages import (
     READ_BURST,
     READ_HEADS,

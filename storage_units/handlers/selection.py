@@ -10,11 +10,11 @@ from msgspec import Struct
 
 from corfu.config import ENTRY_BYTES_MAX, HELD_MAX, PART_BYTES_MAX
 from corfu.effects import Effect, Send, SendEncoded
-from corfu.filters import Filter, streams_in
+from corfu.formats.filters import Filter, streams_in
+from corfu.formats.stop_entry import stop_entry
 from corfu.journal.format import RECORD_HEADER_BYTES, Location, journal_name
 from corfu.messages import READ_BURST, Copy, Entries, Entry, Read, ReadFiltered
 from corfu.scheduler import Job
-from corfu.stop_entry import stop_entry
 from corfu.storage_units.storage.index import JUNK_NAME, StoredEntry, cell_location
 from corfu.types import JUNK_ID, OFFSET_MAX, Address, Digest, Offset, State
 

@@ -10,8 +10,8 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from corfu.config import ENTRY_BYTES_MAX
-from corfu.disk_reserve import reserve_of
 from corfu.effects import Effect, Send
+from corfu.formats.disk_reserve import reserve_of
 from corfu.messages import (
     Deliver,
     FanOutWrite,

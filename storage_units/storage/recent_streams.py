@@ -11,7 +11,7 @@ from collections import Counter
 from collections.abc import Iterable
 from itertools import islice
 
-from corfu.filters import Filter, streams_in
+from corfu.formats.filters import Filter, streams_in
 from corfu.types import Offset, RequestId
 
 _UNKNOWN_STREAMS = 2**32

@@ -11,7 +11,7 @@ from collections.abc import Iterable, Sequence
 from types import ModuleType
 
 from corfu.config import BLOCK_OFFSETS
-from corfu.disk_reserve import Reserve
+from corfu.formats.disk_reserve import Reserve
 from corfu.journal.format import (
     JournalRecord,
     Location,

@@ -10,9 +10,9 @@ from dataclasses import replace
 from corfu.embedded.folder import open_store
 from corfu.embedded.local_log import LocalLog
 from corfu.embedded.store import KIND_STATE, STATE, LocalStore
-from corfu.entry import decode_entry, encode_entry
-from corfu.entry_ids import ClientId
 from corfu.errors import CorruptionError, UsageError
+from corfu.formats.entry import decode_entry, encode_entry
+from corfu.formats.entry_ids import ClientId
 from corfu.journal.format import (
     RECORD_MAGIC,
     JournalSettings,

@@ -13,13 +13,13 @@ from types import SimpleNamespace
 from typing import Any, cast
 
 from corfu.chain_span import spans_of
-from corfu.client.chain_reader import ChainReader, Retry
+from corfu.client.appends.packing import Call, GrantedToken, OutgoingEntry, encode_calls
+from corfu.client.appends.write import Inconclusive, WriteOutcome, Writer, ask_fill
 from corfu.client.cluster import Cluster
-from corfu.client.packing import Call, GrantedToken, OutgoingEntry, encode_calls
+from corfu.client.reads.chain_reader import ChainReader, Retry
 from corfu.client.settings import ClientSettings
-from corfu.client.write import Inconclusive, WriteOutcome, Writer, ask_fill
-from corfu.compression import Compression, EntryCodec
 from corfu.errors import AppendError
+from corfu.formats.compression import Compression, EntryCodec
 from corfu.layout import Layout, Unit
 from corfu.messages import FanOutWrite, Message, NotWritten, Offer, Sealed, Stored
 from corfu.ports import UnansweredError

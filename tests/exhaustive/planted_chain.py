@@ -7,9 +7,9 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from corfu.client import write as write_module
+from corfu.client.appends import write as write_module
+from corfu.client.appends.write import Inconclusive, WriteOutcome
 from corfu.client.cluster import Cluster
-from corfu.client.write import Inconclusive, WriteOutcome
 from corfu.effects import Effect, Send
 from corfu.messages import (
     FanOutWrite,

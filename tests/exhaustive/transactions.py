@@ -15,6 +15,7 @@ from typing import NamedTuple
 from msgspec import msgpack
 from msgspec.structs import replace
 
+from corfu.formats.labels import BATCH_COPY, BATCH_JOINS, BATCH_TRANSACTIONAL, SLOTS
 from corfu.gateway.kafka import messages as m
 from corfu.gateway.kafka.broker.broker import FencedError
 from corfu.gateway.kafka.broker.commit_copier import next_copies
@@ -37,7 +38,6 @@ from corfu.gateway.kafka.state.transactions import (
     TransactionPhase,
     Transactions,
 )
-from corfu.labels import BATCH_COPY, BATCH_JOINS, BATCH_TRANSACTIONAL, SLOTS
 from tests.unit.gateway.kafka.transaction_harness import (
     GROUP,
     NAME,

@@ -11,27 +11,18 @@ from itertools import pairwise
 from xxhash import xxh3_64_intdigest
 
 from corfu import codec, schema
-from corfu.batches import BadBatchError, Codec, check_batch, make_batch, open_batch
-from corfu.compression import Compression, EntryCodec, MissingCodec
 from corfu.config import ENTRY_BYTES_MAX
-from corfu.entry import (
+from corfu.errors import CorruptionError, WireError
+from corfu.formats.batches import BadBatchError, Codec, check_batch, make_batch, open_batch
+from corfu.formats.compression import Compression, EntryCodec, MissingCodec
+from corfu.formats.entry import (
     CODEC_ZSTD_DICTIONARY,
     decode_entry,
     encode_entry,
     headers_of,
     uncompressed_bytes,
 )
-from corfu.errors import CorruptionError, WireError
-from corfu.journal.format import (
-    RECORD_HEADER_BYTES,
-    SECTOR_BYTES,
-    JournalRecord,
-    body_of,
-    decode_record_header,
-    encode_record,
-)
-from corfu.journal.scan import scan_file
-from corfu.labels import (
+from corfu.formats.labels import (
     HEADERS_BYTES_MAX,
     NO_STREAM,
     Label,
@@ -42,6 +33,15 @@ from corfu.labels import (
     only_stream_of,
     summary_of,
 )
+from corfu.journal.format import (
+    RECORD_HEADER_BYTES,
+    SECTOR_BYTES,
+    JournalRecord,
+    body_of,
+    decode_record_header,
+    encode_record,
+)
+from corfu.journal.scan import scan_file
 from corfu.layout import Layout, problems
 from corfu.link import Link
 from corfu.messages import (

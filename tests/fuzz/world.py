@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import random
 
-from corfu.entry import encode_entry
+from corfu.formats.entry import encode_entry
 from corfu.layout import Segment
 from corfu.sequencer.state import model as state
 from corfu.storage_units.storage.index import entry_digest

@@ -6,7 +6,7 @@ import random
 import pytest
 
 import corfu
-from corfu.large import LARGE_BYTES_MAX
+from corfu.formats.large import LARGE_BYTES_MAX
 from tests.integration.running import complaint, output_of, small_cluster
 from tests.integration.running import corfu as command
 

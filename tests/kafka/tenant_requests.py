@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 from msgspec import Struct
 
-from corfu.batches import make_batch
+from corfu.formats.batches import make_batch
 from corfu.gateway.kafka import messages as m
 from corfu.gateway.kafka.authorization import DENIED
 from corfu.gateway.kafka.state.errors import Code

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from corfu.client import write
-from corfu.client.chain_reader import ChainReader
+from corfu.client.appends import write
+from corfu.client.reads.chain_reader import ChainReader
 from corfu.storage_units.handlers import fills, writes
 from corfu.storage_units.handlers.fills import FillHandler
 from corfu.storage_units.handlers.reads import BaseReadHandler

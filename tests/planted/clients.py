@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from corfu.client import write
-from corfu.client.append import Appender
-from corfu.client.read import Reader
-from corfu.client.tokens import TokenFetcher
-from corfu.client.write import Writer
+from corfu.client.appends import write
+from corfu.client.appends.append import Appender
+from corfu.client.appends.tokens import TokenFetcher
+from corfu.client.appends.write import Writer
+from corfu.client.reads.read import Reader
 from corfu.tools.lab.sim.network import NetworkSettings
 
 from .bug import LOSSY, NEVER_S, Bug, sim_options

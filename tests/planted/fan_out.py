@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from corfu.client import write
+from corfu.client.appends import write
 from corfu.client.settings import ClientSettings
 from corfu.sequencer.handlers.tokens import RelayHandler
 from corfu.sequencer.settings import SequencerSettings

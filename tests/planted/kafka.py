@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from corfu import labels
+from corfu.formats import labels
 from corfu.gateway.kafka.broker import trim_limit, upgrade
 from corfu.gateway.kafka.broker.broker import Broker
 from corfu.gateway.kafka.broker.read_cache import ReadCache

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from corfu.client.internal_streams import InternalEntryFilter
-from corfu.client.large_writer import LargeWriter
+from corfu.client.appends.large_writer import LargeWriter
+from corfu.client.reads.internal_streams import InternalEntryFilter
 from corfu.client.settings import ClientSettings
 
 from .bug import LOSSY, NEVER_S, Bug, sim_options

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from corfu.client.assignment import Assignment
-from corfu.client.filtered import _SegmentScan
+from corfu.client.reads.filtered import _SegmentScan
+from corfu.groups.assignment import Assignment
 from corfu.sequencer.handlers.group_coordinator import GroupCoordinator
 from corfu.sequencer.handlers.groups import ConsumerGroupHandler
 from corfu.sequencer.state.groups import RangeUpdate

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 from corfu import guarded
+from corfu.client.appends.tokens import TokenFetcher
+from corfu.client.appends.write import Writer
 from corfu.client.guarded_directory import GuardedDirectory
 from corfu.client.settings import ClientSettings
-from corfu.client.tokens import TokenFetcher
-from corfu.client.write import Writer
-from corfu.conditions import Condition
+from corfu.formats.conditions import Condition
 from corfu.member import Worker
 from corfu.processing import Processor
 from corfu.sequencer.handlers.conditions import WriteMarks

@@ -17,7 +17,7 @@ known reasons are:
 
 from __future__ import annotations
 
-from corfu.client.relay import RelayWriter
+from corfu.client.appends.relay import RelayWriter
 from corfu.sequencer.leader.reconfiguration import Reconfigurator
 from corfu.sequencer.leader.repair import Rebuilder
 from corfu.sequencer.leader.term import EpochRunner

@@ -3,8 +3,8 @@
 import asyncio
 from dataclasses import replace
 
+from corfu.formats.labels import SLOTS
 from corfu.gateway.kafka import messages as m
-from corfu.labels import SLOTS
 from corfu.tools.lab.sim.gateways import GatewayHost
 from corfu.tools.lab.sim.options import Options
 from corfu.tools.lab.sim.world import World

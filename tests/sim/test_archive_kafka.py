@@ -5,9 +5,16 @@ import struct
 
 import pytest
 
-from corfu.batches import BATCH_HEAD_BYTES, Codec, _read_bytes, _read_varint, make_batch, open_batch
 from corfu.client.trim_holds import release_trim_limit
 from corfu.errors import UsageError
+from corfu.formats.batches import (
+    BATCH_HEAD_BYTES,
+    Codec,
+    _read_bytes,
+    _read_varint,
+    make_batch,
+    open_batch,
+)
 from corfu.gateway.kafka import messages as m
 from corfu.gateway.kafka.broker.recovery import BrokerSettings
 from corfu.gateway.kafka.state.errors import Code

@@ -7,10 +7,10 @@ from unittest.mock import patch
 
 import pytest
 
-from corfu.archive_results import FileChunk, decode_result, encode_result
 from corfu.archiver.compaction import Compaction
 from corfu.client.settings import ClientSettings
 from corfu.errors import TrimmedError, WireError
+from corfu.formats.archive_results import FileChunk, decode_result, encode_result
 from corfu.places import LATEST
 from corfu.sequencer.state.directory import Directory
 from corfu.sequencer.state.retention import OffsetAges

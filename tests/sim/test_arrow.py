@@ -7,13 +7,14 @@ from datetime import UTC, datetime
 import pytest
 
 import corfu
-from corfu import batches, columns
-from corfu.batches import Codec, encode_batches, make_batch
-from corfu.labels import BatchLabel
+from corfu.formats import batches
+from corfu.formats.batches import Codec, encode_batches, make_batch
+from corfu.formats.labels import BatchLabel
+from corfu.scans import columns
 from tests.sim.test_kafka_records import mixed, scanned
 from tests.sim.test_member import produce, simulated
 from tests.unit.corfu.batching import RECORDS, entry_of
-from tests.unit.corfu.test_arrow import row_of, rows
+from tests.unit.corfu.scans.test_arrow import row_of, rows
 
 
 @simulated

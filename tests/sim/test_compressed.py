@@ -8,8 +8,8 @@ from dataclasses import replace
 import pytest
 from msgspec import structs
 
-from corfu import compression
-from corfu.compression import CodecName, Compression
+from corfu.formats import compression
+from corfu.formats.compression import CodecName, Compression
 from corfu.tools.lab.sim.draw import draw
 from corfu.tools.lab.sim.seed import simulate
 from tests.size import sized

@@ -4,9 +4,9 @@ import base64
 
 import pytest
 
-from corfu.batches import Codec
-from corfu.entry import encode_entry
 from corfu.errors import UnknownStreamError
+from corfu.formats.batches import Codec
+from corfu.formats.entry import encode_entry
 from corfu.tools.console import search
 from corfu.tools.console.records import record_value, records_json
 from tests.sim.test_kafka_records import mixed

@@ -9,8 +9,8 @@ from contextlib import suppress
 import pytest
 
 from corfu.client.settings import ClientSettings
-from corfu.entry import headers_of
 from corfu.errors import UnavailableError
+from corfu.formats.entry import headers_of
 from corfu.journal.format import journal_name
 from corfu.ports import UnansweredError
 from corfu.storage_units.settings import UnitSettings

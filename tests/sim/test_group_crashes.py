@@ -4,8 +4,8 @@ import asyncio
 
 import pytest
 
-from corfu.client import dead_letters, isolation
 from corfu.errors import UsageError
+from corfu.groups import dead_letters, isolation
 from corfu.streams import StreamRecord
 from corfu.types import Position
 from tests.sim.test_member import join, produce, simulated

@@ -7,7 +7,7 @@ from itertools import count
 
 import pytest
 
-from corfu.client import assignment, reader_state
+from corfu.groups import assignment, reader_state
 from corfu.sequencer.handlers import group_coordinator
 from corfu.sequencer.state.directory import Directory
 from corfu.tools.lab.sim.draw import draw

@@ -8,8 +8,8 @@ from contextlib import suppress
 import pytest
 from msgspec.structs import replace
 
-from corfu.client.heartbeat import HeartbeatLoop
-from corfu.labels import slot_of
+from corfu.formats.labels import slot_of
+from corfu.groups.heartbeat import HeartbeatLoop
 from corfu.messages import (
     EXTENDED_NUMBER_MIN,
     GroupHeartbeatReply,

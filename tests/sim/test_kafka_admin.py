@@ -6,7 +6,7 @@ from collections import Counter
 import pytest
 from aiokafka.partitioner import murmur2
 
-from corfu.batches import make_batch, open_batch
+from corfu.formats.batches import make_batch, open_batch
 from corfu.gateway.kafka import messages as m
 from corfu.gateway.kafka.handlers.config_defs import ConfigResourceType, TopicDefaults
 from corfu.gateway.kafka.state.errors import Code

@@ -6,9 +6,10 @@ from itertools import accumulate
 
 import pytest
 
-from corfu.client.value import Value
-from corfu.entry import encode_entry
 from corfu.errors import AppendUnknownError, ConflictError, UsageError
+from corfu.formats.entry import encode_entry
+from corfu.formats.labels import SLOTS, BatchLabel, Label, encode_headers
+from corfu.formats.value import Value
 from corfu.gateway.kafka.broker.broker import Broker, FencedError
 from corfu.gateway.kafka.broker.recovery import BrokerSettings
 from corfu.gateway.kafka.broker.replay import StateReplayer
@@ -22,7 +23,6 @@ from corfu.gateway.kafka.state.commands import ConfigureTopic, RaiseLevel, encod
 from corfu.gateway.kafka.state.errors import Code, NewerFormatError, RefusedError
 from corfu.gateway.kafka.state.levels import LATEST_LEVEL
 from corfu.gateway.kafka.state.topics import PARTITIONS_MAX
-from corfu.labels import SLOTS, BatchLabel, Label, encode_headers
 from corfu.messages import KeyHash, Shape
 from corfu.sequencer.settings import SequencerSettings
 from corfu.tools.lab.sim.disk_worker import DiskLatency

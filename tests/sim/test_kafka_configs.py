@@ -2,12 +2,12 @@
 
 import pytest
 
+from corfu.formats.large import LARGE_BYTES_MAX
 from corfu.gateway.kafka import messages as m
 from corfu.gateway.kafka.broker.topics import RESERVED_TOPICS
 from corfu.gateway.kafka.handlers.config_defs import TOPIC_DEFS, ConfigResourceType, ConfigSource
 from corfu.gateway.kafka.state.commands import ConfigureTopic
 from corfu.gateway.kafka.state.errors import Code
-from corfu.large import LARGE_BYTES_MAX
 from tests.sim.gateways import scenario_test
 from tests.sim.test_kafka_admin import SET, New, about, alter, codes, configs, names
 

@@ -5,8 +5,8 @@ import struct
 
 import pytest
 
-from corfu.batches import make_batch
 from corfu.errors import UnavailableError
+from corfu.formats.batches import make_batch
 from corfu.gateway.kafka import messages as m
 from corfu.gateway.kafka.broker.monitor import group_statuses
 from corfu.gateway.kafka.broker.recovery import BrokerSettings

@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from corfu.batches import make_batch
+from corfu.formats.batches import make_batch
 from corfu.gateway.kafka import messages as m
 from corfu.gateway.kafka.broker.recovery import BrokerSettings
 from corfu.gateway.kafka.broker.upgrade import raise_level

@@ -5,15 +5,15 @@ import asyncio
 import pytest
 from msgspec.structs import replace
 
-from corfu.batches import BATCH_BYTES_MAX, make_batch
-from corfu.client.value import Value
-from corfu.entry import encode_entry
 from corfu.errors import UsageError
+from corfu.formats.batches import BATCH_BYTES_MAX, make_batch
+from corfu.formats.entry import encode_entry
+from corfu.formats.labels import Label, encode_headers
+from corfu.formats.large import LARGE_BYTES_MAX, LargeAppend, is_main, parts_of
+from corfu.formats.value import Value
 from corfu.gateway.kafka.broker.recovery import BrokerSettings
 from corfu.gateway.kafka.broker.upgrade import raise_level
 from corfu.gateway.kafka.state import partitions
-from corfu.labels import Label, encode_headers
-from corfu.large import LARGE_BYTES_MAX, LargeAppend, is_main, parts_of
 from corfu.types import State
 from tests.sim import test_kafka_transactions as transactions
 from tests.sim.gateways import OPTIONS, scenario_test

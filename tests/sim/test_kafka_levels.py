@@ -6,9 +6,10 @@ import random
 import pytest
 
 from corfu.client.gateway_level import POINTER_CELL, check_large_allowed, gateway_level
-from corfu.compression import Compression, EntryCodec
-from corfu.entry import encode_entry
 from corfu.errors import UsageError
+from corfu.formats.compression import Compression, EntryCodec
+from corfu.formats.entry import encode_entry
+from corfu.formats.labels import Label, encode_headers
 from corfu.gateway.core.membership import GatewayMembership
 from corfu.gateway.kafka.broker.checkpoints import CheckpointStore, request_deadline
 from corfu.gateway.kafka.broker.recovery import BrokerSettings
@@ -16,7 +17,6 @@ from corfu.gateway.kafka.broker.upgrade import OldGatewaysError, raise_level
 from corfu.gateway.kafka.state.commands import CommandChunk, DeleteTopic, RaiseLevel, encode_command
 from corfu.gateway.kafka.state.errors import NewerFormatError
 from corfu.gateway.kafka.state.levels import LATEST_LEVEL, member_label, parse_label
-from corfu.labels import Label, encode_headers
 from corfu.messages import MEMBER_LABEL_MAX, Cell
 from tests.sim.gateways import Scenario, scenario_test
 from tests.sim.harness import play

@@ -6,8 +6,8 @@ import random
 import pytest
 from scramp import ScramClient
 
-from corfu.batches import make_batch
 from corfu.errors import AccessError
+from corfu.formats.batches import make_batch
 from corfu.gateway.core.access import POLL_EVERY_S
 from corfu.gateway.kafka import messages as m
 from corfu.gateway.kafka.state.errors import Code

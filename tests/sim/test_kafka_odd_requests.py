@@ -9,7 +9,7 @@ from collections.abc import Sequence
 import pytest
 from msgspec import Struct
 
-from corfu.batches import make_batch
+from corfu.formats.batches import make_batch
 from corfu.gateway.kafka import messages as m
 from corfu.gateway.kafka import wire
 from tests.sim.gateways import Scenario

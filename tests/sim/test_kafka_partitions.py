@@ -9,9 +9,10 @@ import pytest
 from aiokafka.record.memory_records import MemoryRecords
 from msgspec.structs import replace
 
-from corfu.batches import BATCH_BYTES_MAX, Codec, make_batch
-from corfu.client.value import Value
-from corfu.compression import Compression
+from corfu.formats.batches import BATCH_BYTES_MAX, Codec, make_batch
+from corfu.formats.compression import Compression
+from corfu.formats.labels import partition_of, slot_of
+from corfu.formats.value import Value
 from corfu.gateway.kafka import messages as m
 from corfu.gateway.kafka.broker import read_cache as cache
 from corfu.gateway.kafka.broker.recovery import BrokerSettings
@@ -20,7 +21,6 @@ from corfu.gateway.kafka.handlers import fetch as fetching
 from corfu.gateway.kafka.handlers.offsets import EARLIEST, LATEST, MAX_TIMESTAMP
 from corfu.gateway.kafka.state import partitions
 from corfu.gateway.kafka.state.errors import Code
-from corfu.labels import partition_of, slot_of
 from corfu.types import State
 from tests.sim.gateways import OPTIONS, scenario_test
 

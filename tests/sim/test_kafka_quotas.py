@@ -6,7 +6,7 @@ import os
 import pytest
 from msgspec.structs import replace
 
-from corfu.batches import Codec
+from corfu.formats.batches import Codec
 from corfu.gateway.core.quotas import EXPANSION_MAX, REQUEST_BYTES_MIN
 from corfu.gateway.kafka import messages as m
 from corfu.gateway.kafka.broker.usage_report import REPORT_EVERY_S

@@ -9,10 +9,11 @@ import pytest
 from aiokafka.partitioner import DefaultPartitioner
 
 import corfu
-from corfu import Position, batches, stream_records
-from corfu.batches import Codec
+from corfu import Position, stream_records
 from corfu.errors import ConflictError
-from corfu.labels import partition_of, slot_of
+from corfu.formats import batches
+from corfu.formats.batches import Codec
+from corfu.formats.labels import partition_of, slot_of
 from corfu.messages import KeyHash, Shape, SlotMapping
 from corfu.tools.console.records import records_json
 from tests.sim.test_member import join, produce, rest, simulated

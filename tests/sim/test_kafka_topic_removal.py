@@ -8,15 +8,15 @@ from msgspec import structs
 
 from corfu.client.directory import SHAPES_EVERY_S
 from corfu.client.stream_listing import StreamListing
-from corfu.entry import encode_entry
 from corfu.errors import UnknownStreamError
+from corfu.formats.entry import encode_entry
+from corfu.formats.labels import Label, encode_headers
 from corfu.gateway.kafka import messages as m
 from corfu.gateway.kafka.broker.recovery import BrokerSettings
 from corfu.gateway.kafka.broker.stream_removal import remove_streams
 from corfu.gateway.kafka.broker.topics import create_topic, delete_topic
 from corfu.gateway.kafka.state.commands import BeginStreamRemoval, RaiseLevel
 from corfu.gateway.kafka.state.model import GatewayState
-from corfu.labels import Label, encode_headers
 from corfu.messages import (
     GATEWAYS_VERSION,
     NAMES_PER_MESSAGE_MAX,

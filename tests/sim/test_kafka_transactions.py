@@ -5,14 +5,14 @@ import asyncio
 import pytest
 from msgspec.structs import replace
 
-from corfu.entry import encode_entry
+from corfu.formats.entry import encode_entry
+from corfu.formats.labels import batch_labels, encode_batch_headers
 from corfu.gateway.kafka import messages as m
 from corfu.gateway.kafka.broker import commit_copier as copies
 from corfu.gateway.kafka.broker.commit_copier import CommitCopier
 from corfu.gateway.kafka.handlers import transactions as transaction_handler
 from corfu.gateway.kafka.state import transactions
 from corfu.gateway.kafka.state.errors import Code
-from corfu.labels import batch_labels, encode_batch_headers
 from corfu.tools.lab.sim.kafka_clients import Client, Observations
 from corfu.tools.lab.sim.kafka_transactions import (
     TOPIC,

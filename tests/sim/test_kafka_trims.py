@@ -6,9 +6,9 @@ from contextlib import suppress
 
 import pytest
 
-from corfu.batches import make_batch
 from corfu.client.trim_holds import read_trim_holds, release_compacted_topics, release_trim_limit
 from corfu.errors import AppendError, NotAppendedError, TrimHeldError, UsageError
+from corfu.formats.batches import make_batch
 from corfu.gateway.kafka import messages as m
 from corfu.gateway.kafka.broker.commit_copier import CommitCopier, next_copies
 from corfu.gateway.kafka.broker.trim_limit import TrimLimitPublisher

@@ -4,8 +4,8 @@ import asyncio
 
 import pytest
 
-from corfu import batches
-from corfu.batches import Codec, make_batch
+from corfu.formats import batches
+from corfu.formats.batches import Codec, make_batch
 from corfu.gateway.kafka import messages as m
 from corfu.gateway.kafka.broker.read_cache import ReadCache
 from corfu.gateway.kafka.handlers.configs import CONFIGS_MAX

@@ -6,8 +6,8 @@ import hashlib
 import cbor2
 import pytest
 
-from corfu.client.value import Value
 from corfu.errors import TrimmedError
+from corfu.formats.value import Value
 from corfu.gateway.core.chunks import CACHE_S
 from corfu.types import State
 from tests.sim.kinesis import CBOR, HALF, JSON, Client, arn, data_of, kinesis_test, shard

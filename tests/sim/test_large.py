@@ -12,12 +12,12 @@ import corfu
 from corfu import Position
 from corfu.client.gateway_level import POINTER_CELL
 from corfu.client.settings import ClientSettings
-from corfu.client.value import Value
-from corfu.compression import Compression
-from corfu.entry import RECORD_BYTES_MAX
 from corfu.errors import ConflictError, LostError, NotAppendedError, UsageError
-from corfu.labels import Label, encode_headers
-from corfu.large import LARGE_BYTES_MAX, LargeAppend, is_main, is_part, parts_of
+from corfu.formats.compression import Compression
+from corfu.formats.entry import RECORD_BYTES_MAX
+from corfu.formats.labels import Label, encode_headers
+from corfu.formats.large import LARGE_BYTES_MAX, LargeAppend, is_main, is_part, parts_of
+from corfu.formats.value import Value
 from corfu.messages import Cell
 from corfu.tools.lab.sim.network import NetworkSettings
 from corfu.types import State

@@ -7,9 +7,9 @@ import random
 
 import pytest
 
-from corfu.entry import encode_entry, headers_of
 from corfu.errors import AppendError
 from corfu.fastpath import native
+from corfu.formats.entry import encode_entry, headers_of
 from corfu.link.sender import Sender
 from corfu.storage_units.settings import UnitSettings
 from corfu.tools.lab.sim.network import NetworkSettings

@@ -2,7 +2,7 @@
 
 import pytest
 
-from corfu.client.filtered_pipeline import ReadPipeline
+from corfu.client.reads.filtered_pipeline import ReadPipeline
 from corfu.client.settings import ClientSettings
 from tests.planted.bug import LOSSY, sim_options
 from tests.sim.harness import passing_run

@@ -9,6 +9,7 @@ from typing import NamedTuple
 import pytest
 
 from corfu.errors import ConflictError
+from corfu.formats.large import LARGE_RECORDS_MAX
 from corfu.gateway.core.chunks import CACHE_S
 from corfu.gateway.pulsar.delivery import backlog, stored_queue, subscription
 from corfu.gateway.pulsar.protocol.compression import CompressionType
@@ -27,7 +28,6 @@ from corfu.gateway.pulsar.service import PulsarTopicSettings
 from corfu.gateway.pulsar.topics import batch_cache, batches
 from corfu.gateway.pulsar.topics.entries import rows_bytes
 from corfu.gateway.pulsar.topics.key_shared import HASHES, key_hash
-from corfu.large import LARGE_RECORDS_MAX
 from corfu.queues import state as queue_state
 from corfu.queues.rows import due_header, load_queues
 from corfu.tools.lab.sim.pulsar_clients import payloads_of

@@ -8,6 +8,7 @@ import sys
 
 import pytest
 
+from corfu.formats.origins import origins_of
 from corfu.gateway.kafka.broker.recovery import BrokerSettings
 from corfu.gateway.pulsar.handlers import producers
 from corfu.gateway.pulsar.protocol.errors import ServerError
@@ -16,7 +17,6 @@ from corfu.gateway.pulsar.protocol.names import parse_topic
 from corfu.gateway.pulsar.protocol.wire import AccessMode, Command
 from corfu.gateway.pulsar.service import PulsarTopicSettings
 from corfu.gateway.pulsar.topics.catalog import NamespaceRow
-from corfu.origins import origins_of
 from corfu.tools.lab.sim.features import draw_with_features
 from corfu.tools.lab.sim.pulsar_clients import Sent, batch_body
 from corfu.tools.lab.sim.pulsar_hosts import PulsarHost

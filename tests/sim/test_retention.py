@@ -8,8 +8,8 @@ import random
 import pytest
 from msgspec.structs import replace
 
-from corfu.entry import encode_entry
 from corfu.errors import TrimmedError, UsageError
+from corfu.formats.entry import encode_entry
 from corfu.messages import Retention, SetRetention
 from tests.sim.cluster import OPTIONS, ClusterScenario, cluster_test
 from tests.size import sized

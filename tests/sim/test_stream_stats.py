@@ -5,13 +5,13 @@ import sys
 
 import pytest
 
-from corfu import batches
 from corfu.backend import Edges
-from corfu.batches import Codec
-from corfu.client.value import Value
-from corfu.compression import Compression, EntryCodec
-from corfu.entry import ENTRY_HEAD_BYTES, RECORD_LENGTH_BYTES, encode_entry
-from corfu.labels import Label, encode_headers
+from corfu.formats import batches
+from corfu.formats.batches import Codec
+from corfu.formats.compression import Compression, EntryCodec
+from corfu.formats.entry import ENTRY_HEAD_BYTES, RECORD_LENGTH_BYTES, encode_entry
+from corfu.formats.labels import Label, encode_headers
+from corfu.formats.value import Value
 from corfu.tools.cli.stream_stats import UNLIMITED, ReadBudget, StreamMeter
 from corfu.types import State
 from tests.sim.test_large import KEY, run_large

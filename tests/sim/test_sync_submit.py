@@ -8,9 +8,9 @@ import random
 import pytest
 
 from corfu.client.settings import ClientSettings
-from corfu.compression import Compression
 from corfu.errors import NotAppendedError
 from corfu.fastpath import native
+from corfu.formats.compression import Compression
 from tests.sim.test_filtered import run
 from tests.size import sized
 from tests.submitting import Submitting

@@ -9,10 +9,10 @@ from msgspec import msgpack
 from msgspec.structs import replace
 
 from corfu.backend import ScanRules, TombstoneCheck
-from corfu.client.chain_reader import EvictedError
+from corfu.client.reads.chain_reader import EvictedError
 from corfu.client.settings import ClientSettings
-from corfu.client.value import Value
 from corfu.errors import MissedTombstoneError
+from corfu.formats.value import Value
 from corfu.messages import DONE_PREFIX, CreateGuarded, GuardedKind, OpenGroup
 from corfu.sequencer.state import policies
 from corfu.tools.lab.sim.features import draw_with_features

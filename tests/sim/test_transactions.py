@@ -7,8 +7,8 @@ import pytest
 from msgspec.structs import replace
 
 import corfu
-from corfu import conditions
 from corfu.errors import ChangedError, TooLargeError, TrimmedError, UsageError
+from corfu.formats import conditions
 from corfu.gateway.kafka import messages as m
 from corfu.gateway.kafka.broker.recovery import BrokerSettings
 from corfu.messages import GROUP_SLOTS, GroupRefused, RangeCursor, ResetGroup

@@ -6,11 +6,12 @@ from contextlib import aclosing
 import pytest
 
 import corfu
-from corfu import Position, whole_log
-from corfu.batches import Codec
-from corfu.entry import encode_entry
-from corfu.labels import Label, encode_headers
+from corfu import Position
+from corfu.formats.batches import Codec
+from corfu.formats.entry import encode_entry
+from corfu.formats.labels import Label, encode_headers
 from corfu.messages import COMMANDS_STREAM
+from corfu.scans import whole_log
 from corfu.tools.cli.reading import last_place
 from tests.sim.gateways import scenario_test
 from tests.sim.test_kafka_transactions import started

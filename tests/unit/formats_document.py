@@ -9,11 +9,11 @@ import re
 from pathlib import Path
 from typing import Any
 
-import corfu.entry
+import corfu.formats.entry
+import corfu.formats.labels
 import corfu.goals
 import corfu.journal.format
 import corfu.journal.state
-import corfu.labels
 import corfu.layout
 import corfu.link.control
 import corfu.messages
@@ -50,9 +50,9 @@ BLOCKS: dict[tuple[str, str], str] = {
 MODULES = (
     corfu.rights,
     corfu.codec,
-    corfu.entry,
+    corfu.formats.entry,
     corfu.goals,
-    corfu.labels,
+    corfu.formats.labels,
     corfu.layout,
     corfu.journal.format,
     corfu.journal.state,

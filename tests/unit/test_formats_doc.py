@@ -9,7 +9,7 @@ import pytest
 from xxhash import xxh3_64_intdigest
 
 import corfu.embedded.folder
-import corfu.entry
+import corfu.formats.entry
 import corfu.journal.format
 import corfu.layout
 import corfu.link.control
@@ -21,15 +21,15 @@ import corfu.storage_units.storage.index_file
 import corfu.storage_units.storage.records
 import corfu.types
 from corfu import codec, schema
-from corfu.batches import check_batch, encode_batches, open_batch
-from corfu.compression import CodecName, Compression, EntryCodec
 from corfu.config import LinkSettings
 from corfu.embedded.group_file import StoredGroup, encode_groups, read_groups
 from corfu.embedded.names import StoredNames, encode_names, read_names
+from corfu.formats.batches import check_batch, encode_batches, open_batch
+from corfu.formats.compression import CodecName, Compression, EntryCodec
+from corfu.formats.labels import batch_labels
 from corfu.journal.execute import execute_all
 from corfu.journal.recovery import create
 from corfu.journal.scan import scan_file
-from corfu.labels import batch_labels
 from corfu.link.core import Link
 from corfu.messages import Message
 from corfu.sequencer.paxos import storage
@@ -129,8 +129,8 @@ def test_bodies_examples_of_every_data_message_agree() -> None:
 
 def test_entry_example_agrees() -> None:
     body = value_of("entry")
-    assert corfu.entry.encode_entry(body.records, body.timestamp_us) == hex_of("entry")
-    assert corfu.entry.decode_entry(hex_of("entry")) == body
+    assert corfu.formats.entry.encode_entry(body.records, body.timestamp_us) == hex_of("entry")
+    assert corfu.formats.entry.decode_entry(hex_of("entry")) == body
 
 
 @pytest.mark.parametrize("codec", ["zstd", "lz4"])
@@ -148,7 +148,7 @@ def test_labels_example_agrees() -> None:
     labels, data = value_of("entry-labels"), hex_of("entry-labels")
     codec = EntryCodec(Compression())
     body = codec.decode(data)
-    assert isinstance(body, corfu.entry.EntryBody)
+    assert isinstance(body, corfu.formats.entry.EntryBody)
     assert body.records == (b"add tea", b"", b"paid")
     assert codec.decode_labels(data) == labels
     assert codec.encode_labelled(body.records, body.timestamp_us, labels) == data
@@ -156,11 +156,11 @@ def test_labels_example_agrees() -> None:
 
 def test_batches_example_agrees() -> None:
     labels, data = value_of("entry-batches"), hex_of("entry-batches")
-    body = corfu.entry.decode_entry(data)
+    body = corfu.formats.entry.decode_entry(data)
     (batch,) = body.records
     assert check_batch(batch).sequence == 40
     assert open_batch(batch) == [(b"k", b"tea", (("h", None),), 1000), (None, None, (), 1001)]
-    assert batch_labels(corfu.entry.headers_of(data)) == labels
+    assert batch_labels(corfu.formats.entry.headers_of(data)) == labels
     assert encode_batches([batch], labels, body.timestamp_us) == data
 
 

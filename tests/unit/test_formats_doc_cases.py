@@ -6,8 +6,8 @@ import cbor2
 import pytest
 
 from corfu import codec, schema
-from corfu.entry import decode_entry, encode_entry
 from corfu.errors import WireError
+from corfu.formats.entry import decode_entry, encode_entry
 from corfu.journal.execute import execute_all
 from corfu.journal.format import JournalRecord, JournalSettings, record_bytes
 from corfu.journal.planner import Journal

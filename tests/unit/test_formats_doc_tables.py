@@ -13,13 +13,13 @@ from typing import Any
 
 import pytest
 
-import corfu.archived_entry
 import corfu.archiver.identity
 import corfu.embedded.folder
 import corfu.embedded.group_file
 import corfu.embedded.names
 import corfu.embedded.store
-import corfu.entry
+import corfu.formats.archived_entry
+import corfu.formats.entry
 import corfu.goals
 import corfu.journal.format
 import corfu.journal.state
@@ -47,8 +47,8 @@ LAYOUTS: dict[str, tuple[struct.Struct, ...]] = {
     "Frame header": (codec._HEAD, codec._DIGEST),
     "FragmentProbe": (corfu.link.control._PROBE,),
     "FragmentAck": (corfu.link.control._ACK,),
-    "Entry": (corfu.entry._HEAD,),
-    "Compressed entry": (corfu.entry._EXPANDED_DICTIONARY,),
+    "Entry": (corfu.formats.entry._HEAD,),
+    "Compressed entry": (corfu.formats.entry._EXPANDED_DICTIONARY,),
     "File header": (corfu.journal.format._FILE, struct.Struct("<440x"), U64),
     "Batch header": (corfu.journal.format._BATCH,),
     "Record": (corfu.journal.format._RECORD,),
@@ -62,7 +62,7 @@ LAYOUTS: dict[str, tuple[struct.Struct, ...]] = {
     "Directory": (state._IMAGE_HEAD, state._IMAGE_BODY),
     "Row of the directory": (directory._ROW,),
     "Identity of an archiver": (corfu.archiver.identity._FILE,),
-    "Row of a data file": (corfu.archived_entry.ROW_HEAD,),
+    "Row of a data file": (corfu.formats.archived_entry.ROW_HEAD,),
     "Identity of an embedded log": (corfu.embedded.folder._IDENTITY,),
 }
 
@@ -209,7 +209,7 @@ def test_own_record_kind_of_an_embedded_log_is_listed_with_its_number() -> None:
 
 LIMITS = {
     "ENTRY_BYTES_MAX": config.ENTRY_BYTES_MAX,
-    "RECORD_BYTES_MAX": corfu.entry.RECORD_BYTES_MAX,
+    "RECORD_BYTES_MAX": corfu.formats.entry.RECORD_BYTES_MAX,
     "BODY_BYTES_MAX": codec.BODY_BYTES_MAX,
     "BURST_BYTES_MAX": config.BURST_BYTES_MAX,
     "FRAGMENTS_MAX": codec.FRAGMENTS_MAX,
@@ -222,11 +222,11 @@ LIMITS = {
 
 def test_codecs_are_listed_with_their_numbers() -> None:
     assert [(int(row[0]), row[1]) for row in rows_of("Codecs")] == [
-        (corfu.entry.CODEC_ZSTD, "zstd"),
-        (corfu.entry.CODEC_LZ4, "lz4"),
-        (corfu.entry.CODEC_ZSTD_DICTIONARY, "zstd with a trained dictionary"),
+        (corfu.formats.entry.CODEC_ZSTD, "zstd"),
+        (corfu.formats.entry.CODEC_LZ4, "lz4"),
+        (corfu.formats.entry.CODEC_ZSTD_DICTIONARY, "zstd with a trained dictionary"),
     ]
-    assert len(rows_of("Codecs")) == len(corfu.entry._SIZES)
+    assert len(rows_of("Codecs")) == len(corfu.formats.entry._SIZES)
 
 
 def test_every_format_version_has_a_sample_folder_that_a_test_opens() -> None:

@@ -5,7 +5,7 @@ from contextlib import closing
 import pytest
 
 import corfu.sync
-from corfu import columns
+from corfu.scans import columns
 from examples.training import STREAM, Model, train
 
 

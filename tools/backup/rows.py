@@ -2,10 +2,16 @@
 
 from __future__ import annotations
 
-from corfu.client.value import Value
-from corfu.entry import FORMAT_VERSION, has_valid_head, headers_of, record_count_of, timestamp_us_of
 from corfu.errors import WireError
-from corfu.large import is_main, is_part, parts_of
+from corfu.formats.entry import (
+    FORMAT_VERSION,
+    has_valid_head,
+    headers_of,
+    record_count_of,
+    timestamp_us_of,
+)
+from corfu.formats.large import is_main, is_part, parts_of
+from corfu.formats.value import Value
 from corfu.types import Offset, State
 
 from .files import EntryRow

@@ -13,9 +13,9 @@ import click
 
 import corfu
 from corfu.client.directory import checked_name
-from corfu.entry import RECORD_BYTES_MAX
-from corfu.labels import Headers
-from corfu.large import LARGE_BYTES_MAX, LARGE_LABEL_BYTES_MAX
+from corfu.formats.entry import RECORD_BYTES_MAX
+from corfu.formats.labels import Headers
+from corfu.formats.large import LARGE_BYTES_MAX, LARGE_LABEL_BYTES_MAX
 from corfu.runtime.serving import new_loop
 
 from .appending import InputFormat, Totals, append_records, appended_text

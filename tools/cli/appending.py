@@ -15,8 +15,8 @@ from typing import BinaryIO, Generic, TypeVar
 import click
 
 import corfu
-from corfu.client.large_limits import ONLY_LARGE
-from corfu.client.packing import Submitted
+from corfu.client.appends.large_limits import ONLY_LARGE
+from corfu.client.appends.packing import Submitted
 from corfu.errors import AccessError, CorfuError, UsageError
 from corfu.runtime.standard_streams import read_blocking
 from corfu.types import Position

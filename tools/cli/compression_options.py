@@ -7,8 +7,8 @@ from typing import cast
 
 import click
 
-from corfu.compression import LEVELS_MAX, CodecName, Compression
 from corfu.errors import UsageError
+from corfu.formats.compression import LEVELS_MAX, CodecName, Compression
 from corfu.opening import dictionaries_of
 
 from .failure import CommandError, Status

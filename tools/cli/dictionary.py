@@ -12,7 +12,8 @@ from typing import BinaryIO
 import click
 
 import corfu
-from corfu.compression import (
+from corfu.errors import UsageError
+from corfu.formats.compression import (
     DICTIONARY_BYTES_MAX,
     LEVELS_MAX,
     ZSTD_LEVEL,
@@ -21,7 +22,6 @@ from corfu.compression import (
     compression_of,
     dictionary_id,
 )
-from corfu.errors import UsageError
 from corfu.runtime.portability import sync_file
 
 from .appending import CHUNK_BYTES

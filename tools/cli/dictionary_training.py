@@ -6,9 +6,9 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from corfu.compression import Compression, EntryCodec, dictionary_id
-from corfu.entry import encode_entry, packed_bytes
 from corfu.errors import UsageError
+from corfu.formats.compression import Compression, EntryCodec, dictionary_id
+from corfu.formats.entry import encode_entry, packed_bytes
 
 from .failure import CommandError, Status
 

@@ -11,13 +11,14 @@ from dataclasses import dataclass, field, replace
 import click
 
 from corfu.addresses import parse_addresses
-from corfu.archive_results import ArchiveProblem, EntryPage
-from corfu.archived_entry import Row, decode_rows, joined_head
 from corfu.client.stream_listing import StreamListing
-from corfu.client.value import Value
-from corfu.compression import Compression, EntryCodec, MissingCodec
 from corfu.display import timestamp_text
-from corfu.entry import (
+from corfu.errors import WireError
+from corfu.escaping import escape_name
+from corfu.formats.archive_results import ArchiveProblem, EntryPage
+from corfu.formats.archived_entry import Row, decode_rows, joined_head
+from corfu.formats.compression import Compression, EntryCodec, MissingCodec
+from corfu.formats.entry import (
     CODEC_LZ4,
     CODEC_NONE,
     CODEC_ZSTD,
@@ -27,12 +28,11 @@ from corfu.entry import (
     record_count_of,
     timestamp_us_of,
 )
-from corfu.entry_ids import client_of
-from corfu.errors import WireError
-from corfu.escaping import escape_name
+from corfu.formats.entry_ids import client_of
+from corfu.formats.labels import NO_STREAM, BatchLabel, batch_indexes, batch_labels, summary_of
+from corfu.formats.large import is_main, is_part, parts_of
+from corfu.formats.value import Value
 from corfu.health import Health
-from corfu.labels import NO_STREAM, BatchLabel, batch_indexes, batch_labels, summary_of
-from corfu.large import is_main, is_part, parts_of
 from corfu.layout import Layout, Unit
 from corfu.messages import (
     EVERY_START,

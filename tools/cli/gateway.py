@@ -11,10 +11,10 @@ import click
 from click.core import ParameterSource
 
 from corfu.addresses import LOOPBACK_HOSTS, parse_address, parse_addresses
+from corfu.formats.labels import SLOTS
 from corfu.gateway.kafka.state.levels import LATEST_LEVEL
 from corfu.gateway.kafka.state.listeners import LISTENERS_MAX, default_listener_name
 from corfu.keys import Role
-from corfu.labels import SLOTS
 from corfu.messages import KeyHash
 
 from .common_options import CommonOptions, common_options

@@ -11,7 +11,7 @@ from msgspec import UNSET, Struct, UnsetType
 
 from corfu.client.directory import checked_name
 from corfu.errors import UsageError
-from corfu.labels import Headers
+from corfu.formats.labels import Headers
 from corfu.stream_records import TIME_RANGE_US
 
 from .failure import CommandError, Status

@@ -19,8 +19,8 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from corfu.arrow import load_pyarrow, schema
 from corfu.display import size_text
+from corfu.scans.arrow import load_pyarrow, schema
 
 from .output import Output
 from .progress import spinner

@@ -15,7 +15,7 @@ from datetime import UTC, datetime
 from json.encoder import encode_basestring
 
 from corfu.fastpath import native
-from corfu.labels import Headers
+from corfu.formats.labels import Headers
 from corfu.streams import StreamRecord
 from corfu.types import Record
 

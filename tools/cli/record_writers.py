@@ -8,8 +8,8 @@ from functools import partial
 from typing import Generic, TypeVar
 
 import corfu
-from corfu.client.packing import Submitted
-from corfu.labels import Headers
+from corfu.client.appends.packing import Submitted
+from corfu.formats.labels import Headers
 from corfu.types import Position
 
 from .json_input import InputRecord

@@ -5,8 +5,8 @@ from __future__ import annotations
 import itertools
 from collections.abc import Iterator
 
-from corfu.entry import RECORD_BYTES_MAX
-from corfu.large import LARGE_BYTES_MAX
+from corfu.formats.entry import RECORD_BYTES_MAX
+from corfu.formats.large import LARGE_BYTES_MAX
 
 from .failure import CommandError, Status
 from .record_formats import FRAME_BYTES

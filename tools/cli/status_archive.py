@@ -5,12 +5,12 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, replace
 
-from corfu.archive_results import ArchiveProblem, ArchiveResult, ArchiveUsage, EntryPage
-from corfu.archived_entry import Row, decode_rows
 from corfu.client.archiver_connection import ArchiverConnection, MakeQuery
 from corfu.client.settings import ClientSettings
 from corfu.display import duration_text, size_text
 from corfu.escaping import escape_name
+from corfu.formats.archive_results import ArchiveProblem, ArchiveResult, ArchiveUsage, EntryPage
+from corfu.formats.archived_entry import Row, decode_rows
 from corfu.health import Health, lost_texts
 from corfu.messages import (
     EVERY_START,

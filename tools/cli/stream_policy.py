@@ -5,12 +5,12 @@ from __future__ import annotations
 import asyncio
 from typing import NamedTuple
 
-from corfu.archive_results import ArchiveUsage
 from corfu.client.archive import NO_ARCHIVER
 from corfu.client.log_client import LogClient
 from corfu.client.trim_holds import read_trim_holds
 from corfu.display import retention_text, size_text
 from corfu.errors import UnavailableError
+from corfu.formats.archive_results import ArchiveUsage
 from corfu.messages import PolicyOwner, Retention, StreamPolicy, StreamState
 from corfu.types import StreamId
 

@@ -13,11 +13,11 @@ from dataclasses import dataclass, field
 from itertools import islice, pairwise
 from typing import NamedTuple
 
-from corfu.client.value import Value
-from corfu.compression import EntryCodec, MissingCodec
-from corfu.entry import ENTRY_HEAD_BYTES, RECORD_LENGTH_BYTES
 from corfu.errors import ConflictError, MissingCodecError, WireError
-from corfu.labels import NO_STREAM, batch_labels, decode_columns, summary_of
+from corfu.formats.compression import EntryCodec, MissingCodec
+from corfu.formats.entry import ENTRY_HEAD_BYTES, RECORD_LENGTH_BYTES
+from corfu.formats.labels import NO_STREAM, batch_labels, decode_columns, summary_of
+from corfu.formats.value import Value
 from corfu.stream_records import batches_in, expand_fields
 from corfu.types import StreamId
 

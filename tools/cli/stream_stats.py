@@ -16,10 +16,10 @@ from typing import Any
 from corfu.backend import KEPT
 from corfu.client.archive import NO_ARCHIVER
 from corfu.client.log_client import LogClient
-from corfu.client.value import Value
 from corfu.errors import ConflictError, MissingCodecError, TrimmedError, UnavailableError, WireError
-from corfu.labels import NO_STREAM
-from corfu.large import is_main, is_part, parts_of
+from corfu.formats.labels import NO_STREAM
+from corfu.formats.large import is_main, is_part, parts_of
+from corfu.formats.value import Value
 from corfu.messages import StreamState
 from corfu.types import Offset, State, StreamId
 

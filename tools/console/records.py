@@ -6,9 +6,9 @@ import base64
 from collections.abc import Mapping
 from itertools import islice
 
-from corfu.batches import BadBatchError, decode_records, expand_batch
 from corfu.client.log_client import LogClient
 from corfu.errors import TrimmedError, UnwrittenError
+from corfu.formats.batches import BadBatchError, decode_records, expand_batch
 from corfu.tools.cli.arguments import parse_place, parse_time, position_of
 from corfu.tools.cli.position_json import position_fields
 from corfu.tools.cli.record_json import time_text

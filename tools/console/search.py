@@ -16,7 +16,6 @@ from typing import NamedTuple
 
 from corfu.backend import KEPT, Edges
 from corfu.client.log_client import LogClient
-from corfu.client.value import Value
 from corfu.errors import (
     ConflictError,
     CorfuError,
@@ -25,9 +24,10 @@ from corfu.errors import (
     UnavailableError,
     WireError,
 )
-from corfu.filters import Filter
-from corfu.labels import NO_STREAM, batch_labels
-from corfu.large import is_main, is_part
+from corfu.formats.filters import Filter
+from corfu.formats.labels import NO_STREAM, batch_labels
+from corfu.formats.large import is_main, is_part
+from corfu.formats.value import Value
 from corfu.places import EARLIEST, end_of
 from corfu.stats import ThroughputCounter
 from corfu.stream_records import RecordSelector, StreamRecord

@@ -22,8 +22,8 @@ from typing import get_args
 import click
 
 import corfu
-from corfu.compression import ZSTD_LEVEL, CodecName, Compression, EntryCodec
-from corfu.entry import encode_entry
+from corfu.formats.compression import ZSTD_LEVEL, CodecName, Compression, EntryCodec
+from corfu.formats.entry import encode_entry
 from corfu.tools.cli.dictionary_training import entries_of, train
 from corfu.tools.cli.runner import run
 from corfu.tools.cli.tables import plain_table, table_console

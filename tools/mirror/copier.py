@@ -25,8 +25,8 @@ from corfu.errors import (
     UnavailableError,
     UsageError,
 )
+from corfu.formats.labels import new_record
 from corfu.guarded import open_guarded
-from corfu.labels import new_record
 from corfu.messages import (
     DONE_PREFIX,
     MIRROR_REGISTRY,

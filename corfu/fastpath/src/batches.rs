@@ -1,5 +1,5 @@
 //! Encoding and decoding of the records in a Kafka record batch. The Python fallback and the byte
-//! layout are in `corfu/batches.py`.
+//! layout are in `corfu/formats/batches.py`.
 
 const HEADERS_MAX: usize = 1 << 22;
 

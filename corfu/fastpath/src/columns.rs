@@ -1,4 +1,4 @@
-//! Records as buffers in the Arrow columnar format. The Python fallback is in `corfu/columns.py`.
+//! Records as buffers in the Arrow columnar format. The Python fallback is in `corfu/scans/columns.py`.
 
 /// The size of the offset, the index, the two times and the four Arrow offsets of a row.
 const ROW_BYTES: usize = 48;

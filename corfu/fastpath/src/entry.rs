@@ -1,4 +1,4 @@
-//! Locates the records of an entry. Mirrors `decode_entry` in `corfu/entry.py`, which defines the
+//! Locates the records of an entry. Mirrors `decode_entry` in `corfu/formats/entry.py`, which defines the
 //! entry format.
 
 use crate::link::frame::Fields;

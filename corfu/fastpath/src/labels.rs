@@ -1,5 +1,5 @@
 //! Record labels (stream, key, headers, time), which are stored as columns in an entry's headers.
-//! The Python fallback and the byte layout are in `corfu/labels.py`.
+//! The Python fallback and the byte layout are in `corfu/formats/labels.py`.
 
 use twox_hash::XxHash3_64;
 

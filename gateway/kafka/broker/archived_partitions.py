@@ -10,9 +10,9 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from typing import NamedTuple
 
-from corfu.archive_results import FoundOffset, PartitionPage
 from corfu.client.log_client import LogClient
 from corfu.errors import CorfuError
+from corfu.formats.archive_results import FoundOffset, PartitionPage
 from corfu.gateway.core.tasks import run_until_first
 from corfu.gateway.kafka.state.errors import RefusedError
 from corfu.gateway.kafka.state.partitions import PartitionKey

@@ -16,13 +16,9 @@ from typing import NamedTuple, TypeVar, cast
 from msgspec import Struct
 from msgspec.structs import replace
 
-from corfu.batches import BATCH_BYTES_MAX, fit_entry
+from corfu.client.appends.write import reports_full_disk
 from corfu.client.gateway_level import LARGE_LEVEL
 from corfu.client.log_client import LogClient
-from corfu.client.value import Value
-from corfu.client.write import reports_full_disk
-from corfu.disk_reserve import Reserve
-from corfu.entry import encode_entry
 from corfu.errors import (
     AppendError,
     AppendUnknownError,
@@ -31,6 +27,21 @@ from corfu.errors import (
     UsageError,
     WireError,
 )
+from corfu.formats.batches import BATCH_BYTES_MAX, fit_entry
+from corfu.formats.disk_reserve import Reserve
+from corfu.formats.entry import encode_entry
+from corfu.formats.labels import (
+    BATCH_COPY,
+    BATCH_RECORDS_MAX,
+    BATCH_TRANSACTIONAL,
+    SLOTS,
+    BatchLabel,
+    Label,
+    encode_batch_headers,
+    encode_headers,
+    first_slot,
+)
+from corfu.formats.value import Value
 from corfu.gateway.core.membership import GatewayMembership, live_gateways
 from corfu.gateway.core.reachability import ReachabilityMonitor
 from corfu.gateway.core.tasks import LOG, POLL_INTERVAL_S, retry_until_available, run_until_first
@@ -54,17 +65,6 @@ from corfu.gateway.kafka.state.levels import UPGRADE_ADVICE, member_label
 from corfu.gateway.kafka.state.listeners import Listener, default_listener_name
 from corfu.gateway.kafka.state.model import NO_NODE, GatewayNode, GatewayState
 from corfu.gateway.kafka.state.partitions import PartitionKey
-from corfu.labels import (
-    BATCH_COPY,
-    BATCH_RECORDS_MAX,
-    BATCH_TRANSACTIONAL,
-    SLOTS,
-    BatchLabel,
-    Label,
-    encode_batch_headers,
-    encode_headers,
-    first_slot,
-)
 from corfu.runtime.event_loop import shielded
 from corfu.types import Offset, State
 

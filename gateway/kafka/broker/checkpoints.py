@@ -15,13 +15,13 @@ from typing import NamedTuple
 from msgspec import DecodeError
 
 from corfu.client.log_client import LogClient
-from corfu.disk_reserve import Reserve
-from corfu.entry import encode_entry
 from corfu.errors import ConflictError
+from corfu.formats.disk_reserve import Reserve
+from corfu.formats.entry import encode_entry
+from corfu.formats.labels import Label, encode_headers
 from corfu.gateway.kafka.state.errors import NewerFormatError
 from corfu.gateway.kafka.state.levels import LATEST_LEVEL
 from corfu.gateway.kafka.state.model import GatewayState
-from corfu.labels import Label, encode_headers
 from corfu.messages import Cell
 from corfu.trim_holds import POINTER_CELL
 from corfu.types import Offset, State, StreamId

@@ -12,17 +12,17 @@ from collections.abc import Callable, Sequence
 
 from msgspec.structs import replace
 
-from corfu.batches import BATCH_BYTES_MAX, fit_entry
 from corfu.client.gateway_level import LARGE_LEVEL
 from corfu.errors import ConflictError
+from corfu.formats.batches import BATCH_BYTES_MAX, fit_entry
+from corfu.formats.labels import BATCH_COPY, BatchLabel, batch_labels
+from corfu.formats.large import LARGE_BYTES_MAX
 from corfu.gateway.core.tasks import LOG, retry_until_available
 from corfu.gateway.kafka.state.commands import AppliedEntry, SkipCopies
 from corfu.gateway.kafka.state.errors import Code
 from corfu.gateway.kafka.state.model import GatewayState
 from corfu.gateway.kafka.state.partitions import PartitionKey
 from corfu.gateway.kafka.state.transactions import PendingBatch
-from corfu.labels import BATCH_COPY, BatchLabel, batch_labels
-from corfu.large import LARGE_BYTES_MAX
 from corfu.types import Offset
 
 from .broker import Broker

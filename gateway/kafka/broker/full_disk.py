@@ -10,7 +10,7 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 
-from corfu.client.write import reports_full_disk
+from corfu.client.appends.write import reports_full_disk
 from corfu.errors import AppendError, AppendUnknownError, UnavailableError
 from corfu.gateway.core.tasks import LOG
 

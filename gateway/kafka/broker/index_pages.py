@@ -6,9 +6,10 @@ from collections.abc import Sequence
 from contextlib import aclosing
 
 from corfu.client.log_client import LogClient
-from corfu.client.value import Value
-from corfu.compression import EntryCodec
-from corfu.filters import Filter
+from corfu.formats.compression import EntryCodec
+from corfu.formats.filters import Filter
+from corfu.formats.labels import BATCH_COPY
+from corfu.formats.value import Value
 from corfu.gateway.kafka.state.commands import CreateIndexPage, decode_command
 from corfu.gateway.kafka.state.model import GatewayState
 from corfu.gateway.kafka.state.partitions import (
@@ -22,7 +23,6 @@ from corfu.gateway.kafka.state.partitions import (
     reconstruct_page,
 )
 from corfu.gateway.kafka.state.topics import Topic
-from corfu.labels import BATCH_COPY
 from corfu.types import Offset, State
 
 READ_TIMEOUT_S = 5.0

@@ -19,11 +19,13 @@ from typing import NamedTuple, cast
 from msgspec import Struct, field
 from msgspec.structs import replace
 
-from corfu.batches import BATCH_HEAD_BYTES, make_batch, make_marker
-from corfu.client.cache import memory_cost
-from corfu.client.value import Value
-from corfu.compression import EntryCodec, MissingCodec
+from corfu.client.reads.cache import memory_cost
 from corfu.errors import ConflictError, CorfuError, MissingCodecError, WireError
+from corfu.formats.batches import BATCH_HEAD_BYTES, make_batch, make_marker
+from corfu.formats.compression import EntryCodec, MissingCodec
+from corfu.formats.labels import Columns, decode_columns, summary_of
+from corfu.formats.large import is_main
+from corfu.formats.value import Value
 from corfu.gateway.core.tasks import LOG, run_until_first
 from corfu.gateway.kafka.state.commands import AppliedEntry
 from corfu.gateway.kafka.state.errors import Code, RefusedError
@@ -42,8 +44,6 @@ from corfu.gateway.kafka.state.partitions import (
     time_ms_of,
 )
 from corfu.gateway.kafka.state.topics import Topic
-from corfu.labels import Columns, decode_columns, summary_of
-from corfu.large import is_main
 from corfu.runtime.event_loop import shielded
 from corfu.types import Offset, State
 

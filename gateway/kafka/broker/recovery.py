@@ -21,10 +21,12 @@ from functools import partial
 from msgspec.structs import replace
 
 from corfu.client.log_client import LogClient
-from corfu.client.value import Value
-from corfu.compression import dictionary_id
-from corfu.disk_reserve import Reserve
-from corfu.entry import encode_entry
+from corfu.formats.compression import dictionary_id
+from corfu.formats.disk_reserve import Reserve
+from corfu.formats.entry import encode_entry
+from corfu.formats.labels import BatchLabel, Label, encode_headers
+from corfu.formats.large import LARGE_BYTES_MAX
+from corfu.formats.value import Value
 from corfu.gateway.core.membership import live_gateways
 from corfu.gateway.core.tasks import LOG, POLL_INTERVAL_S, retry_until_available, run_until_first
 from corfu.gateway.kafka.state.commands import RequestRebuild, apply_entry, encode_command
@@ -32,8 +34,6 @@ from corfu.gateway.kafka.state.levels import LATEST_LEVEL
 from corfu.gateway.kafka.state.model import GatewayState, InternalStreams, ParsedEntry
 from corfu.gateway.kafka.state.partitions import ApplyContext
 from corfu.gateway.kafka.state.topics import TopicSpec, stream_of
-from corfu.labels import BatchLabel, Label, encode_headers
-from corfu.large import LARGE_BYTES_MAX
 from corfu.messages import INTERNAL_STREAMS, Retention
 from corfu.types import Position, State
 

@@ -13,9 +13,9 @@ from collections.abc import Callable
 from contextlib import aclosing
 
 from corfu.client.log_client import LogClient
-from corfu.client.value import Value
-from corfu.compression import EntryCodec
 from corfu.errors import UnavailableError
+from corfu.formats.compression import EntryCodec
+from corfu.formats.value import Value
 from corfu.gateway.core.tasks import LOG, POLL_INTERVAL_S, retry_until_available, run_until_first
 from corfu.gateway.kafka.state.commands import AppliedEntry, apply_entry
 from corfu.gateway.kafka.state.model import GatewayState, ParsedEntry

@@ -15,6 +15,7 @@ from msgspec.structs import replace
 
 from corfu.client.directory import RetentionSetError
 from corfu.errors import LimitError, UsageError
+from corfu.formats.labels import SLOTS
 from corfu.gateway.core.tasks import LOG
 from corfu.gateway.kafka.state.commands import (
     COMMAND_LEVELS,
@@ -27,7 +28,6 @@ from corfu.gateway.kafka.state.commands import (
 )
 from corfu.gateway.kafka.state.errors import Code, RefusedError
 from corfu.gateway.kafka.state.topics import NATIVE_PARTITIONS, PARTITIONS_MAX, Topic
-from corfu.labels import SLOTS
 from corfu.messages import IS_GUARDED, KeyHash, Shape, StreamPolicy, is_internal
 from corfu.types import StreamId
 

@@ -16,8 +16,8 @@ from contextlib import suppress
 from itertools import count
 
 from corfu import schema
-from corfu.disk_reserve import Reserve
 from corfu.errors import UnavailableError
+from corfu.formats.disk_reserve import Reserve
 from corfu.gateway.kafka.state.model import GatewayState
 from corfu.messages import Cell
 from corfu.trim_holds import (

@@ -7,13 +7,13 @@ pointer stops those that would later start from a checkpoint beyond that command
 from __future__ import annotations
 
 from corfu.client.log_client import LogClient
-from corfu.entry import encode_entry
 from corfu.errors import CorfuError, UnavailableError
+from corfu.formats.entry import encode_entry
+from corfu.formats.labels import Label, encode_headers
 from corfu.gateway.core.membership import live_gateways
 from corfu.gateway.core.tasks import POLL_INTERVAL_S
 from corfu.gateway.kafka.state.commands import GatewayCommand, RaiseLevel, encode_command
 from corfu.gateway.kafka.state.levels import LATEST_LEVEL, parse_label
-from corfu.labels import Label, encode_headers
 from corfu.messages import COMMANDS_STREAM
 from corfu.types import Offset
 

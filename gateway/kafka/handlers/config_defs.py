@@ -13,13 +13,13 @@ from collections.abc import Mapping, Sequence
 
 from msgspec import Struct
 
+from corfu.formats.large import LARGE_BYTES_MAX
 from corfu.gateway.kafka.messages import (
     DescribeConfigsResponse,
     IncrementalAlterConfigsRequest,
 )
 from corfu.gateway.kafka.state.errors import Code, RefusedError
 from corfu.gateway.kafka.state.groups import CONFIGS
-from corfu.large import LARGE_BYTES_MAX
 from corfu.messages import KeyHash, Retention
 
 Config = DescribeConfigsResponse.Config

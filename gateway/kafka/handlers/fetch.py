@@ -14,8 +14,8 @@ from itertools import chain, islice, zip_longest
 
 from msgspec import Struct, field
 
-from corfu.batches import at_offset, is_transactional, make_empty
 from corfu.errors import UnavailableError
+from corfu.formats.batches import at_offset, is_transactional, make_empty
 from corfu.gateway.kafka.broker.broker import Broker
 from corfu.gateway.kafka.broker.read_cache import (
     CacheMiss,

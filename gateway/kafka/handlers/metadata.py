@@ -11,6 +11,7 @@ from functools import partial
 from itertools import starmap
 
 from corfu.errors import UnavailableError
+from corfu.formats.labels import SLOTS
 from corfu.gateway.core.access import Principal
 from corfu.gateway.kafka.authorization import require
 from corfu.gateway.kafka.broker.broker import Broker
@@ -51,7 +52,6 @@ from corfu.gateway.kafka.state.model import GatewayNode, slot_of_name
 from corfu.gateway.kafka.state.partitions import SIZED_EXTENTS, Partition
 from corfu.gateway.kafka.state.topics import Topic
 from corfu.keys import Role
-from corfu.labels import SLOTS
 from corfu.messages import KeyHash
 from corfu.rights import Operation, ResourceType
 

@@ -8,8 +8,8 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Sequence
 
-from corfu.batches import BadBatchError, visit_records
 from corfu.errors import UnavailableError
+from corfu.formats.batches import BadBatchError, visit_records
 from corfu.gateway.kafka.broker.broker import Broker
 from corfu.gateway.kafka.broker.read_cache import LedPartition, ReadCache, find_led_partition
 from corfu.gateway.kafka.broker.scheduler import WorkBudget

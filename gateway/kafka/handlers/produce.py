@@ -19,7 +19,10 @@ from typing import NamedTuple
 from msgspec import Struct
 from msgspec.structs import replace
 
-from corfu.batches import (
+from corfu.client.gateway_level import LARGE_LEVEL
+from corfu.config import ENTRY_BYTES_MAX
+from corfu.errors import UnavailableError
+from corfu.formats.batches import (
     BATCH_BYTES_MAX,
     BadBatchError,
     BatchInfo,
@@ -28,9 +31,7 @@ from corfu.batches import (
     stamped,
     visit_records,
 )
-from corfu.client.gateway_level import LARGE_LEVEL
-from corfu.config import ENTRY_BYTES_MAX
-from corfu.errors import UnavailableError
+from corfu.formats.labels import BATCH_JOINS, BATCH_TRANSACTIONAL, BatchLabel
 from corfu.gateway.core.access import Principal
 from corfu.gateway.core.tasks import run_until_first
 from corfu.gateway.kafka.broker.broker import Broker
@@ -47,7 +48,6 @@ from corfu.gateway.kafka.state.commands import AppliedEntry, CreateIndexPage, ne
 from corfu.gateway.kafka.state.errors import Code, LevelTooLowError, RefusedError
 from corfu.gateway.kafka.state.model import find_partition
 from corfu.gateway.kafka.state.partitions import NO_TIME, PartitionKey, sequence_after
-from corfu.labels import BATCH_JOINS, BATCH_TRANSACTIONAL, BatchLabel
 from corfu.steps import Steps
 
 from .config_defs import TOPIC_CONFIGS

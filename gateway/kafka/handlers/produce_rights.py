@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from corfu.batches import BATCH_HEAD_BYTES, is_transactional, sequence_fields
+from corfu.formats.batches import BATCH_HEAD_BYTES, is_transactional, sequence_fields
 from corfu.gateway.kafka.messages import ProduceRequest
 from corfu.gateway.kafka.state.errors import Code
 from corfu.gateway.kafka.state.model import GatewayState

@@ -10,8 +10,8 @@ from __future__ import annotations
 
 import asyncio
 
-from corfu.batches import sequence_fields
 from corfu.errors import UnavailableError
+from corfu.formats.batches import sequence_fields
 from corfu.gateway.kafka.broker.broker import Broker
 from corfu.gateway.kafka.broker.checkpoints import REQUEST_TIMEOUT_S
 from corfu.gateway.kafka.broker.read_cache import LedPartition

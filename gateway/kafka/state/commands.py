@@ -14,13 +14,10 @@ from typing import Generic, NamedTuple, TypeVar
 from msgspec import DecodeError, Struct, field, msgpack
 from msgspec.structs import replace
 
-from corfu.client.value import Value
 from corfu.errors import WireError
+from corfu.formats.labels import NO_STREAM, SLOTS
+from corfu.formats.value import Value
 from corfu.gateway.core.usage import KeyUsage, add_usage
-from corfu.labels import (
-    NO_STREAM,
-    SLOTS,
-)
 from corfu.messages import KeyHash, name_problem
 from corfu.types import Offset, Position, StreamId
 

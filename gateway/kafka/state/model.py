@@ -18,12 +18,10 @@ from msgspec import Struct, field, msgpack
 from msgspec.structs import replace
 
 from corfu.client.gateway_level import LARGE_LEVEL
-from corfu.client.value import Value
-from corfu.compression import EntryCodec, MissingCodec
 from corfu.config import ENTRY_BYTES_MAX
 from corfu.errors import MissingCodecError, WireError
-from corfu.gateway.core.usage import KeyUsage
-from corfu.labels import (
+from corfu.formats.compression import EntryCodec, MissingCodec
+from corfu.formats.labels import (
     BATCH_COPY,
     BATCH_TRANSACTIONAL,
     NO_STREAM,
@@ -36,7 +34,9 @@ from corfu.labels import (
     slot_of,
     summary_of,
 )
-from corfu.large import head_of_main, is_main, is_part
+from corfu.formats.large import head_of_main, is_main, is_part
+from corfu.formats.value import Value
+from corfu.gateway.core.usage import KeyUsage
 from corfu.messages import STREAMS_MAX
 from corfu.types import Offset, StreamId
 

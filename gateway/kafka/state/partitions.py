@@ -20,8 +20,8 @@ from typing import NamedTuple
 from msgspec import Struct, field
 from msgspec.structs import replace
 
-from corfu.client.value import Value
-from corfu.labels import BATCH_TRANSACTIONAL, SLOTS, BatchLabel, Columns, partition_of
+from corfu.formats.labels import BATCH_TRANSACTIONAL, SLOTS, BatchLabel, Columns, partition_of
+from corfu.formats.value import Value
 from corfu.types import Offset, Position, StreamId
 
 from .errors import Code

@@ -6,10 +6,7 @@ from functools import lru_cache
 
 from msgspec import Struct, field
 
-from corfu.labels import (
-    SLOTS,
-    first_slot,
-)
+from corfu.formats.labels import SLOTS, first_slot
 from corfu.messages import KeyHash
 from corfu.types import Offset, StreamId
 

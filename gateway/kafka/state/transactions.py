@@ -19,7 +19,7 @@ from typing import NamedTuple, Protocol
 
 from msgspec import Struct, field
 
-from corfu.labels import BATCH_JOINS, BatchLabel
+from corfu.formats.labels import BATCH_JOINS, BatchLabel
 from corfu.types import Position
 
 from .errors import Code

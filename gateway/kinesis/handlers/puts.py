@@ -4,9 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from corfu.client.packing import chunks
+from corfu.client.appends.packing import chunks
 from corfu.config import ENTRY_BYTES_MAX
 from corfu.errors import CorfuError
+from corfu.formats.labels import NewRecord, new_record
 from corfu.gateway.kinesis.aggregates import MAGIC, AggregateReader
 from corfu.gateway.kinesis.calls import KinesisCall, KinesisReply, end_dry_run
 from corfu.gateway.kinesis.errors import ErrorType, KinesisError, invalid_argument
@@ -14,7 +15,6 @@ from corfu.gateway.kinesis.positions import record_number
 from corfu.gateway.kinesis.requests import PutRecordInput, PutRecordsInput, PutRecordsRequestEntry
 from corfu.gateway.kinesis.service import KinesisService, KinesisStream
 from corfu.gateway.kinesis.shards import HASH_HEADER, HASH_KEYS, hash_key
-from corfu.labels import NewRecord, new_record
 from corfu.rights import Operation, QuotaKind
 from corfu.types import Position
 

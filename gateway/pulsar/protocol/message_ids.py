@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from corfu.large import LARGE_RECORDS_MAX
+from corfu.formats.large import LARGE_RECORDS_MAX
 from corfu.queues.state import WHOLE_BATCH
 from corfu.types import Offset, Position
 

@@ -17,8 +17,8 @@ import msgspec
 from msgspec import Struct
 
 from corfu.errors import WireError
-from corfu.labels import Headers
-from corfu.origins import OriginBatch
+from corfu.formats.labels import Headers
+from corfu.formats.origins import OriginBatch
 
 from .compression import decompress
 from .errors import ProtocolError, not_allowed

@@ -17,7 +17,7 @@ from typing import NamedTuple
 from msgspec import Struct, field
 
 from corfu.client.log_client import LogClient
-from corfu.client.value import Value
+from corfu.formats.value import Value
 from corfu.gateway.core.chunks import CACHE_BYTES, CHUNK_BYTES, ChunkStore, scan_kept
 from corfu.messages import NamedStream
 from corfu.runtime.event_loop import background_task, retrieve_error, shielded

@@ -15,9 +15,12 @@ from typing import TypeAlias
 
 from msgspec import Struct
 
-from corfu.client.value import Value
-from corfu.compression import EntryCodec, MissingCodec
 from corfu.errors import WireError
+from corfu.formats.compression import EntryCodec, MissingCodec
+from corfu.formats.labels import Columns, batch_labels, decode_columns, summary_of
+from corfu.formats.large import LARGE_RECORDS_MAX
+from corfu.formats.origins import BatchOrigin, origins_of
+from corfu.formats.value import Value
 from corfu.gateway.pulsar.protocol.message_ids import WIDE_MASK, MessageId
 from corfu.gateway.pulsar.protocol.messages import (
     BatchMetadata,
@@ -26,10 +29,7 @@ from corfu.gateway.pulsar.protocol.messages import (
     pack_batch,
     pack_foreign,
 )
-from corfu.labels import Columns, batch_labels, decode_columns, summary_of
-from corfu.large import LARGE_RECORDS_MAX
 from corfu.messages import NamedStream
-from corfu.origins import BatchOrigin, origins_of
 from corfu.queues.rows import due_time
 from corfu.stats import ThroughputCounter
 from corfu.stream_records import RecordSelector, StreamRecord

@@ -9,8 +9,8 @@ from typing import cast
 from msgspec import Struct
 
 from corfu.config import ENTRY_BYTES_MAX
-from corfu.entry import ENTRY_HEAD_BYTES, RECORD_LENGTH_BYTES
-from corfu.labels import (
+from corfu.formats.entry import ENTRY_HEAD_BYTES, RECORD_LENGTH_BYTES
+from corfu.formats.labels import (
     HEADERS_BYTES_MAX,
     SLOTS,
     Columns,
@@ -19,9 +19,9 @@ from corfu.labels import (
     encode_keyless_headers,
     slots_of,
 )
-from corfu.large import LARGE_BYTES_MAX, LARGE_LABEL_BYTES_MAX, LARGE_RECORDS_MAX
+from corfu.formats.large import LARGE_BYTES_MAX, LARGE_LABEL_BYTES_MAX, LARGE_RECORDS_MAX
+from corfu.formats.origins import BatchOrigin, OriginBatch, encode_origins, origin_bytes
 from corfu.messages import Shape
-from corfu.origins import BatchOrigin, OriginBatch, encode_origins, origin_bytes
 from corfu.types import StreamId
 
 RowChanges = Mapping[bytes, bytes | None]

@@ -11,9 +11,9 @@ from typing import NamedTuple
 
 from corfu.client.log_client import LogClient
 from corfu.errors import UsageError
+from corfu.formats.labels import slot_of
 from corfu.gateway.core.membership import GatewayMembership, live_gateways
 from corfu.gateway.pulsar.protocol.errors import not_ready
-from corfu.labels import slot_of
 from corfu.messages import CUT_OFF_SUFFIX, MEMBER_LABEL_MAX, PULSAR_GROUP, MemberStatus
 from corfu.runtime.event_loop import background_task, retrieve_error, shielded
 

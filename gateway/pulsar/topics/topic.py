@@ -16,8 +16,8 @@ from typing import NamedTuple, Protocol, TypeVar, cast
 import msgspec
 
 from corfu.client.log_client import LogClient
-from corfu.conditions import Condition
 from corfu.errors import ChangedError, CorfuError
+from corfu.formats.conditions import Condition
 from corfu.gateway.core.tasks import LOG
 from corfu.gateway.pulsar.protocol.errors import PulsarError, not_allowed, not_ready
 from corfu.gateway.pulsar.protocol.names import TopicName

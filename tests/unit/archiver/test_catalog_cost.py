@@ -3,9 +3,9 @@
 import asyncio
 from contextlib import aclosing
 
-from corfu.archived_entry import NO_DETAILS, Row
 from corfu.archiver.catalog import Catalog
 from corfu.archiver.data_file import FileWriter
+from corfu.formats.archived_entry import NO_DETAILS, Row
 
 BLOCK_BYTES = 8000
 

@@ -3,8 +3,8 @@
 import cramjam
 from crc32c import crc32c
 
-from corfu.batches import BATCH_HEAD_BYTES, Codec, encode_batches, make_batch
-from corfu.labels import BatchLabel
+from corfu.formats.batches import BATCH_HEAD_BYTES, Codec, encode_batches, make_batch
+from corfu.formats.labels import BatchLabel
 
 RECORDS = [
     (b"user-9", b"lamp" * 40, (("trace", b"ab"), ("trace", None), ("é", b"")), 1_700_000_000_005),

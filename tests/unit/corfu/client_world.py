@@ -19,12 +19,12 @@ import xxhash
 from msgspec.structs import replace
 
 from corfu import codec
-from corfu.client.fast_path import FastPathBinding
+from corfu.client.appends.fast_path import FastPathBinding
 from corfu.client.log_client import LogClient
 from corfu.client.settings import ClientSettings
-from corfu.compression import Compression, EntryCodec
 from corfu.config import LinkSettings
-from corfu.entry import EntryBody, encode_entry
+from corfu.formats.compression import Compression, EntryCodec
+from corfu.formats.entry import EntryBody, encode_entry
 from corfu.layout import Layout, Leader, Replica, Segment, Unit
 from corfu.messages import (
     FEATURE_FAN_OUT,

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 import zstandard
 
-from corfu.compression import Compression
+from corfu.formats.compression import Compression
 
 CLICKS_SEED = 11
 

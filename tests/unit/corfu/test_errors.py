@@ -13,8 +13,8 @@ from http import HTTPStatus
 from typing import get_type_hints
 
 import corfu
-from corfu.batches import BatchErrorCode
 from corfu.errors import Outcome, PortableError, UnavailableError
+from corfu.formats.batches import BatchErrorCode
 from corfu.gateway.kafka.state.errors import Code
 from corfu.gateway.kinesis.errors import ErrorType
 from corfu.gateway.pulsar.protocol.errors import ServerError

@@ -15,7 +15,6 @@ from corfu.embedded import names
 from corfu.embedded.folder import open_store
 from corfu.embedded.local_log import LocalLog
 from corfu.embedded.opening import local
-from corfu.entry_ids import ClientId
 from corfu.errors import (
     AppendUnknownError,
     LostError,
@@ -25,6 +24,7 @@ from corfu.errors import (
     UnwrittenError,
     UsageError,
 )
+from corfu.formats.entry_ids import ClientId
 from corfu.journal.execute import execute_all
 from corfu.journal.format import JournalSettings
 from corfu.ports import DiskOperation

@@ -11,7 +11,7 @@ import msgspec
 import pytest
 
 from corfu.client.log_client import LogClient
-from corfu.entry import decode_entry, encode_entry
+from corfu.formats.entry import decode_entry, encode_entry
 from corfu.read_batch import Batch, EntrySlice
 from corfu.types import Offset, Position, Record
 from tests.unit.corfu.client_world import FakeCluster, data, run

@@ -9,8 +9,8 @@ import pytest
 
 import corfu
 from corfu import NotAppendedError, Position, UnknownStreamError, UsageError
-from corfu.entry import RECORD_BYTES_MAX, encode_entry, headers_of
-from corfu.labels import slot_of, summary_of
+from corfu.formats.entry import RECORD_BYTES_MAX, encode_entry, headers_of
+from corfu.formats.labels import slot_of, summary_of
 from corfu.messages import FindStreams, GetToken, StreamsAre, Write
 from corfu.types import State
 from tests.unit.corfu.client_world import DROP, data, junk_at, marked, records_written, run

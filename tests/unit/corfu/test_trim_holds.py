@@ -3,9 +3,9 @@
 import pytest
 
 from corfu import schema
-from corfu.disk_reserve import Reserve, reserve_of
-from corfu.entry import encode_entry
-from corfu.labels import Label, encode_headers
+from corfu.formats.disk_reserve import Reserve, reserve_of
+from corfu.formats.entry import encode_entry
+from corfu.formats.labels import Label, encode_headers
 from corfu.messages import CELL_BYTES_MAX, Cell, Retention
 from corfu.trim_holds import UNLIMITED, LimitReason, TopicRetention, TopicRetentions, TrimHolds
 

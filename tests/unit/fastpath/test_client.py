@@ -9,9 +9,9 @@ from typing import TYPE_CHECKING
 import pytest
 
 from corfu import codec
-from corfu.entry import decode_entry, headers_of
 from corfu.errors import AppendUnknownError
-from corfu.labels import summary_of
+from corfu.formats.entry import decode_entry, headers_of
+from corfu.formats.labels import summary_of
 from corfu.messages import GetToken, Grant, KeyHash, Message, Shape, Write, Written
 from corfu.types import Address, ClusterId, Epoch, Incarnation, Offset, Position, RequestId
 

@@ -4,13 +4,13 @@ import random
 
 import pytest
 
-from corfu.batches import expand_batch, make_batch, stamped
-from corfu.client.packing import encode_calls
-from corfu.client.value import data_value
-from corfu.columns import ColumnBuilder, EntrySpan
-from corfu.compression import Compression, EntryCodec
+from corfu.client.appends.packing import encode_calls
 from corfu.errors import WireError
-from corfu.labels import summary_of
+from corfu.formats.batches import expand_batch, make_batch, stamped
+from corfu.formats.compression import Compression, EntryCodec
+from corfu.formats.labels import summary_of
+from corfu.formats.value import data_value
+from corfu.scans.columns import ColumnBuilder, EntrySpan
 from tests.unit.corfu.batching import RECORDS
 from tests.unit.fastpath.test_streams import CODEC, NAMES, STREAMS, call, records
 

@@ -9,8 +9,8 @@ from collections import Counter
 
 import pytest
 
-from corfu.conditions import Condition
-from corfu.entry import encode_entry
+from corfu.formats.conditions import Condition
+from corfu.formats.entry import encode_entry
 from corfu.messages import (
     CONDITION_HASHES_MAX,
     GetToken,

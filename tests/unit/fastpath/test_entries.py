@@ -11,10 +11,10 @@ from hypothesis import strategies as st
 from xxhash import xxh3_64_intdigest
 
 from corfu import codec
-from corfu.client.value import data_value
-from corfu.compression import Compression, EntryCodec
-from corfu.entry import encode_entry
 from corfu.errors import WireError
+from corfu.formats.compression import Compression, EntryCodec
+from corfu.formats.entry import encode_entry
+from corfu.formats.value import data_value
 from corfu.messages import Entries, Entry, Message
 from corfu.types import (
     OFFSET_MAX,

@@ -6,7 +6,7 @@ import random
 
 import pytest
 
-from corfu.filters import streams_in
+from corfu.formats.filters import streams_in
 from corfu.storage_units.storage.recent_streams import RecentStreams
 from corfu.types import RequestId
 from tests.filtering import entry_of, only

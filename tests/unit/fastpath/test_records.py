@@ -10,8 +10,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from corfu.entry import EntryBody, decode_entry, encode_entry
 from corfu.errors import WireError
+from corfu.formats.entry import EntryBody, decode_entry, encode_entry
 from corfu.read_batch import Batch, EntrySlice
 from corfu.types import Offset, Position, Record
 

@@ -9,7 +9,7 @@ from itertools import product
 import pytest
 
 import corfu
-from corfu.entry import uncompressed_bytes
+from corfu.formats.entry import uncompressed_bytes
 from corfu.messages import GetToken, Write
 from corfu.types import Offset, State
 from tests.submitting import Submitting

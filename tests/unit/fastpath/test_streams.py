@@ -5,11 +5,11 @@ import random
 
 import pytest
 
-from corfu.client.packing import Call, Queue, encode_calls
-from corfu.client.value import data_value
-from corfu.compression import Compression, EntryCodec
+from corfu.client.appends.packing import Call, Queue, encode_calls
 from corfu.errors import WireError
-from corfu.labels import SLOTS, new_record, summary_of
+from corfu.formats.compression import Compression, EntryCodec
+from corfu.formats.labels import SLOTS, new_record, summary_of
+from corfu.formats.value import data_value
 from corfu.stream_records import stream_records
 from tests.unit.fastpath.test_client import SETTINGS, SHAPES, STREAMS, World
 

@@ -236,7 +236,7 @@ def test_recorded_transactions_pass(tmp_path):
 
 
 def test_recorded_transactions_without_conditions_fail(tmp_path, monkeypatch):
-    real = corfu.conditions.Condition
+    real = corfu.formats.conditions.Condition
     monkeypatch.setattr(
         "corfu.transactions.Condition", lambda _at, _read, written, _check: real.always(written)
     )

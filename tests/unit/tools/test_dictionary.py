@@ -9,9 +9,9 @@ from pathlib import Path
 import pytest
 import zstandard
 
-from corfu.compression import dictionary_id
-from corfu.entry import packed_bytes
 from corfu.errors import UsageError
+from corfu.formats.compression import dictionary_id
+from corfu.formats.entry import packed_bytes
 from corfu.tools.cli.dictionary_training import entries_of, train
 from corfu.tools.cli.failure import CommandError, Status
 from tests.unit.corfu.compressing import clicks, without_libraries

@@ -6,9 +6,9 @@ from dataclasses import replace
 
 import pytest
 
-from corfu.compression import CodecName, Compression, EntryCodec
-from corfu.entry import encode_entry
-from corfu.entry_ids import ClientId, EntryIds
+from corfu.formats.compression import CodecName, Compression, EntryCodec
+from corfu.formats.entry import encode_entry
+from corfu.formats.entry_ids import ClientId, EntryIds
 from corfu.layout import Segment
 from corfu.messages import InspectedOffset
 from corfu.tools.cli.entry import EntryInfo, OffsetReport, UnitCopy, entry_info, read_outcome_text

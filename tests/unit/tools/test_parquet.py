@@ -9,11 +9,11 @@ import pyarrow.parquet as pq
 import pytest
 
 import corfu
-from corfu import columns
+from corfu.scans import columns
 from corfu.tools.cli import parquet
 from corfu.tools.cli.main import main
 from corfu.tools.cli.parquet import ParquetTarget, write_parquet
-from tests.unit.corfu.test_arrow import varied
+from tests.unit.corfu.scans.test_arrow import varied
 
 
 @pytest.fixture

@@ -11,8 +11,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from corfu.entry import RECORD_BYTES_MAX
 from corfu.errors import UsageError
+from corfu.formats.entry import RECORD_BYTES_MAX
 from corfu.streams import StreamRecord
 from corfu.tools.cli.failure import CommandError
 from corfu.tools.cli.record_formats import frame, record_format, template, unescape

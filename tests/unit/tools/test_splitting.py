@@ -11,7 +11,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from corfu.entry import RECORD_BYTES_MAX
+from corfu.formats.entry import RECORD_BYTES_MAX
 from corfu.tools.cli.appending import batches
 from corfu.tools.cli.failure import CommandError, Status
 from corfu.tools.cli.splitting import BATCH_LINES, split

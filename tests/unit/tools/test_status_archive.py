@@ -7,7 +7,7 @@ from types import SimpleNamespace
 import pytest
 from msgspec import structs
 
-from corfu.archive_results import ArchiveUsage, StreamUsage
+from corfu.formats.archive_results import ArchiveUsage, StreamUsage
 from corfu.health import assess
 from corfu.layout import Segment
 from corfu.messages import (

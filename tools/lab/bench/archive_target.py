@@ -11,7 +11,7 @@ import msgspec
 import corfu
 from corfu.client.log_client import LogClient
 from corfu.client.settings import ClientSettings
-from corfu.labels import NewRecord
+from corfu.formats.labels import NewRecord
 from corfu.messages import ArchiveConfig, CountsAre, GetCounts
 from corfu.tools.cli.failure import CommandError, Status
 from corfu.tools.cli.options import own_key

@@ -10,8 +10,8 @@ from dataclasses import dataclass, replace
 from itertools import cycle, islice
 
 import corfu
+from corfu.formats.labels import NewRecord
 from corfu.histogram import Histogram
-from corfu.labels import NewRecord
 
 from .archive_goals import latency_figures, retention_figures
 from .archive_target import ArchiveTarget, archive_target, open_log

@@ -17,7 +17,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any, NamedTuple, TypeVar
 
-from corfu.labels import SLOTS, slot_of
+from corfu.formats.labels import SLOTS, slot_of
 from corfu.tools.cli.local_cluster import LocalCluster
 
 from .goals import Figures, Goal, percentile_figures

@@ -14,7 +14,7 @@ from collections.abc import Callable, Hashable
 from operator import itemgetter
 
 from corfu.archiver.manifest import Manifest
-from corfu.labels import NO_STREAM
+from corfu.formats.labels import NO_STREAM
 from corfu.messages import UNKNOWN_STREAM, PolicyOwner, Retention, StoredFile, StreamState
 from corfu.sequencer.state.archive import config_of, progress_of
 from corfu.sequencer.state.directory import STREAMS_REVISION, Directory, Kind

@@ -16,7 +16,7 @@ from corfu.errors import (
     UnavailableError,
     UnwrittenError,
 )
-from corfu.labels import Label, NewRecord, encode_headers, slot_of
+from corfu.formats.labels import Label, NewRecord, encode_headers, slot_of
 from corfu.places import EARLIEST, OnLost
 from corfu.stream_records import StreamRecord
 from corfu.types import Offset, Position, Record

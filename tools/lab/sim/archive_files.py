@@ -7,12 +7,12 @@ from typing import NamedTuple
 
 from xxhash import xxh3_64_intdigest
 
-from corfu.archived_entry import Row, decode_rows
 from corfu.archiver.data_file import decode_footer
 from corfu.archiver.entries import OpenEntry, describe
 from corfu.archiver.manifest import DataFile, number_in
-from corfu.compression import Compression, EntryCodec
-from corfu.labels import NO_STREAM
+from corfu.formats.archived_entry import Row, decode_rows
+from corfu.formats.compression import Compression, EntryCodec
+from corfu.formats.labels import NO_STREAM
 from corfu.messages import StoredFile
 from corfu.types import Position, StreamId
 

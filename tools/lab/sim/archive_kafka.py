@@ -16,11 +16,11 @@ from contextlib import suppress
 from functools import partial
 from typing import NamedTuple
 
-from corfu.batches import BATCH_HEAD_BYTES, Codec, Row, make_batch, open_batch
-from corfu.batches import _read_bytes as read_bytes
-from corfu.batches import _read_varint as read_varint
 from corfu.client.log_client import LogClient
 from corfu.errors import AppendError, UnavailableError, UsageError
+from corfu.formats.batches import BATCH_HEAD_BYTES, Codec, Row, make_batch, open_batch
+from corfu.formats.batches import _read_bytes as read_bytes
+from corfu.formats.batches import _read_varint as read_varint
 from corfu.gateway.kafka import messages as m
 from corfu.gateway.kafka.broker.topic_policies import policy_of
 from corfu.gateway.kafka.handlers.config_defs import ConfigResourceType

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass, field
 
 from corfu.errors import LostError, TrimmedError
-from corfu.labels import NO_STREAM
+from corfu.formats.labels import NO_STREAM
 from corfu.messages import UNKNOWN_STREAM
 from corfu.stream_records import StreamRecord
 from corfu.types import Offset, Position, Record, StreamId

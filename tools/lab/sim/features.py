@@ -13,7 +13,7 @@ from dataclasses import replace
 from msgspec import structs
 
 from corfu.archiver.settings import ArchiverSettings
-from corfu.compression import Compression
+from corfu.formats.compression import Compression
 from corfu.gateway.kafka.state.levels import FIRST_LEVEL, LATEST_LEVEL
 
 from .draw import draw

@@ -19,6 +19,8 @@ import xxhash
 
 from corfu.client.log_client import LogClient
 from corfu.errors import AppendError, UnavailableError
+from corfu.formats.labels import BATCH_COPY, batch_labels
+from corfu.formats.large import LARGE_BYTES_MAX
 from corfu.gateway.kafka.broker.broker import Broker
 from corfu.gateway.kafka.broker.recovery import BrokerSettings
 from corfu.gateway.kafka.state.commands import (
@@ -31,8 +33,6 @@ from corfu.gateway.kafka.state.commands import (
 from corfu.gateway.kafka.state.errors import Code
 from corfu.gateway.kafka.state.model import GatewayState
 from corfu.gateway.kafka.state.partitions import ALL_PRODUCERS
-from corfu.labels import BATCH_COPY, batch_labels
-from corfu.large import LARGE_BYTES_MAX
 from corfu.tools.lab.history.operations import FinalLog
 from corfu.tools.lab.workload.recorder import Recorder
 

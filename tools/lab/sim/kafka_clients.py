@@ -11,7 +11,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple, TypeVar
 
-from corfu.batches import BATCH_HEAD_BYTES, make_batch, open_batch
+from corfu.formats.batches import BATCH_HEAD_BYTES, make_batch, open_batch
 from corfu.gateway.kafka import messages as m
 from corfu.gateway.kafka.state.errors import Code
 

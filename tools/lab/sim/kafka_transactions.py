@@ -16,8 +16,8 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, NamedTuple
 
-from corfu.batches import BATCH_HEAD_BYTES, Row, make_batch, open_batch
 from corfu.client.log_client import LogClient
+from corfu.formats.batches import BATCH_HEAD_BYTES, Row, make_batch, open_batch
 from corfu.gateway.kafka import messages as m
 from corfu.gateway.kafka.state.errors import Code
 from corfu.tools.lab.history.operations import FinalLog

@@ -21,7 +21,7 @@ from corfu.errors import (
     UnavailableError,
     UsageError,
 )
-from corfu.labels import HEADERS_BYTES_MAX, Label, encode_headers
+from corfu.formats.labels import HEADERS_BYTES_MAX, Label, encode_headers
 from corfu.places import EARLIEST, Edge
 from corfu.streams import StreamRecord
 from corfu.tools.lab.history.operations import FinalLog

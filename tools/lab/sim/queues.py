@@ -9,8 +9,8 @@ from collections import Counter
 from contextlib import suppress
 
 from corfu.client.log_client import LogClient
-from corfu.client.reader_state import ORIGIN
 from corfu.errors import AppendError, ChangedError, UnavailableError
+from corfu.groups.reader_state import ORIGIN
 from corfu.queues.jobs import Job
 from corfu.queues.ranges import parked_records, stored_ranges
 from corfu.queues.table import QueueTable, until_available

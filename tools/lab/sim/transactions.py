@@ -15,9 +15,9 @@ from functools import partial
 
 from msgspec.structs import replace
 
-from corfu import conditions
 from corfu.client.log_client import LogClient
 from corfu.errors import AppendError, UnavailableError, UsageError
+from corfu.formats import conditions
 from corfu.sequencer.state import policies
 from corfu.stream_records import StreamRecord
 from corfu.streams import Stream

@@ -15,13 +15,13 @@ from types import ModuleType
 from msgspec.structs import replace
 
 from corfu.archiver.process import ArchiverProcess
+from corfu.client.appends.fast_path import FastPathBinding
 from corfu.client.cluster import Cluster
-from corfu.client.fast_path import FastPathBinding
-from corfu.client.heartbeat import HeartbeatRunner
 from corfu.client.log_client import LogClient
 from corfu.client.settings import ClientSettings
 from corfu.config import LinkSettings
 from corfu.fastpath import native
+from corfu.groups.heartbeat import HeartbeatRunner
 from corfu.journal.format import JournalSettings
 from corfu.keys import AccessKey, ClusterKey, Role
 from corfu.layout import Replica, Unit

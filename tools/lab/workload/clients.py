@@ -22,7 +22,7 @@ import msgspec
 
 import corfu
 from corfu.client.settings import ClientSettings
-from corfu.compression import CodecName
+from corfu.formats.compression import CodecName
 from corfu.tools.lab.history.files import encode_operation
 from corfu.tools.lab.history.operations import Operation
 

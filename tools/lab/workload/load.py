@@ -10,7 +10,7 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
-from corfu.compression import CodecName
+from corfu.formats.compression import CodecName
 from corfu.tools.cli.failure import CommandError, Status
 from corfu.tools.lab.history.files import decode_history
 from corfu.tools.lab.history.operations import Operation, Outcome

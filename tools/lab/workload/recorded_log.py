@@ -9,7 +9,7 @@ import contextlib
 import random
 from collections.abc import AsyncGenerator, Iterable
 
-from corfu.client.packing import chunks
+from corfu.client.appends.packing import chunks
 from corfu.config import ENTRY_BYTES_MAX
 from corfu.errors import (
     AppendUnknownError,
@@ -21,7 +21,7 @@ from corfu.errors import (
     UnwrittenError,
     UsageError,
 )
-from corfu.labels import NewRecord, slot_of
+from corfu.formats.labels import NewRecord, slot_of
 from corfu.log import EARLIEST, LATEST, Edge, Log, OnLost
 from corfu.log import Place as LogPlace
 from corfu.streams import StreamRecord

@@ -6,7 +6,7 @@ from typing import NamedTuple
 
 import xxhash
 
-from corfu.labels import Headers
+from corfu.formats.labels import Headers
 from corfu.log import Log
 from corfu.streams import StreamRecord
 from corfu.types import Record

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import click
 
-from corfu.compression import LEVELS_MAX
+from corfu.formats.compression import LEVELS_MAX
 from corfu.keys import Role
 from corfu.tools.cli.compression_options import compression_of_options, dictionary_option
 from corfu.tools.cli.failure import STATUS_HELP, CommandError, Status

@@ -11,8 +11,8 @@ from dataclasses import dataclass
 from pathlib import Path
 
 import corfu
-from corfu.compression import CodecName
 from corfu.errors import CorfuError, UnavailableError
+from corfu.formats.compression import CodecName
 from corfu.tools.cli.failure import CommandError, Status
 from corfu.tools.lab.history.checker import check
 from corfu.tools.lab.history.operations import FinalLog, Operation

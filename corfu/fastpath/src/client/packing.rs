@@ -1,5 +1,5 @@
-//! The queue of calls, and their packing into entries. Mirrors `corfu/client/packing.py` and
-//! `encode_entry` in `corfu/entry.py`.
+//! The queue of calls, and their packing into entries. Mirrors `corfu/client/appends/packing.py` and
+//! `encode_entry` in `corfu/formats/entry.py`.
 //!
 //! `C` identifies the caller that waits for a call's result.
 

@@ -1,5 +1,5 @@
 //! The client's side of a relayed append, in which the entry travels with its token request and the
-//! leader sends it to the units. Mirrors `corfu/client/relay.py`, which also handles losses and
+//! leader sends it to the units. Mirrors `corfu/client/appends/relay.py`, which also handles losses and
 //! unexpected replies.
 
 use crate::client::append::Token;
@@ -8,11 +8,11 @@ use crate::link::data_messages::{OFFSET_MAX, STORED};
 use crate::link::frame::{Fields, Head};
 use crate::sequencer::relay::{RELAYED, Relayed};
 
-/// Maximum size of a relayed entry. The client writes larger ones itself (`corfu/client/write.py`).
+/// Maximum size of a relayed entry. The client writes larger ones itself (`corfu/client/appends/write.py`).
 const ENTRY_BYTES_MAX: usize = 8 << 10;
 
 /// Relaying stops after this many consecutive relays to which no unit replied, as in
-/// `corfu/client/relay.py`.
+/// `corfu/client/appends/relay.py`.
 const SILENT_RELAYS_MAX: u8 = 2;
 
 /// The chains that relayed appends go to in one epoch, and the latency of their replies.

@@ -1,5 +1,5 @@
 //! The write latency that a client reports to the leader. Mirrors `WriteStatistics` in
-//! `corfu/client/tokens.py`.
+//! `corfu/client/appends/tokens.py`.
 
 use std::collections::VecDeque;
 

@@ -1,4 +1,4 @@
-//! The fast path of `BatchIterator` in `corfu/client/batch_iterator.py`, which documents it.
+//! The fast path of `BatchIterator` in `corfu/groups/batch_iterator.py`, which documents it.
 
 use std::sync::{Mutex, MutexGuard};
 
@@ -75,7 +75,7 @@ impl BatchIterator {
         drop(state);
         let fences = self.fences.bind(py);
         let Ok(lazy) = records.cast_exact::<StreamRecords>() else {
-            let with_fence = WITH_FENCE.import(py, "corfu.client.batch_iterator", "with_fence")?;
+            let with_fence = WITH_FENCE.import(py, "corfu.groups.batch_iterator", "with_fence")?;
             return with_fence.call1((records.get_item(index)?, fences)).map(Some);
         };
         let record = lazy.get().record(py, index, Some(fences), &mut position)?;

@@ -1,4 +1,4 @@
-//! Native versions of the functions of the same names in `corfu/batches.py`. They return None where
+//! Native versions of the functions of the same names in `corfu/formats/batches.py`. They return None where
 //! those raise.
 
 use pyo3::prelude::*;

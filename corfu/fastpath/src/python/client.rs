@@ -1,4 +1,4 @@
-//! Bindings of the client's append path, for `corfu/client/fast_path.py`.
+//! Bindings of the client's append path, for `corfu/client/appends/fast_path.py`.
 
 pub mod record_buffer;
 

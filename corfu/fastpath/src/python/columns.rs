@@ -1,4 +1,4 @@
-//! Native version of `ColumnBuilder` in `corfu/columns.py`. Its methods add nothing and return
+//! Native version of `ColumnBuilder` in `corfu/scans/columns.py`. Its methods add nothing and return
 //! false where those of the Python fallback raise an error.
 
 use std::collections::BTreeSet;

@@ -113,7 +113,7 @@ impl RecentStreams {
         let only = only.ok_or_else(|| PyKeyError::new_err("not watched"))?;
         let streams = PyFrozenSet::new(py, only.streams)?;
         let whole = only.whole.map(|whole| PyFrozenSet::new(py, whole)).transpose()?;
-        FILTER.import(py, "corfu.filters", "Filter")?.call1((streams, only.slots, whole))
+        FILTER.import(py, "corfu.formats.filters", "Filter")?.call1((streams, only.slots, whole))
     }
 
     fn unwatch(&self, request: Request) {

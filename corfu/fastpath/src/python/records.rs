@@ -17,17 +17,17 @@ use crate::entry;
 
 static BODY: PyOnceLock<Py<PyType>> = PyOnceLock::new();
 
-/// Native version of `decode_entry` in `corfu/entry.py`.
+/// Native version of `decode_entry` in `corfu/formats/entry.py`.
 #[pyfunction]
 pub fn decode_entry<'py>(data: &Bound<'py, PyBytes>) -> PyResult<Bound<'py, PyAny>> {
     let py = data.py();
     match entry::records(data.as_bytes()) {
         Some((timestamp_us, places)) => {
             let records = Records::new(data.clone().unbind(), places);
-            BODY.import(py, "corfu.entry", "EntryBody")?.call1((timestamp_us, records))
+            BODY.import(py, "corfu.formats.entry", "EntryBody")?.call1((timestamp_us, records))
         }
         // The Python version raises the specific error.
-        None => py.import("corfu.entry")?.getattr("decode_entry")?.call1((data,)),
+        None => py.import("corfu.formats.entry")?.getattr("decode_entry")?.call1((data,)),
     }
 }
 

@@ -17,7 +17,7 @@ use pyo3::types::{PyBool, PyType};
 use super::objects::Objects;
 use super::ready::{allocate, new_class, ready};
 
-const PACKING: &str = "corfu.client.packing";
+const PACKING: &str = "corfu.client.appends.packing";
 
 /// The result of a call: the offset of its entry as a Python number, which all its positions share,
 /// and the index of its first record there.
@@ -138,7 +138,7 @@ impl Drop for Waiting {
     }
 }
 
-/// A record whose append is in progress; see `corfu.client.packing.Submitted`.
+/// A record whose append is in progress; see `corfu.client.appends.packing.Submitted`.
 pub struct Submitted {
     call_state: Arc<CallState>,
     number: usize,

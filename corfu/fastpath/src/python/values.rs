@@ -1,4 +1,4 @@
-//! The common case of `ChainReader._add_entries` in `corfu/client/chain_reader.py`.
+//! The common case of `ChainReader._add_entries` in `corfu/client/reads/chain_reader.py`.
 
 use pyo3::prelude::*;
 use pyo3::sync::PyOnceLock;
@@ -24,7 +24,7 @@ pub fn decode_values<'py>(
     end: u64,
 ) -> PyResult<Option<(Bound<'py, PyDict>, usize)>> {
     let py = entries.py();
-    let class = VALUE.import(py, "corfu.client.value", "Value")?;
+    let class = VALUE.import(py, "corfu.formats.value", "Value")?;
     let (values, missing, mut total) = (PyDict::new(py), py.None().into_bound(py), 0);
     for listed in entries {
         let (offset, state, _, digest, data): Entry<'py> = listed.extract()?;

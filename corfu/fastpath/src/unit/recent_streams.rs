@@ -1,5 +1,5 @@
 //! An index of recent entries by stream, and of the filtered reads that wait for new ones. Mirrors
-//! `RecentStreams` in `storage_units/storage/recent_streams.py` and `streams_in` in `corfu/filters.py`.
+//! `RecentStreams` in `storage_units/storage/recent_streams.py` and `streams_in` in `corfu/formats/filters.py`.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -37,7 +37,7 @@ pub struct Filter {
 }
 
 impl Filter {
-    /// Returns true if an entry may have a wanted record: `Filter.overlaps` in `corfu/filters.py`.
+    /// Returns true if an entry may have a wanted record: `Filter.overlaps` in `corfu/formats/filters.py`.
     pub fn passes(&self, entry: &[u8]) -> bool {
         Self::of_entry(entry).map_or(self.slots != 0, |own| {
             let any_stream = self.streams.is_empty() || own.streams.is_empty();
@@ -47,7 +47,7 @@ impl Filter {
     }
 
     /// Returns the entry without its records if the reader needs only its head. See `head_of` in
-    /// `corfu/entry.py`.
+    /// `corfu/formats/entry.py`.
     pub fn head_of(&self, entry: &[u8]) -> Option<Vec<u8>> {
         let whole = self.whole.as_ref()?;
         let streams = Self::of_entry(entry)?.streams;

@@ -6,10 +6,11 @@ import pytest
 import zstandard
 from msgspec import inspect
 
-from corfu.client.value import data_value
-from corfu.compression import Compression, EntryCodec, dictionary_id
-from corfu.entry import encode_entry
 from corfu.errors import MissingCodecError
+from corfu.formats.compression import Compression, EntryCodec, dictionary_id
+from corfu.formats.entry import encode_entry
+from corfu.formats.labels import BatchLabel, Label, encode_batch_headers, encode_headers
+from corfu.formats.value import data_value
 from corfu.gateway.kafka.state.commands import (
     COMMAND_TYPES,
     FENCED,
@@ -28,7 +29,6 @@ from corfu.gateway.kafka.state.errors import Code
 from corfu.gateway.kafka.state.levels import LATEST_LEVEL
 from corfu.gateway.kafka.state.model import GatewayState, InternalStreams
 from corfu.gateway.kafka.state.partitions import ApplyContext
-from corfu.labels import BatchLabel, Label, encode_batch_headers, encode_headers
 from corfu.types import Position
 from tests.size import sized
 

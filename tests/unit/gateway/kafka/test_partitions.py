@@ -4,6 +4,7 @@ import pytest
 from msgspec import msgpack
 from msgspec.structs import replace
 
+from corfu.formats.labels import BATCH_TRANSACTIONAL, BatchLabel
 from corfu.gateway.kafka.state.commands import (
     CreateIndexPage,
     encode_command,
@@ -26,7 +27,6 @@ from corfu.gateway.kafka.state.partitions import (
     make_page,
     reconstruct_page,
 )
-from corfu.labels import BATCH_TRANSACTIONAL, BatchLabel
 from corfu.types import Position
 
 KEY, HERE = (1, 0), Position(9, 0)

@@ -2,6 +2,7 @@
 
 import pytest
 
+from corfu.formats.labels import BATCH_TRANSACTIONAL
 from corfu.gateway.kafka.broker.commit_copier import next_copies
 from corfu.gateway.kafka.state.commands import (
     AddToTransaction,
@@ -16,7 +17,6 @@ from corfu.gateway.kafka.state.errors import Code
 from corfu.gateway.kafka.state.groups import CommittedOffset, KafkaGroup, KafkaMember, Roster
 from corfu.gateway.kafka.state.model import GatewayState
 from corfu.gateway.kafka.state.transactions import EPOCH_MAX, IDLE_MS, TIMEOUT_MS_MAX, Transactions
-from corfu.labels import BATCH_TRANSACTIONAL
 from tests.unit.gateway.kafka.transaction_harness import (
     GROUP,
     NAME,

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from corfu.client.value import Value
+from corfu.formats.labels import BATCH_JOINS, BATCH_TRANSACTIONAL, BatchLabel
+from corfu.formats.value import Value
 from corfu.gateway.kafka.state.commands import (
     FENCED,
     CreateTopic,
@@ -14,7 +15,6 @@ from corfu.gateway.kafka.state.commands import (
 from corfu.gateway.kafka.state.model import GatewayState, ParsedEntry, slot_of_name
 from corfu.gateway.kafka.state.partitions import ApplyContext, BatchExtent, MarkerExtent
 from corfu.gateway.kafka.state.transactions import new_producer
-from corfu.labels import BATCH_JOINS, BATCH_TRANSACTIONAL, BatchLabel
 from corfu.types import Position, State
 
 TOPIC, NAME, GROUP = "orders", "billing-1", "billing"

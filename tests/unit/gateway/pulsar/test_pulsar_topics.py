@@ -5,14 +5,14 @@ import random
 import pytest
 
 from corfu.config import ENTRY_BYTES_MAX
-from corfu.entry import encode_entry
+from corfu.formats.entry import encode_entry
+from corfu.formats.labels import SLOTS
+from corfu.formats.origins import OriginBatch
 from corfu.gateway.pulsar.protocol.errors import PulsarError, ServerError
 from corfu.gateway.pulsar.protocol.names import parse_topic, topic_of_stream
 from corfu.gateway.pulsar.topics.catalog import StateRange
 from corfu.gateway.pulsar.topics.entries import EntryBuilder, measured_send, partition_slot
 from corfu.gateway.pulsar.topics.topic_state import TopicState
-from corfu.labels import SLOTS
-from corfu.origins import OriginBatch
 
 
 @pytest.mark.parametrize(

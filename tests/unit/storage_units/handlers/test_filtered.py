@@ -7,8 +7,8 @@ from msgspec.structs import replace
 
 from corfu import codec
 from corfu.effects import Fetch, Send
-from corfu.entry import encode_entry, head_of
-from corfu.filters import ALL_SLOTS, slot_bits
+from corfu.formats.entry import encode_entry, head_of
+from corfu.formats.filters import ALL_SLOTS, slot_bits
 from corfu.messages import (
     READ_HEADS,
     Durable,

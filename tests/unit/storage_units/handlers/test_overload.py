@@ -6,7 +6,7 @@ import pytest
 from msgspec.structs import replace
 
 from corfu.effects import Fetch, Persist
-from corfu.filters import ALL_SLOTS
+from corfu.formats.filters import ALL_SLOTS
 from corfu.messages import (
     Copy,
     Entries,

@@ -10,7 +10,7 @@ from typing import Any
 import click
 
 import corfu
-from corfu.arrow import load_pyarrow
+from corfu.scans.arrow import load_pyarrow
 from corfu.tools.cli.failure import STATUS_HELP, CommandError, Status
 from corfu.tools.cli.options import output_option
 from corfu.tools.cli.tables import plain_table

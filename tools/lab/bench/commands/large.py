@@ -14,7 +14,7 @@ from typing import Any
 import click
 
 import corfu
-from corfu.large import LARGE_BYTES_MAX
+from corfu.formats.large import LARGE_BYTES_MAX
 from corfu.tools.cli.failure import STATUS_HELP, CommandError, Status
 from corfu.tools.cli.options import output_option
 from corfu.tools.lab.bench.children import Child, run_module

@@ -16,9 +16,9 @@ import click
 
 import corfu
 import corfu.sync
-from corfu.client.packing import Submitted
-from corfu.compression import CodecName, Compression, EntryCodec
-from corfu.labels import Label, slot_of
+from corfu.client.appends.packing import Submitted
+from corfu.formats.compression import CodecName, Compression, EntryCodec
+from corfu.formats.labels import Label, slot_of
 from corfu.tools.cli.admin_client import ask_health
 from corfu.tools.cli.failure import STATUS_HELP, CommandError, Status
 from corfu.tools.cli.local_cluster import LocalCluster

@@ -12,7 +12,7 @@ from collections.abc import Awaitable, Iterator
 from itertools import cycle, islice
 
 import corfu
-from corfu.client.packing import Submitted
+from corfu.client.appends.packing import Submitted
 from corfu.errors import AppendError
 from corfu.tools.lab.bench.stats.meter import Meter
 

@@ -12,7 +12,7 @@ from itertools import cycle, islice
 
 import corfu
 import corfu.sync
-from corfu.client.packing import Submitted
+from corfu.client.appends.packing import Submitted
 from corfu.storage_units.settings import JOURNAL_MB_DEFAULT
 from corfu.tools.cli.failure import CommandError
 from corfu.tools.cli.formatting import format_folders

@@ -18,7 +18,7 @@ use crate::client::packing::Records;
 use crate::labels::Label;
 use crate::python::labels::{OptionalArg, bytes_of, headers_of, time_us_of};
 
-/// The records of one call; see `corfu.client.record_buffer.RecordBuffer`.
+/// The records of one call; see `corfu.client.appends.record_buffer.RecordBuffer`.
 #[pyclass(frozen)]
 pub struct RecordBuffer {
     client: Py<Client>,
@@ -76,7 +76,7 @@ impl RecordBuffer {
 
     #[getter]
     fn records<'py>(&self, py: Python<'py>) -> PyResult<Vec<Bound<'py, PyAny>>> {
-        let new_record = py.import("corfu.labels")?.getattr("new_record")?;
+        let new_record = py.import("corfu.formats.labels")?.getattr("new_record")?;
         // The conversion runs Python code, so it works on a copy, without the lock.
         let records = self.lock().without(&[]);
         let convert = |each| {

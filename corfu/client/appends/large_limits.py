@@ -1,0 +1,56 @@
+"""Size checks for the records of streams, with and without large appends (`corfu.formats.large`)."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from corfu.client.appends.packing import AnyRecord, EntrySize
+from corfu.config import ENTRY_BYTES_MAX
+from corfu.errors import UsageError
+from corfu.formats.entry import RECORD_LENGTH_BYTES
+from corfu.formats.labels import HEADERS_BYTES_MAX, RUNS_MAX, NewRecord, frame_bytes
+from corfu.formats.large import LARGE_BYTES_MAX, LARGE_LABEL_BYTES_MAX, LARGE_RECORDS_MAX
+
+ONLY_LARGE = "only `append` and `append_many` after connect(large=True) accept this record"
+
+_HEADER_NAME_BYTES_MAX = 2**16 - 1
+
+
+def check_record_size(record: NewRecord, *, large: bool) -> None:
+    """Raise UsageError unless a record fits in one entry or, with `large`, in a large append."""
+    if large or len(record.data or b"") > LARGE_BYTES_MAX:
+        check_large((record,))
+        return
+    most = HEADERS_BYTES_MAX - frame_bytes(record.columns, 1, 1)
+    if record.label_bytes > most:
+        raise UsageError(
+            f"{ONLY_LARGE}: its key and headers of {record.label_bytes} bytes exceed the limit "
+            f"of {most}"
+        )
+    size, over = len(record.data or b""), EntrySize((record,)).entry_bytes - ENTRY_BYTES_MAX
+    if over > 0:
+        raise UsageError(
+            f"{ONLY_LARGE}: with its key and headers, a record of {size} bytes exceeds the limit "
+            f"of {size - over}"
+        )
+
+
+def check_large(records: Sequence[AnyRecord]) -> None:
+    """Raise UsageError unless the records fit in one large append."""
+    size = EntrySize(records)
+    data_bytes = size.packed - size.label_bytes - RECORD_LENGTH_BYTES * size.count
+    label_bytes = size.label_bytes + frame_bytes(size.columns, size.count, size.runs)
+    headers = [header for each in records if isinstance(each, NewRecord) for header in each.headers]
+    name_bytes = max([len(name.encode()) for name, _ in headers], default=0)
+    for found, most, what in (
+        (data_bytes, LARGE_BYTES_MAX, "bytes of data"),
+        (label_bytes, LARGE_LABEL_BYTES_MAX, "bytes of keys, headers and other labels"),
+        (name_bytes, _HEADER_NAME_BYTES_MAX, "bytes in the name of a header"),
+        (size.count, LARGE_RECORDS_MAX, "records"),
+        (size.runs, RUNS_MAX, "runs of adjacent records of one stream"),
+    ):
+        if found > most:
+            raise UsageError(
+                f"a large append has at most {most:,} {what}, and this one has {found:,}: "
+                "append less at a time"
+            )

@@ -1,0 +1,157 @@
+"""Writes a large append: its parts first, and then its main entry (`corfu.formats.large`).
+
+The main entry's token is taken before the parts are written, so the main entry has the lowest
+offset, and a trim that keeps it keeps its parts too. It is written last, so it is in the log only
+if all its parts are. Its outcome is therefore the outcome of the whole append.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import Awaitable, Callable, Sequence
+
+from corfu.client.appends.fan_out import FeatureCache
+from corfu.client.appends.packing import Call, GrantedToken, OutgoingEntry, pre_encoded
+from corfu.client.appends.tokens import TokenFetcher
+from corfu.client.appends.write import Writer
+from corfu.client.cluster import Cluster
+from corfu.errors import AppendError, NotAppendedError, UnavailableError
+from corfu.formats.entry_ids import EntryIds
+from corfu.formats.large import PART_HEADERS, LargeAppend
+from corfu.runtime.event_loop import shielded
+from corfu.types import Offset, Position
+
+_TRIES = 3
+
+_BYTES_IN_FLIGHT = 2 << 20
+_PARTS_IN_FLIGHT_MAX = 32
+"""It must not exceed the number of entries that the fast path can start in one `pump`, 64."""
+
+
+class LargeEntry(OutgoingEntry):
+    """The main entry of a large append. Its body is empty until the parts are written.
+
+    Attributes:
+        contents: The records and labels.
+        check: Called with the deadline before a token is taken. It raises to refuse the append.
+    """
+
+    __slots__ = ("check", "contents")
+
+    def __init__(
+        self,
+        call: Call,
+        ids: EntryIds,
+        contents: LargeAppend,
+        *,
+        ordered: bool,
+        check: Callable[[float], Awaitable[None]] | None = None,
+    ) -> None:
+        super().__init__([call], ids.new(), 0, ordered=ordered, encode=pre_encoded(b""))
+        self.contents = contents
+        self.check = check
+
+
+class LargeWriter:
+    """Appends large entries, one at a time (rule `one-large-at-a-time`)."""
+
+    def __init__(
+        self,
+        cluster: Cluster,
+        tokens: TokenFetcher,
+        features: FeatureCache,
+        ids: EntryIds,
+        begin_part: Callable[[bytes, float], asyncio.Future[Position]],
+    ) -> None:
+        """`begin_part` starts to append an encoded entry, with a deadline."""
+        self._begin_part = begin_part
+        self._cluster = cluster
+        self._tokens = tokens
+        self._ids = ids
+        self._writer = Writer(cluster, tokens, lambda _: None, features)
+        self._lock = asyncio.Lock()
+
+    async def append(self, entry: LargeEntry, on_token: Callable[[OutgoingEntry], None]) -> Offset:
+        """Append `entry` exactly once, and return the offset of the main entry.
+
+        `on_token` is called whenever the main entry has received a token. Raises the errors of
+        `Writer.append`, and the UsageError of the entry's `check`.
+        """
+        # The check precedes the token, so the main entry is ordered after whatever it observed.
+        await _run_check(entry)
+        entry.last_error = "an earlier large append was still in progress"
+        async with self._lock:
+            for attempt in range(_TRIES):
+                if attempt:
+                    self._cluster.retried()
+                entry.last_error = entry.last_error if attempt else "no token was granted"
+                # Rule `main-below-parts`: each new token needs new parts, at offsets above it.
+                granted = await self._tokens.take(entry)
+                if granted is None:
+                    raise NotAppendedError(f"not appended in time: {entry.last_error}")
+                on_token(entry)
+                if await self._attempt(entry, granted):
+                    return granted.token.offset
+        raise NotAppendedError(
+            f"a large append of {entry.contents.size:,} bytes lost its offset {_TRIES} "
+            f"times ({entry.last_error}). It must be sent within seconds: append less at a "
+            "time, or from nearer the cluster"
+        )
+
+    async def _attempt(self, entry: LargeEntry, granted: GrantedToken) -> bool:
+        """Write all parts and the main entry. Return False if the token was lost."""
+        endpoint = self._cluster.endpoint
+        began = endpoint.now()
+        offsets = None
+        try:
+            offsets = await self._write_parts(entry, granted)
+        finally:
+            if offsets is None:
+                self._tokens.give_back(granted)
+        if offsets is None:
+            entry.last_error = "the epoch ended while the parts were written"
+            return False
+        # Rule `main-after-parts`: every part is acknowledged, so no reader has to wait for one.
+        entry.set_body(self._ids.new(), entry.contents.main_entry(offsets))
+        is_appended = await self._writer.append_at(entry, granted)
+        # Readers wait at the main entry's offset for the whole time, so they must allow for it.
+        self._tokens.statistics.add_large(endpoint.now() - began)
+        return is_appended
+
+    async def _write_parts(
+        self, entry: LargeEntry, granted: GrantedToken
+    ) -> Sequence[Offset] | None:
+        """Append the parts and return their offsets, or None if the token's epoch has ended."""
+        cluster, contents = self._cluster, entry.contents
+        bounds = contents.piece_bounds(cluster.settings.part_bytes)
+        window = min(_PARTS_IN_FLIGHT_MAX, max(2, _BYTES_IN_FLIGHT // bounds[0][1]))
+        in_flight: deque[asyncio.Future[Position]] = deque()
+        offsets: list[Offset] = []
+        entry.last_error = "its parts were still being written"
+        while cluster.layout.epoch == granted.token.epoch:
+            if len(offsets) == len(bounds):
+                return offsets
+            for start, end in bounds[len(offsets) + len(in_flight) : len(offsets) + window]:
+                piece, time_us = contents.piece(start, end), contents.timestamp_us
+                body = cluster.codec.encode_with_headers([piece], time_us, PART_HEADERS)
+                in_flight.append(self._begin_part(body, entry.deadline))
+            offsets.append(await _offset_of(in_flight.popleft()))
+        return None
+
+
+async def _offset_of(part: asyncio.Future[Position]) -> Offset:
+    try:
+        return (await shielded(part)).offset
+    except AppendError as error:
+        # Parts without a main entry are never delivered, whatever became of this one.
+        raise NotAppendedError(f"a part of the large append failed: {error}") from error
+
+
+async def _run_check(entry: LargeEntry) -> None:
+    if entry.check is not None:
+        entry.last_error = "the leader did not report the gateway level"
+        try:
+            await entry.check(entry.deadline)
+        except UnavailableError as error:
+            raise NotAppendedError(str(error)) from error

@@ -1,0 +1,309 @@
+"""Relayed appends: a small entry is sent to the leader together with its token request.
+
+The leader forwards it to all units of the chain, which reply directly to the client. That takes one
+and a half round trips. If a message is lost, the client continues as it would after a fan-out write
+(`corfu.client.appends.fan_out`).
+
+Until the leader replies, the entry may be stored at an offset that the client does not know. The
+client therefore repeats the request until it gets a reply. If the epoch ends first, the client
+fills every offset that the entry could have been given and searches them for it.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable, Iterator
+
+from corfu.client.appends.fan_out import FeatureCache
+from corfu.client.appends.packing import GrantedToken, OutgoingEntry, RelayRequest
+from corfu.client.appends.tokens import TokenFetcher
+from corfu.client.appends.write import Inconclusive, describe_reply, offset_state_in
+from corfu.client.cluster import Cluster
+from corfu.errors import AppendUnknownError, UnavailableError
+from corfu.layout import Layout, Unit
+from corfu.messages import (
+    RELAY_OFFSETS_MAX,
+    AlreadyWritten,
+    Fill,
+    Filled,
+    Grant,
+    Message,
+    Refused,
+    Rejected,
+    RelayAppend,
+    Relayed,
+    Stored,
+    WrongEpoch,
+)
+from corfu.ports import UnansweredError
+from corfu.types import Epoch, Offset, State, Token, UnitId
+
+_SILENT_RELAYS_MAX = 2
+"""Consecutive relays without any unit's reply after which relaying stops for the epoch.
+
+The units then probably cannot reach the client at the address that the leader sees, as happens
+behind some firewalls.
+"""
+
+
+class _RelayReplies:
+    """Replies to one `RelayAppend`, from the leader and from the units."""
+
+    def __init__(self, entry: OutgoingEntry, layout: Layout, now: Callable[[], float]) -> None:
+        self._entry = entry
+        self._layout = layout
+        self._now = now
+        self.granted: GrantedToken | None = None
+        """The entry's token, once any reply has revealed its offset."""
+        self.sent: bool | None = None
+        """Whether the leader relayed the entry. False means it never will; None, unknown."""
+        self.write_times = (0, 0)
+        """Write p99 in microseconds and lost tokens per mille, as reported by the leader."""
+        self.stored: dict[UnitId, float] = {}
+        """Units that have stored the entry durably, with the time of each reply."""
+        self.leader_replied_at = 0.0
+        """Time at which the leader's reply arrived."""
+
+    @property
+    def silent(self) -> bool:
+        """Whether no reply has yet revealed what happened to the request."""
+        return self.granted is None and self.sent is None
+
+    @property
+    def complete(self) -> bool:
+        """Whether every unit of the chain, in the token's layout, has stored the entry."""
+        if self.granted is None:
+            return False
+        chain = self._layout.chain_of(self.granted.token.offset)
+        return all(unit.id in self.stored for unit in chain)
+
+    def handle(self, message: Message) -> bool:
+        """Record a reply. Return True if there is no need to wait for more."""
+        epoch = self._layout.epoch
+        match message:
+            case Grant() | Relayed() if message.epoch == epoch:
+                self.sent = isinstance(message, Relayed)
+                self.write_times = message.write_p99_us, message.lost_permille
+                self.leader_replied_at = self._now()
+                self.set_offset(message.offset, message.window_end)
+                return not self.sent or self.complete
+            case Stored(_, named, offset, entry_id, unit) if (named, entry_id) == (
+                epoch,
+                self._entry.id,
+            ):
+                self.set_offset(offset)
+                self.stored[unit] = self._now()
+                return self.complete
+            case AlreadyWritten() | Refused() | WrongEpoch():
+                # A unit sent this, so the leader has relayed the entry to it.
+                self._entry.last_error = f"a unit answered {type(message).__name__}"
+                self.set_offset(message.offset)
+            case Rejected() if message.epoch == epoch:
+                self.sent = False
+                self._entry.last_error = f"the leader refused tokens: {message.reason.name}"
+            case _:
+                # A reply from another replica or about another epoch proves nothing.
+                pass
+        return True
+
+    def set_offset(self, offset: Offset, window_end: Offset | None = None) -> None:
+        """Record the offset of the entry's token."""
+        if self.granted is None or window_end is not None:
+            token = Token(self._layout.epoch, offset)
+            self.granted = GrantedToken(token, self._layout, window_end or Offset(offset + 1))
+
+
+class RelayWriter:
+    """Appends entries through the leader, when that is faster and the network allows it."""
+
+    def __init__(self, cluster: Cluster, tokens: TokenFetcher, features: FeatureCache) -> None:
+        self._cluster = cluster
+        self._endpoint = cluster.endpoint
+        self._tokens = tokens
+        self._features = features
+        self._epoch = Epoch(0)
+        self._silent_relays = 0
+        # Smoothed delay between the leader's reply and the last unit's, and its variation.
+        self._lag_s = 0.0
+        self._lag_variation_s = 0.0
+
+    def should_relay(self, entry: OutgoingEntry) -> bool:
+        """Return True if the entry should be relayed."""
+        if entry.condition is not None:
+            return False
+        if not (entry.alone and entry.granted is None and self._features.should_relay(entry)):
+            return False
+        if self._endpoint.now() >= entry.deadline:
+            # Send nothing after the deadline, so that the entry is certainly not appended.
+            return False
+        self._reset_if_new_epoch()
+        return self._silent_relays < _SILENT_RELAYS_MAX
+
+    def _reset_if_new_epoch(self) -> None:
+        """Reset the failure count and delay estimates if the epoch has changed."""
+        epoch = self._cluster.layout.epoch
+        if epoch != self._epoch:
+            self._epoch, self._silent_relays = epoch, 0
+            self._lag_s, self._lag_variation_s = (
+                self._features.max_rtt_s,
+                self._features.max_rtt_s / 4,
+            )
+
+    async def append(self, entry: OutgoingEntry) -> Offset | None:
+        """Relay an entry and return its offset.
+
+        Returns None if the entry must be appended with an ordinary write, using the token that it
+        may have been granted by now.
+
+        Raises:
+            AppendUnknownError: The deadline passed before the outcome was known.
+        """
+        endpoint, cluster = self._endpoint, self._cluster
+        # If the fast path has already sent the entry, repeat the same request.
+        relay = entry.relay_request or RelayRequest(
+            endpoint.new_request(), cluster.layout, cluster.tail
+        )
+        entry.relay_request = None
+        message = self._tokens.relay_message(entry, relay)
+        replies = _RelayReplies(entry, relay.layout, endpoint.now)
+        # From now on the entry may be stored at this offset or a slightly higher one.
+        entry.unsettled, entry.offered = relay.first, True
+        entry.last_error = "the leader did not answer"
+        began = endpoint.now()
+        budget_s = min(cluster.settings.replica_budget_s, entry.deadline - began)
+        gap_s = self._lag_s + 4 * self._lag_variation_s
+        try:
+            if cluster.leader is not None and budget_s > 0:
+                with contextlib.suppress(UnansweredError):
+                    await endpoint.ask_parts(
+                        cluster.leader, message, budget_s, gap_s, replies.handle
+                    )
+            if replies.silent:
+                await self._resolve_token(entry, message, replies)
+        finally:
+            self._tokens.answered(message.request)
+        granted = replies.granted
+        if granted is not None:
+            cluster.saw(granted.token.offset)
+        if replies.sent is False:
+            # The leader did not relay the entry, so no unit has it.
+            entry.unsettled, entry.offered, entry.granted = None, False, granted
+            return None
+        assert granted is not None
+        entry.unsettled = granted.token.offset
+        if replies.complete:
+            self._record_success(replies)
+            self._tokens.statistics.add(endpoint.now() - began, junked=False)
+            entry.unsettled = None
+            return granted.token.offset
+        self.record_timeout(any_unit_replied=bool(replies.stored))
+        # A reply was lost or late. Wait longer next time, but cap the wait at the duration of a
+        # whole append, or every loss would increase it further.
+        max_s = max(self._features.max_rtt_s, self._tokens.statistics.usual_s) / 4
+        self._lag_variation_s = min(2 * self._lag_variation_s, max_s)
+        entry.granted = granted
+        return None
+
+    def record_timeout(self, *, any_unit_replied: bool) -> None:
+        """Record that not all units replied in time, and whether any unit did."""
+        self._reset_if_new_epoch()
+        self._silent_relays = 0 if any_unit_replied else self._silent_relays + 1
+
+    def _record_success(self, replies: _RelayReplies) -> None:
+        self._silent_relays = 0
+        if replies.sent:
+            self._cluster.learn_write_times(*replies.write_times)
+            if not self._cluster.latency_report_pending:
+                self._cluster.schedule_latency_report(lambda: self._tokens.statistics.usual_s)
+            # Smoothed like round-trip times (RFC 6298, section 2).
+            lag_s = max(0.0, max(replies.stored.values()) - replies.leader_replied_at)
+            self._lag_variation_s += (abs(lag_s - self._lag_s) - self._lag_variation_s) / 4
+            self._lag_s += (lag_s - self._lag_s) / 8
+
+    async def _resolve_token(
+        self, entry: OutgoingEntry, message: RelayAppend, replies: _RelayReplies
+    ) -> None:
+        """Repeat the request until the token is known, or search for the entry in a new epoch.
+
+        Rule `ungranted-is-unsettled`: the leader may have relayed the entry and then crashed.
+        """
+        cluster, backoff = self._cluster, self._cluster.backoff()
+        while (now := self._endpoint.now()) < entry.deadline:
+            if cluster.layout.epoch > message.epoch:
+                found = await self._search_by_filling(entry, message)
+                if isinstance(found, Inconclusive):
+                    entry.last_error = found.text
+                elif found is None:
+                    replies.sent = False
+                    return
+                else:
+                    # A token of an older epoch makes the writer settle the offset without writing.
+                    replies.set_offset(found)
+                    return
+            else:
+                until = min(entry.deadline, now + 2 * cluster.settings.replica_budget_s)
+                try:
+                    replies.handle(await cluster.ask_leader(message, until, "append"))
+                except UnavailableError as error:
+                    entry.last_error = str(error)
+                if not replies.silent:
+                    return
+            if not await cluster.refresh():
+                await self._endpoint.sleep(backoff.next_s())
+        raise AppendUnknownError(
+            f"time ran out while the leader may have written the entry: {entry.last_error}"
+        )
+
+    async def _search_by_filling(
+        self, entry: OutgoingEntry, message: RelayAppend
+    ) -> Offset | Inconclusive | None:
+        """Fill every offset that the entry could have been given, and search them for it.
+
+        Returns the offset that may hold the entry, None if none does, or `Inconclusive` if a fill
+        failed.
+        """
+        cluster, layout = self._cluster, self._cluster.layout
+        budget_s = cluster.settings.unit_budget_s
+        end = Offset(min(message.offset + RELAY_OFFSETS_MAX, layout.first_offset))
+        for start, stop, head in _chain_ranges(layout, message.offset, end):
+            if head is None:
+                # The chain was abandoned, so its contents are lost.
+                return start
+            at, chains = start, len(layout.segment_of(start).chains)
+            while at < stop:
+                fill = Fill(self._endpoint.new_request(), layout.epoch, at, stop, False)
+                try:
+                    reply = await self._endpoint.ask(head.address, fill, budget_s)
+                except UnansweredError:
+                    return Inconclusive(
+                        f"unit {head.id} did not answer a fill of {at}", silent=True
+                    )
+                if not (
+                    isinstance(reply, Filled) and reply.epoch == layout.epoch and at < reply.end
+                ):
+                    return Inconclusive(
+                        describe_reply(reply, head.id, after=len(layout.chain_of(at)) > 1)
+                    )
+                for held in reply.held:
+                    if held.entry_id == entry.id or held.state is State.LOST:
+                        return held.offset
+                # Trimmed offsets form a prefix, so checking the first offset is enough.
+                first = offset_state_in(reply, Offset(at + (start - at) % chains))
+                if first is not None and first.state is State.TRIMMED:
+                    return first.offset
+                at = reply.end
+        return None
+
+
+def _chain_ranges(
+    layout: Layout, start: Offset, end: Offset
+) -> Iterator[tuple[Offset, Offset, Unit | None]]:
+    """Split a range by segment and chain. Yield the start, end and head of each part."""
+    for segment in layout.segments:
+        first = max(start, segment.start)
+        stop = end if segment.end is None else min(end, segment.end)
+        for place in range(max(1, len(segment.chains))):
+            at = Offset(first + place)
+            if at < stop:
+                chain = layout.chain_of(at)
+                yield at, stop, chain[0] if chain else None

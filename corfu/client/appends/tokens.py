@@ -1,0 +1,306 @@
+"""Token requests. One request covers several entries, all of which must be complete."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import Callable
+
+from msgspec import Struct
+
+from corfu.client.appends.packing import GrantedToken, OutgoingEntry, RelayRequest
+from corfu.client.cluster import Cluster, Spawn
+from corfu.errors import AppendError, CorfuError, NotAppendedError, UnavailableError
+from corfu.formats.conditions import Condition
+from corfu.layout import Layout
+from corfu.messages import (
+    GetToken,
+    GetTokenIf,
+    Grant,
+    MayHaveChanged,
+    Rejected,
+    Rejection,
+    RelayAppend,
+)
+from corfu.types import Offset, RequestId, Token
+
+_SAMPLES_MAX = 256
+
+
+class TokenRequest(Struct, frozen=True):
+    """A request for `count` tokens in the epoch of `layout`."""
+
+    request: RequestId
+    layout: Layout
+    count: int
+
+
+_Waiter = tuple[OutgoingEntry, "asyncio.Future[GrantedToken | None]"]
+
+
+class _MayHaveChangedError(Exception):
+    """The leader has answered a conditional request with `MayHaveChanged`."""
+
+    def __init__(self, until: Offset) -> None:
+        super().__init__(until)
+        self.until = until
+
+
+class WriteStatistics:
+    """Write latency and lost tokens, which a client reports with each token request."""
+
+    def __init__(self) -> None:
+        self._samples: deque[float] = deque(maxlen=_SAMPLES_MAX)
+        self._fresh = 0
+        self._p99_us = 0
+        self.usual_s = 0.0
+        """Median latency of recent writes as of the last report, or 0 before the first."""
+        self._lost = 0
+        self._used = 0
+        self._large_us = 0
+
+    def add(self, write_s: float, *, junked: bool) -> None:
+        """Record a finished write. `junked` means that it lost its offset to a fill."""
+        self._samples.append(write_s)
+        self._fresh += 1
+        self._used += 1
+        self._lost += junked
+
+    def add_large(self, write_s: float) -> None:
+        """Record the time from a large append's grant to its outcome, for the next report.
+
+        It is kept apart from the samples, where the writes of its parts would outnumber it.
+        """
+        self._large_us = max(self._large_us, int(write_s * 1e6))
+
+    def take(self) -> tuple[int, int, int]:
+        """Return the recent p99 in microseconds, and tokens lost and used since the last call."""
+        if self._fresh >= 32 or (self._fresh and not self._p99_us):
+            times = sorted(self._samples)
+            self._p99_us = int(times[len(times) * 99 // 100] * 1e6)
+            self.usual_s = times[len(times) // 2]
+            self._fresh = 0
+        report = max(self._p99_us, self._large_us), self._lost, self._used
+        self._large_us = self._lost = self._used = 0
+        return report
+
+
+class TokenFetcher:
+    """Gets a token of the newest epoch for each complete entry, batching the requests."""
+
+    def __init__(
+        self, cluster: Cluster, spawn: Spawn, fill: Callable[[GrantedToken], None]
+    ) -> None:
+        """Create a token fetcher.
+
+        Args:
+            cluster: Connection to the leader.
+            spawn: Starts a background task.
+            fill: Fills the offset of an unused token in the background. It is also available to
+                other classes as `give_back`.
+        """
+        self.statistics = WriteStatistics()
+        self._cluster = cluster
+        self._spawn = spawn
+        self.give_back = fill
+        self.oldest_fast_path_request: Callable[[], int | None] = lambda: None
+        """Returns the sequence number of the fast path's oldest request in flight."""
+        self._waiting: deque[_Waiter] = deque()
+        self.pending: set[int] = set()
+        """Sequence numbers of requests in flight. The leader forgets replies to older ones."""
+        self._taken_over: dict[OutgoingEntry, asyncio.Future[GrantedToken | None]] = {}
+        self._scheduled = False
+
+    async def take(self, entry: OutgoingEntry) -> GrantedToken | None:
+        """Return a token for a complete entry, or None if its deadline passes first.
+
+        If the call is cancelled after the grant, the offset is filled. The token is never reused
+        for another entry, which might have been created after the offset was granted. For a
+        conditional entry, it raises ChangedError or NotAppendedError if the condition fails.
+        """
+        if entry.condition is not None:
+            return await self._take_if(entry, entry.condition)
+        future = self._taken_over.pop(entry, None)
+        if future is None:
+            future = asyncio.get_running_loop().create_future()
+            self._waiting.append((entry, future))
+            if not self._scheduled:
+                self._scheduled = True
+                # Wait one loop iteration, so that the entries built in it share a request.
+                asyncio.get_running_loop().call_soon(self._ask_for_waiting)
+        return await self._granted(future)
+
+    async def _take_if(self, entry: OutgoingEntry, condition: Condition) -> GrantedToken | None:
+        """Rule `every-token-checked`: each token of a conditional entry is requested here.
+
+        Only the first request may come from the fast path, with the same condition.
+        """
+        while True:
+            until, entry.refused_until = entry.refused_until, None
+            if until is None:
+                future = self._taken_over.pop(entry, None)
+                if future is None:
+                    future = asyncio.get_running_loop().create_future()
+                    self._spawn(self._get([(entry, future)]))
+                try:
+                    return await self._granted(future)
+                except _MayHaveChangedError as refusal:
+                    until = refusal.until
+            self._cluster.saw(Offset(until - 1))
+            entry.last_error = f"the offsets below {until} were still being checked for changes"
+            try:
+                await condition.advance(until, entry.deadline)
+            except AppendError:
+                raise
+            except CorfuError as error:
+                raise NotAppendedError(f"its condition could not be checked: {error}") from error
+
+    async def _granted(self, future: asyncio.Future[GrantedToken | None]) -> GrantedToken | None:
+        try:
+            return await future
+        except asyncio.CancelledError:
+            has_result = future.done() and not future.cancelled() and future.exception() is None
+            if has_result and (granted := future.result()) is not None:
+                self.give_back(granted)
+            raise
+
+    def take_over(self, entries: list[OutgoingEntry], pending: TokenRequest) -> None:
+        """Repeat a token request of the fast path. Call `take` or `leave` for each entry."""
+        loop = asyncio.get_running_loop()
+        waiters: list[_Waiter] = [(entry, loop.create_future()) for entry in entries]
+        self._taken_over.update(waiters)
+        self.pending.add(pending.request.sequence)
+        self._spawn(self._get(waiters, pending))
+
+    def relay_message(self, entry: OutgoingEntry, relay: RelayRequest) -> RelayAppend:
+        """Return the message that relays `entry`. Call `answered` when it is finished."""
+        self.pending.add(relay.request.sequence)
+        reports = (self._oldest(), *self.statistics.take())
+        return RelayAppend(
+            relay.request, relay.layout.epoch, relay.first, *reports, entry.id, entry.body
+        )
+
+    def answered(self, request: RequestId) -> None:
+        """Record that a request is no longer in flight."""
+        self.pending.discard(request.sequence)
+
+    def leave(self, entry: OutgoingEntry) -> None:
+        """Record that `take` will not be called for an entry that was taken over."""
+        future = self._taken_over.pop(entry, None)
+        if future is not None:
+            future.cancel()
+
+    def _ask_for_waiting(self) -> None:
+        self._scheduled = False
+        count_max = self._cluster.settings.tokens_per_request_max
+        while self._waiting:
+            count = min(len(self._waiting), count_max)
+            self._spawn(self._get([self._waiting.popleft() for _ in range(count)]))
+
+    async def _get(self, waiters: list[_Waiter], pending: TokenRequest | None = None) -> None:
+        """Request tokens until every waiter has one, is cancelled or has timed out.
+
+        A `pending` request is repeated first, even if no waiter is left, because its reply may
+        carry tokens whose offsets must be filled.
+        """
+        backoff = self._cluster.backoff()
+        while (waiters := self._still_waiting(waiters)) or pending is not None:
+            pending = pending or self._new_request(len(waiters))
+            layout = pending.layout
+            grant = await self._ask([entry for entry, _ in waiters], pending)
+            pending = None
+            if grant is None:
+                await self._cluster.endpoint.sleep(backoff.next_s())
+                continue
+            if isinstance(grant, MayHaveChanged):
+                if not waiters[0][1].done():
+                    waiters[0][1].set_exception(_MayHaveChangedError(grant.until))
+                return
+            self._cluster.learn_write_times(grant.write_p99_us, grant.lost_permille)
+            if not self._cluster.latency_report_pending:
+                self._cluster.schedule_latency_report(lambda: self.statistics.usual_s)
+            for number in range(grant.count):
+                offset = Offset(grant.offset + number)
+                self._cluster.saw(offset)
+                granted = GrantedToken(Token(grant.epoch, offset), layout, grant.window_end)
+                if number < len(waiters) and not waiters[number][1].done():
+                    waiters[number][1].set_result(granted)
+                else:
+                    self.give_back(granted)
+
+    def _still_waiting(self, waiters: list[_Waiter]) -> list[_Waiter]:
+        """Return the waiters that still need a token, and resolve expired ones with None.
+
+        Nothing else checks the deadline of a cancelled call, so without this its entry would stay
+        in flight forever.
+        """
+        now = self._cluster.endpoint.now()
+        waiting: list[_Waiter] = []
+        for entry, future in waiters:
+            if future.done():
+                continue
+            if now < entry.deadline:
+                waiting.append((entry, future))
+            else:
+                future.set_result(None)
+        return waiting
+
+    async def _ask(
+        self, entries: list[OutgoingEntry], pending: TokenRequest
+    ) -> Grant | MayHaveChanged | None:
+        """Send one token request. On failure, set each entry's `last_error` and return None."""
+        try:
+            condition = entries[0].condition if entries else None
+            message = self._message(pending, condition)
+            # Wait slightly beyond the last deadline, so that a late token is filled at once and
+            # does not remain a hole until the leader fills it.
+            budget = self._cluster.settings.replica_budget_s
+            latest = max([e.deadline for e in entries], default=self._cluster.endpoint.now())
+            deadline = latest + budget
+            reply = await self._cluster.ask_leader(message, deadline, "append")
+        except UnavailableError as error:
+            last_error = str(error)
+        else:
+            # The leader grants fewer tokens than requested if a chain accepts no appends, since
+            # each further token would cost a fill.
+            if (
+                isinstance(reply, Grant)
+                and reply.epoch == pending.layout.epoch
+                and 1 <= reply.count <= pending.count
+            ):
+                return reply
+            if isinstance(reply, MayHaveChanged) and condition is not None:
+                return reply
+            last_error = "the leader sent an unexpected reply"
+            if isinstance(reply, Rejected):
+                last_error = (
+                    f"the leader refused tokens: {reply.reason.name} {reply.detail}".rstrip()
+                )
+                if reply.reason is not Rejection.TOO_OLD:
+                    await self._cluster.refresh()
+        finally:
+            self.answered(pending.request)
+        for entry in entries:
+            entry.last_error = last_error
+        return None
+
+    def _new_request(self, count: int) -> TokenRequest:
+        request = self._cluster.endpoint.new_request()
+        self.pending.add(request.sequence)
+        return TokenRequest(request, self._cluster.layout, count)
+
+    def _message(self, pending: TokenRequest, condition: Condition | None) -> GetToken:
+        reports = (self._oldest(), *self.statistics.take())
+        fields = (pending.request, pending.layout.epoch, pending.count, *reports)
+        if condition is None:
+            return GetToken(*fields)
+        return GetTokenIf(*fields, condition.snapshot, condition.reads, condition.hashes)
+
+    def _oldest(self) -> int:
+        """Return the oldest request in flight. The leader may forget replies to older ones."""
+        oldest_fast_path_request = self.oldest_fast_path_request()
+        return (
+            min(self.pending)
+            if oldest_fast_path_request is None
+            else min(oldest_fast_path_request, *self.pending)
+        )

@@ -1,0 +1,513 @@
+"""Reads from a single chain, including the handling of holes and damaged entries.
+
+A value at the tail unit is final and may be returned immediately. EMPTY is not (rule
+`empty-is-a-hint`), and this module implements each case of resolving it to a final value. Source:
+CORFU (NSDI 2012) section 3.3.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections import defaultdict
+from collections.abc import Callable, Iterable
+from functools import partial
+
+import xxhash
+from msgspec import Struct, field
+
+from corfu.chain_span import ChainSpan
+from corfu.client.appends.write import Inconclusive, ask_fill, describe_reply, state_without_chain
+from corfu.client.cluster import Cluster, Spawn
+from corfu.client.reads.read_ahead import ReplyLimit
+from corfu.config import PART_BYTES_MAX
+from corfu.errors import ConflictError, WireError
+from corfu.formats.filters import ALL_SLOTS, Filter
+from corfu.formats.stop_entry import stop_mark
+from corfu.formats.value import Decode, Value, data_value, stored_value
+from corfu.messages import (
+    FILTER_STREAMS_MAX,
+    READ_BURST,
+    READ_HEADS,
+    Copy,
+    Entries,
+    Entry,
+    Fill,
+    Filled,
+    Message,
+    NotWritten,
+    Read,
+    ReadFiltered,
+)
+from corfu.ports import UnansweredError
+from corfu.types import JUNK_ID, Address, Offset, Range, RequestId, State, UnitId
+
+_CONCURRENT_FILLS_MAX = 32
+_CONCURRENT_RANGES_MAX = 16
+"""Maximum number of ranges whose holes are queried at one head concurrently.
+
+A scan can have hundreds of windows in flight.
+"""
+
+_OFFSETS_MAX = 4096
+"""Maximum number of a chain's offsets in one Read, which bounds the memory for tracking holes."""
+
+_UNCOMPRESSED_BYTES_MAX = 8 << 20
+"""Limit on the uncompressed size of one reply's entries. Later entries are requested again.
+
+Thousands of maximum-size entries fit in one reply when compressed, and decompressing them all at
+once would exhaust memory.
+"""
+
+_BURST_TIMEOUT_S = 0.2
+"""Time after which an entry that was requested as one burst is considered lost."""
+
+_NEXT_PART_TIMEOUT_S = 0.03
+"""Idle time after a value before a follower renews its Read, in case a later part was lost."""
+
+
+class Retry(Exception):  # noqa: N818 - it is no error but a turn of the loop
+    """Internal signal that an attempt failed: refresh the layout, back off and try again."""
+
+
+class EvictedError(Exception):
+    """Internal signal that a unit has sent a stop entry. `Cluster.archived_until` has its mark."""
+
+
+class ReadResult(Struct):
+    """Result of reading a range of one chain: its values and its damaged entries."""
+
+    values: dict[Offset, Value] = field(default_factory=dict)
+    damaged: list[Entry] = field(default_factory=list)
+    size: int = 0
+    beyond: tuple[Offset, ...] = ()
+    """Start offsets of the reply parts that arrived after a missing part."""
+    written_ahead: Offset | None = None
+    """For a filtered Read that stopped at an EMPTY offset: a later offset known to be written."""
+
+    def holes(self, offsets: Iterable[int]) -> list[Offset]:
+        """Return the offsets that have neither a value nor a damaged entry."""
+        damaged = {entry.offset for entry in self.damaged}
+        return [Offset(o) for o in offsets if o not in self.values and o not in damaged]
+
+
+class HoleTimeout(Struct):
+    """Hole timeout shared by all holes of one range, so that the range waits only once.
+
+    Attributes:
+        deadline: The caller's deadline, which the wait never exceeds.
+        until: Time from which the holes may be filled; None until the first hole is found.
+        began: Time at which the first hole was found.
+    """
+
+    deadline: float | None = None
+    until: float | None = None
+    began: float = 0.0
+
+
+class _MultipartReply:
+    """Reassembler of a multi-part reply: tracks the contiguous prefix and the parts beyond it."""
+
+    def __init__(self, message: Read, unit: UnitId, add_part: Callable[[Entries], Offset]) -> None:
+        self.reached = message.offset
+        self.beyond: dict[Offset, Offset] = {}
+        self.failure: Retry | ConflictError | EvictedError | None = None
+        self._message = message
+        self._unit = unit
+        self._add_part = add_part
+        self._end = message.end
+
+    def handle_part(self, reply: Message) -> bool:
+        """Process one reply part; return True if no more parts are expected."""
+        try:
+            self._merge(reply)
+        except (Retry, ConflictError, EvictedError) as failure:
+            self.failure = failure
+            return True
+        return self.reached >= self._end or self._message.bytes_max <= PART_BYTES_MAX
+
+    def _merge(self, reply: Message) -> None:
+        message = self._message
+        if not isinstance(reply, Entries) or reply.epoch != message.epoch:
+            raise Retry(describe_reply(reply, self._unit))
+        start, end = reply.offset, reply.end
+        if not message.offset <= start <= end <= message.end:
+            raise Retry(f"unit {self._unit} replied with the wrong range")
+        if start == end:
+            # An empty part marks the end of the reply.
+            self._end = start
+            if reply.entries:
+                self._add_part(reply)
+        elif max(self.reached, self.beyond.get(start, start)) < end and start < self._end:
+            added_until = self.beyond[start] = self._add_part(reply)
+            if added_until < end:
+                # The rest would exceed the decompression limit, and is requested again.
+                self._end = min(self._end, added_until)
+            # The fast path joins consecutive parts, so those of a repeated reply may overlap.
+            while self.beyond and (first := min(self.beyond)) <= self.reached:
+                self.reached = max(self.reached, self.beyond.pop(first))
+
+
+class ChainReader:
+    """Reader of one chain at a time, which also settles holes. Any method may raise `Retry`."""
+
+    def __init__(self, cluster: Cluster, spawn: Spawn, *, decode: Decode = data_value) -> None:
+        self._cluster = cluster
+        self._endpoint = cluster.endpoint
+        self._settings = cluster.settings
+        self._value_of = partial(decode, codec=cluster.codec)
+        self._native = None if decode is stored_value else cluster.codec.native
+        self._spawn = spawn
+        self.reply_limit = ReplyLimit()
+        self._head_semaphores = defaultdict[UnitId, asyncio.Semaphore](
+            lambda: asyncio.Semaphore(_CONCURRENT_RANGES_MAX)
+        )
+
+    async def read(
+        self, span: ChainSpan, start: Offset, end: Offset, *, bytes_max: int, wait_s: float = 0.0
+    ) -> tuple[ReadResult, Offset]:
+        """Send one Read for `[start, end)` to the tail unit; return the result and its end.
+
+        Args:
+            span: The chain to read.
+            start: First offset, which must belong to the chain.
+            end: End of the range (exclusive).
+            bytes_max: Maximum bytes of entries to return; one entry is returned even if it is
+                larger. Above `PART_BYTES_MAX` the reply comes in parts, which may be lost. The
+                returned offset is then the first gap, possibly `start`, and the result also
+                includes the parts received beyond it.
+            wait_s: How long the unit may park the Read until the range has a value.
+        """
+        end = Offset(min(end, start + _OFFSETS_MAX * span.stride))
+        found = ReadResult()
+        if not span.units:
+            for offset in map(Offset, span.offsets(start, end)):
+                outcome = state_without_chain(self._cluster, span.layout, offset)
+                if isinstance(outcome, Inconclusive):
+                    raise Retry(outcome.text)
+                found.values[offset] = Value(offset, outcome.state)
+            self._cluster.has_seen_loss = True
+            return found, end
+        request = self._endpoint.new_request()
+        message = Read(
+            request, span.layout.epoch, start, end, max(1, bytes_max), int(wait_s * 1000)
+        )
+        if bytes_max > PART_BYTES_MAX:
+            return await self._read_parts(span, message, found)
+        reply = await self._ask(span.tail_unit.address, message, wait_s)
+        if not isinstance(reply, Entries) or reply.epoch != span.layout.epoch:
+            raise Retry(describe_reply(reply, span.tail_unit.id))
+        if reply.offset != start or not start < reply.end <= end:
+            raise Retry(f"unit {span.tail_unit.id} replied with the wrong range")
+        return found, self._add_reply(span, reply, found)
+
+    async def read_filtered(
+        self, span: ChainSpan, wanted: Range, only: Filter, bytes_max: int, wait_s: float
+    ) -> tuple[ReadResult, Offset]:
+        """Like `read`, but the unit applies a filter.
+
+        Offsets that are below the returned offset and absent from the result did not match.
+        """
+        flags, streams = (0, only.streams) if only.whole is None else (READ_HEADS, only.whole)
+        if len(streams) > FILTER_STREAMS_MAX:
+            # Too many streams to list in the request, so the unit filters by hash slot only.
+            flags, streams = 0, frozenset()
+        request, epoch = self._endpoint.new_request(), span.layout.epoch
+        wait_ms = int(wait_s * 1000)
+        message = ReadFiltered(
+            request, epoch, *wanted, bytes_max, wait_ms, flags, only.slots, tuple(sorted(streams))
+        )
+        return await self._read_parts(span, message, ReadResult())
+
+    async def read_in_burst(self, span: ChainSpan, offset: Offset) -> Value | None:
+        """Request a stream's entry once, as one burst; return None if the unit returns no value."""
+        request, epoch = self._endpoint.new_request(), span.layout.epoch
+        # The link does not retransmit a Read during its wait time.
+        limits = offset, Offset(offset + 1), 1, int(_BURST_TIMEOUT_S * 1000)
+        message = ReadFiltered(request, epoch, *limits, READ_BURST, ALL_SLOTS, ())
+        try:
+            reply = await self._endpoint.ask(span.tail_unit.address, message, _BURST_TIMEOUT_S)
+        except UnansweredError:
+            raise Retry(f"the unit at {span.tail_unit.address} did not answer") from None
+        found = ReadResult()
+        if isinstance(reply, Entries) and reply.epoch == epoch:
+            self._add_entries(reply, found)
+        return found.values.get(offset)
+
+    async def _read_parts(
+        self, span: ChainSpan, message: Read, found: ReadResult
+    ) -> tuple[ReadResult, Offset]:
+        """Send a Read and collect its multi-part reply, of which some parts may be lost."""
+        unit = span.tail_unit
+        add = self._add_filtered_reply if isinstance(message, ReadFiltered) else self._add_reply
+        arrivals: list[float] = []
+
+        def add_part(reply: Entries) -> Offset:
+            arrivals.append(self._endpoint.now())
+            return add(span, reply, found)
+
+        parts = _MultipartReply(message, unit.id, add_part)
+        budget = message.wait_ms / 1000 + self._settings.unit_budget_s
+        gap = self._settings.part_gap_s
+        try:
+            await self._endpoint.ask_parts(unit.address, message, budget, gap, parts.handle_part)
+        except UnansweredError:
+            raise Retry(f"the unit at {unit.address} did not answer") from None
+        if parts.failure is not None:
+            raise parts.failure
+        if arrivals and not message.wait_ms:
+            self.reply_limit.record(found.size, arrivals[-1] - arrivals[0])
+        found.beyond = tuple(sorted(parts.beyond))
+        return found, parts.reached
+
+    async def follow(
+        self,
+        span: ChainSpan,
+        request: RequestId,
+        start: Offset,
+        end: Offset,
+        on_part: Callable[[ReadResult], None],
+    ) -> None:
+        """Park a Read for `[start, end)` at the tail unit, and deliver values as they arrive.
+
+        The unit pushes one part per value without further requests, in chain order except for
+        values that were overtaken. The call returns when the unit marks the end of the reply, or
+        after a short time without another part, because the last one may have been lost.
+
+        Args:
+            span: The chain to follow.
+            request: The request id. A follower uses the same id for all its Reads, so that each
+                replaces the previous one if that is still parked.
+            start: First offset.
+            end: End of the range (exclusive).
+            on_part: Called with each part. No value is delivered if the range stays empty for
+                `follow_wait_s`.
+        """
+        settings, unit = self._settings, span.tail_unit
+        wait_s = settings.follow_wait_s
+        message = Read(
+            request, span.layout.epoch, start, end, settings.read_bytes, int(wait_s * 1000)
+        )
+        failure: Retry | ConflictError | EvictedError | None = None
+
+        def handle_part(reply: Message) -> bool:
+            nonlocal failure
+            if not isinstance(reply, Entries) or reply.epoch != message.epoch:
+                failure = Retry(describe_reply(reply, unit.id))
+                return True
+            found = ReadResult()
+            try:
+                added_until = self._add_reply(span, reply, found)
+            except (Retry, ConflictError, EvictedError) as error:
+                failure = error
+                return True
+            on_part(found)
+            return added_until < reply.end or reply.end >= end or reply.offset == reply.end
+
+        budget_s = wait_s + settings.unit_budget_s
+        try:
+            await self._endpoint.ask_parts(
+                unit.address, message, budget_s, _NEXT_PART_TIMEOUT_S, handle_part
+            )
+        except UnansweredError:
+            raise Retry(f"the unit at {unit.address} did not answer") from None
+        if failure is not None:
+            raise failure
+
+    def _add_reply(self, span: ChainSpan, reply: Entries, found: ReadResult) -> Offset:
+        """Add a reply's entries and trimmed offsets to `found`; return the offset reached."""
+        end = self._add_entries(reply, found)
+        if reply.trim_mark > reply.offset:
+            for offset in map(Offset, span.offsets(reply.offset, min(end, reply.trim_mark))):
+                found.values.setdefault(offset, Value(offset, State.TRIMMED))
+        return end
+
+    def _add_filtered_reply(self, span: ChainSpan, reply: Entries, found: ReadResult) -> Offset:
+        """Like `_add_reply`, but adds only the first trimmed offset: the range may be huge."""
+        end = self._add_entries(reply, found)
+        for offset in map(Offset, span.offsets(reply.offset, min(end, reply.trim_mark))[:1]):
+            found.values.setdefault(offset, Value(offset, State.TRIMMED))
+        if reply.entries and reply.entries[-1].state is State.EMPTY:
+            found.written_ahead = reply.entries[-1].offset
+        return end
+
+    def _add_entries(self, reply: Entries, found: ReadResult) -> Offset:
+        end, native = reply.end, self._native
+        if (mark := stop_mark(reply)) is not None:
+            self._cluster.archived_until = max(self._cluster.archived_until, mark)
+            raise EvictedError
+        decoded = native and native.decode_values(reply.entries, reply.offset, end)
+        if decoded and found.size + decoded[1] <= _UNCOMPRESSED_BYTES_MAX:
+            found.values.update(decoded[0])
+            found.size += decoded[1]
+        else:
+            for entry in reply.entries:
+                if reply.offset <= entry.offset < end:
+                    _add_entry(found, entry, self._value_of)
+                    self._cluster.has_seen_loss |= entry.state is State.LOST
+                    if found.size > _UNCOMPRESSED_BYTES_MAX:
+                        end = Offset(entry.offset + 1)
+        if reply.entries:
+            # Any offset that is not EMPTY has been granted. Entries are listed in order.
+            last = reply.entries[-1].offset
+            if last in found.values:
+                self._cluster.saw(last)
+        if reply.trim_mark > self._cluster.trim_mark:
+            self._cluster.trim_mark = reply.trim_mark
+        return end
+
+    async def settle(
+        self, span: ChainSpan, found: ReadResult, holes: list[Offset], wait: HoleTimeout
+    ) -> list[Offset]:
+        """Recover damaged entries and settle holes; return the holes, which must be reread.
+
+        All `holes` must be known to be below the tail.
+        """
+        for entry in found.damaged:
+            value = await self._recover_damaged(span, entry)
+            found.values[entry.offset] = value
+            found.size += value.size
+        found.damaged.clear()
+        if not holes:
+            return []
+        if not span.units:
+            raise Retry("the chain was abandoned")
+        # Ask the head first: a partially written offset can be completed without waiting.
+        async with self._head_semaphores[span.head.id]:
+            empty = await self._complete_partial_writes(holes)
+        if empty:
+            if wait.until is None:
+                wait.began = self._endpoint.now()
+                wait.until = wait.began + self._cluster.hole_wait_s()
+            # These offsets are empty at the head too. Give their writers the hole timeout, once for
+            # the whole range. A fill that beats a slow writer is harmless, because the writer finds
+            # out and appends again.
+            deadline = math.inf if wait.deadline is None else wait.deadline
+            wait_until = -math.inf
+            while empty and wait_until < min(wait.until, deadline):
+                wait_until = min(wait.until, deadline)
+                empty = await self._wait_for_writers(span, empty, wait_until)
+                # Meanwhile the leader may have reported slower writes, such as a large append.
+                wait.until = max(wait.until, wait.began + self._cluster.hole_wait_s())
+            if empty and wait_until < wait.until:
+                raise Retry(f"offset {empty[0]} is empty, and its writer may still write it")
+            for start, end in span.to_ranges(empty):
+                await self._fill(span, start, end)
+        # The tail unit now has a final value for every hole.
+        return holes
+
+    async def _complete_partial_writes(self, holes: list[Offset]) -> list[Offset]:
+        """Have the head complete partial writes; return the offsets that are empty there too."""
+        empty: list[Offset] = []
+        budget = self._settings.unit_budget_s
+        for at in range(0, len(holes), _CONCURRENT_FILLS_MAX):
+            part = holes[at : at + _CONCURRENT_FILLS_MAX]
+            answers = await asyncio.gather(
+                *(ask_fill(self._cluster, o, budget, only_if_written=True) for o in part)
+            )
+            for offset, answer in zip(part, answers, strict=True):
+                if isinstance(answer, Inconclusive):
+                    raise Retry(answer.text)
+                if isinstance(answer, NotWritten):
+                    empty.append(offset)
+        return empty
+
+    async def _wait_for_writers(
+        self, span: ChainSpan, empty: list[Offset], until: float
+    ) -> list[Offset]:
+        """Wait until all offsets have a value, or until `until`; return those still empty."""
+        still_empty: list[Offset] = []
+        for offset in empty:
+            wait_s = max(0.0, until - self._endpoint.now())
+            end = Offset(offset + 1)
+            found, _ = await self.read(span, offset, end, bytes_max=1, wait_s=wait_s)
+            if not found.values and not found.damaged:
+                still_empty.append(offset)
+        if still_empty and (remaining_s := until - self._endpoint.now()) > 0:
+            # A unit may answer immediately instead of parking the Read.
+            await self._endpoint.sleep(remaining_s)
+        return still_empty
+
+    async def _fill(self, span: ChainSpan, start: Offset, end: Offset) -> None:
+        """Fill the chain's offsets in `[start, end)`, all below the tail, through the head."""
+        while start < end:
+            request = self._endpoint.new_request()
+            message = Fill(request, span.layout.epoch, start, end, False)
+            reply = await self._ask(span.head.address, message, 0.0)
+            if isinstance(reply, NotWritten):
+                # A reader key may not write junk, so wait for the leader to fill the hole.
+                until = self._endpoint.now() + self._settings.unit_budget_s
+                if await self._wait_for_writers(span, [start], until):
+                    raise Retry(f"offset {start} is empty, and the leader has not filled it yet")
+                start = span.first_from(Offset(start + 1))
+                continue
+            if not isinstance(reply, Filled) or reply.epoch != span.layout.epoch:
+                raise Retry(describe_reply(reply, span.head.id, after=len(span.units) > 1))
+            if not start < reply.end:
+                raise Retry(f"the fill of {start} made no progress")
+            # The reply may cover only a prefix of the range; continue after it.
+            start = span.first_from(reply.end)
+
+    async def _recover_damaged(self, span: ChainSpan, damaged: Entry) -> Value:
+        """Return an intact copy of a damaged entry, and trigger the tail unit's repair."""
+        self._spawn(self._repair(damaged.offset))
+        # An entry id and digest identify one value permanently, so any matching copy is valid.
+        if damaged.entry_id != JUNK_ID:
+            for unit in reversed(span.units[:-1]):
+                request = self._endpoint.new_request()
+                offset = damaged.offset
+                message = Copy(request, span.layout.epoch, offset, (offset,))
+                try:
+                    reply = await self._ask(unit.address, message, 0.0)
+                except Retry:
+                    continue
+                if not isinstance(reply, Entries):
+                    continue
+                for entry in reply.entries:
+                    if _is_copy_of(entry, damaged):
+                        return _decode(entry, self._value_of)
+        # The offset is in doubt or no copy is available, so the read must wait for the repair.
+        raise Retry(f"offset {damaged.offset} is damaged at unit {span.tail_unit.id}")
+
+    async def _repair(self, offset: Offset) -> None:
+        # The head repairs the chain by forwarding its copy. It refuses if that is damaged too.
+        await ask_fill(self._cluster, offset, self._settings.unit_budget_s, only_if_written=True)
+
+    async def _ask(self, to: Address, message: Read | Fill | Copy, wait_s: float) -> Message:
+        try:
+            return await self._endpoint.ask(to, message, wait_s + self._settings.unit_budget_s)
+        except UnansweredError:
+            raise Retry(f"the unit at {to} did not answer") from None
+
+
+def _add_entry(found: ReadResult, entry: Entry, value_of: Callable[[Offset, bytes], Value]) -> None:
+    match entry.state:
+        case State.DATA:
+            if xxhash.xxh3_64_intdigest(entry.entry) != entry.digest:
+                raise Retry(f"offset {entry.offset} arrived with a wrong digest")
+            value = found.values[entry.offset] = _decode(entry, value_of)
+            found.size += value.size
+        case State.JUNK | State.TRIMMED | State.LOST:
+            found.values[entry.offset] = Value(entry.offset, entry.state)
+        case State.DAMAGED:
+            found.damaged.append(entry)
+        case State.EMPTY:
+            pass
+
+
+def _is_copy_of(entry: Entry, damaged: Entry) -> bool:
+    return (
+        entry.offset == damaged.offset
+        and entry.state is State.DATA
+        and entry.entry_id == damaged.entry_id
+        and xxhash.xxh3_64_intdigest(entry.entry) == damaged.digest
+    )
+
+
+def _decode(entry: Entry, value_of: Callable[[Offset, bytes], Value]) -> Value:
+    try:
+        return value_of(entry.offset, entry.entry)
+    except WireError as error:
+        # The digest matches, so the entry was appended in this form by a writer that does not
+        # follow the format. Every other copy is equally unreadable.
+        raise ConflictError(f"offset {entry.offset} holds an unreadable entry: {error}") from error

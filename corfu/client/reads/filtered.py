@@ -1,0 +1,442 @@
+"""Filtered scans and follows, in which the tail units omit entries that do not match.
+
+Each chain is scanned independently, and a value is yielded once all chains have been scanned up to
+its offset. Holes, and units that do not support filters, are handled with unfiltered Reads. Results
+are never cached.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections import deque
+from collections.abc import AsyncGenerator, Awaitable, Coroutine, Iterable
+from contextlib import suppress
+from typing import Any
+
+from msgspec import Struct, field
+
+from corfu.chain_span import ChainSpan, spans_of
+from corfu.client.cluster import Backoff, Cluster, Spawn
+from corfu.client.reads.cache import memory_cost
+from corfu.client.reads.chain_reader import HoleTimeout, ReadResult, Retry
+from corfu.client.reads.filtered_pipeline import Density, ReadPipeline, Reply
+from corfu.client.reads.read import Reader, until_requests_sent
+from corfu.config import ENTRY_BYTES_MAX, PART_BYTES_MAX
+from corfu.errors import UnavailableError
+from corfu.formats.filters import Filter
+from corfu.formats.value import Value
+from corfu.link.long_bursts import LongBursts
+from corfu.messages import FEATURE_FILTERS, FEATURE_HEADS, FeaturesAre, GetFeatures
+from corfu.ports import UnansweredError
+from corfu.types import OFFSET_MAX, Epoch, Offset, Range, State, UnitId
+
+_FEATURES_TIMEOUT_S = 0.1
+"""Timeout for a unit to report its features. Older versions do not reply."""
+
+_FEATURES_RETRY_S = 10.0
+"""Interval for querying a unit without filter support again, in case its reply was lost."""
+
+_BUSY_BYTES = 16 << 10
+"""Reply size from which a chain counts as busy, and is polled instead of parking a Read.
+
+A parked Read may need a second Read beside it, and both would return the same entries.
+"""
+
+
+class _UnitFeatures(Struct):
+    """Cached features of one unit in one epoch. An upgrade of the unit starts a new epoch."""
+
+    epoch: Epoch
+    asked_at: float = -math.inf
+    flags: int = 0
+    answered: asyncio.Event = field(default_factory=asyncio.Event)
+
+
+class FilteredReader:
+    """Entry point for a client's filtered reads. Caches which units support filters."""
+
+    def __init__(self, cluster: Cluster, reader: Reader, spawn: Spawn) -> None:
+        self.cluster = cluster
+        self.reader = reader
+        self._spawn = spawn
+        self._features: dict[UnitId, _UnitFeatures] = {}
+        self._bursts = LongBursts()
+        self._last_density: tuple[Filter, Density] | None = None
+        # `ahead_bytes` is at most half of the socket's receive buffer.
+        bursts_max = 2 * cluster.settings.ahead_bytes // ENTRY_BYTES_MAX
+        self._burst_semaphore = asyncio.Semaphore(bursts_max) if bursts_max else None
+
+    async def read_in_burst(self, offset: Offset) -> Value | None:
+        """Read a stream's entry as one burst (rule `long-burst-first`).
+
+        Returns None if the caller must fall back to an ordinary read.
+        """
+        layout = self.cluster.layout
+        spans = spans_of(layout, layout.segment_of(offset))
+        if self._burst_semaphore is None or not spans:
+            return None
+        span = spans[offset % len(spans)]
+        if await self.features(span) & FEATURE_HEADS:
+            async with self._burst_semaphore:
+                try:
+                    if self._bursts.take():
+                        return await self.reader.chains.read_in_burst(span, offset)
+                except Retry:
+                    self._bursts.failed()
+        return None
+
+    async def scan(
+        self, start: Offset, end: Offset | None, timeout_s: float, only: Filter
+    ) -> AsyncGenerator[list[Value], None]:
+        """Yield the matching values from `start`, as specified by `Backend.scan`.
+
+        Raises:
+            UnavailableError: `end` is set and the scan made no progress for `timeout_s` seconds.
+        """
+        cluster = self.cluster
+
+        def new_deadline() -> float | None:
+            return None if end is None else cluster.endpoint.now() + timeout_s
+
+        deadline, backoff = new_deadline(), cluster.backoff()
+        last_error: Retry | None = None
+        while end is None or start < end:
+            segment_scan = _SegmentScan(self, only, start, end)
+            try:
+                try:
+                    while values := await segment_scan.next(deadline):
+                        start, last_error = segment_scan.at, None
+                        yield values
+                        deadline, backoff = new_deadline(), cluster.backoff()
+                finally:
+                    await segment_scan.close()
+            except TimeoutError:
+                reason = last_error or "the request is still in flight"
+                raise UnavailableError(
+                    f"read: no answer in time at offset {start}: {reason}"
+                ) from None
+            except Retry as retry:
+                last_error = retry
+                await self.reader.pause(retry, backoff, deadline)
+
+    def density(self, only: Filter) -> Density:
+        """Return the estimate for a filter, which consecutive scans with that filter share."""
+        if self._last_density is None or self._last_density[0] != only:
+            self._last_density = only, Density()
+        return self._last_density[1]
+
+    async def features(self, span: ChainSpan) -> int:
+        """Return the known feature flags of a chain's tail unit, querying it if necessary."""
+        if not span.units:
+            return 0
+        features, now = self._features.get(span.tail_unit.id), self.cluster.endpoint.now()
+        if features is None or features.epoch < span.layout.epoch:
+            features = self._features[span.tail_unit.id] = _UnitFeatures(span.layout.epoch)
+        if not features.flags & FEATURE_FILTERS and now >= features.asked_at + _FEATURES_RETRY_S:
+            features.asked_at = now
+            self._spawn(self._query_features(span, features))
+        if not features.answered.is_set():
+            with suppress(TimeoutError):
+                async with asyncio.timeout(_FEATURES_TIMEOUT_S):
+                    await features.answered.wait()
+            features.answered.set()
+        return features.flags
+
+    async def _query_features(self, span: ChainSpan, features: _UnitFeatures) -> None:
+        endpoint, budget_s = self.cluster.endpoint, self.cluster.settings.unit_budget_s
+        with suppress(UnansweredError):
+            request = GetFeatures(endpoint.new_request())
+            reply = await endpoint.ask(span.tail_unit.address, request, budget_s)
+            features.flags = reply.features if isinstance(reply, FeaturesAre) else 0
+        features.answered.set()
+
+
+class _ChainScan(Struct):
+    """Scan state of one chain: its position, buffered values and requests in flight."""
+
+    span: ChainSpan
+    reached: Offset
+    """The chain's first offset that has not been scanned."""
+    backoff: Backoff
+    bytes_max: int = PART_BYTES_MAX
+    """Size limit of the next Read, which doubles while there is more to read.
+
+    It starts small so that the first values arrive quickly and even a slow unit replies in time.
+    """
+    values: deque[Value] = field(default_factory=deque)
+    size: int = 0
+    is_busy: bool = False
+    in_flight: asyncio.Task[None] | None = None
+    parked: asyncio.Task[None] | None = None
+    pipeline: ReadPipeline | None = None
+
+
+def _is_running(task: asyncio.Task[None] | None) -> bool:
+    return task is not None and not task.done()
+
+
+class _SegmentScan:
+    """Filtered scan of one segment in one layout, which merges its chains in offset order."""
+
+    def __init__(
+        self, filtered_reader: FilteredReader, only: Filter, start: Offset, end: Offset | None
+    ) -> None:
+        cluster = self._cluster = filtered_reader.cluster
+        settings = self._settings = cluster.settings
+        self._filtered_reader = filtered_reader
+        self._reader = filtered_reader.reader
+        self._only = only
+        self._layout = cluster.layout
+        segment = self._layout.segment_of(start)
+        self.at = start
+        """First offset that has not been returned yet."""
+        self._end = min(edge for edge in (end, segment.end, OFFSET_MAX) if edge is not None)
+        self._granted_until = cluster.tail if self._end == OFFSET_MAX else self._end
+        """All offsets below this are granted and must be scanned now, filling holes if needed."""
+        self._chains = [
+            _ChainScan(span, span.first_from(start), cluster.backoff())
+            for span in spans_of(self._layout, segment)
+        ]
+        chain_bytes = min(settings.window_bytes, settings.ahead_bytes) // max(1, len(self._chains))
+        self._chain_bytes_max = max(1, min(settings.read_bytes, chain_bytes))
+        self._hole_timeout, self._hole_timeout_end = HoleTimeout(), start
+        self._tail_checked_at = -math.inf
+        self._error: BaseException | None = None
+        self._changed = asyncio.Event()
+        self._tasks: list[asyncio.Task[None]] = []
+        if end is not None and only.whole is None and settings.stream_reads_max > 1:
+            self._add_pipelines()
+
+    def _add_pipelines(self) -> None:
+        settings, density = self._settings, self._filtered_reader.density(self._only)
+        # `ahead_bytes` is at most half of the socket's receive buffer.
+        fitting = 2 * settings.ahead_bytes // (max(1, len(self._chains)) * self._chain_bytes_max)
+        reads_max = min(settings.stream_reads_max, fitting)
+        chains = self._reader.chains
+        for chain in self._chains:
+
+            def read(
+                asked: Range, bytes_max: int, wait_s: float, span: ChainSpan = chain.span
+            ) -> Awaitable[Reply]:
+                return chains.read_filtered(span, asked, self._only, bytes_max, wait_s)
+
+            chain.pipeline = ReadPipeline(read, density, reads_max, chain.span.stride)
+
+    async def next(self, deadline: float | None) -> list[Value]:
+        """Return the next values, or an empty list at the end of the range or segment.
+
+        Raises:
+            Retry: The scan must be restarted.
+            TimeoutError: `deadline` has passed.
+        """
+        if not self._chains:
+            raise Retry(f"the layout has no chain for offset {self.at} yet")
+        while self.at < self._end:
+            values = self._take()
+            if self._error is None:
+                self._send_requests()
+            if values:
+                if any(chain.is_busy for chain in self._chains):
+                    await until_requests_sent()
+                return values
+            # Values before the failed chain's position are valid, and are returned first.
+            slowest = min(self._chains, key=lambda chain: chain.reached)
+            if self._error is not None and not _is_running(slowest.in_flight):
+                raise self._error
+            self._changed.clear()
+            remaining_s = None if deadline is None else deadline - self._cluster.endpoint.now()
+            async with asyncio.timeout(remaining_s):
+                await self._changed.wait()
+        return []
+
+    async def close(self) -> None:
+        """Cancel all requests in flight."""
+        # An event loop that shuts down has already cancelled them, and awaiting is not allowed
+        # then.
+        running: list[asyncio.Future[Any]] = [task for task in self._tasks if task.cancel()]
+        for chain in self._chains:
+            running += chain.pipeline.cancel() if chain.pipeline is not None else ()
+        if running:
+            await asyncio.wait(running)
+
+    def _take(self) -> list[Value]:
+        """Return the matching values below the offset that all chains have reached.
+
+        If the last scanned offset did not match, a value without records is appended for it, to
+        report the scan's progress.
+        """
+        reached = min(self._end, *(chain.reached for chain in self._chains))
+        if reached <= self.at:
+            return []
+        taken: list[Value] = []
+        for chain in self._chains:
+            while chain.values and chain.values[0].offset < reached:
+                taken.append(chain.values.popleft())
+                chain.size -= memory_cost(taken[-1])
+        taken.sort(key=lambda value: value.offset)
+        if not taken or taken[-1].offset < reached - 1:
+            state = State.TRIMMED if reached <= self._trimmed_until(taken) else State.DATA
+            taken.append(Value(Offset(reached - 1), state))
+        self.at = reached
+        return taken
+
+    def _send_requests(self) -> None:
+        follows = self._end == OFFSET_MAX
+        for chain in self._chains:
+            if _is_running(chain.in_flight) or chain.size >= self._chain_bytes_max:
+                continue
+            if follows and chain.is_busy:
+                chain.in_flight = self._start_task(self._read_once(chain, OFFSET_MAX, 0.0))
+            elif chain.reached < self._granted_until:
+                chain.in_flight = self._start_task(self._catch_up(chain))
+            elif follows and not _is_running(chain.parked):
+                chain.parked = self._start_task(self._park_read(chain))
+
+    def _start_task(self, work: Coroutine[object, object, None]) -> asyncio.Task[None]:
+        task = asyncio.get_running_loop().create_task(work)
+        self._tasks.append(task)
+        task.add_done_callback(self._on_task_done)
+        return task
+
+    def _on_task_done(self, task: asyncio.Task[None]) -> None:
+        self._tasks.remove(task)
+        if not task.cancelled() and (error := task.exception()) is not None:
+            self._error = self._error or error
+        self._changed.set()
+
+    async def _catch_up(self, chain: _ChainScan) -> None:
+        """Advance a chain towards `_granted_until`, with a grace period for entries in flight."""
+        start, end = chain.reached, self._granted_until
+        if start >= end:
+            return
+        has_waited = start < self._hole_timeout_end and self._hole_timeout.until is not None
+        await self._read_once(chain, end, 0.0 if has_waited else self._settings.gap_grace_s)
+        if chain.reached > start:
+            return
+        if start >= self._hole_timeout_end:
+            # All offsets granted so far share one hole timeout.
+            self._hole_timeout, self._hole_timeout_end = HoleTimeout(), end
+            if self._end == OFFSET_MAX:
+                self._start_task(self._extend_hole_timeout(chain, start))
+        values: dict[Offset, Value] = {}
+        reached = await self._reader.read_chain(
+            chain.span, start, self._hole_timeout_end, PART_BYTES_MAX, values, self._hole_timeout
+        )
+        self._buffer_values(chain, values, reached)
+
+    async def _extend_hole_timeout(self, chain: _ChainScan, hole: Offset) -> None:
+        """If a hole persists, extend its timeout to all offsets below the tail.
+
+        A crashed writer leaves many holes, which should not each wait in turn.
+        """
+        await self._cluster.endpoint.sleep(self._settings.hole_timeout_s / 8)
+        if chain.reached <= hole:
+            await self._check_tail()
+        if chain.reached <= hole:
+            self._hole_timeout_end = self._granted_until
+
+    async def _park_read(self, chain: _ChainScan) -> None:
+        endpoint, wait_s = self._cluster.endpoint, self._settings.follow_wait_s
+        asked_at, granted_until = endpoint.now(), self._granted_until
+        await self._read_once(chain, OFFSET_MAX, wait_s)
+        now = endpoint.now()
+        is_early = now - asked_at < wait_s / 2
+        if is_early and self._granted_until > granted_until:
+            chain.backoff = self._cluster.backoff()
+            return
+        if not chain.values and now - self._tail_checked_at >= wait_s / 2:
+            self._tail_checked_at = math.inf
+            self._start_task(self._check_tail())
+        if is_early:
+            # The unit had no room to park the Read, and would stay full if all clients retried
+            # immediately.
+            await endpoint.sleep(chain.backoff.next_s())
+        else:
+            chain.backoff = self._cluster.backoff()
+
+    async def _check_tail(self) -> None:
+        """Get a confirmed tail: an idle chain may have a hole, or its unit may be removed."""
+        cluster = self._cluster
+        try:
+            tail = await cluster.confirmed_tail(cluster.endpoint.now() + self._settings.timeout_s)
+        except UnavailableError as error:
+            raise Retry(str(error)) from None
+        if max(tail.epoch, cluster.layout.epoch) != self._layout.epoch:
+            raise Retry("there is a newer layout")
+        self._granted_until = max(self._granted_until, tail.tail)
+        self._tail_checked_at = cluster.endpoint.now()
+
+    async def _read_once(self, chain: _ChainScan, end: Offset, wait_s: float) -> None:
+        """Send one Read to a chain, and buffer the values before its first EMPTY offset."""
+        span, chains, asked = chain.span, self._reader.chains, Range(chain.reached, end)
+        bytes_max = min(chain.bytes_max, self._chain_bytes_max)
+        features = await self._filtered_reader.features(span)
+        if features & FEATURE_FILTERS and chain.pipeline is not None:
+            # Growing from a small reply in every scan would cost several round trips.
+            bytes_max = min(chains.reply_limit.bytes, self._chain_bytes_max)
+            found, reached = await chain.pipeline.read(asked, bytes_max, wait_s)
+        elif features & FEATURE_FILTERS:
+            only = self._only if features & FEATURE_HEADS else self._only._replace(whole=None)
+            found, reached = await chains.read_filtered(span, asked, only, bytes_max, wait_s)
+        else:
+            found, reached = await self._read_unfiltered(
+                span, asked, bytes_max, 0.0 if chain.is_busy else wait_s
+            )
+        if found.damaged:
+            first = min(entry.offset for entry in found.damaged)
+            # Values before the damaged entry are valid even if it has no intact copy.
+            self._buffer_values(chain, found.values, min(reached, first))
+            await chains.settle(span, found, [], HoleTimeout())
+        if found.written_ahead is not None:
+            self._mark_granted(found.written_ahead)
+        chain.is_busy = reached > asked.start and found.size >= _BUSY_BYTES
+        if chain.is_busy or asked.start < reached < self._granted_until:
+            chain.bytes_max = 2 * bytes_max
+        self._buffer_values(chain, found.values, reached)
+
+    async def _read_unfiltered(
+        self, span: ChainSpan, asked: Range, bytes_max: int, wait_s: float
+    ) -> tuple[ReadResult, Offset]:
+        """Emulate `ChainReader.read_filtered` with an ordinary Read, which omits no entries."""
+        chains, (start, end) = self._reader.chains, asked
+        # A parked Read that allows several parts would stay open for the whole wait.
+        bytes_max = min(bytes_max, PART_BYTES_MAX) if wait_s else bytes_max
+        found, reached = await chains.read(span, start, end, bytes_max=bytes_max, wait_s=wait_s)
+        listed = {*found.values, *(entry.offset for entry in found.damaged)}
+        found.written_ahead = max(listed, default=None)
+        empty = (offset for offset in span.offsets(start, reached) if offset not in listed)
+        return found, Offset(next(empty, reached))
+
+    def _buffer_values(
+        self, chain: _ChainScan, values: dict[Offset, Value], reached: Offset
+    ) -> None:
+        """Buffer the matching values below `reached`, ignoring duplicates from other Reads."""
+        new = [values[offset] for offset in sorted(values) if chain.reached <= offset < reached]
+        trimmed_until = min(reached, self._trimmed_until(values.values()))
+        if chain.reached < trimmed_until and chain.reached not in values:
+            new.insert(0, Value(chain.reached, State.TRIMMED))
+        wanted = [value for value in new if self._matches(value)]
+        chain.reached = max(chain.reached, chain.span.first_from(reached))
+        self._changed.set()
+        if new:
+            self._mark_granted(new[-1].offset)
+        if wanted:
+            chain.values += wanted
+            chain.size += sum(map(memory_cost, wanted))
+            if chain.parked is not None and chain.parked is not asyncio.current_task():
+                # The parked Read's reply would repeat these values, or has been lost.
+                chain.parked.cancel()
+
+    def _trimmed_until(self, values: Iterable[Value]) -> Offset:
+        """Return the end of the trimmed offsets that a reply may skip: it lists only one."""
+        is_trimmed = any(value.state is State.TRIMMED for value in values)
+        return self._cluster.trim_mark if is_trimmed else Offset(0)
+
+    def _mark_granted(self, granted: Offset) -> None:
+        self._granted_until = min(self._end, max(self._granted_until, Offset(granted + 1)))
+
+    def _matches(self, value: Value) -> bool:
+        if value.state is State.DATA:
+            return self._only.wants(value.headers)
+        return value.state is not State.JUNK

@@ -1,0 +1,1 @@
+"""The stored formats of entries, records and labels, and their decoded values."""

@@ -1,0 +1,142 @@
+"""The results with which an archiver answers queries. They are encoded as MessagePack. No I/O.
+
+A reader ignores trailing fields that it does not know, so later versions can add some.
+"""
+
+from __future__ import annotations
+
+from msgspec import DecodeError, Struct, msgpack
+from xxhash import xxh3_64_digest
+
+from corfu.errors import WireError
+from corfu.types import Offset, StreamId
+
+RESULT_BYTES_MAX = 128 << 20
+"""Upper bound on an encoded result. The largest is a Kafka batch that was expanded to 64 MiB."""
+
+_DIGEST_BYTES = 8
+
+
+class _Result(Struct, frozen=True, array_like=True):
+    pass
+
+
+class ArchiveProblem(_Result, frozen=True, tag=1):
+    """The query failed at this archiver. `file` names a file that is missing or damaged there."""
+
+    text: str
+    file: str = ""
+
+
+class EntryPage(_Result, frozen=True, tag=2):
+    """The wanted entries below `reached`, as rows of `corfu.formats.archived_entry`.
+
+    Attributes:
+        reached: The offset at which to continue.
+        revision: The revision of the stream starts that were applied.
+        deleted_until: No policy has deleted any record from this offset on.
+        compacted_until: A wanted record may have been removed because of a later one below this.
+        rows: The rows, in log order.
+        dropped_until: Compaction has dropped no tombstone of the wanted streams from here on.
+        dropped_in: The number of the manifest in which it has last dropped one, or 0.
+    """
+
+    reached: Offset
+    revision: int
+    deleted_until: Offset
+    compacted_until: Offset
+    rows: memoryview
+    dropped_until: Offset = Offset(0)
+    dropped_in: int = 0
+
+
+class StartPassed(_Result, frozen=True, tag=3):
+    """The read begins below the `start` of `stream`, or of the whole log if that is None."""
+
+    stream: StreamId | None
+    start: Offset
+
+
+class FoundOffset(_Result, frozen=True, tag=4):
+    """The log or Kafka offset that a search has found, and its time. None if there is none."""
+
+    offset: int | None
+    time: int = 0
+
+
+class PartitionPage(_Result, frozen=True, tag=5):
+    """Kafka batches, ready for a consumer.
+
+    Attributes:
+        start: Retention has deleted the partition's offsets below this one.
+        reached: The Kafka offset after the last batch. It is 0 if there are no batches.
+        batches: The concatenated batches.
+    """
+
+    start: int
+    reached: int
+    batches: memoryview
+
+
+class StreamUsage(Struct, frozen=True, array_like=True):
+    """A stream's kept bytes in the archive, and those that its policy would delete now.
+
+    `start` is the start that the stream would then have. `generation` is that of the newest Kafka
+    topic with records in the stream, or 0.
+    """
+
+    stream: StreamId
+    kept_bytes: int
+    due_bytes: int
+    start: Offset
+    generation: int = 0
+
+
+class ArchiveUsage(_Result, frozen=True, tag=6):
+    """The size of the archive. `dead_bytes` are deleted, but still in files."""
+
+    files: int
+    stored_bytes: int
+    dead_bytes: int
+    streams: tuple[StreamUsage, ...]
+
+
+class FileChunk(_Result, frozen=True, tag=7):
+    """A range of an archive file."""
+
+    data: memoryview
+
+
+class Completed(_Result, frozen=True, tag=8):
+    """The query was carried out."""
+
+
+ArchiveResult = (
+    ArchiveProblem
+    | EntryPage
+    | StartPassed
+    | FoundOffset
+    | PartitionPage
+    | ArchiveUsage
+    | FileChunk
+    | Completed
+)
+
+_DECODER: msgpack.Decoder[ArchiveResult] = msgpack.Decoder(ArchiveResult)
+
+
+def encode_result(result: ArchiveResult) -> bytes:
+    """Encode a result, followed by its digest (rule `result-has-digest`)."""
+    body = msgpack.encode(result)
+    return body + xxh3_64_digest(body)
+
+
+def decode_result(data: bytes) -> ArchiveResult:
+    """Decode a result, whose memory views refer to `data`. Raises WireError."""
+    body = memoryview(data)[:-_DIGEST_BYTES]
+    if xxh3_64_digest(body) != data[-_DIGEST_BYTES:]:
+        raise WireError("an archiver's result fails its digest")
+    try:
+        return _DECODER.decode(body)
+    except DecodeError as error:
+        raise WireError(f"an archiver's result is malformed: {error}") from error

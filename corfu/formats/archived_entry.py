@@ -1,0 +1,155 @@
+"""The form in which the archive stores and serves entries. No I/O.
+
+A *row* is one entry with its offset. All integers are big-endian:
+
+    offset u64, length of the details u32, length of the entry u32, details, entry
+
+The details are MessagePack, and empty for most entries. An entry is stored as it was appended, with
+three exceptions. A large append is joined. A *sparse* entry, from which records were removed, is
+encoded again. A lost offset has an empty entry.
+"""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import Iterator, Sequence
+from itertools import accumulate, pairwise
+from typing import NamedTuple
+
+from msgspec import DecodeError, Struct, msgpack
+from msgspec.structs import replace
+
+from corfu.errors import WireError
+from corfu.formats.compression import EntryCodec
+from corfu.formats.entry import ENTRY_HEAD_BYTES, RECORD_LENGTH_BYTES
+from corfu.formats.value import Value, data_value
+from corfu.types import Offset, State, StreamId
+
+ROW_HEAD = struct.Struct(">QII")
+
+NATIVE_SPAN = -1
+
+_JOINED_HEAD = struct.Struct(">QII")
+"""The timestamp, record count and length of the labels of an entry that is too large for a unit."""
+
+
+class KafkaSpan(Struct, frozen=True, array_like=True, gc=False):
+    """The Kafka offsets `[offset, end)` that an entry's records have in one partition.
+
+    Attributes:
+        generation: The topic's generation.
+        partition: The partition's number.
+        offset: The first Kafka offset.
+        end: The Kafka offset after the last.
+        newest_ms: An upper bound on the records' timestamps.
+        batch: The index of the entry's batch that has the records, or `NATIVE_SPAN`.
+        partitions: For native records, the partition count by which their slots select them.
+    """
+
+    generation: int
+    partition: int
+    offset: int
+    end: int
+    newest_ms: int
+    batch: int
+    partitions: int = 0
+
+
+class EntryDetails(Struct, frozen=True, array_like=True, gc=False):
+    """What the archive knows about an entry, beyond its bytes.
+
+    Attributes:
+        is_joined: Whether the entry has the form of `encode_joined`.
+        indexes: For a sparse entry, the original index of each of its record indexes.
+        spans: The Kafka offsets of the records.
+        deltas: For a sparse entry with spans, each record's Kafka offset relative to its span.
+        tombstones: The compacted streams that have a tombstone in the entry. Each has the cluster
+            time since which no earlier record of those keys is left, or 0.
+        lost_from: For the last offset of an abandoned file, the file's first offset.
+    """
+
+    is_joined: bool = False
+    indexes: tuple[int, ...] | None = None
+    spans: tuple[KafkaSpan, ...] = ()
+    deltas: tuple[int, ...] | None = None
+    tombstones: tuple[tuple[StreamId, int], ...] = ()
+    lost_from: Offset | None = None
+
+
+NO_DETAILS = EntryDetails()
+
+_DETAILS = msgpack.Decoder(EntryDetails)
+
+
+class Row(NamedTuple):
+    """A decoded row."""
+
+    offset: Offset
+    details: EntryDetails
+    entry: bytes
+
+    def encode(self) -> bytes:
+        """Return the row's bytes."""
+        return self.encode_prefix() + self.entry
+
+    def encode_prefix(self) -> bytes:
+        """Return the row's bytes before the entry."""
+        details = b"" if self.details == NO_DETAILS else msgpack.encode(self.details)
+        return ROW_HEAD.pack(self.offset, len(details), len(self.entry)) + details
+
+    def value(self, codec: EntryCodec) -> Value:
+        """Decode the entry. Raises WireError if it is malformed."""
+        offset, details, entry = self
+        if not entry:
+            return Value(offset, State.LOST)
+        if details.is_joined:
+            value = _decode_joined(offset, entry)
+        else:
+            value = data_value(offset, entry, codec)
+        return value if details.indexes is None else replace(value, indexes=details.indexes)
+
+
+def decode_rows(data: bytes | memoryview) -> Iterator[Row]:
+    """Decode concatenated rows. Raises WireError if one is malformed."""
+    at, size, unpack = 0, len(data), ROW_HEAD.unpack_from
+    try:
+        while at < size:
+            offset, details_bytes, entry_bytes = unpack(data, at)
+            entry_at = at + ROW_HEAD.size + details_bytes
+            details = NO_DETAILS
+            if details_bytes:
+                details = _DETAILS.decode(data[at + ROW_HEAD.size : entry_at])
+            at = entry_at + entry_bytes
+            if at > size:
+                raise WireError(f"the row of offset {offset} is cut short")
+            yield Row(offset, details, bytes(data[entry_at:at]))
+    except (struct.error, DecodeError) as error:
+        raise WireError(f"the row at byte {at} is malformed: {error}") from error
+
+
+def encode_joined(records: Sequence[bytes], timestamp_us: int, headers: bytes) -> bytes:
+    """Encode records and their labels, without the size limits of an ordinary entry."""
+    head = _JOINED_HEAD.pack(timestamp_us, len(records), len(headers))
+    lengths = struct.pack(f">{len(records)}I", *map(len, records))
+    return b"".join((head, headers, lengths, *records))
+
+
+def joined_head(entry: bytes) -> tuple[int, int, bytes]:
+    """Return the timestamp, record count and labels of a result of `encode_joined`."""
+    timestamp_us, count, length = _JOINED_HEAD.unpack_from(entry)
+    return timestamp_us, count, entry[_JOINED_HEAD.size : _JOINED_HEAD.size + length]
+
+
+def _decode_joined(offset: Offset, entry: bytes) -> Value:
+    try:
+        timestamp_us, count, headers = joined_head(entry)
+        at = _JOINED_HEAD.size + len(headers)
+        lengths = struct.unpack_from(f">{count}I", entry, at)
+    except struct.error as error:
+        raise WireError(f"a joined entry that is cut short: {error}") from error
+    ends = list(accumulate(lengths, initial=at + RECORD_LENGTH_BYTES * count))
+    if ends[-1] != len(entry):
+        raise WireError("a joined entry whose record lengths do not add up")
+    records = tuple([entry[start:end] for start, end in pairwise(ends)])
+    size = len(entry) - _JOINED_HEAD.size + ENTRY_HEAD_BYTES
+    return Value(offset, State.DATA, records, size, timestamp_us, None, headers)

@@ -1,0 +1,117 @@
+"""The condition of an append: what was read, as of which offset, and what is written. No I/O.
+
+The leader compares only hashes. A match therefore proves no conflict, and the client decides by
+reading the log (rule `log-decides`).
+"""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import Awaitable, Callable, Collection, Container, Iterable, Mapping
+
+from xxhash import xxh3_64_intdigest
+
+from corfu.formats.labels import NewRecord
+from corfu.messages import CONDITION_HASHES_MAX
+from corfu.types import Offset, StreamId
+
+HASH_MASK = 2**64 - 1
+"""The simulator narrows the hashes, to cause collisions."""
+
+ReadKeys = Collection[bytes] | None
+"""The keys that were read from one stream. None stands for the whole stream."""
+
+CheckLog = Callable[[Offset, Offset, float], Awaitable[Offset]]
+"""Checks the offsets `[snapshot, until)` before a deadline, and returns the new snapshot.
+
+It raises ChangedError if one of them has a conflicting record, or cannot be read any more.
+"""
+
+_ANY_RECORD, _EVERY_KEY = 1 << 32, 2 << 32
+"""Added to a stream's id, these are the seeds of its two hashes that stand for no single key.
+
+Every write marks the first, which readers of the whole stream check (rule `write-marks-stream`).
+A write of too many keys marks the second instead of them, which all readers of keys check.
+"""
+
+
+class Condition:
+    """The condition of one entry.
+
+    Attributes:
+        snapshot: The reads are valid as of this offset. It rises with each passed `check_log`.
+        reads: The number of leading `hashes` that stand for reads.
+        hashes: See `GetTokenIf`.
+    """
+
+    __slots__ = ("_check_log", "hashes", "reads", "snapshot")
+
+    def __init__(
+        self,
+        snapshot: Offset,
+        read: Mapping[StreamId, ReadKeys],
+        written: Mapping[StreamId, Collection[bytes]],
+        check_log: CheckLog,
+    ) -> None:
+        """Both mappings together must have at most `CONDITION_HASHES_MAX` / 2 streams."""
+        read_count = sum(1 + len(keys or ()) for keys in read.values())
+        written_count = sum(1 + len(keys) for keys in written.values())
+        if len(read) + written_count > CONDITION_HASHES_MAX:
+            writes = [_hash(id_ + seed) for id_ in written for seed in (_ANY_RECORD, _EVERY_KEY)]
+        else:
+            writes = [h for id_, keys in written.items() for h in _hashes(id_, keys, _ANY_RECORD)]
+        if read_count + len(writes) > CONDITION_HASHES_MAX:
+            read = dict.fromkeys(read)
+        reads = [
+            each
+            for id_, keys in read.items()
+            for each in _hashes(id_, keys or (), _ANY_RECORD if keys is None else _EVERY_KEY)
+        ]
+        # Keys come from sets. Sorting keeps a simulated run independent of Python's hash seed.
+        reads.sort()
+        self.snapshot = snapshot
+        self.reads = len(reads)
+        self.hashes = struct.pack(f">{len(reads) + len(writes)}Q", *reads, *writes)
+        self._check_log = check_log
+
+    @classmethod
+    def always(cls, written: Mapping[StreamId, Collection[bytes]]) -> Condition:
+        """Return the condition of an entry that depends on no read."""
+
+        async def check_nothing(_start: Offset, until: Offset, _deadline: float) -> Offset:
+            return until
+
+        return cls(Offset(0), {}, written, check_nothing)
+
+    def as_of(self, snapshot: Offset) -> Condition:
+        """Return the condition of another entry that reads and writes the same keys."""
+        other = Condition.__new__(Condition)
+        other.snapshot, other.reads, other.hashes = snapshot, self.reads, self.hashes
+        other._check_log = self._check_log
+        return other
+
+    async def advance(self, until: Offset, deadline: float) -> None:
+        """Raise the snapshot to at least `until`. Raises the errors of `CheckLog`."""
+        if self.reads and self.snapshot < until:
+            self.snapshot = await self._check_log(self.snapshot, until, deadline)
+
+
+def _hash(seed: int, key: bytes = b"") -> int:
+    return xxh3_64_intdigest(key, seed) & HASH_MASK
+
+
+def _hashes(stream: StreamId, keys: Iterable[bytes], seed: int) -> list[int]:
+    return [_hash(stream + seed), *[xxh3_64_intdigest(key, stream) & HASH_MASK for key in keys]]
+
+
+def written_keys(
+    records: Iterable[NewRecord], guarded: Container[str]
+) -> dict[str, dict[bytes, None]]:
+    """Return the keys that records write, for each guarded stream that has one of them."""
+    found: dict[str, dict[bytes, None]] = {}
+    for record in records:
+        if record.stream in guarded:
+            keys = found.setdefault(record.stream, {})
+            if record.key is not None:
+                keys[record.key] = None
+    return found

@@ -1,0 +1,76 @@
+"""Entry filters for stream readers. Clients and storage units apply the same logic.
+
+A filter is coarse. It sees only the uncompressed summary in an entry's headers (`corfu.formats.labels`),
+and passes the entry when in doubt. The reader then selects the individual records.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import NamedTuple
+
+from corfu.errors import WireError
+from corfu.formats.entry import ENTRY_HEAD_BYTES, FORMAT_VERSION, head_of, headers_of, records_at
+from corfu.formats.labels import SLOTS, summary_of
+from corfu.types import StreamId
+
+ALL_SLOTS = 2**64 - 1
+
+_KEPT_BYTES_MAX = 1024
+"""Records up to this total size are never stripped, because sending them costs almost nothing."""
+
+
+class Filter(NamedTuple):
+    """A set of streams and hash slots. An empty `streams` matches every stream.
+
+    `slots` has one bit for each 16 adjacent slots. If `whole` is set, only entries of those streams
+    are needed in full, and the head is enough for others.
+    """
+
+    streams: frozenset[StreamId]
+    slots: int = ALL_SLOTS
+    whole: frozenset[StreamId] | None = None
+
+    def overlaps(self, other: Filter) -> bool:
+        """Return True if a record could match both filters."""
+        if not self.slots & other.slots:
+            return False
+        return not (self.streams and other.streams and self.streams.isdisjoint(other.streams))
+
+    def wants(self, headers: bytes) -> bool:
+        """Return True if an entry with these headers may contain a matching record."""
+        return self.overlaps(_filter_from_headers(headers))
+
+    def strip_if_unneeded(self, entry: bytes) -> bytes:
+        """Return the entry, or only its head if that is enough. Accepts malformed entries."""
+        if self.whole is None or len(entry) <= records_at(entry) + _KEPT_BYTES_MAX:
+            return entry
+        streams = streams_in(entry).streams
+        return head_of(entry) if streams and streams.isdisjoint(self.whole) else entry
+
+
+_ANYTHING = Filter(frozenset())
+_NOTHING = Filter(frozenset(), 0)
+
+
+def slot_bits(slots: Iterable[int]) -> int:
+    """Return the `Filter.slots` bits that match these slots."""
+    return sum({1 << (slot * 64 // SLOTS) for slot in slots})
+
+
+def streams_in(entry: bytes) -> Filter:
+    """Return the streams and slots that an entry may contain. Accepts malformed entries."""
+    if len(entry) <= ENTRY_HEAD_BYTES or entry[0] != FORMAT_VERSION:
+        return _ANYTHING
+    return _filter_from_headers(headers_of(entry))
+
+
+def _filter_from_headers(headers: bytes) -> Filter:
+    if not headers:
+        return _NOTHING
+    try:
+        runs, slots = summary_of(headers)
+    except WireError:
+        # The entry may be from a newer version. Pass it, so that the reader reports the error.
+        return _ANYTHING
+    return Filter(frozenset([stream for stream, _ in runs or ()]), slots)

@@ -1,0 +1,188 @@
+"""The format of large appends, which do not fit in one entry.
+
+A large append is stored as one *main entry* and its *parts*, all of them ordinary entries whose
+labels have the column codec `CODEC_LARGE`. The main entry has the lowest offset, and gives the
+records their positions. Its own records are empty, and its labels hold only what a gateway needs to
+count them. The parts hold consecutive pieces of the *payload*:
+
+    length of the complete labels u32, those labels, one u32 length a record, records
+
+This module does no I/O. `corfu.client.appends.large_writer` and `corfu.scans.large_reader` do.
+"""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import Sequence
+from itertools import accumulate, pairwise
+from typing import NamedTuple
+
+import xxhash
+from msgspec.structs import replace
+
+from corfu.errors import WireError
+from corfu.formats.entry import ENTRY_HEAD_BYTES, RECORD_LENGTH_BYTES, encode_entry
+from corfu.formats.labels import (
+    CODEC_LARGE,
+    RUNS_MAX,
+    Label,
+    counted_headers,
+    encode_headers,
+    encode_main_headers,
+    split_main_headers,
+)
+from corfu.formats.value import Value
+from corfu.types import OFFSET_MAX, Offset, State
+
+LARGE_BYTES_MAX = 16 << 20
+"""The maximum total size of the records of a large append."""
+
+LARGE_LABEL_BYTES_MAX = 1 << 20
+"""The maximum size of its labels, which include the records' keys and headers."""
+
+LARGE_RECORDS_MAX = 4096
+"""The maximum number of its records. Their slots and times must fit in the main entry's labels."""
+
+PARTS_MAX = 1024
+
+PART_HEADERS = encode_headers([Label()])[:-1] + bytes((CODEC_LARGE,))
+"""The labels of every part: one record of no stream, and no columns."""
+
+_LABELS_LENGTH = struct.Struct(">I")
+_PAYLOAD = struct.Struct(">IQ")
+_OFFSET_BYTES = 8
+_PAYLOAD_BYTES_MAX = (
+    _LABELS_LENGTH.size
+    + LARGE_LABEL_BYTES_MAX
+    + RECORD_LENGTH_BYTES * LARGE_RECORDS_MAX
+    + LARGE_BYTES_MAX
+)
+
+
+class PartList(NamedTuple):
+    """The payload's length and digest, and the offsets of its parts in payload order."""
+
+    length: int
+    digest: int
+    offsets: tuple[Offset, ...]
+
+
+class LargeAppend:
+    """The records and labels of a large append, encoded for writing.
+
+    Attributes:
+        timestamp_us: The timestamp of the main entry and the parts.
+        size: The size of the payload, which is the records and their labels.
+    """
+
+    def __init__(self, records: Sequence[bytes], headers: bytes, timestamp_us: int) -> None:
+        """Encode records and their uncompressed labels, which must be within the limits."""
+        self.timestamp_us = timestamp_us
+        self._record_count = len(records)
+        assert 0 < len(records) <= LARGE_RECORDS_MAX
+        assert sum(map(len, records)) <= LARGE_BYTES_MAX
+        assert len(headers) <= LARGE_LABEL_BYTES_MAX
+        self._counted_headers = counted_headers(headers)
+        lengths = struct.pack(f">{len(records)}I", *map(len, records))
+        self._payload = b"".join((_LABELS_LENGTH.pack(len(headers)), headers, lengths, *records))
+        self.size = len(self._payload)
+        self._digest = xxhash.xxh3_64_intdigest(self._payload)
+
+    def piece_bounds(self, part_bytes: int) -> list[tuple[int, int]]:
+        """Return the range of the payload for each part. Parts grow if there would be too many."""
+        step = max(part_bytes, -(-self.size // PARTS_MAX))
+        return list(pairwise([*range(0, self.size, step), self.size]))
+
+    def piece(self, start: int, end: int) -> bytes:
+        """Return the record of the part with these bounds."""
+        return self._payload[start:end]
+
+    def main_entry(self, offsets: Sequence[Offset]) -> bytes:
+        """Encode the main entry, given the offsets of the parts."""
+        column = _PAYLOAD.pack(self.size, self._digest)
+        column += struct.pack(f">{len(offsets)}Q", *offsets)
+        headers = encode_main_headers(self._counted_headers, column)
+        return encode_entry([b""] * self._record_count, self.timestamp_us, headers)
+
+
+def fits_large(count: int, size: int) -> bool:
+    """Return True if `count` Kafka batches of `size` bytes in total fit in one large append."""
+    return count <= RUNS_MAX and size <= LARGE_BYTES_MAX
+
+
+def is_part(headers: bytes) -> bool:
+    """Return True if an entry with these headers is a part of a large append."""
+    return headers == PART_HEADERS
+
+
+def is_main(headers: bytes) -> bool:
+    """Return True if an entry with these headers is a main entry, possibly a malformed one."""
+    codec_at = int.from_bytes(headers[2:4])
+    return (
+        codec_at + 1 < len(headers)
+        and headers[codec_at] == CODEC_LARGE
+        and headers[0] == PART_HEADERS[0]
+    )
+
+
+def parts_of(main: Value) -> PartList:
+    """Decode the list of a main entry's parts.
+
+    Raises:
+        WireError: The list is malformed, or exceeds the limits (rule `joined-is-bounded`).
+    """
+    column = split_main_headers(main.headers)[1]
+    count, rest = divmod(len(column) - _PAYLOAD.size, _OFFSET_BYTES)
+    if rest or not 0 < count <= PARTS_MAX:
+        raise WireError(f"a list of parts of {len(column)} bytes")
+    length, digest = _PAYLOAD.unpack_from(column)
+    records = main.record_count
+    least = _LABELS_LENGTH.size + RECORD_LENGTH_BYTES * records
+    if not 0 < records <= LARGE_RECORDS_MAX or not least < length <= _PAYLOAD_BYTES_MAX:
+        raise WireError(f"{records} records in {length} bytes")
+    offsets = struct.unpack_from(f">{count}Q", column, _PAYLOAD.size)
+    if len({*offsets}) < count or min(offsets) <= main.offset or max(offsets) > OFFSET_MAX:
+        raise WireError("parts whose offsets repeat, or are not above the main entry")
+    return PartList(length, digest, offsets)
+
+
+def head_of_main(main: Value) -> Value:
+    """Return a main entry as an ordinary value whose records are omitted.
+
+    The result has the streams, slots and times of the records, or the labels of the Kafka batches,
+    but no keys or record headers. Raises the errors of `parts_of`.
+    """
+    omitted = main.record_count, _entry_bytes(parts_of(main).length)
+    return replace(main, records=(), headers=split_main_headers(main.headers)[0], omitted=omitted)
+
+
+def join_pieces(main: Value, parts: PartList, pieces: Sequence[bytes]) -> Value:
+    """Return the ordinary value that a main entry and the records of its parts represent.
+
+    Raises:
+        WireError: The pieces do not match the main entry (rule `joined-is-bounded`).
+    """
+    payload = b"".join(pieces)
+    if (len(payload), xxhash.xxh3_64_intdigest(payload)) != (parts.length, parts.digest):
+        raise WireError("parts that do not have the length and digest in the main entry")
+    (label_bytes,), count = _LABELS_LENGTH.unpack_from(payload), main.record_count
+    lengths_at = _LABELS_LENGTH.size + label_bytes
+    records_at = lengths_at + RECORD_LENGTH_BYTES * count
+    if label_bytes > LARGE_LABEL_BYTES_MAX or records_at > len(payload):
+        raise WireError(f"labels of {label_bytes} bytes")
+    headers = payload[_LABELS_LENGTH.size : lengths_at]
+    if counted_headers(headers) != split_main_headers(main.headers)[0]:
+        raise WireError("labels that differ between the parts and the main entry")
+    ends = list(
+        accumulate(struct.unpack_from(f">{count}I", payload, lengths_at), initial=records_at)
+    )
+    if ends[-1] != len(payload):
+        raise WireError("record lengths that do not add up")
+    records = tuple([payload[start:end] for start, end in pairwise(ends)])
+    size = _entry_bytes(len(payload))
+    return Value(main.offset, State.DATA, records, size, main.timestamp_us, None, headers)
+
+
+def _entry_bytes(payload_bytes: int) -> int:
+    """Return the length that one entry with the payload's labels and records would have."""
+    return ENTRY_HEAD_BYTES + payload_bytes - _LABELS_LENGTH.size

@@ -1,0 +1,81 @@
+"""Dead letters: copies of the records that a consumer group or a queue has given up on."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+
+from corfu.client.appends.large_limits import check_large
+from corfu.errors import UsageError
+from corfu.formats.labels import Headers, NewRecord, new_record
+from corfu.runtime.loggers import LOG
+from corfu.stream_records import TIME_RANGE_US, StreamRecord
+
+_ERROR_BYTES_MAX = 1000
+
+_KEY_BYTES_MAX = 60_000
+"""The longest key that always fits one entry together with the added headers."""
+
+
+class MemberCrashedError(Exception):
+    """The reason given in the dead letter of a record that has crashed members."""
+
+
+async def append_dead_letter(
+    append_record: Callable[[NewRecord], Awaitable[object]],
+    dead: str,
+    group: str,
+    record: StreamRecord,
+    error: Exception,
+) -> None:
+    """Append a record to the stream `dead`, with its key, headers, time and data.
+
+    `append_record` must use a large append if the copy does not fit one entry.
+    """
+    reason = f"{type(error).__name__}: {error}"
+    try:
+        letter = dead_letter(dead, group, record, reason)
+        check_large([letter])
+        await append_record(letter)
+    except UsageError as refusal:
+        # The copy is too large, or gateways at level 1 forbid large appends. Any other cause of
+        # the error recurs here.
+        await append_record(dead_letter_without_contents(dead, group, record, reason, refusal))
+
+
+def dead_letter(dead: str, group: str, record: StreamRecord, reason: str) -> NewRecord:
+    """Return a copy of a record for the stream `dead`, with headers that name its origin."""
+    headers = (*record.headers, *_origin(group, record, reason))
+    return new_record(dead, record.data, record.key, headers, _time_us(record))
+
+
+def dead_letter_without_contents(
+    dead: str,
+    group: str,
+    record: StreamRecord,
+    reason: str,
+    refusal: UsageError,
+    key_bytes_max: int = _KEY_BYTES_MAX,
+) -> NewRecord:
+    """Return the replacement for a dead letter whose append was refused, and log a warning."""
+    LOG.warning(
+        "group %s: the dead letter of record %s omits its data and headers: %s",
+        *(group, record.position, refusal),
+    )
+    key = record.key if len(record.key or b"") <= key_bytes_max else None
+    headers = (*_origin(group, record, reason), ("corfu.omitted", str(refusal).encode()))
+    return new_record(dead, None, key, headers, _time_us(record))
+
+
+def _origin(group: str, record: StreamRecord, reason: str) -> Headers:
+    text = reason.encode(errors="replace")[:_ERROR_BYTES_MAX]
+    return (
+        ("corfu.group", group.encode()),
+        ("corfu.stream", record.stream.encode()),
+        ("corfu.position", str(record.position).encode()),
+        ("corfu.error", text.decode(errors="ignore").encode()),
+    )
+
+
+def _time_us(record: StreamRecord) -> int:
+    # Seconds as a float may round to just outside the range.
+    return min(max(round(record.time * 1e6), TIME_RANGE_US[0]), TIME_RANGE_US[-1])

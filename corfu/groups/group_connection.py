@@ -1,0 +1,111 @@
+"""A group member's connection to the coordinator of its group."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Coroutine
+from contextlib import AbstractContextManager
+from typing import Protocol
+
+from corfu.client.cluster import Cluster
+from corfu.client.directory import DirectoryClient
+from corfu.errors import UnavailableError
+from corfu.groups.heartbeat import HeartbeatLoop, HeartbeatRunner, HeartbeatSource, error_of
+from corfu.messages import (
+    DONE_PREFIX,
+    MEMBER_LABEL_MAX,
+    GroupDone,
+    GroupId,
+    GroupRefused,
+    MemberId,
+    OpenGroup,
+)
+from corfu.types import Position
+
+
+class GroupConnection(Protocol):
+    """What a `Member` needs from a cluster or from an embedded log."""
+
+    now: Callable[[], float]
+    """The lease clock."""
+    lock: AbstractContextManager[object]
+    """Protects the state that heartbeats share with the rest of the member."""
+    allows_large: bool
+    """Whether a dead letter may be a large append."""
+    member: MemberId
+    """The member's id, which is not zero."""
+
+    @property
+    def done_table(self) -> str:
+        """The name of the opened group's done table. See `corfu.processing`."""
+
+    async def open_group(
+        self, name: str, streams: tuple[str, ...], start: Position | None, deadline: float
+    ) -> None:
+        """Create the group if it does not exist. None as `start` means the beginning of the log.
+
+        Raises:
+            UsageError: The group exists, and reads other streams.
+        """
+
+    async def send_heartbeats(self, source: HeartbeatSource, admitted: Callable[[], None]) -> None:
+        """Keep a member in the opened group. See `HeartbeatLoop.run_until_left`."""
+
+
+class ClusterGroupConnection:
+    """A member's connection to the leader of a cluster. See `GroupConnection`."""
+
+    allows_large = True
+
+    def __init__(
+        self,
+        cluster: Cluster,
+        directory: DirectoryClient,
+        run: Callable[[Coroutine[object, object, None]], Awaitable[None]],
+        runner: HeartbeatRunner,
+        id_: MemberId,
+        label: str | None,
+    ) -> None:
+        """`run` awaits a request so that closing the log interrupts it."""
+        self.now = runner.now
+        self.member = id_
+        self.lock = runner.lock()
+        self._cluster = cluster
+        self._directory = directory
+        self._run = run
+        self._runner = runner
+        self._identity = ("", GroupId(0), id_)
+        self._label = (label or runner.label)[-MEMBER_LABEL_MAX:]
+
+    @property
+    def done_table(self) -> str:
+        """See `GroupConnection`."""
+        return f"{DONE_PREFIX}{self._identity[1]}"
+
+    async def open_group(
+        self, name: str, streams: tuple[str, ...], start: Position | None, deadline: float
+    ) -> None:
+        """See `GroupConnection`."""
+        message = OpenGroup(self._cluster.endpoint.new_request(), name, streams, start)
+        await self._run(self._open(message, deadline))
+
+    async def send_heartbeats(self, source: HeartbeatSource, admitted: Callable[[], None]) -> None:
+        """See `GroupConnection`."""
+
+        async def send(cluster: Cluster) -> None:
+            heartbeats = HeartbeatLoop(cluster, source, self._identity, self._label)
+            await heartbeats.run_until_left(admitted)
+
+        await self._runner.run(send, self._cluster)
+
+    async def _open(self, message: OpenGroup, deadline: float) -> None:
+        directory, name = self._directory, message.name
+        answer = await directory.ask(message, deadline, f"group {name}")
+        if isinstance(answer, GroupRefused):
+            raise error_of(answer)
+        if not isinstance(answer, GroupDone):
+            raise UnavailableError(f"group {name}: the leader answered {type(answer).__name__}")
+        # The stream of a deleted topic may have been replaced since its id was cached. From now on
+        # the group keeps it from being removed.
+        if removable := [each for each in message.streams if each not in directory.permanent]:
+            await directory.refresh_shapes(deadline, removable)
+        self._identity = name, answer.group, self._identity[2]

@@ -1,0 +1,200 @@
+"""Heartbeats of a group member, which keep its lease and receive its slots from the leader."""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import math
+from collections.abc import Callable, Coroutine
+from contextlib import AbstractContextManager, nullcontext, suppress
+from typing import Protocol
+
+from corfu.client.cluster import Cluster
+from corfu.errors import LimitError, UnavailableError, UsageError
+from corfu.groups.assignment import HeartbeatPayload
+from corfu.messages import (
+    EXTENDED_NUMBER_MIN,
+    GROUPS_MAX,
+    SLOT_RANGES_MAX,
+    GroupHeartbeat,
+    GroupHeartbeatReply,
+    GroupHeartbeatWanted,
+    GroupId,
+    GroupRefusal,
+    GroupRefused,
+    IsolatedHeartbeat,
+    MemberId,
+    Message,
+)
+from corfu.runtime.event_loop import background_task, call_soon_if_open
+from corfu.runtime.loggers import LOG
+from corfu.types import Address
+
+_HEARTBEAT_BUDGET_S = 3.0
+"""Time for which one heartbeat is retried. A new one is fresher and gets a longer lease."""
+
+_LISTEN_S = 60.0
+"""Time to keep listening for further replies; longer than any heartbeat interval."""
+
+HeartbeatTask = Callable[[Cluster], Coroutine[object, object, None]]
+
+
+class HeartbeatRunner:
+    """Runs a member's heartbeat loop. This base class uses the log's own loop and endpoint."""
+
+    def __init__(self, now: Callable[[], float], label: str = "") -> None:
+        """`now` is the lease clock, and `label` identifies this process to operators."""
+        self.now = now
+        self.label = label
+
+    def lock(self) -> AbstractContextManager[object]:
+        """Return a new lock for the state that heartbeats share with the rest of a member."""
+        return nullcontext()
+
+    async def run(self, heartbeats: HeartbeatTask, cluster: Cluster) -> None:
+        """Run `heartbeats` until it returns or this call is cancelled."""
+        await heartbeats(cluster)
+
+
+class ThreadSafeEvent(asyncio.Event):
+    """An asyncio event that any thread can set by calling `notify`."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._own_loop = asyncio.get_running_loop()
+
+    def notify(self) -> None:
+        """Set the event: immediately in its own loop, or soon from another thread."""
+        if asyncio._get_running_loop() is self._own_loop:
+            self.set()
+        else:
+            call_soon_if_open(self._own_loop, self.set)
+
+    async def wait_and_clear(self) -> None:
+        """Wait until the event is set, then clear it."""
+        await self.wait()
+        self.clear()
+
+    async def wait_at_most(self, seconds: float) -> None:
+        """Like `wait_and_clear`, but return after `seconds`, which may be infinite."""
+        with suppress(TimeoutError):
+            async with asyncio.timeout(None if seconds == math.inf else seconds):
+                await self.wait_and_clear()
+
+
+def error_of(refused: GroupRefused) -> UsageError:
+    """Return the exception that reports a refusal to the program."""
+    if refused.reason is GroupRefusal.TOO_MANY_GROUPS:
+        return LimitError("groups", GROUPS_MAX)
+    if refused.reason is GroupRefusal.TOO_MANY_RUNS:
+        return LimitError("runs", SLOT_RANGES_MAX)
+    return UsageError(refused.detail)
+
+
+class HeartbeatSource(Protocol):
+    """The state behind a heartbeat loop: a member's `Assignment`, or a gateway's membership."""
+
+    wake_heartbeat: Callable[[], None]
+    """Called by the source to have a heartbeat sent early."""
+
+    def now(self) -> float:
+        """Return the time on the lease clock."""
+
+    def heartbeat(self) -> HeartbeatPayload:
+        """Return the payload of the next heartbeat."""
+
+    def handle_reply(self, reply: GroupHeartbeatReply, sent: float) -> None:
+        """Apply the reply to the latest heartbeat, which was first sent at time `sent`."""
+
+
+class HeartbeatLoop:
+    """Sends one member's heartbeats, one at a time. Create it in the loop that runs it."""
+
+    def __init__(
+        self,
+        cluster: Cluster,
+        source: HeartbeatSource,
+        identity: tuple[str, GroupId, MemberId],
+        label: str,
+    ) -> None:
+        self._cluster = cluster
+        self._source = source
+        self._identity = identity
+        self.label = label
+        self._numbers = itertools.count(EXTENDED_NUMBER_MIN)
+        self._due = ThreadSafeEvent()
+        self._listening: asyncio.Task[bool] | None = None
+        source.wake_heartbeat = self._due.notify
+
+    async def run_until_left(self, admitted: Callable[[], None]) -> None:
+        """Send heartbeats, even through outages, until the member has left the group.
+
+        When this returns, the member's cursors are durable. `admitted` is called after each
+        accepted heartbeat.
+
+        Raises:
+            UsageError: The leader refuses the member.
+        """
+        source, endpoint, backoff = self._source, self._cluster.endpoint, self._cluster.backoff()
+        try:
+            for number in self._numbers:
+                self._due.clear()
+                payload = source.heartbeat()._asdict()
+                kind = IsolatedHeartbeat if payload.pop("is_isolated") else GroupHeartbeat
+                message = kind(
+                    endpoint.new_request(), *self._identity, number, self.label, **payload
+                )
+                sent = source.now()
+                reply = await self._send(message)
+                if isinstance(reply, GroupRefused):
+                    raise error_of(reply)
+                if isinstance(reply, GroupHeartbeatReply) and reply.number == number:
+                    source.handle_reply(reply, sent)
+                    admitted()
+                    if message.leaving and not reply.ranges:
+                        return
+                    backoff, pause_s = self._cluster.backoff(), reply.next_heartbeat_ms / 1e3
+                else:
+                    pause_s = backoff.next_s()
+                with suppress(TimeoutError):
+                    async with asyncio.timeout(pause_s):
+                        await self._due.wait()
+        finally:
+            await self._stop_listening()
+
+    async def _send(self, message: GroupHeartbeat) -> Message | None:
+        deadline = self._cluster.endpoint.now() + _HEARTBEAT_BUDGET_S
+        try:
+            return await self._cluster.ask_leader(
+                message, deadline, f"group {message.name}", ask=self._ask
+            )
+        except UnavailableError as error:
+            LOG.warning("%s", error)
+            await self._cluster.refresh()
+            return None
+
+    async def _ask(self, to: Address, message: Message, budget_s: float) -> Message:
+        """Return the first reply, and keep listening in case the leader asks for a heartbeat."""
+        await self._stop_listening()
+        loop = asyncio.get_running_loop()
+        first: asyncio.Future[Message] = loop.create_future()
+
+        def take(reply: Message) -> bool:
+            if not first.done():
+                first.set_result(reply)
+            if isinstance(reply, GroupHeartbeatWanted):
+                self._due.set()
+            return False
+
+        asking = self._cluster.endpoint.ask_parts(to, message, budget_s, _LISTEN_S, take)
+        listening = self._listening = background_task(loop, asking)
+        await asyncio.wait((first, listening), return_when=asyncio.FIRST_COMPLETED)
+        if not first.done():
+            listening.result()
+        return first.result()
+
+    async def _stop_listening(self) -> None:
+        listening, self._listening = self._listening, None
+        if listening is not None:
+            listening.cancel()
+            await asyncio.gather(listening, return_exceptions=True)

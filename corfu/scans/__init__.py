@@ -1,0 +1,1 @@
+"""Conversion of a backend's values to the records and batches that a scan yields."""

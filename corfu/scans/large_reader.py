@@ -1,0 +1,112 @@
+"""Reads the parts of a large append and joins them with its main entry (`corfu.formats.large`)."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncGenerator, Awaitable, Callable
+from contextlib import aclosing
+
+from msgspec.structs import replace
+
+from corfu.errors import ConflictError, UnwrittenError, WireError
+from corfu.formats.large import PartList, is_main, is_part, join_pieces, parts_of
+from corfu.formats.value import Value
+from corfu.types import Offset, State
+
+ReadOffset = Callable[[Offset], Awaitable[Value]]
+
+OpenScan = Callable[[Offset, bool], AsyncGenerator[list[Value], None]]
+"""Starts a scan at an offset. The flag says whether its reader has already received an entry."""
+
+_READ_BYTES = 2 << 20
+"""Bytes of parts that are requested at a time. They must fit in the socket's receive buffer."""
+
+_READS_MAX = 32
+
+
+async def join(main: Value, read: ReadOffset) -> Value:
+    """Return the ordinary value that a main entry represents.
+
+    If a part is lost or trimmed, so is the result (rule `part-lost-all-lost`). If this process
+    lacks the codec of a part, the result has `missing` set.
+
+    Raises:
+        ConflictError: The main entry is malformed, or does not match its parts.
+    """
+    try:
+        return await _join(main, read)
+    except (WireError, UnwrittenError) as error:
+        raise ConflictError(
+            f"offset {main.offset} holds an unreadable large append: {error}"
+        ) from error
+
+
+async def _join(main: Value, read: ReadOffset) -> Value:
+    parts = parts_of(main)
+    pieces: list[bytes] = []
+    size = 0
+    for offsets in _groups(parts):
+        for part in await _read_all(offsets, read):
+            if part.state in (State.LOST, State.TRIMMED):
+                return Value(main.offset, part.state)
+            if not is_part(part.headers) or part.record_count != 1:
+                raise WireError(f"offset {part.offset} is not a part")
+            if part.missing is not None:
+                omitted = main.record_count, parts.length
+                return replace(main, records=(), missing=part.missing, omitted=omitted)
+            pieces.append(part.records[0])
+            size += len(pieces[-1])
+        if size > parts.length:
+            raise WireError(f"parts of more than the declared {parts.length} bytes")
+    return join_pieces(main, parts, pieces)
+
+
+async def with_joined(
+    scan: OpenScan, start: Offset, joined: Callable[[Value], Awaitable[Value | None]]
+) -> AsyncGenerator[list[Value], None]:
+    """Yield the values of a scan, with each main entry replaced by the result of `joined`.
+
+    The values before a main entry are yielded before its parts are read, and each joined value is
+    yielded alone, so that only one is in memory at a time. If `joined` returns None, the
+    entry has moved to the archive meanwhile. The scan then starts again there, so that the policies
+    of streams apply to it as to any other entry.
+    """
+    has_data = False
+    while True:
+        async with aclosing(scan(start, has_data)) as lists:
+            async for values in lists:
+                first, moved = 0, None
+                for index, value in enumerate(values):
+                    if value.headers and is_main(value.headers):
+                        if first < index:
+                            yield values[first:index]
+                        if (whole := await joined(value)) is None:
+                            moved, values = value.offset, values[:index]
+                            break
+                        yield [whole]
+                        first = index + 1
+                has_data = has_data or any(each.state is State.DATA for each in values)
+                if moved is not None:
+                    start = moved
+                    break
+                if not first or first < len(values):
+                    yield values[first:] if first else values
+            else:
+                return
+
+
+def _groups(parts: PartList) -> list[tuple[Offset, ...]]:
+    """Split the offsets of the parts into the groups that are read concurrently."""
+    offsets = parts.offsets
+    step = max(1, min(_READS_MAX, _READ_BYTES * len(offsets) // parts.length))
+    return [offsets[at : at + step] for at in range(0, len(offsets), step)]
+
+
+async def _read_all(offsets: tuple[Offset, ...], read: ReadOffset) -> list[Value]:
+    """Read offsets concurrently. Raise the first error, after all reads have ended."""
+    values: list[Value] = []
+    for result in await asyncio.gather(*map(read, offsets), return_exceptions=True):
+        if isinstance(result, BaseException):
+            raise result
+        values.append(result)
+    return values
